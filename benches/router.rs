@@ -14,10 +14,17 @@ use std::time::{Duration, Instant};
 use trued_model::grant::{Action, Credentials, Endpoint, GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
 use trued_runtime::mtls::{Identity, git_pin};
+use trued_testkit::git::{git, git_command};
+use trued_testkit::mtls::read_credentials;
+use trued_testkit::port::free_port;
+use trued_testkit::process::{Process, trued};
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
 
 fn main() -> anyhow::Result<()> {
     let mut numbers = std::env::args().filter_map(|word| word.parse::<usize>().ok());
-    let (megabytes, rounds) = (numbers.next().unwrap_or(500), numbers.next().unwrap_or(9));
+    let megabytes = numbers.next().unwrap_or(500);
+    let rounds = numbers.next().unwrap_or(9);
     let directory = tempfile::tempdir()?;
     let dir = directory.path();
     let source = source(dir, megabytes)?;
@@ -34,7 +41,7 @@ fn main() -> anyhow::Result<()> {
 fn source(dir: &Path, megabytes: usize) -> anyhow::Result<PathBuf> {
     let path = dir.join("source");
     std::fs::create_dir(&path)?;
-    git(&path, &["init", "-q", "-b", "main"])?;
+    git(&path, &["init", "-q", "-b", "main"]);
     let mut noise = vec![0_u8; 1 << 20];
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     for number in 0..megabytes {
@@ -46,42 +53,16 @@ fn source(dir: &Path, megabytes: usize) -> anyhow::Result<PathBuf> {
         }
         std::fs::write(path.join(format!("noise-{number}")), &noise)?;
     }
-    git(&path, &["add", "."])?;
-    git(&path, &["commit", "-q", "-m", "noise"])?;
-    let tip = git(&path, &["rev-parse", "HEAD"])?;
+    git(&path, &["add", "."]);
+    git(&path, &["commit", "-q", "-m", "noise"]);
+    let tip = git(&path, &["rev-parse", "HEAD"]);
     let mut packed = "# pack-refs with: peeled fully-peeled sorted \n".to_owned();
     for number in 0..1_000 {
         writeln!(packed, "{tip} refs/tags/t{number:04}")?;
     }
     std::fs::write(path.join(".git/packed-refs"), packed)?;
-    git(&path, &["repack", "-q", "-a", "-d"])?;
+    git(&path, &["repack", "-q", "-a", "-d"]);
     Ok(path)
-}
-
-/// A child process whose process group is terminated on drop.
-struct ProcessGroup(Child);
-
-impl ProcessGroup {
-    fn start(command: &mut Command) -> anyhow::Result<Self> {
-        use std::os::unix::process::CommandExt as _;
-        let command = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .process_group(0);
-        Ok(Self(command.spawn().with_context(|| format!("failed to start {command:?}"))?))
-    }
-}
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        if let Some(group) =
-            i32::try_from(self.0.id()).ok().and_then(rustix::process::Pid::from_raw)
-        {
-            let _ = rustix::process::kill_process_group(group, rustix::process::Signal::TERM);
-        }
-        let _ = self.0.wait();
-    }
 }
 
 /// A `trued up` fleet with three replicas, and direct read access to one agent.
@@ -90,33 +71,26 @@ struct Fleet {
     agent: String,
     /// Git settings for requests to the agent: the grant and mutual TLS.
     settings: Vec<String>,
-    _running: ProcessGroup,
+    _up: LocalFleet,
 }
 
 impl Fleet {
     fn start(dir: &Path, source: &Path) -> anyhow::Result<Self> {
-        let data = dir.join("data");
-        let mut up = trued();
-        up.args(["up", "--fileservers", "3", "--listen", "127.0.0.1:0", "--data"]).arg(&data);
-        let running = ProcessGroup::start(&mut up)?;
-        let cli = |arguments: &[&str]| stdout_of(trued().arg("--data").arg(&data).args(arguments));
-        eventually("the fleet is ready", || {
-            data.join("up.json").exists() && cli(&["status"]).is_ok()
-        })?;
+        let mut up = LocalFleet::idle(&["--fileservers", "3"]);
+        up.keeps_defaults = true;
+        up.launch();
+        let data = up.data();
         let source = source.to_str().context("the path is not UTF-8")?;
-        cli(&["repo", "import", source, "--name", "noise"])?;
-        let shown: serde_json::Value =
-            serde_json::from_str(&cli(&["repo", "show", "noise", "-o", "json"])?)?;
+        up.run_ok(&["repo", "import", source, "--name", "noise"]);
+        let shown = up.json(&["repo", "show", "noise"]);
         let text = |value: &serde_json::Value| {
             value.as_str().map(ToOwned::to_owned).context("expected a string")
         };
-        let (router, name) =
-            (text(&shown["clone_url"])?, text(&shown["replicas"][0]["fileserver"])?);
+        let router = text(&shown["clone_url"])?;
+        let name = text(&shown["replicas"][0]["fileserver"])?;
         let id = shown["id"].as_i64().context("expected a number")?;
-        let fileserver: serde_json::Value =
-            serde_json::from_str(&cli(&["fileserver", "show", &name, "-o", "json"])?)?;
-        let agent_credentials: Credentials =
-            serde_json::from_slice(&std::fs::read(data.join(format!("keys/{name}.json")))?)?;
+        let fileserver = up.json(&["fileserver", "show", &name]);
+        let agent_credentials = read_credentials(&data.join("keys"), &name);
         let keys = agent_credentials.component.keys();
         let endpoint = Endpoint { name, url: text(&fileserver["url"])?, keys };
         let database = format!("sqlite:{}", data.join("trued.db").display());
@@ -140,10 +114,11 @@ impl Fleet {
             format!("http.sslCAInfo={}", certificate.display()),
         ];
         let agent = format!("{}/v1/repositories/{id}/git", endpoint.url);
-        eventually("the agent trusts the new component", || {
-            stdout_of(client(dir, &settings).args(["ls-remote", "-q", &agent])).is_ok()
-        })?;
-        Ok(Self { router, agent, settings, _running: running })
+        wait_until("the agent trusts the new component", secs(60), || {
+            let listed = stdout_of(client(dir, &settings).args(["ls-remote", "-q", &agent]));
+            listed.map(drop).map_err(|error| error.to_string())
+        });
+        Ok(Self { router, agent, settings, _up: up })
     }
 }
 
@@ -157,7 +132,7 @@ fn grant(credentials: &Credentials, id: RepositoryId, to: &Endpoint) -> anyhow::
         destination: to.clone(),
         source: None,
         epoch: None,
-        expires_at: trued_runtime::clock::now() + 86_400_000,
+        expires_at: trued_runtime::clock::now() + Duration::from_hours(24),
     };
     let key = credentials.signing_key().context("invalid signing key")?;
     Ok(format!("{GRANT_HEADER}: {}", grant.sign(&key)))
@@ -166,7 +141,7 @@ fn grant(credentials: &Credentials, id: RepositoryId, to: &Endpoint) -> anyhow::
 /// nginx in front of `git http-backend`, serving four bare repositories.
 struct Nginx {
     url: String,
-    _running: [ProcessGroup; 2],
+    _running: [Process; 2],
 }
 
 impl Nginx {
@@ -175,21 +150,27 @@ impl Nginx {
         std::fs::create_dir(&root)?;
         for name in ["read", "one", "two", "three"] {
             let to = root.join(name);
-            let (from, to) = (source.to_str().context("text")?, to.to_str().context("text")?);
-            git(dir, &["clone", "-q", "--mirror", "--no-local", from, to])?;
-            git(&root.join(name), &["config", "http.receivepack", "true"])?;
+            let from = source.to_str().context("text")?;
+            let to = to.to_str().context("text")?;
+            git(dir, &["clone", "-q", "--mirror", "--no-local", from, to]);
+            git(&root.join(name), &["config", "http.receivepack", "true"]);
         }
-        let listen = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
-        let (socket, settings) = (dir.join("fcgi.sock"), dir.join("nginx.conf"));
+        let listen = std::net::SocketAddr::from(([127, 0, 0, 1], free_port()));
+        let socket = dir.join("fcgi.sock");
+        let settings = dir.join("nginx.conf");
         std::fs::write(&settings, configuration(dir, &listen.to_string(), &socket)?)?;
         let mut wrap = Command::new("fcgiwrap");
         wrap.args(["-c", "4", "-s"]).arg(format!("unix:{}", socket.display()));
-        let wrap = ProcessGroup::start(&mut wrap)?;
-        eventually("fcgiwrap listens", || socket.exists())?;
+        let wrap = Process::start(&mut wrap);
+        wait_until("fcgiwrap listens", secs(60), || {
+            if socket.exists() { Ok(()) } else { Err(wrap.logs()) }
+        });
         let mut nginx = Command::new("/usr/sbin/nginx");
         nginx.arg("-p").arg(dir).arg("-c").arg(&settings).args(["-g", "daemon off;"]);
-        let nginx = ProcessGroup::start(&mut nginx)?;
-        eventually("nginx listens", || std::net::TcpStream::connect(listen).is_ok())?;
+        let nginx = Process::start(&mut nginx);
+        wait_until("nginx listens", secs(60), || {
+            std::net::TcpStream::connect(listen).map(drop).map_err(|_| nginx.logs())
+        });
         Ok(Self { url: format!("http://{listen}"), _running: [nginx, wrap] })
     }
 
@@ -204,7 +185,8 @@ fn configuration(dir: &Path, listen: &str, socket: &Path) -> anyhow::Result<Stri
     let user = stdout_of(Command::new("id").args(["-u", "-n"]))?;
     let group = stdout_of(Command::new("id").args(["-g", "-n"]))?;
     let user = if user == "root" { format!("user {user} {group};") } else { String::new() };
-    let (dir, socket) = (dir.display(), socket.display());
+    let dir = dir.display();
+    let socket = socket.display();
     Ok(format!(
         "{user} pid {dir}/nginx.pid; error_log {dir}/nginx.log; worker_processes 2; events {{}}
          http {{
@@ -212,9 +194,11 @@ fn configuration(dir: &Path, listen: &str, socket: &Path) -> anyhow::Result<Stri
            client_body_temp_path {dir}/t1; fastcgi_temp_path {dir}/t2; proxy_temp_path {dir}/t3;
            uwsgi_temp_path {dir}/t4; scgi_temp_path {dir}/t5;
            server {{ listen {listen}; location / {{
-             fastcgi_pass unix:{socket}; fastcgi_buffering off; fastcgi_request_buffering off; fastcgi_read_timeout 600;
+             fastcgi_pass unix:{socket}; fastcgi_buffering off; fastcgi_request_buffering off;
+             fastcgi_read_timeout 600;
              fastcgi_param SCRIPT_FILENAME {backend}; fastcgi_param GIT_PROJECT_ROOT {dir}/plain;
-             fastcgi_param GIT_HTTP_EXPORT_ALL 1; fastcgi_param PATH_INFO $uri; fastcgi_param QUERY_STRING $query_string;
+             fastcgi_param GIT_HTTP_EXPORT_ALL 1; fastcgi_param PATH_INFO $uri;
+             fastcgi_param QUERY_STRING $query_string;
              fastcgi_param REQUEST_METHOD $request_method; fastcgi_param CONTENT_TYPE $content_type;
              fastcgi_param CONTENT_LENGTH $content_length; fastcgi_param REMOTE_USER bench;
              fastcgi_param REMOTE_ADDR $remote_addr;
@@ -265,7 +249,7 @@ impl Clients<'_> {
         let durations = alternate(rounds, 3, |variant, round| {
             let message = format!("{variant} {round}");
             let commit =
-                git(&source, &["commit-tree", "HEAD^{tree}", "-p", "HEAD", "-m", &message])?;
+                git(&source, &["commit-tree", "HEAD^{tree}", "-p", "HEAD", "-m", &message]);
             let refspec = format!("{commit}:refs/heads/b{variant}-{round}");
             let to = match variant {
                 0 => std::slice::from_ref(&self.fleet.router),
@@ -341,40 +325,12 @@ fn timed(work: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<Duration> 
     Ok(start.elapsed())
 }
 
-/// Polls a condition for up to a minute.
-fn eventually(operation: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let until = Instant::now() + Duration::from_mins(1);
-    while !condition() {
-        ensure!(Instant::now() < until, "timed out after a minute waiting until {operation}");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    Ok(())
-}
-
-fn trued() -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_trued"));
-    command.env_remove("TRUED_URL").env("NO_COLOR", "1");
-    command
-}
-
 /// Builds a Git command with additional `KEY=VALUE` settings.
 fn client(dir: &Path, settings: &[String]) -> Command {
-    let mut command = Command::new("git");
+    let mut command = git_command(dir);
+    command.args(["-c", "protocol.version=2"]);
+    command.args(settings.iter().flat_map(|setting| ["-c", setting.as_str()]));
     command
-        .current_dir(dir)
-        .env("GIT_CONFIG_NOSYSTEM", "1")
-        .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        .env("GIT_TERMINAL_PROMPT", "0")
-        .env_remove("GIT_SSL_CAINFO")
-        .args(["-c", "protocol.version=2"])
-        .args(settings.iter().flat_map(|setting| ["-c", setting.as_str()]))
-        .stdin(Stdio::null());
-    command
-}
-
-fn git(dir: &Path, arguments: &[&str]) -> anyhow::Result<String> {
-    let mut command = client(dir, &[]);
-    stdout_of(command.args(["-c", "user.name=n", "-c", "user.email=e@localhost"]).args(arguments))
 }
 
 /// Runs a command and returns its stdout. The error includes its stderr.

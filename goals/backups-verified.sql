@@ -19,4 +19,5 @@ SELECT c.repository_id, c.bytes, c.verified_at, 20 AS priority,
  WHERE c.superseded_at IS NULL
    AND c.verified_at < (SELECT CASE WHEN backup_store_since > :now - :age THEN backup_store_since
                                     ELSE :now - :age END
-                          FROM fleet_settings WHERE backup_store IS NOT NULL);
+                          FROM fleet_settings
+                         WHERE backup_store IS NOT NULL);

@@ -8,8 +8,11 @@
 -- due_at; the others wait for it.
 WITH overdue AS (
   SELECT webhook, min(id) AS oldest_id, count(*) AS delayed_repositories
-    FROM push_events WHERE due_at IS NOT NULL AND created_at < :now - :after GROUP BY webhook
+    FROM push_events
+   WHERE due_at IS NOT NULL AND created_at < :now - :after
+   GROUP BY webhook
 )
 SELECT 'webhook ' || o.webhook AS key, o.delayed_repositories, e.repository, e.created_at,
        e.failures, COALESCE(e.error, 'no controller has tried to send it') AS error
-  FROM overdue o JOIN push_events e ON e.id = o.oldest_id;
+  FROM overdue o
+  JOIN push_events e ON e.id = o.oldest_id;

@@ -16,5 +16,6 @@ SELECT id AS repository_id, lfs_verified_at, lfs_verified_at AS progress, 30 AS 
   FROM repositories
  WHERE lfs_verified_at < (SELECT CASE WHEN lfs_suspect_since > :now - :age THEN lfs_suspect_since
                                       ELSE :now - :age END
-                            FROM fleet_settings WHERE lfs_store IS NOT NULL)
+                            FROM fleet_settings
+                           WHERE lfs_store IS NOT NULL)
    AND removed_at IS NULL;

@@ -13,5 +13,6 @@
 SELECT m.repository_id, m.url, m.pulled_at, COALESCE(m.pulled_at, 0) AS progress,
        CASE WHEN m.error IS NULL THEN 15 ELSE 12 END AS priority,
        COALESCE('the last pull failed: ' || m.error, 'a pull is due') AS reason
-  FROM mirrors m JOIN repositories p ON p.id = m.repository_id
+  FROM mirrors m
+  JOIN repositories p ON p.id = m.repository_id
  WHERE m.due_at <= :now AND p.removed_at IS NULL;

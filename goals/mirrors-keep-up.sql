@@ -9,5 +9,6 @@ SELECT m.repository_id, m.url, m.pulled_at,
        (:now - COALESCE(m.pulled_at, m.created_at)) / 60000 AS lag_minutes,
        CAST((:now - COALESCE(m.pulled_at, m.created_at)) / 60000 AS TEXT) || ' min behind: '
            || COALESCE(m.error, 'no pull has finished') AS reason
-  FROM mirrors m JOIN repositories p ON p.id = m.repository_id
+  FROM mirrors m
+  JOIN repositories p ON p.id = m.repository_id
  WHERE m.due_at < :now - :overdue AND p.removed_at IS NULL;

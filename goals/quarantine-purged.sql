@@ -12,7 +12,8 @@
 -- such a repository is removed. Only the oldest entry for each replica is returned.
 SELECT q.repository_id, q.fileserver_id, 10 AS priority, q.path, q.bytes, q.since,
        'quarantined: ' || q.reason AS reason
-  FROM quarantine q JOIN fileservers f ON f.id = q.fileserver_id
+  FROM quarantine q
+  JOIN fileservers f ON f.id = q.fileserver_id
  WHERE q.since < :now - :age AND f.health = 'online'
    AND q.path = (SELECT min(o.path) FROM quarantine o
                   WHERE o.repository_id = q.repository_id AND o.fileserver_id = q.fileserver_id)

@@ -7,7 +7,8 @@
 -- population: replicas
 -- reason:     its disk is full, and too few other replicas can accept a push
 SELECT r.repository_id, r.fileserver_id, 450 AS priority, r.bytes
-  FROM fileservers f CROSS JOIN replicas r
+  FROM fileservers f
+ CROSS JOIN replicas r
  WHERE f.disk_state = 'full' AND f.health = 'online' AND f.counts_for_replication
    AND r.fileserver_id = f.id AND r.in_sync AND r.state = 'live'
    AND EXISTS (SELECT 1 FROM fileservers WHERE accepts_replicas AND disk_state = 'ok')

@@ -13,7 +13,8 @@ SELECT n.repository_id, n.fileserver_id, 120 AS priority, CASE WHEN n.in_sync
        THEN 'may store unreachable objects' ELSE 'may store a leftover copy' END AS reason
   FROM (SELECT q.*, (SELECT r.in_sync AND r.state IN ('live', 'leaving') FROM replicas r
                       WHERE r.repository_id = q.repository_id AND r.fileserver_id = f.id) AS in_sync
-          FROM pending_prunes q JOIN fileservers f ON f.id = q.fileserver_id
+          FROM pending_prunes q
+          JOIN fileservers f ON f.id = q.fileserver_id
          WHERE f.health = 'online' AND f.empty_since IS NULL) n
  WHERE COALESCE(n.in_sync,
          (SELECT count(*) FROM healthy_replicas h WHERE h.repository_id = n.repository_id

@@ -1,4 +1,4 @@
-# Prerequisite checks shared by the scripts. Source this file to get `say`, `die` and `need_tools`.
+# Prerequisite checks and the build, shared by the scripts. Source this file.
 # shellcheck shell=bash
 
 say() { printf '%s: %s\n' "${0##*/}" "$*" >&2; }
@@ -56,4 +56,24 @@ need_tools() {
     IFS=. read -r _ minor _ <<<"$version"
     [ "${minor:-0}" -ge 95 ] 2>/dev/null \
         || die "cargo $version is too old; 1.95 is required. Install Rust with rustup (https://rustup.rs)"
+}
+
+# Incremental data slows down a first build. Keep it only for developers who already have some.
+skip_incremental_data() {
+    [ -n "$(ls -A "${CARGO_TARGET_DIR:-target}/debug/incremental" 2>/dev/null)" ] \
+        || export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+}
+
+# Usage: build_trued [--release]. Builds the binary and prints its path. Run it in the checkout.
+build_trued() {
+    local directory=debug
+    # `--workspace` selects the features that the tests use, so that `script/test` reuses this build.
+    local options=(--workspace)
+    if [ "${1:-}" = --release ]; then
+        directory=release options=(--release)
+    fi
+    say "building; the first build takes several minutes"
+    skip_incremental_data
+    cargo build --locked --bin trued "${options[@]}" >&2 || return
+    realpath "${CARGO_TARGET_DIR:-target}/$directory/trued"
 }

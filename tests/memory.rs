@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use std::path::Path;
+use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use trued_db::findings::{FindingMerge, MergeParams, MergeSummary};
 use trued_db::goals;
@@ -15,6 +16,7 @@ use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine};
 use trued_model::finding::Violation;
 
+/// Under `cargo test`, the tests share the process whose memory they measure.
 static SERIAL: Mutex<()> = Mutex::const_new(());
 
 /// Allowed memory growth: 64 MiB at ten million rows. It scales down so that smaller runs also
@@ -47,8 +49,8 @@ async fn evaluate(scratch: &ScratchDatabase, source: &GoalEvaluator, goal: &Goal
         repair: None,
         last_replicas: false,
         started_at: db.now().await.unwrap(),
-        lag_ms: 0,
-        backoff_ms: vec![0],
+        lag: Duration::ZERO,
+        backoff: vec![Duration::ZERO],
         stuck_after: 3,
         max_findings: i64::try_from(goal.max_rows).unwrap(),
         required_evaluations: 1,
@@ -57,7 +59,7 @@ async fn evaluate(scratch: &ScratchDatabase, source: &GoalEvaluator, goal: &Goal
     };
     let (sender, mut batches) = mpsc::channel::<Vec<Violation>>(4);
     let collect = async {
-        let mut merge = FindingMerge::begin(db, into).await.unwrap();
+        let mut merge = FindingMerge::new(db, into);
         while let Some(batch) = batches.recv().await {
             merge.add(&batch).await.unwrap();
         }
@@ -67,7 +69,7 @@ async fn evaluate(scratch: &ScratchDatabase, source: &GoalEvaluator, goal: &Goal
     if evaluated.unwrap().truncated {
         merge.mark_truncated();
     }
-    merge.finish(0).await.unwrap()
+    merge.finish(Duration::ZERO).await.unwrap()
 }
 
 /// Reads a field of `/proc/self/status`, in KiB.
@@ -78,7 +80,8 @@ fn proc_status_kib(name: &str) -> u64 {
 }
 
 async fn assert_memory_bounded(scratch: ScratchDatabase, engine: SqlEngine) {
-    let (rows, stored) = (rows(), (rows() / 20).min(500_000));
+    let stored = (rows() / 20).min(500_000);
+    let rows = rows();
     let source = GoalEvaluator::new(scratch.url()).unwrap();
     // Warm up to exclude the fixed cost of an evaluation.
     evaluate(&scratch, &source, &goal(engine, 1_000, 1_000)).await;
@@ -89,12 +92,10 @@ async fn assert_memory_bounded(scratch: ScratchDatabase, engine: SqlEngine) {
     let grown = proc_status_kib("VmHWM").saturating_sub(before);
     println!("{engine:?}: {rows} rows, {stored} stored: grew by {grown} KiB");
     let state = goals::states(scratch.database()).await.unwrap().remove(0);
-    assert_eq!(
-        (merged.returned.unsigned_abs(), merged.truncated),
-        (rows, false),
-        "the count must be exact"
-    );
-    assert_eq!((state.findings.unsigned_abs(), state.is_lower_bound), (rows, false));
+    assert_eq!(merged.returned.unsigned_abs(), rows, "the count must be exact");
+    assert!(!merged.truncated, "the count must be exact");
+    assert_eq!(state.findings.unsigned_abs(), rows);
+    assert!(!state.is_lower_bound);
     assert_eq!(merged.opened.unsigned_abs(), stored - 1_000);
     assert!(grown < limit_kib(rows), "{engine:?}: grew by {grown} KiB");
     scratch.close().await;
@@ -104,26 +105,25 @@ async fn assert_memory_bounded(scratch: ScratchDatabase, engine: SqlEngine) {
 async fn memory_is_bounded_for_huge_results() {
     let _alone = SERIAL.lock().await;
     assert_memory_bounded(ScratchDatabase::sqlite().await.unwrap(), SqlEngine::Sqlite).await;
-    if let Ok(url) = std::env::var("TRUED_TEST_POSTGRES_URL") {
-        assert_memory_bounded(ScratchDatabase::postgres(&url).await.unwrap(), SqlEngine::Postgres)
-            .await;
+    if let Some(scratch) = trued_db::testing::postgres().await {
+        assert_memory_bounded(scratch, SqlEngine::Postgres).await;
     }
 }
 
 async fn assert_count_is_lower_bound(scratch: ScratchDatabase, engine: SqlEngine) {
     let source = GoalEvaluator::new(scratch.url()).unwrap();
-    let goal = Goal { timeout: 2_000, ..goal(engine, 1_000_000_000, 700) };
+    let goal = Goal { timeout: Duration::from_secs(2), ..goal(engine, 1_000_000_000, 700) };
     let merged = evaluate(&scratch, &source, &goal).await;
-    assert_eq!((merged.truncated, merged.opened), (true, 700), "{engine:?}");
+    assert!(merged.truncated, "{engine:?}");
+    assert_eq!(merged.opened, 700, "{engine:?}");
     assert!(merged.returned > 700, "{engine:?}: only {} were counted", merged.returned);
     let state = goals::states(scratch.database()).await.unwrap().remove(0);
-    assert_eq!((state.findings, state.is_lower_bound), (merged.returned, true), "{engine:?}");
+    assert_eq!(state.findings, merged.returned, "{engine:?}");
+    assert!(state.is_lower_bound, "{engine:?}");
     let again = evaluate(&scratch, &source, &goal).await;
-    assert_eq!(
-        (again.truncated, again.opened, again.closed),
-        (true, 0, 0),
-        "{engine:?}: the findings must not change"
-    );
+    assert!(again.truncated, "{engine:?}: the findings must not change");
+    assert_eq!(again.opened, 0, "{engine:?}: the findings must not change");
+    assert_eq!(again.closed, 0, "{engine:?}: the findings must not change");
     scratch.close().await;
 }
 
@@ -133,11 +133,7 @@ async fn assert_count_is_lower_bound(scratch: ScratchDatabase, engine: SqlEngine
 async fn slow_count_is_reported_as_lower_bound() {
     let _alone = SERIAL.lock().await;
     assert_count_is_lower_bound(ScratchDatabase::sqlite().await.unwrap(), SqlEngine::Sqlite).await;
-    if let Ok(url) = std::env::var("TRUED_TEST_POSTGRES_URL") {
-        assert_count_is_lower_bound(
-            ScratchDatabase::postgres(&url).await.unwrap(),
-            SqlEngine::Postgres,
-        )
-        .await;
+    if let Some(scratch) = trued_db::testing::postgres().await {
+        assert_count_is_lower_bound(scratch, SqlEngine::Postgres).await;
     }
 }

@@ -6,6 +6,7 @@
 //! unreachable agent never responds, like a machine without power. The agents share one key, so a
 //! client needs fewer TLS handshakes than in a real fleet.
 
+use crate::synthetic_fleet;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
@@ -16,11 +17,13 @@ use axum::{Extension, Json};
 use parking_lot::RwLock;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use trued_db::{Database, fileservers, synthetic_fleet};
+use trued_db::{Database, fileservers};
+use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Fileserver;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -46,12 +49,11 @@ pub struct AgentBehaviour {
     /// Delay before each response.
     pub latency: Duration,
     /// Bytes per second of each transfer. 0 means unlimited.
-    pub bandwidth: i64,
+    pub bandwidth: u64,
     /// Failures per million operations.
     pub failures_per_million: u64,
 }
 
-/// The fake agents of a fleet.
 #[derive(Debug)]
 pub struct SimulatedAgents {
     behaviour: AgentBehaviour,
@@ -60,16 +62,18 @@ pub struct SimulatedAgents {
     unreachable: RwLock<BTreeSet<FileserverId>>,
     /// The key of every agent.
     public_key: PublicKey,
-    /// Version and digest of each agent's trusted keys. The controller resends the keys until the
-    /// agent reports the expected digest.
-    key_lists: RwLock<BTreeMap<String, (u64, String)>>,
+    /// By agent. The controller resends the keys until the agent reports the expected digest.
+    key_lists: RwLock<BTreeMap<String, KeyList>>,
+}
+
+#[derive(Debug, Clone)]
+struct KeyList {
+    version: u64,
+    digest: String,
 }
 
 /// Serves a fake agent for each fileserver of a synthetic fleet at `https://HOST:PORT/NAME` until
 /// shutdown.
-///
-/// # Errors
-/// Fails on a database error or if no port is available.
 pub async fn spawn(
     db: &Database,
     behaviour: AgentBehaviour,
@@ -99,7 +103,8 @@ pub async fn spawn(
         header_timeout: Duration::from_mins(1),
         ..ListenerSettings::default()
     };
-    let (routes, tasks) = (Arc::clone(&agents).routes(), shutdown.clone());
+    let routes = Arc::clone(&agents).routes();
+    let tasks = shutdown.clone();
     shutdown.spawn_once(async move {
         listener::serve(socket, transport, settings, routes, tasks).await;
         // Closes all connections, including those that wait for an unreachable agent.
@@ -145,24 +150,27 @@ impl SimulatedAgents {
     }
 
     /// Streams one progress line per second for the simulated transfer time, then the result.
-    fn long_operation<T: Serialize>(&self, bytes: i64, done: T) -> Response {
+    fn long_operation<T: Serialize>(&self, bytes: ByteSize, done: T) -> Response {
         let failed = self.rng.next() % 1_000_000 < self.behaviour.failures_per_million;
         let failure = || RpcError::new(RpcErrorCode::Failed, "simulated failure");
         let last = if failed { StreamMessage::Error(failure()) } else { StreamMessage::Done(done) };
-        let millis =
-            if self.behaviour.bandwidth > 0 { bytes * 1_000 / self.behaviour.bandwidth } else { 0 };
-        let (left, last) = (Duration::from_millis(millis.unsigned_abs()), encode_line(&last));
+        let millis = (bytes.as_u64() * 1_000).checked_div(self.behaviour.bandwidth).unwrap_or(0);
+        let left = Duration::from_millis(millis);
+        let last = encode_line(&last);
         let progress = encode_line(&StreamMessage::<()>::Progress(OperationProgress {
             phase: "copying".into(),
-            bytes: 0,
+            bytes: ByteSize::ZERO,
             total: bytes,
         }));
-        let lines = futures::stream::unfold(Some((left, last, progress)), async |at| {
-            let (left, last, progress) = at?;
-            tokio::time::sleep(left.min(PROGRESS_INTERVAL)).await;
-            match left.checked_sub(PROGRESS_INTERVAL).filter(|left| !left.is_zero()) {
-                None => Some((Ok::<_, std::convert::Infallible>(last), None)),
-                Some(left) => Some((Ok(progress.clone()), Some((left, last, progress)))),
+        let lines = futures::stream::unfold(Some(left), move |left| {
+            let progress = progress.clone();
+            let last = last.clone();
+            async move {
+                let left = left?;
+                tokio::time::sleep(left.min(PROGRESS_INTERVAL)).await;
+                let remaining = left.checked_sub(PROGRESS_INTERVAL).filter(|left| !left.is_zero());
+                let line = if remaining.is_some() { progress } else { last };
+                Some((Ok::<_, Infallible>(line), remaining))
             }
         });
         Body::from_stream(lines).into_response()
@@ -189,8 +197,10 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
     };
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let key_list = agents.key_lists.read().get(&name).cloned();
-    let (components_version, components_digest) =
-        key_list.unwrap_or_else(|| (0, TrustedComponents { components: Vec::new() }.digest()));
+    let key_list = key_list.unwrap_or_else(|| KeyList {
+        version: 0,
+        digest: TrustedComponents { components: Vec::new() }.digest(),
+    });
     Json(AgentStatus {
         fileserver: server.name.clone(),
         start_id: text(&server.start_id),
@@ -208,8 +218,8 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 0,
         inventory_complete: true,
-        components_digest,
-        components_version,
+        components_digest: key_list.digest,
+        components_version: key_list.version,
         quotas_digest: String::new(),
         public_key: agents.public_key,
         locks_removed: 0,
@@ -233,14 +243,14 @@ async fn put_trusted_keys(
     let Ok(list) = signed.verify(|_| vec![peer]) else {
         return StatusCode::FORBIDDEN;
     };
-    let accepted = (list.version, list.trusted.digest());
+    let accepted = KeyList { version: list.version, digest: list.trusted.digest() };
     agents.key_lists.write().insert(name, accepted);
     StatusCode::NO_CONTENT
 }
 
 /// There is no disk, so quarantining leaves nothing behind.
 async fn quarantine(_: ReplicaPath) -> Json<QuarantineResponse> {
-    Json(QuarantineResponse { path: None, bytes: 0 })
+    Json(QuarantineResponse { path: None, bytes: ByteSize::ZERO })
 }
 
 async fn inventory(State(agents): AgentsState, Path(name): Path<String>) -> Json<InventoryPage> {
@@ -278,7 +288,7 @@ async fn transfer(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Res
 
 async fn verify(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Response {
     agents.long_operation(
-        0,
+        ByteSize::ZERO,
         VerifyResponse {
             checksum: Some(fixed_checksum()),
             problem: None,
@@ -296,5 +306,8 @@ async fn verify(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Respo
 async fn repack(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Response {
     let bytes = synthetic_fleet::bytes(id);
     let message = "simulated repack".to_owned();
-    agents.long_operation(0, RepackResponse { bytes, packs: 1, loose: 0, indexed: true, message })
+    agents.long_operation(
+        ByteSize::ZERO,
+        RepackResponse { bytes, packs: 1, loose: 0, indexed: true, message },
+    )
 }

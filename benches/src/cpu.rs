@@ -4,11 +4,27 @@
 //! processes are counted, so the server must have no other users. The kernel's resolution is 10 ms,
 //! so short operations must be repeated.
 
+use crate::statistics;
 use std::time::Duration;
-use trued_db::{Database, Result, synthetic_fleet};
+use trued_db::{Database, Result};
+use trued_model::ByteSize;
 
 /// The kernel's clock tick.
 const TICK: Duration = Duration::from_millis(10);
+
+// Indexes into the result of `parse_stat`; see proc_pid_stat(5).
+const PARENT_PID: usize = 1;
+/// `utime`, followed by `stime`.
+const OWN_TICKS: usize = 11;
+/// `cutime`, followed by `cstime`.
+const REAPED_TICKS: usize = 13;
+
+#[derive(Debug, Clone, Copy)]
+pub struct CpuTimes {
+    pub process: Duration,
+    /// Zero for a database in this process, and `None` for a remote one.
+    pub server: Option<Duration>,
+}
 
 /// Reads the CPU time of this process and the database.
 #[derive(Debug, Clone, Copy)]
@@ -19,11 +35,9 @@ pub struct CpuClock {
 /// Where the database runs, relative to this process.
 #[derive(Debug, Clone, Copy)]
 enum ServerLocation {
-    /// The database runs in this process.
     InProcess,
     /// A local server, identified by the postmaster's PID.
     Local(i32),
-    /// A remote server.
     Remote,
 }
 
@@ -45,74 +59,65 @@ fn sum_ticks(fields: &[u64], at: usize) -> Duration {
 }
 
 impl CpuClock {
-    /// Determines where the database runs.
-    ///
-    /// # Errors
-    /// Fails on a database error.
     pub async fn for_database(db: &Database) -> Result<Self> {
-        let Some(backend) = synthetic_fleet::backend_pid(db).await? else {
+        let Some(backend) = statistics::backend_pid(db).await? else {
             return Ok(Self { server: ServerLocation::InProcess });
         };
-        let parent =
-            read_stat(&backend.to_string(), "postgres").and_then(|fields| fields.get(1).copied());
+        let parent = read_stat(&backend.to_string(), "postgres")
+            .and_then(|fields| fields.get(PARENT_PID).copied());
         let parent = parent.and_then(|pid| i32::try_from(pid).ok());
         Ok(Self { server: parent.map_or(ServerLocation::Remote, ServerLocation::Local) })
     }
 
-    /// Returns the CPU time of this process and of the server. The latter is `None` for a remote
-    /// server.
-    #[must_use]
-    pub fn cpu_times(self) -> (Duration, Option<Duration>) {
-        let local = read_stat("self", "").map_or(Duration::ZERO, |fields| sum_ticks(&fields, 11));
+    pub fn cpu_times(self) -> CpuTimes {
+        let process =
+            read_stat("self", "").map_or(Duration::ZERO, |fields| sum_ticks(&fields, OWN_TICKS));
         let server = match self.server {
             ServerLocation::InProcess => Some(Duration::ZERO),
             ServerLocation::Remote => None,
             ServerLocation::Local(pid) => server_cpu_time(pid),
         };
-        (local, server)
+        CpuTimes { process, server }
     }
 
     /// Combined CPU time of this process and the server.
-    #[must_use]
     pub fn total(self) -> Option<Duration> {
-        let (local, server) = self.cpu_times();
-        server.map(|server| local + server)
+        let CpuTimes { process, server } = self.cpu_times();
+        server.map(|server| process + server)
     }
 }
 
 /// CPU time of this process's running threads with the given name. Exited threads are not counted.
-#[must_use]
 pub fn thread_cpu_time(name: &str) -> Duration {
     let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten();
     let texts =
         threads.filter_map(|entry| std::fs::read_to_string(entry.ok()?.path().join("stat")).ok());
-    texts.filter_map(|text| parse_stat(&text, name)).map(|fields| sum_ticks(&fields, 11)).sum()
+    texts
+        .filter_map(|text| parse_stat(&text, name))
+        .map(|fields| sum_ticks(&fields, OWN_TICKS))
+        .sum()
 }
 
-/// Resident memory of this process, in bytes.
-#[must_use]
-pub fn resident_bytes() -> u64 {
+pub fn resident_bytes() -> ByteSize {
     read_memory_bytes("self", "VmRSS:")
 }
 
-/// Peak resident memory of this process, in bytes.
-#[must_use]
-pub fn peak_resident_bytes() -> u64 {
+pub fn peak_resident_bytes() -> ByteSize {
     read_memory_bytes("self", "VmHWM:")
 }
 
 /// Reads a size from `/proc/PID/status`, or 0 if it is missing.
-pub(crate) fn read_memory_bytes(pid: &str, key: &str) -> u64 {
+pub(crate) fn read_memory_bytes(pid: &str, key: &str) -> ByteSize {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = text.lines().find(|line| line.starts_with(key)).unwrap_or_default();
-    1_024 * line.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(0)
+    ByteSize::kib(line.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(0))
 }
 
 /// IDs of a process's running children.
 pub(crate) fn children(parent: u32) -> Vec<u32> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten();
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
-    let parent_of = |pid: u32| read_stat(&pid.to_string(), "")?.get(1).copied();
+    let parent_of = |pid: u32| read_stat(&pid.to_string(), "")?.get(PARENT_PID).copied();
     pids.filter(|pid| parent_of(*pid) == Some(u64::from(parent))).collect()
 }
 
@@ -120,18 +125,18 @@ pub(crate) fn children(parent: u32) -> Vec<u32> {
 pub(crate) fn tree_cpu_time(pid: u32) -> Duration {
     let fields = read_stat(&pid.to_string(), "").unwrap_or_default();
     let running: Duration = children(pid).into_iter().map(tree_cpu_time).sum();
-    sum_ticks(&fields, 11) + sum_ticks(&fields, 13) + running
+    sum_ticks(&fields, OWN_TICKS) + sum_ticks(&fields, REAPED_TICKS) + running
 }
 
 /// CPU time of this process and of the children that it has reaped.
 pub(crate) fn own_and_reaped_cpu_time() -> Duration {
     let fields = read_stat("self", "").unwrap_or_default();
-    sum_ticks(&fields, 11) + sum_ticks(&fields, 13)
+    sum_ticks(&fields, OWN_TICKS) + sum_ticks(&fields, REAPED_TICKS)
 }
 
 /// CPU time of the server's exited and running processes.
 fn server_cpu_time(pid: i32) -> Option<Duration> {
-    let exited = sum_ticks(&read_stat(&pid.to_string(), "postgres")?, 13);
+    let exited = sum_ticks(&read_stat(&pid.to_string(), "postgres")?, REAPED_TICKS);
     let processes = std::fs::read_dir("/proc")
         .ok()?
         .filter_map(|entry| entry.ok()?.file_name().into_string().ok());
@@ -139,7 +144,8 @@ fn server_cpu_time(pid: i32) -> Option<Duration> {
         .filter(|name| name.bytes().all(|byte| byte.is_ascii_digit()))
         .filter_map(|name| {
             let fields = read_stat(&name, "postgres")?;
-            (fields.get(1).copied() == u64::try_from(pid).ok()).then(|| sum_ticks(&fields, 11))
+            (fields.get(PARENT_PID).copied() == u64::try_from(pid).ok())
+                .then(|| sum_ticks(&fields, OWN_TICKS))
         });
     Some(exited + running.sum::<Duration>())
 }
@@ -153,7 +159,8 @@ mod tests {
         let text = "7 (a (b) c) S 1 7 7 0 -1 4194560 1 2 3 4 150 25 300 40 20 0";
         let found = parse_stat(text, "").unwrap();
         assert_eq!(found[1], 1);
-        assert_eq!((sum_ticks(&found, 11), sum_ticks(&found, 13)), (TICK * 175, TICK * 340));
+        assert_eq!(sum_ticks(&found, OWN_TICKS), TICK * 175);
+        assert_eq!(sum_ticks(&found, REAPED_TICKS), TICK * 340);
         assert!(parse_stat(text, "postgres").is_none());
     }
 }

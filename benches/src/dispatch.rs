@@ -5,62 +5,60 @@
 //! the same load.
 
 use crate::cpu::resident_bytes;
-use crate::{controller, ms};
+use crate::{controller, ms, synthetic_fleet};
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_controller::ControllerSettings;
-use trued_db::scratch::{ScratchDatabase, SyntheticBacklog};
-use trued_db::{Database, attempts, synthetic_fleet};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::backlog::SyntheticBacklog;
+use trued_db::{Database, attempts};
+use trued_model::ByteSize;
 use trued_model::attempt::{AttemptEvent, AttemptOutcome};
+use trued_notify::{AttemptNotifier, ReconcileTrigger};
 use trued_planner::{RepairSet, library};
-use trued_queue::{AttemptNotifier, ReconcileTrigger};
 
-/// Number of fileservers in the fleet.
 const FILESERVERS: i64 = 300;
 
-/// Benchmark result.
 #[derive(Debug, Clone, Serialize)]
 pub struct DispatchCost {
-    /// Open findings.
     pub open: i64,
     /// Findings due at the start of the first round.
     pub due: i64,
-    /// Number of rounds.
     pub rounds: usize,
     /// Duration of the first round.
     pub first_ms: f64,
-    /// Median round duration.
     pub median_ms: f64,
     /// 99th percentile of the round duration.
     pub p99_ms: f64,
     /// Total attempts started.
     pub started: u64,
     /// Growth of resident memory over all rounds.
-    pub memory_bytes: u64,
+    pub memory_bytes: ByteSize,
 }
 
 /// Fills an empty database and runs `rounds` dispatch rounds.
-///
-/// # Errors
-/// Fails on a database error.
 pub async fn measure(
     scratch: &ScratchDatabase,
     open: i64,
     due: i64,
     rounds: usize,
 ) -> anyhow::Result<DispatchCost> {
-    let (db, due) = (scratch.database(), due.min(open));
+    let db = scratch.database();
+    let due = due.min(open);
     SyntheticBacklog { fileservers: FILESERVERS, open, due }.fill(db).await?;
     synthetic_fleet::vacuum_and_checkpoint(db).await?;
     let goals = tempfile::tempdir()?;
-    let (notifier, trigger) = (AttemptNotifier::in_process(), ReconcileTrigger::new());
+    let notifier = AttemptNotifier::in_process();
+    let trigger = ReconcileTrigger::new();
     let repairs = Arc::new(unthrottled_repairs()?);
     let controller =
         controller(db, goals.path(), &repairs, ControllerSettings::default(), &notifier, &trigger)
             .await?;
-    let (metrics, before) = (Arc::clone(&controller.metrics), resident_bytes());
+    let metrics = Arc::clone(&controller.metrics);
+    let before = resident_bytes();
     let mut failed = None;
     let between = async || {
         if let Err(error) = finish_all(db).await {
@@ -91,7 +89,7 @@ pub async fn measure(
         first_ms: ms(first),
         median_ms: ms(percentile(50)),
         p99_ms: ms(percentile(99)),
-        started: metrics.admitted.load(Ordering::Relaxed),
+        started: metrics.enqueued.load(Ordering::Relaxed),
         memory_bytes: resident_bytes().saturating_sub(before),
     })
 }
@@ -111,11 +109,11 @@ async fn finish_all(db: &Database) -> anyhow::Result<()> {
     let done = AttemptOutcome {
         event: AttemptEvent::Succeed,
         message: "done".into(),
-        bytes: 0,
+        bytes: ByteSize::ZERO,
         blame: None,
     };
-    for attempt in attempts::claim(db, "w", 1_000, 600_000, &["replicate"]).await? {
-        attempts::finish(db, attempt.id, attempt.epoch, &done, 0).await?;
+    for attempt in attempts::claim(db, "w", 1_000, Duration::from_mins(10), &["replicate"]).await? {
+        attempts::finish(db, attempt.id, attempt.epoch, &done, Duration::ZERO).await?;
     }
     synthetic_fleet::reopen_repaired(db).await?;
     Ok(SyntheticBacklog::record_heartbeats(db).await?)

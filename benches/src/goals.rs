@@ -2,31 +2,29 @@
 //! are reset and reused, and all rows are read.
 //!
 //! Goals are evaluated shortly after the fleet's reference time, so results do not depend on its
-//! age. [`super::merge`] measures merging the rows into findings.
+//! age.
 
 use super::cpu::CpuClock;
 use super::{median, ms};
+use crate::synthetic_fleet;
 use anyhow::Context as _;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
-use trued_db::{Database, candidates, synthetic_fleet};
+use trued_db::{Database, candidates};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, builtin};
+use trued_model::Timestamp;
 use trued_model::finding::Violation;
-use trued_model::{DurationMs, Timestamp};
 
 /// Offset from the reference time. One evaluation period, so that a goal finds what became due
 /// since its last run.
-const EVALUATION_OFFSET: DurationMs = 120_000;
+const EVALUATION_OFFSET: Duration = Duration::from_mins(2);
 
-/// Cost of one goal.
 #[derive(Debug, Clone, Serialize)]
 pub struct GoalCost {
-    /// Goal name.
     pub name: String,
-    /// Median duration.
     pub median_ms: f64,
     /// Rows returned.
     pub rows: u64,
@@ -34,7 +32,6 @@ pub struct GoalCost {
     pub cpu_ms: Option<f64>,
 }
 
-/// Cost of all goals.
 #[derive(Debug, Clone, Serialize)]
 pub struct GoalCosts {
     /// Per-goal results, slowest first.
@@ -46,9 +43,6 @@ pub struct GoalCosts {
 }
 
 /// Loads the goals in `files`, or the built-in goals if it is empty.
-///
-/// # Errors
-/// Fails if a file is unreadable, is not a valid goal, or queries an external database.
 pub fn load(db: &Database, files: &[PathBuf]) -> anyhow::Result<Vec<Goal>> {
     let engine = GoalEvaluator::new(db.url())?.engine();
     if files.is_empty() {
@@ -57,22 +51,13 @@ pub fn load(db: &Database, files: &[PathBuf]) -> anyhow::Result<Vec<Goal>> {
     let read = |path: &PathBuf| {
         let text =
             std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
-        let goal = Goal::parse(path, &text, engine)?;
-        anyhow::ensure!(
-            goal.uses_fleet_database(),
-            "{} queries an external database",
-            path.display()
-        );
-        Ok(goal)
+        anyhow::Ok(Goal::parse(path, &text, engine)?)
     };
     files.iter().map(read).collect()
 }
 
 /// Evaluates each goal `rounds` times. An uncounted warm-up run loads its pages into the cache, as
 /// regular evaluation would.
-///
-/// # Errors
-/// Fails if the database has no synthetic fleet or a goal does not complete.
 pub async fn measure(db: &Database, rounds: u32, selected: &[Goal]) -> anyhow::Result<GoalCosts> {
     let now = synthetic_fleet::reference_time(db).await? + EVALUATION_OFFSET;
     let source = GoalEvaluator::new(db.url())?.with_session_reuse();
@@ -92,7 +77,7 @@ pub async fn measure(db: &Database, rounds: u32, selected: &[Goal]) -> anyhow::R
                 .await?,
         );
     }
-    goals.sort_by(|a, b| b.median_ms.total_cmp(&a.median_ms));
+    goals.sort_by(|left, right| right.median_ms.total_cmp(&left.median_ms));
     let all = || goals.iter().chain([&candidates]);
     let total = GoalCost {
         name: "total".to_owned(),
@@ -110,7 +95,8 @@ async fn measure_rounds(
     mut run_once: impl AsyncFnMut() -> anyhow::Result<u64>,
 ) -> anyhow::Result<GoalCost> {
     let before = cpu.total();
-    let (mut times, mut rows) = (Vec::new(), 0);
+    let mut times = Vec::new();
+    let mut rows = 0;
     for _ in 0..rounds.max(1) {
         let start = Instant::now();
         rows = run_once().await?;

@@ -2,16 +2,14 @@
 
 use super::goals::{self, GoalCost, GoalCosts};
 use super::meter::ratio;
+use crate::synthetic_fleet::SyntheticFleet;
 use serde::Serialize;
 use trued_db::Database;
-use trued_db::synthetic_fleet::SyntheticFleet;
 
 /// Goal costs at one fleet size.
 #[derive(Debug, Clone, Serialize)]
 pub struct FleetSizeCosts {
-    /// Number of repositories.
     pub repositories: i64,
-    /// Measured costs.
     #[serde(flatten)]
     pub costs: GoalCosts,
 }
@@ -19,7 +17,6 @@ pub struct FleetSizeCosts {
 /// One measurement across all fleet sizes.
 #[derive(Debug, Clone, Serialize)]
 pub struct CostGrowth {
-    /// Name of the measurement.
     pub name: String,
     /// Value at each size, in milliseconds.
     pub ms: Vec<f64>,
@@ -29,9 +26,6 @@ pub struct CostGrowth {
 }
 
 /// Creates a fleet of 300 fileservers in an empty database.
-///
-/// # Errors
-/// Fails on a database error.
 pub async fn create_fleet(
     db: &Database,
     repositories: i64,
@@ -49,9 +43,6 @@ pub async fn create_fleet(
 }
 
 /// Measures the built-in goals on a fleet of the given size.
-///
-/// # Errors
-/// Fails on a database error or if a goal does not complete.
 pub async fn measure(
     db: &Database,
     repositories: i64,
@@ -62,7 +53,6 @@ pub async fn measure(
 }
 
 /// Computes the growth of each goal, the candidate refresh, and the total wall and CPU time.
-#[must_use]
 pub fn summarize(sizes: &[FleetSizeCosts]) -> Vec<CostGrowth> {
     let Some(last) = sizes.last() else { return Vec::new() };
     let series = |name: &str, extract: &dyn Fn(&GoalCosts) -> Option<f64>| {

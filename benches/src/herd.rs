@@ -7,17 +7,15 @@
 pub(crate) mod client;
 pub(crate) mod fleet;
 
-use std::path::Path;
-use std::time::{Duration, Instant};
-
-use futures::future::try_join_all;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use serde::Serialize;
-
 use crate::meter::ratio;
 use crate::ms;
 use client::{Depth, FetchClient};
 use fleet::{Features, LocalFleet};
+use futures::future::try_join_all;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Serialize;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 const HERD_FETCHES: usize = 200;
 const HERD_CONCURRENCY: usize = 50;
@@ -30,7 +28,6 @@ const IDLE_SAMPLES: usize = 15;
 const LIGHT_PAUSE: Duration = Duration::from_secs(2);
 const MEMORY_FETCHES: usize = 500;
 
-/// A workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Scenario {
     /// Server CPU time of 200 identical depth-1 fetches, 50 at a time.
@@ -46,7 +43,6 @@ pub enum Scenario {
 /// One result. Its name includes the unit.
 #[derive(Debug, Serialize)]
 pub struct Measurement {
-    /// The measured quantity.
     pub name: String,
     /// The value with the measured feature enabled.
     pub on: f64,
@@ -63,9 +59,6 @@ impl Measurement {
 }
 
 /// Runs a scenario with the `trued` binary at `program`, on a copy of `repository`.
-///
-/// # Errors
-/// Fails if a fleet cannot start, the repository cannot be imported, or a fetch fails.
 pub async fn measure(
     scenario: Scenario,
     program: &Path,
@@ -85,10 +78,12 @@ pub async fn measure(
 }
 
 async fn herd(fleets: [&LocalFleet; 2]) -> anyhow::Result<Vec<Measurement>> {
-    let (mut cpu, mut elapsed) = ([0.0; 2], [0.0; 2]);
+    let mut cpu = [0.0; 2];
+    let mut elapsed = [0.0; 2];
     for (side, fleet) in fleets.into_iter().enumerate() {
         let client = fleet.client("herd", 1).await?;
-        let (before, started) = (fleet.cpu_time(), Instant::now());
+        let before = fleet.cpu_time();
+        let started = Instant::now();
         stream::iter(0..HERD_FETCHES)
             .map(|_| client.shallow_clone())
             .buffer_unordered(HERD_CONCURRENCY)
@@ -137,19 +132,26 @@ struct IsolationRun {
 impl IsolationRun {
     /// Creates both users and measures the light user's idle latency.
     async fn start(fleet: &LocalFleet) -> anyhow::Result<Self> {
-        let (heavy, light) = (fleet.client("heavy", 1).await?, fleet.client("light", 2).await?);
+        let heavy = fleet.client("heavy", 1).await?;
+        let light = fleet.client("light", 2).await?;
         // Warms the page cache and the cost model.
         heavy.uncacheable_fetch(Depth::One).await?;
         let mut idle_latencies = Vec::new();
         for _ in 0..IDLE_SAMPLES {
             idle_latencies.push(light.uncacheable_fetch(Depth::One).await?);
         }
-        let (busy_latencies, heavy_durations) = (Vec::new(), Vec::new());
-        Ok(Self { heavy, light, idle_latencies, busy_latencies, heavy_durations })
+        Ok(Self {
+            heavy,
+            light,
+            idle_latencies,
+            busy_latencies: Vec::new(),
+            heavy_durations: Vec::new(),
+        })
     }
 
     async fn round(&mut self) -> anyhow::Result<()> {
-        let (started, finished) = (Instant::now(), tokio_util::sync::CancellationToken::new());
+        let started = Instant::now();
+        let finished = tokio_util::sync::CancellationToken::new();
         let heavy = async {
             let fetches = (0..HEAVY_FETCHES).map(|_| self.heavy.uncacheable_fetch(Depth::One));
             try_join_all(fetches).await?;
@@ -213,7 +215,7 @@ async fn memory(fleet: &LocalFleet) -> anyhow::Result<Vec<Measurement>> {
         for (index, process) in before.iter().enumerate() {
             let role = if index == 0 { "router".to_owned() } else { format!("agent {index}") };
             let name = format!("memory: growth of {role}, {kind}, MiB");
-            let growth = ratio(i64::try_from(process.peak_growth())?, 1 << 20);
+            let growth = ratio(process.peak_growth().as_i64(), 1 << 20);
             results.push(Measurement::new(&name, growth, None, "on <= 100"));
         }
     }

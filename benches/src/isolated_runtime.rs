@@ -16,18 +16,12 @@ pub struct IsolatedRuntime {
 
 impl IsolatedRuntime {
     /// Starts a runtime whose threads have this name. The kernel truncates it to 15 bytes.
-    ///
-    /// # Errors
-    /// Fails if the threads cannot be created.
     pub fn new(name: &'static str) -> std::io::Result<Self> {
         let runtime = Builder::new_multi_thread().thread_name(name).enable_all().build()?;
         Ok(Self { name, handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
 
     /// Runs a future on this runtime. Tasks that it spawns run there too.
-    ///
-    /// # Errors
-    /// Fails if the future fails.
     pub async fn run<T: Send + 'static>(
         &self,
         future: impl Future<Output = anyhow::Result<T>> + Send + 'static,
@@ -36,7 +30,6 @@ impl IsolatedRuntime {
     }
 
     /// CPU time used so far.
-    #[must_use]
     pub fn cpu_time(&self) -> Duration {
         cpu::thread_cpu_time(self.name)
     }
@@ -59,10 +52,8 @@ mod tests {
 
     #[tokio::test]
     async fn cpu_time_is_attributed_to_its_runtime() {
-        let (busy, idle) = (
-            IsolatedRuntime::new("apart-busy").unwrap(),
-            IsolatedRuntime::new("apart-idle").unwrap(),
-        );
+        let busy = IsolatedRuntime::new("apart-busy").unwrap();
+        let idle = IsolatedRuntime::new("apart-idle").unwrap();
         let deadline = Instant::now() + Duration::from_mins(1);
         while busy.cpu_time() < Duration::from_millis(50) {
             assert!(

@@ -1,26 +1,23 @@
 //! Benchmarks of trued itself, run against synthetic fleets.
 //!
 //! The `trued-bench` binary ([`cli`]) runs them and prints their results. Benchmarks write only to
-//! synthetic fleets and reject a database that contains anything else. [`herd`], [`pushes`] and
-//! [`routing`] instead start real processes in a temporary directory.
+//! synthetic fleets and reject a database that contains anything else. `herd`, `pushes` and
+//! `routing` instead start real processes in a temporary directory.
 
 pub mod agents;
-pub mod attempts;
-pub mod claims;
 pub mod cli;
-pub mod cpu;
-pub mod dispatch;
-pub mod goals;
-pub mod growth;
-pub mod herd;
-pub mod isolated_runtime;
-pub mod loss;
-pub mod merge;
-pub mod meter;
-pub mod push_cost;
-pub mod pushes;
-pub mod responses;
-pub mod routing;
+mod cpu;
+mod dispatch;
+mod goals;
+mod growth;
+mod herd;
+mod isolated_runtime;
+mod loss;
+mod meter;
+mod pushes;
+mod routing;
+pub mod statistics;
+pub mod synthetic_fleet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -34,8 +31,8 @@ use trued_goals::library::GoalLibrary;
 use trued_goals::session::GoalEvaluator;
 use trued_model::grant::{Component, Credentials, Role};
 use trued_model::rng::Rng;
-use trued_planner::{RepairSet, library};
-use trued_queue::{AttemptNotifier, ReconcileTrigger};
+use trued_notify::{AttemptNotifier, ReconcileTrigger};
+use trued_planner::RepairSet;
 use trued_rpc::AgentClient;
 use trued_runtime::mtls::Identity;
 
@@ -89,28 +86,13 @@ async fn controller(
     })
 }
 
-/// The built-in repairs with their limits lifted.
-fn unlimited_repairs() -> anyhow::Result<RepairSet> {
-    let mut repairs = library::shipped()?;
-    for repair in repairs.by_name.values_mut() {
-        let throttle = &mut Arc::make_mut(repair).throttle;
-        throttle.in_flight = 10_000;
-        throttle.per_fileserver = 10_000;
-        throttle.per_rack = 10_000;
-        throttle.starts_per_minute = u32::MAX;
-    }
-    Ok(repairs)
-}
-
 /// Converts a duration to fractional milliseconds.
-#[must_use]
-pub fn ms(time: Duration) -> f64 {
+fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
 /// Returns the median, taking the upper one for an even count.
-#[must_use]
-pub fn median(mut times: Vec<Duration>) -> Duration {
+fn median(mut times: Vec<Duration>) -> Duration {
     times.sort_unstable();
     times.get(times.len() / 2).copied().unwrap_or_default()
 }

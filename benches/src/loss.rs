@@ -8,6 +8,7 @@ use super::agents::{self, AgentBehaviour, SimulatedAgents};
 use super::isolated_runtime::IsolatedRuntime;
 use super::meter::{ResourceMeter, ResourceUsage, ratio};
 use super::{agent_client, cpu, ms};
+use crate::{statistics, synthetic_fleet};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use serde::Serialize;
@@ -15,19 +16,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use trued_controller::ControllerSettings;
-use trued_db::goals::{self, EvaluationRow};
-use trued_db::{Database, Engine, fileservers, synthetic_fleet};
-use trued_goals::Goal;
-use trued_goals::builtin;
+use trued_db::{Database, Engine, fileservers, goals};
 use trued_goals::session::{GoalEvaluator, RecheckBatcher};
+use trued_goals::{Goal, builtin};
 use trued_model::finding::Subject;
 use trued_model::id::FileserverId;
+use trued_model::report::EvaluationRow;
 use trued_model::rng::Rng;
-use trued_model::{DurationMs, Timestamp};
-use trued_planner::library;
-use trued_queue::{AttemptNotifier, ReconcileTrigger};
+use trued_model::{ByteSize, Millis, Timestamp};
+use trued_notify::{AttemptNotifier, ReconcileTrigger};
+use trued_planner::{RepairSet, library};
 use trued_runtime::shutdown::Shutdown;
-use trued_runtime::telemetry::metrics::loops::LoopMetrics;
+use trued_worker::metrics::WorkerMetrics;
 use trued_worker::{ProgramRunner, Recheck, Worker};
 
 /// The goal that detects under-replication.
@@ -36,9 +36,7 @@ const GOAL: &str = "replicas-suffice";
 /// million repositories.
 const MAINTENANCE_GOALS: [&str; 3] =
     ["replicas-verified.sql", "replicas-scrubbed.sql", "replicas-packed.sql"];
-/// Polling interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 /// Time limit for the first heartbeat of all agents.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_mins(2);
@@ -46,7 +44,6 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_mins(2);
 /// does not recur for half a day.
 const FIRST_EVALUATION_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// Parameters of the loss scenario.
 #[derive(Debug, Clone)]
 pub struct LossScenario {
     /// Number of fileservers that fail, unless `racks` is set.
@@ -61,7 +58,6 @@ pub struct LossScenario {
     pub schedule: Option<cron::Schedule>,
     /// Concurrent attempts of the workers.
     pub concurrency: usize,
-    /// Behaviour of the fake agents.
     pub behaviour: AgentBehaviour,
     /// Whether repair limits are lifted.
     pub unlimited: bool,
@@ -77,12 +73,10 @@ pub struct LossEvaluation {
     /// Seconds since the start of the first evaluation.
     pub after_s: f64,
     /// Duration until the last row.
-    pub duration_ms: DurationMs,
+    pub duration_ms: Millis,
     /// Rows returned.
     pub findings: i64,
-    /// Findings opened.
     pub opened: i64,
-    /// Findings closed.
     pub closed: i64,
     /// Findings whose reason, priority or evidence changed.
     pub changed: i64,
@@ -95,7 +89,6 @@ pub struct LossEvaluation {
 pub struct ComponentCpuTime {
     /// The controller, including all `SQLite` work.
     pub controller: f64,
-    /// The worker.
     pub worker: f64,
     /// PostgreSQL, if it runs locally.
     pub database: Option<f64>,
@@ -124,12 +117,10 @@ pub struct LossReport {
     pub attempts_per_s: f64,
     /// Total resource usage per repair, or `None` if there were no repairs.
     pub per_attempt: Option<ResourceUsage>,
-    /// Total resource usage.
     pub total: ResourceUsage,
-    /// CPU time by component.
     pub cpu_by_process: ComponentCpuTime,
     /// Peak combined memory of the controller, worker and agents.
-    pub memory_bytes: u64,
+    pub memory_bytes: ByteSize,
     /// Circuit breakers that tripped.
     pub breakers: BTreeSet<String>,
     /// The goal's evaluations.
@@ -143,9 +134,6 @@ struct Runtimes {
 }
 
 /// Restores the synthetic fleet, which earlier runs may have changed, and runs the scenario.
-///
-/// # Errors
-/// Fails on a database error or if the database has no synthetic fleet.
 pub async fn run(
     db: &Database,
     scenario: &LossScenario,
@@ -163,8 +151,9 @@ pub async fn run(
         worker: IsolatedRuntime::new("bench-worker")?,
     };
     let result = async {
-        let (agents_db, behaviour, tasks) =
-            (separate_pool(db).await?, scenario.behaviour, shutdown.clone());
+        let agents_db = separate_pool(db).await?;
+        let behaviour = scenario.behaviour;
+        let tasks = shutdown.clone();
         let fake_agents = runtimes
             .agents
             .run(async move { agents::spawn(&agents_db, behaviour, &tasks).await })
@@ -198,24 +187,20 @@ async fn start_components(
     shutdown: &Shutdown,
     threads: &IsolatedRuntime,
 ) -> anyhow::Result<()> {
-    let (notifier, trigger) = (AttemptNotifier::in_process(), ReconcileTrigger::new());
-    let repairs = Arc::new(if scenario.unlimited {
-        super::unlimited_repairs()?
-    } else {
-        library::shipped()?
-    });
+    let notifier = AttemptNotifier::in_process();
+    let trigger = ReconcileTrigger::new();
+    let repairs =
+        Arc::new(if scenario.unlimited { unlimited_repairs()? } else { library::shipped()? });
     // More attempts would only wait in the queue, where every dispatch round reads them.
     let max_in_flight = u32::try_from(2 * scenario.concurrency).unwrap_or(u32::MAX).max(1);
-    let settings = ControllerSettings {
-        schedule: scenario.schedule.clone().or(ControllerSettings::default().schedule),
-        grace_period: scenario.grace_period,
-        max_in_flight: if scenario.unlimited {
-            max_in_flight
-        } else {
-            ControllerSettings::default().max_in_flight
-        },
-        ..ControllerSettings::default()
-    };
+    let mut settings = ControllerSettings::default();
+    settings.fleet.grace = scenario.grace_period;
+    if scenario.schedule.is_some() {
+        settings.goals.schedule.clone_from(&scenario.schedule);
+    }
+    if scenario.unlimited {
+        settings.dispatch.in_flight = max_in_flight;
+    }
     let controller = super::controller(db, goals, &repairs, settings, &notifier, &trigger).await?;
     let worker = Worker {
         name: "bench".into(),
@@ -223,6 +208,8 @@ async fn start_components(
             concurrency: scenario.concurrency,
             ..trued_worker::WorkerSettings::default()
         },
+        queue: trued_worker::QueueSettings::default(),
+        outbound: trued_upstream::OutboundSettings::default(),
         database: separate_pool(db).await?,
         agents: agent_client()?,
         coordinator: Arc::new(trued_replication::push::PushCoordinator::for_server(
@@ -230,6 +217,7 @@ async fn start_components(
             db.clone(),
             agent_client()?,
             trued_model::checksum::ChecksumKey { id: 1, secret: [7; 32] },
+            trued_planner::library::recovery_deadline,
             Arc::new(Rng::new(3)),
         )),
         repairs: repairs.into(),
@@ -238,7 +226,7 @@ async fn start_components(
         stores: trued_worker::Stores::default(),
         notifications: notifier,
         trigger,
-        metrics: LoopMetrics::default(),
+        metrics: WorkerMetrics::default(),
         rng: Arc::new(Rng::new(2)),
     };
     shutdown.spawn_once(controller.run(shutdown.token()));
@@ -251,6 +239,19 @@ async fn start_components(
         threads.run(spawn_worker).await?;
     }
     Ok(())
+}
+
+/// The built-in repairs with their limits lifted.
+fn unlimited_repairs() -> anyhow::Result<RepairSet> {
+    let mut repairs = library::shipped()?;
+    for repair in repairs.by_name.values_mut() {
+        let throttle = &mut Arc::make_mut(repair).throttle;
+        throttle.in_flight = 10_000;
+        throttle.per_fileserver = 10_000;
+        throttle.per_rack = 10_000;
+        throttle.starts_per_minute = u32::MAX;
+    }
+    Ok(repairs)
 }
 
 /// Rechecks findings against the built-in goals.
@@ -330,6 +331,38 @@ async fn select_failed(
     Ok(ids.into_iter().take(scenario.fileservers).collect())
 }
 
+/// What the components had used before the loss.
+struct UsageBaseline<'a> {
+    runtimes: &'a Runtimes,
+    meter: ResourceMeter,
+    worker: Duration,
+    agents: Duration,
+}
+
+impl<'a> UsageBaseline<'a> {
+    async fn start(db: &Database, runtimes: &'a Runtimes) -> anyhow::Result<Self> {
+        Ok(Self {
+            runtimes,
+            meter: ResourceMeter::start(db).await?,
+            worker: runtimes.worker.cpu_time(),
+            agents: runtimes.agents.cpu_time(),
+        })
+    }
+
+    async fn record_usage(&self, db: &Database, report: &mut LossReport) -> anyhow::Result<()> {
+        report.per_attempt =
+            (report.attempts > 0).then_some(self.meter.per_operation(db, report.attempts).await?);
+        report.total = self.meter.per_operation(db, 1).await?;
+        let worker = ms(self.runtimes.worker.cpu_time().saturating_sub(self.worker));
+        let agents = ms(self.runtimes.agents.cpu_time().saturating_sub(self.agents));
+        let controller = (report.total.cpu_ms - worker - agents).max(0.0);
+        report.cpu_by_process =
+            ComponentCpuTime { controller, worker, database: report.total.database_cpu_ms, agents };
+        report.memory_bytes = cpu::peak_resident_bytes();
+        Ok(())
+    }
+}
+
 async fn simulate_loss(
     db: &Database,
     scenario: &LossScenario,
@@ -337,15 +370,18 @@ async fn simulate_loss(
     runtimes: &Runtimes,
     log: impl Fn(&str),
 ) -> anyhow::Result<LossReport> {
-    synthetic_fleet::enable_statement_counts(db).await;
-    let (meter, before) =
-        (ResourceMeter::start(db).await?, (runtimes.worker.cpu_time(), runtimes.agents.cpu_time()));
-    let (start, failed_at) = (Instant::now(), db.now().await?);
+    statistics::enable_statement_counts(db).await;
+    let baseline = UsageBaseline::start(db, runtimes).await?;
+    let start = Instant::now();
+    let failed_at = db.now().await?;
     let ids = select_failed(db, scenario).await?;
     log(&format!("{} fileservers are now unreachable", ids.len()));
     fake_agents.set_unreachable(ids);
-    let (mut report, mut down, mut first) = (LossReport::default(), true, None);
-    let (mut poll_duration, mut last_logged) = (Duration::ZERO, Instant::now());
+    let mut report = LossReport::default();
+    let mut down = true;
+    let mut first = None;
+    let mut poll_duration = Duration::ZERO;
+    let mut last_logged = Instant::now();
     let max_rows = max_findings(db)?;
     while start.elapsed() < scenario.timeout && !is_over(&report, scenario) {
         // Limit the overhead of polling to a twentieth of the time.
@@ -377,7 +413,7 @@ async fn simulate_loss(
                 record_repairs(
                     &mut report,
                     timestamps,
-                    &synthetic_fleet::progress(db, GOAL, first).await?,
+                    &statistics::progress(db, GOAL, first).await?,
                     !down,
                 );
             }
@@ -398,18 +434,10 @@ async fn simulate_loss(
         // result.
         poll_duration = if report.backlog_s.is_some() { poll.elapsed() } else { Duration::ZERO };
     }
-    report.per_attempt =
-        (report.attempts > 0).then_some(meter.per_operation(db, report.attempts).await?);
-    report.total = meter.per_operation(db, 1).await?;
-    let worker = ms(runtimes.worker.cpu_time().saturating_sub(before.0));
-    let agents = ms(runtimes.agents.cpu_time().saturating_sub(before.1));
-    let controller = (report.total.cpu_ms - worker - agents).max(0.0);
-    report.cpu_by_process =
-        ComponentCpuTime { controller, worker, database: report.total.database_cpu_ms, agents };
-    report.memory_bytes = cpu::peak_resident_bytes();
+    baseline.record_usage(db, &mut report).await?;
     report.attempts_by_goal =
-        synthetic_fleet::successes_by_goal(db, failed_at).await?.into_iter().collect();
-    report.unsuccessful = synthetic_fleet::count_unsuccessful(db, failed_at).await?;
+        statistics::successes_by_goal(db, failed_at).await?.into_iter().collect();
+    report.unsuccessful = statistics::count_unsuccessful(db, failed_at).await?;
     Ok(report)
 }
 
@@ -437,7 +465,8 @@ struct LossTimestamps {
 
 impl LossTimestamps {
     fn seconds(self, at: Timestamp) -> f64 {
-        ratio(at - self.first, 1_000)
+        // Negative for an evaluation that started before the one that detected the loss.
+        ratio(at.as_millis() - self.first.as_millis(), 1_000)
     }
 }
 
@@ -447,7 +476,7 @@ fn record_evaluations(
     rows: Vec<EvaluationRow>,
     max_rows: i64,
 ) {
-    report.waited_s = Some(ratio(at.first - at.failed_at, 1_000));
+    report.waited_s = Some(at.first.since(at.failed_at).as_secs_f64());
     // In a flood, the most urgent findings are written, and may be repaired, before the rest.
     let opened: i64 = rows.iter().map(|row| row.opened).sum();
     let complete = rows.iter().any(|row| row.opened > 0 && opened >= row.findings.min(max_rows));
@@ -467,13 +496,14 @@ fn record_evaluations(
 fn record_repairs(
     report: &mut LossReport,
     at: LossTimestamps,
-    progress: &synthetic_fleet::RepairProgress,
+    progress: &statistics::RepairProgress,
     recovered: bool,
 ) {
     report.first_repair_s = progress.started_at.map(|started| at.seconds(started));
     report.attempts = progress.succeeded;
     if let Some(started) = progress.started_at {
-        report.attempts_per_s = 1_000.0 * ratio(progress.succeeded, at.now - started);
+        report.attempts_per_s =
+            1_000.0 * ratio(progress.succeeded, Millis::from(at.now.since(started)).0);
     }
     if progress.open == 0 && (progress.succeeded > 0 || recovered) {
         report.done_s = report.done_s.or_else(|| Some(at.seconds(at.now)));

@@ -1,17 +1,18 @@
 //! Measures resource usage per operation, from CPU time and database statistics.
 
-use super::cpu::CpuClock;
+use super::cpu::{CpuClock, CpuTimes};
 use super::ms;
+use crate::statistics;
 use serde::Serialize;
 use std::time::Duration;
-use trued_db::{Database, Result, synthetic_fleet};
+use trued_db::{Database, Result};
 
 /// Counter values at the start of a measurement.
 #[derive(Debug, Clone, Copy)]
 pub struct ResourceMeter {
     cpu: CpuClock,
-    cpu_times: (Duration, Option<Duration>),
-    counts: synthetic_fleet::DatabaseStatistics,
+    cpu_times: CpuTimes,
+    counts: statistics::DatabaseStatistics,
 }
 
 /// Resource usage per operation, including all concurrent activity.
@@ -31,41 +32,34 @@ pub struct ResourceUsage {
 
 /// Divides two integers as floats. A divisor below 1 counts as 1.
 #[allow(clippy::cast_precision_loss, reason = "only used for display")]
-#[must_use]
 pub fn ratio(numerator: i64, denominator: i64) -> f64 {
     numerator as f64 / denominator.max(1) as f64
 }
 
 impl ResourceMeter {
-    /// Starts a measurement.
-    ///
-    /// # Errors
-    /// Fails on a database error.
     pub async fn start(db: &Database) -> Result<Self> {
         let cpu = CpuClock::for_database(db).await?;
-        Ok(Self { cpu, cpu_times: cpu.cpu_times(), counts: synthetic_fleet::counts(db).await? })
+        Ok(Self { cpu, cpu_times: cpu.cpu_times(), counts: statistics::counts(db).await? })
     }
 
     /// Returns the usage since the start, divided by the number of operations.
-    ///
-    /// # Errors
-    /// Fails on a database error.
     pub async fn per_operation(&self, db: &Database, operations: i64) -> Result<ResourceUsage> {
-        let ((local, server), now) = (self.cpu.cpu_times(), synthetic_fleet::counts(db).await?);
+        let CpuTimes { process, server } = self.cpu.cpu_times();
+        let now = statistics::counts(db).await?;
         let counted = |after: Option<i64>, before: Option<i64>| {
             after.zip(before).map(|(after, before)| ratio(after - before, operations))
         };
         let time = |after: Duration, before: Duration| {
             ms(after.saturating_sub(before)) / ratio(operations.max(1), 1)
         };
-        let in_process = self.cpu_times.1 == Some(Duration::ZERO);
+        let in_process = self.cpu_times.server == Some(Duration::ZERO);
         Ok(ResourceUsage {
             transactions: counted(now.transactions, self.counts.transactions),
             statements: counted(now.statements, self.counts.statements),
             log_bytes: counted(now.log_bytes, self.counts.log_bytes),
-            cpu_ms: time(local, self.cpu_times.0),
+            cpu_ms: time(process, self.cpu_times.process),
             database_cpu_ms: server
-                .zip(self.cpu_times.1)
+                .zip(self.cpu_times.server)
                 .filter(|_| !in_process)
                 .map(|(after, before)| time(after, before)),
         })

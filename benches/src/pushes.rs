@@ -7,19 +7,17 @@ mod delay;
 mod stock;
 mod writers;
 
-use std::path::Path;
-use std::time::{Duration, Instant};
-
-use anyhow::ensure;
-use futures::future::try_join_all;
-use serde::Serialize;
-use tempfile::TempDir;
-
 use crate::herd::fleet::{LocalFleet, NAME, stdout_of};
 use crate::herd::percentile;
 use crate::{cpu, ms};
+use anyhow::ensure;
 use delay::DelayProxy;
+use futures::future::try_join_all;
+use serde::Serialize;
+use std::path::Path;
+use std::time::{Duration, Instant};
 use stock::StockServer;
+use tempfile::TempDir;
 use writers::{Remote, Writers, create_repository, git};
 
 const FILESERVERS: u8 = 3;
@@ -34,7 +32,6 @@ const MIN_SAMPLES: u32 = 3;
 /// `TMPFS_MAGIC` in statfs(2).
 const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 
-/// A workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Scenario {
     /// Rate and server CPU time of 16 writers on their own branches.
@@ -51,30 +48,33 @@ pub enum Scenario {
     Repositories,
 }
 
-/// The sizes of the workloads.
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Sizes {
     /// Pushes by 16 writers in the `writers` and `round-trip` scenarios.
-    #[arg(long, default_value_t = 320, value_parser = clap::value_parser!(u32).range(64..=100_000), value_name = "N")]
+    #[arg(long, default_value_t = 320, value_parser = clap::value_parser!(u32).range(64..=100_000))]
+    #[arg(value_name = "N")]
     pub pushes: u32,
     /// Pushes by a single writer. Latency sampling stops early after 30 seconds.
-    #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u32).range(1..=10_000), value_name = "N")]
+    #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(value_name = "N")]
     pub samples: u32,
     /// Hidden refs in the `hidden-refs` scenario.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000), value_name = "N")]
+    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000_000), value_name = "N")]
     pub hidden_refs: u32,
     /// Pushes in the `sustained` scenario.
-    #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u32).range(160..=1_000_000), value_name = "N")]
+    #[arg(long, default_value_t = 5_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(160..=1_000_000), value_name = "N")]
     pub sustained_pushes: u32,
     /// Repositories that the `repositories` scenario imports, and that it creates.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000), value_name = "N")]
+    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(value_name = "N")]
     pub repositories: u32,
 }
 
 /// One result. Its name includes the unit.
 #[derive(Debug, Serialize)]
 pub struct Figure {
-    /// The measured quantity.
     pub name: String,
     /// The value for trued.
     pub trued: f64,
@@ -124,15 +124,11 @@ impl Figure {
 }
 
 /// Returns whether the temporary directory is on tmpfs, where `fsync` costs nothing.
-#[must_use]
 pub fn data_is_in_memory() -> bool {
     rustix::fs::statfs(std::env::temp_dir()).is_ok_and(|found| found.f_type == TMPFS)
 }
 
 /// Runs a scenario with the `trued` binary at `program`.
-///
-/// # Errors
-/// Fails if a server cannot start, a push fails, or a server ends up with the wrong refs.
 pub async fn measure(
     scenario: Scenario,
     program: &Path,
@@ -178,9 +174,11 @@ fn per_second(count: u32, time: Duration) -> f64 {
 
 async fn concurrent_writers(servers: &Servers, pushes: u32) -> anyhow::Result<Vec<Figure>> {
     let per_round = pushes / ROUNDS;
-    let (total, writers) = (per_round * ROUNDS, Writers::create("writer", WRITERS, pushes)?);
+    let total = per_round * ROUNDS;
+    let writers = Writers::create("writer", WRITERS, pushes)?;
     let mut remotes = servers.remotes(&writers);
-    let (mut elapsed, mut local_cpu) = ([Duration::ZERO; 2], [Duration::ZERO; 2]);
+    let mut elapsed = [Duration::ZERO; 2];
+    let mut local_cpu = [Duration::ZERO; 2];
     let mut fleet_cpu = Duration::ZERO;
     for round in 0..ROUNDS {
         for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
@@ -212,7 +210,8 @@ async fn median_latencies<const N: usize>(
     for remote in &mut remotes {
         remote.time_pushes(1).await?;
     }
-    let (started, mut latencies) = (Instant::now(), [const { Vec::new() }; N]);
+    let started = Instant::now();
+    let mut latencies = [const { Vec::new() }; N];
     for sample in 0..samples {
         if sample >= MIN_SAMPLES && started.elapsed() > SAMPLING_TIME {
             break;
@@ -240,7 +239,8 @@ async fn hidden_refs(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figu
     let writer = Writers::create("single", 1, sizes.samples + 1)?;
     let urls = [&servers.urls[0], &servers.urls[1], &trued_url, &stock_url];
     let medians = median_latencies(urls.map(|url| writer.remote(url)), sizes.samples).await?;
-    let (few, many) = ([medians[0], medians[1]], [medians[2], medians[3]]);
+    let few = [medians[0], medians[1]];
+    let many = [medians[2], medians[3]];
     Ok(vec![
         Figure::new(&format!("hidden-refs: {FEW_REFS} refs, median ms"), few),
         Figure::new(&format!("hidden-refs: {} refs, median ms", sizes.hidden_refs), many),
@@ -280,8 +280,10 @@ async fn round_trip(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figur
 }
 
 async fn sustained(servers: &Servers, pushes: u32) -> anyhow::Result<Vec<Figure>> {
-    let (window, writers) = (pushes / 10, Writers::create("writer", WRITERS, pushes)?);
-    let (mut first, mut last) = ([0.0; 2], [0.0; 2]);
+    let window = pushes / 10;
+    let writers = Writers::create("writer", WRITERS, pushes)?;
+    let mut first = [0.0; 2];
+    let mut last = [0.0; 2];
     for (side, mut remote) in servers.remotes(&writers).into_iter().enumerate() {
         first[side] = per_second(window, remote.time_pushes(window).await?);
         remote.time_pushes(pushes - 2 * window).await?;
@@ -300,7 +302,8 @@ async fn sustained(servers: &Servers, pushes: u32) -> anyhow::Result<Vec<Figure>
 
 /// Handles one repository at a time. Stock git runs locally, without a server.
 fn repositories(fleet: &LocalFleet, count: u32) -> anyhow::Result<Vec<Figure>> {
-    let (sources, copies) = (TempDir::new()?, TempDir::new()?);
+    let sources = TempDir::new()?;
+    let copies = TempDir::new()?;
     let names: Vec<_> = (0..count).map(|number| format!("small-{number}")).collect();
     for name in &names {
         create_repository(&sources.path().join(name), 0)?;

@@ -2,20 +2,18 @@
 
 mod openssh;
 
-use std::io::{Read as _, Write as _};
-use std::path::Path;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
-
-use anyhow::{Context as _, ensure};
-use futures::future::try_join_all;
-use rustix::process::{Pid, Signal, kill_process};
-
 use crate::herd::client::FetchClient;
 use crate::herd::fleet::{LocalFleet, NAME, stdout_of};
 use crate::herd::{Measurement, percentile};
 use crate::meter::ratio;
+use anyhow::{Context as _, ensure};
+use futures::future::try_join_all;
 use openssh::{SshClient, Sshd};
+use rustix::process::{Pid, Signal, kill_process};
+use std::io::{Read as _, Write as _};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
 
 const NO_CACHE: (&str, &str) = ("TRUED_FETCH_CACHE__MAX_SIZE", "0");
 const CLONES: usize = 9;
@@ -29,7 +27,6 @@ const MAP_INTERVAL: Duration = Duration::from_millis(2);
 const HEDGES: &str = "trued_router_read_hedges_total";
 const SQL_LOOKUPS: &str = r#"trued_router_route_lookups_total{source="sql"}"#;
 
-/// A workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Scenario {
     /// Duration of a clone over SSH, compared with OpenSSH's server and stock git.
@@ -61,10 +58,6 @@ impl Inputs<'_> {
     }
 }
 
-/// Runs a scenario.
-///
-/// # Errors
-/// Fails if a fleet or `sshd` cannot start, or a request fails.
 pub async fn measure(scenario: Scenario, inputs: Inputs<'_>) -> anyhow::Result<Vec<Measurement>> {
     match scenario {
         Scenario::Clone => clone(inputs).await,
@@ -127,21 +120,22 @@ fn generate_repository(client: &SshClient, path: &Path, bytes: u64) -> anyhow::R
 async fn memory(inputs: Inputs<'_>) -> anyhow::Result<Vec<Measurement>> {
     let fleet = inputs.start(1, &[NO_CACHE]).await?;
     fleet.cli(["repo", "create", "large", "--replicas", "1"])?;
-    let (client, source) = (register_key(&fleet, "large")?, tempfile::tempdir()?);
+    let client = register_key(&fleet, "large")?;
+    let source = tempfile::tempdir()?;
     let url = fleet.repository_field("large", "/ssh_url")?;
     generate_repository(&client, source.path(), u64::from(inputs.size_mib) << 20)?;
     let router = fleet.reset_peak_memory()?.swap_remove(0);
     let growth = |operations: &str| {
         let name =
             format!("memory: growth of router, {operations} of {} MiB, MiB", inputs.size_mib);
-        let mebibytes = ratio(i64::try_from(router.peak_growth())?, 1 << 20);
-        anyhow::Ok(Measurement::new(&name, mebibytes, None, "on <= 64"))
+        let mebibytes = ratio(router.peak_growth().as_i64(), 1 << 20);
+        Measurement::new(&name, mebibytes, None, "on <= 64")
     };
     stdout_of(client.git(source.path()).args(["push", "-q", &url, "main"]))?;
-    let push = growth("push")?;
+    let push = growth("push");
     drop(source);
     client.time_clone(&url)?;
-    Ok(vec![push, growth("push and clone")?])
+    Ok(vec![push, growth("push and clone")])
 }
 
 /// Starts a listing every `interval` without waiting for responses. Returns the latencies.
@@ -194,11 +188,13 @@ async fn hedge(inputs: Inputs<'_>) -> anyhow::Result<Vec<Measurement>> {
 
 async fn map(inputs: Inputs<'_>) -> anyhow::Result<Vec<Measurement>> {
     let enabled = [("TRUED_REDIS__URL", inputs.redis_url), ("TRUED_REDIS__ROUTING_MAP", "true")];
-    let (mut lookups, mut latency) = ([0.0; 2], [0.0; 2]);
+    let mut lookups = [0.0; 2];
+    let mut latency = [0.0; 2];
     for (side, settings) in [enabled.as_slice(), &[]].into_iter().enumerate() {
         let fleet = inputs.start(1, settings).await?;
-        let (client, mut clients) = (fleet.client("map", 1).await?, Vec::new());
-        for name in (0..HOT_REPOSITORIES).map(|n| format!("hot-{n}")) {
+        let client = fleet.client("map", 1).await?;
+        let mut clients = Vec::new();
+        for name in (0..HOT_REPOSITORIES).map(|number| format!("hot-{number}")) {
             fleet.cli(["repo", "create", &name, "--replicas", "1"])?;
             clients.push(client.with_url(fleet.repository_field(&name, "/clone_url")?));
         }

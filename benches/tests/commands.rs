@@ -1,6 +1,5 @@
 //! Smoke tests for `trued-bench`. The fleets are too small for meaningful results; the tests only
-//! check that each command measures something. `responses` needs the `trued` binary, so its test is
-//! in the root package.
+//! check that each command measures something.
 
 #![allow(clippy::expect_used, reason = "tests")]
 
@@ -85,20 +84,11 @@ fn every_benchmark_reports_results() {
     );
     let own = bench(&kept, "goals --rounds 1 goals/pushes-finish.sql");
     assert_eq!(own["goals"].as_array().map(Vec::len), Some(1));
-    let merges = bench(&database, "merge --rows 200");
-    let written = [0, 1, 3].map(|row| integer(&merges, &format!("/merges/{row}/written")));
-    assert_eq!(written, [Some(200), Some(0), Some(200)]);
     let rounds = bench(&database, "dispatch --open 20,200 --due 20 --rounds 3");
     assert!(
         number(&rounds, "/dispatch/0/started") > 0.0
             && number(&rounds, "/dispatch/1/median_ms") > 0.0
     );
-    let claims = bench(&database, "claims --open 1200 --ended 1000 --turns 1");
-    assert!(number(&claims, "/claims/2/claim_ms") > 0.0);
-    let pushes = bench(&database, "push-cost --repositories 1000 --turns 1 --adds 1MiB");
-    assert!(number(&pushes, "/pushes/0/push_ms") > 0.0 && number(&pushes, "/pushes/0/bytes") > 0.0);
-    let attempts = bench(&database, "attempts --open 200 --for 5s");
-    assert!(number(&attempts, "/attempts/0/per_second") > 0.0);
 }
 
 /// A synthetic fileserver goes down and the real components re-replicate its data.

@@ -8,6 +8,7 @@ use sqlx::SqlitePool;
 use sqlx::sqlite::SqlitePoolOptions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::Duration;
 use trued_db::findings::{FindingMerge, MergeParams};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{fileservers, flows, repositories};
@@ -19,6 +20,7 @@ use trued_model::fleet::{Intent, Replica, ReplicaState};
 use trued_model::goal::SubjectKind;
 use trued_model::id::{EvaluationId, FileserverId, FindingId, RepositoryId};
 use trued_model::rng::Rng;
+use trued_model::{ByteSize, Timestamp};
 use trued_planner::Repair;
 use trued_planner::placement;
 use trued_planner::plan::plan_with_load;
@@ -31,15 +33,15 @@ const CHECKSUM: &str = "x'010101010101010101010101010101010101010101010101010101
 /// Incoming bytes and operation count per fileserver in one dispatch round.
 #[derive(Default)]
 struct DispatchRound {
-    arriving: BTreeMap<FileserverId, i64>,
+    arriving: BTreeMap<FileserverId, ByteSize>,
     busy: BTreeMap<FileserverId, u32>,
 }
 
 const MAX_CONCURRENT_MOVES: u32 = 8;
 
 impl InFlightLoad for DispatchRound {
-    fn incoming_bytes(&self, id: FileserverId) -> i64 {
-        self.arriving.get(&id).copied().unwrap_or(0)
+    fn incoming_bytes(&self, id: FileserverId) -> ByteSize {
+        self.arriving.get(&id).copied().unwrap_or_default()
     }
     fn active_attempts(&self, id: FileserverId) -> u32 {
         self.busy.get(&id).copied().unwrap_or(0)
@@ -111,7 +113,8 @@ impl Simulation {
             view.fileservers.get_mut(&FileserverId(*id)).unwrap().intent = Intent::Quiesce;
         }
         self.execute("BEGIN").await;
-        let (mut stored, mut repository) = (0, 0);
+        let mut stored = 0;
+        let mut repository = 0;
         let utilization = 35 + self.random_below(30);
         while stored < total_capacity * utilization / 100 {
             repository += 1;
@@ -156,38 +159,50 @@ impl Simulation {
 
     async fn add_fileserver(&self, id: i64, rack: i64, capacity: i64) {
         self.execute(&format!(
-            "INSERT INTO fileservers (id, name, rack_id, url, health, health_since, counts_for_replication, capacity, disk_free, seen_at)
-             VALUES ({id}, 'fs-{id:02}', {rack}, 'https://nowhere.invalid', 'online', 1, TRUE, {capacity}, {capacity}, 9000000000000)"
-        )).await;
+            r"INSERT INTO fileservers
+                     (id, name, rack_id, url, health, health_since, counts_for_replication,
+                      capacity, disk_free, seen_at)
+              VALUES ({id}, 'fs-{id:02}', {rack}, 'https://nowhere.invalid', 'online', 1, TRUE,
+                      {capacity}, {capacity}, 9000000000000)"
+        ))
+        .await;
     }
 
     /// Places three replicas. Returns false if there is not enough free space.
     async fn add_repository(&self, view: &mut FleetView, repository: i64, bytes: i64) -> bool {
-        let targets = placement::place_new_repository(view, 3, bytes, self.rng.next());
+        let size = ByteSize::from_i64(bytes);
+        let targets = placement::place_new_repository(view, 3, size, self.rng.next());
         if targets.len() < 3 {
             return false;
         }
         self.execute(&format!(
-            "INSERT INTO repositories (id, name, bytes, replication_factor, voter_count, version, checksum, checksum_key, created_at)
-             VALUES ({repository}, 'r{repository}', {bytes}, 3, 3, 1, {CHECKSUM}, 1, 1)"
-        )).await;
+            r"INSERT INTO repositories
+                     (id, name, bytes, replication_factor, voter_count, version, checksum,
+                      checksum_key, created_at)
+              VALUES ({repository}, 'r{repository}', {bytes}, 3, 3, 1, {CHECKSUM}, 1, 1)"
+        ))
+        .await;
         for target in targets {
             self.add_replica(repository, target, bytes).await;
-            let item = view.fileservers.get_mut(&target).unwrap();
-            (item.disk_used, item.disk_free) = (item.disk_used + bytes, item.disk_free - bytes);
+            let fileserver = view.fileservers.get_mut(&target).unwrap();
+            fileserver.disk_used += size;
+            fileserver.disk_free = fileserver.disk_free.saturating_sub(size);
         }
         true
     }
 
     async fn add_replica(&self, repository: i64, target: FileserverId, bytes: i64) {
         self.execute(&format!(
-            "INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync, bytes,
-                                   verified_at, state_since)
-             VALUES ({repository}, {target}, 'live', 1, {CHECKSUM}, 1, TRUE, {bytes}, 1, 1)"
-        )).await;
+            r"INSERT INTO replicas
+                     (repository_id, fileserver_id, state, version, checksum, checksum_key,
+                      in_sync, bytes, verified_at, state_since)
+              VALUES ({repository}, {target}, 'live', 1, {CHECKSUM}, 1, TRUE, {bytes}, 1, 1)"
+        ))
+        .await;
         self.execute(&format!(
-            "UPDATE fileservers SET disk_used = disk_used + {bytes}, disk_free = disk_free - \
-             {bytes} WHERE id = {target}"
+            r"UPDATE fileservers
+                 SET disk_used = disk_used + {bytes}, disk_free = disk_free - {bytes}
+               WHERE id = {target}"
         ))
         .await;
     }
@@ -195,10 +210,15 @@ impl Simulation {
     /// Deletes leaving replicas, as another goal does in production.
     async fn remove_leaving(&self) {
         self.execute(
-            "UPDATE fileservers SET disk_used = disk_used - l.bytes, disk_free = disk_free + l.bytes
-               FROM (SELECT fileserver_id, sum(bytes) AS bytes FROM replicas WHERE state = 'leaving' GROUP BY 1) l
-              WHERE l.fileserver_id = fileservers.id",
-        ).await;
+            r"UPDATE fileservers
+                 SET disk_used = disk_used - l.bytes, disk_free = disk_free + l.bytes
+                FROM (SELECT fileserver_id, sum(bytes) AS bytes
+                        FROM replicas
+                       WHERE state = 'leaving'
+                       GROUP BY 1) l
+               WHERE l.fileserver_id = fileservers.id",
+        )
+        .await;
         self.execute("DELETE FROM replicas WHERE state = 'leaving'").await;
     }
 
@@ -242,17 +262,17 @@ impl Simulation {
             repair: Some("rebalance".into()),
             last_replicas: false,
             started_at,
-            lag_ms: 0,
-            backoff_ms: vec![0],
+            lag: Duration::ZERO,
+            backoff: vec![Duration::ZERO],
             stuck_after: 12,
             max_findings: 500_000,
             required_evaluations: 1,
             breaker: None,
             step: None,
         };
-        let mut merge = FindingMerge::begin(db, into).await.unwrap();
+        let mut merge = FindingMerge::new(db, into);
         merge.add(&rows).await.unwrap();
-        merge.finish(1).await.unwrap();
+        merge.finish(Duration::from_millis(1)).await.unwrap();
         rows
     }
 
@@ -265,7 +285,8 @@ impl Simulation {
         let ids: Vec<RepositoryId> =
             rows.iter().filter_map(|row| row.subject.repository()).collect();
         let view = self.view(&ids).await;
-        let (mut round, mut done) = (DispatchRound::default(), 0);
+        let mut round = DispatchRound::default();
+        let mut done = 0;
         for (index, row) in rows.iter().enumerate() {
             let repository = row.subject.repository().unwrap();
             if dispatched.contains(&repository) {
@@ -280,7 +301,7 @@ impl Simulation {
             for end in [plan.source_id, plan.destination_id].into_iter().flatten() {
                 *round.busy.entry(end).or_insert(0) += 1;
             }
-            *round.arriving.entry(plan.destination_id.unwrap()).or_insert(0) += plan.bytes;
+            *round.arriving.entry(plan.destination_id.unwrap()).or_default() += plan.bytes;
             self.apply_move(&plan, row.subject.fileserver().unwrap(), &view).await;
             done += 1;
         }
@@ -288,7 +309,8 @@ impl Simulation {
     }
 
     async fn apply_move(&mut self, plan: &Plan, source_id: FileserverId, view: &FleetView) {
-        let (id, to) = (repository_of(plan), plan.destination_id.unwrap());
+        let id = repository_of(plan);
+        let to = plan.destination_id.unwrap();
         let before = &view.repositories[&id];
         assert!(before.replica_on(to).is_none(), "the destination already has a replica");
         let racks = |on: Vec<FileserverId>| -> usize {
@@ -307,20 +329,25 @@ impl Simulation {
             "rack diversity decreased: {live:?} to {after:?}"
         );
         assert!(after.len() >= live.len(), "the number of countable replicas decreased");
-        self.add_replica(id.0, to, plan.bytes).await;
+        let bytes = plan.bytes.as_i64();
+        self.add_replica(id.0, to, bytes).await;
         self.execute(&format!(
-            "UPDATE replicas SET state = 'leaving' WHERE repository_id = {id} \
-             AND fileserver_id = {source_id}"
+            r"UPDATE replicas
+                 SET state = 'leaving'
+               WHERE repository_id = {id} AND fileserver_id = {source_id}"
         ))
         .await;
         self.execute(&format!(
-            "INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan,
-                                          destination_id, bytes, epoch, queued_at, finished_at, message)
-             SELECT 1 + COALESCE(max(id), 0), 1, 'disks-balance', 'replica:{id}:{source_id}', {id}, 'rebalance', 'move', 1, 'succeeded',
-                    '{{}}', {to}, {bytes}, 1, 1, (SELECT now FROM clock), 'simulated' FROM attempt_history",
-            bytes = plan.bytes,
-        )).await;
-        self.moved += plan.bytes;
+            r"INSERT INTO attempt_history
+                     (id, finding_id, goal, subject, repository_id, repair, step, number, outcome,
+                      plan, destination_id, bytes, epoch, queued_at, finished_at, message)
+              SELECT 1 + COALESCE(max(id), 0), 1, 'disks-balance', 'replica:{id}:{source_id}',
+                     {id}, 'rebalance', 'move', 1, 'succeeded', '{{}}', {to}, {bytes}, 1, 1,
+                     (SELECT now FROM clock), 'simulated'
+                FROM attempt_history"
+        ))
+        .await;
+        self.moved += bytes;
     }
 
     /// Largest utilization gap, in basis points, between a disk and another that could take one of
@@ -328,18 +355,36 @@ impl Simulation {
     /// moved.
     async fn max_gap(&self) -> i64 {
         self.query_scalar(
-            "SELECT COALESCE(max(10000 * f.disk_used / f.capacity - 10000 * g.disk_used / g.capacity), 0)
-               FROM fileservers f JOIN fileservers g ON g.id <> f.id
-              WHERE EXISTS (
-                SELECT 1 FROM replicas r JOIN repositories p ON p.id = r.repository_id
-                 WHERE r.fileserver_id = f.id AND p.bytes < g.capacity / 60
-                   AND NOT EXISTS (SELECT 1 FROM replicas o WHERE o.repository_id = p.id AND o.fileserver_id = g.id)
-                   AND NOT EXISTS (SELECT 1 FROM attempt_history h
-                                    WHERE h.repository_id = p.id AND h.destination_id = f.id)
-                   AND (SELECT count(*) FROM replicas o JOIN fileservers h ON h.id = o.fileserver_id
-                         WHERE o.repository_id = p.id AND o.fileserver_id <> f.id AND h.rack_id = g.rack_id)
-                    <= (SELECT count(*) FROM replicas o JOIN fileservers h ON h.id = o.fileserver_id
-                         WHERE o.repository_id = p.id AND o.fileserver_id <> f.id AND h.rack_id = f.rack_id))",
+            r"SELECT COALESCE(max(10000 * f.disk_used / f.capacity - 10000 * g.disk_used
+                                    / g.capacity),
+                              0)
+                FROM fileservers f
+                JOIN fileservers g ON g.id <> f.id
+               WHERE EXISTS (SELECT 1
+                               FROM replicas r
+                               JOIN repositories p ON p.id = r.repository_id
+                              WHERE r.fileserver_id = f.id
+                                AND p.bytes < g.capacity / 60
+                                AND NOT EXISTS (SELECT 1
+                                                  FROM replicas o
+                                                 WHERE o.repository_id = p.id
+                                                   AND o.fileserver_id = g.id)
+                                AND NOT EXISTS (SELECT 1
+                                                  FROM attempt_history h
+                                                 WHERE h.repository_id = p.id
+                                                   AND h.destination_id = f.id)
+                                AND (SELECT count(*)
+                                       FROM replicas o
+                                       JOIN fileservers h ON h.id = o.fileserver_id
+                                      WHERE o.repository_id = p.id
+                                        AND o.fileserver_id <> f.id
+                                        AND h.rack_id = g.rack_id) <= (
+                                      SELECT count(*)
+                                        FROM replicas o
+                                        JOIN fileservers h ON h.id = o.fileserver_id
+                                       WHERE o.repository_id = p.id
+                                         AND o.fileserver_id <> f.id
+                                         AND h.rack_id = f.rack_id))",
         )
         .await
     }
@@ -372,13 +417,13 @@ fn finding(index: usize, row: &Violation) -> Finding {
         reason: row.reason.clone(),
         hints: row.hints.clone(),
         evidence: row.evidence.clone(),
-        opened_at: 0,
+        opened_at: Timestamp::EPOCH,
         opened_evaluation: EvaluationId(1),
         state: FindingState::Ready,
         deferral: None,
         tries: 0,
         ineffective: 0,
-        next_at: 0,
+        next_at: Timestamp::EPOCH,
     }
 }
 
@@ -390,15 +435,18 @@ fn spread(utilizations: &[i64]) -> i64 {
 async fn min_bytes_to_move(simulation: &Simulation) -> i64 {
     simulation
         .query_scalar(
-            "SELECT CAST(sum(max(0, disk_used - capacity * m.fill)) AS INTEGER)
-               FROM fileservers, (SELECT 1.0 * sum(disk_used) / sum(capacity) AS fill FROM fileservers) m",
+            r"SELECT CAST(sum(max(0, disk_used - capacity * m.fill)) AS INTEGER)
+                FROM fileservers,
+                     (SELECT 1.0 * sum(disk_used) / sum(capacity) AS fill
+                        FROM fileservers) m",
         )
         .await
 }
 
 /// Evaluates and dispatches until the goal returns no violations.
 async fn rebalance(simulation: &mut Simulation, seed: u64) {
-    let (initial, mut rounds) = (simulation.utilizations().await, 0);
+    let initial = simulation.utilizations().await;
+    let mut rounds = 0;
     loop {
         let rows = simulation.evaluate().await;
         if rows.is_empty() {
@@ -419,8 +467,8 @@ async fn rebalance(simulation: &mut Simulation, seed: u64) {
 async fn assert_converges(seed: u64) {
     let mut simulation = Simulation::new(seed).await;
     simulation.build().await;
-    let (initial, min_bytes_to_move) =
-        (simulation.utilizations().await, min_bytes_to_move(&simulation).await);
+    let initial = simulation.utilizations().await;
+    let min_bytes_to_move = min_bytes_to_move(&simulation).await;
     rebalance(&mut simulation, seed).await;
     let balanced = simulation.utilizations().await;
     // The rack constraint may rule out the emptiest disks. The others then share the excess, each

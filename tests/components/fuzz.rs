@@ -8,10 +8,10 @@ use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
+use trued_git::pktline::PktLineReader;
 use trued_model::fleet::ObjectFormat;
 use trued_model::rng::Rng;
 use trued_replication::push::commands::{self, RequestLimits};
-use trued_replication::push::pktline::PktLineReader;
 
 /// A parser that takes longer than this has hung. Parsing normally takes microseconds.
 const HANG_TIMEOUT: Duration = Duration::from_secs(10);
@@ -99,13 +99,16 @@ fn fuzz(parser: &str, seed_dirs: &[&str], read: fn(&[u8]) -> bool) {
     assert!(!seeds.is_empty(), "the corpus is empty");
     let seconds =
         std::env::var("TRUED_TEST_FUZZ").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
-    let seed = trued_runtime::clock::now().unsigned_abs();
+    let seed = trued_runtime::clock::now().as_millis().unsigned_abs();
     let in_progress = Arc::new(Mutex::new((Vec::new(), Instant::now())));
     let (done, results) = mpsc::channel();
     let current = Arc::clone(&in_progress);
     std::thread::spawn(move || {
-        let (rng, started, mut count) = (Rng::new(seed), Instant::now(), 0_u64);
-        let (mut corpus, mut accepted) = (seeds.clone().into_iter(), 0_u64);
+        let rng = Rng::new(seed);
+        let started = Instant::now();
+        let mut count = 0_u64;
+        let mut corpus = seeds.clone().into_iter();
+        let mut accepted = 0_u64;
         while !corpus.as_slice().is_empty() || started.elapsed() < Duration::from_secs(seconds) {
             let input = corpus.next().unwrap_or_else(|| mutate(&seeds, &rng));
             *current.lock().unwrap() = (input.clone(), Instant::now());
@@ -193,7 +196,8 @@ fn configuration() {
 fn push_command_lists() {
     fuzz("pushes", &[], |input| {
         let Some((size, input)) = input.split_first() else { return false };
-        let (size, mut accepted) = (usize::from(*size) + 1, false);
+        let size = usize::from(*size) + 1;
+        let mut accepted = false;
         let bounds = RequestLimits { commands: 20, bytes: 4_000 };
         for format in [ObjectFormat::Sha1, ObjectFormat::Sha256] {
             let pieces: Vec<_> =

@@ -11,15 +11,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use trued_db::goals_role::{self, RoleStatus};
 use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::postgres_server;
 use trued_goals::library;
 use trued_goals::session::{GoalEvaluator, RecheckBatcher};
 use trued_goals::{Goal, SqlEngine};
 
 const SECRET: [u8; 32] = [9; 32];
-
-fn server() -> Option<String> {
-    std::env::var("TRUED_TEST_POSTGRES_URL").ok().filter(|url| !url.is_empty())
-}
 
 fn goal_file(sql: &str, header: &str) -> String {
     format!("-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 2s\n{header}--\n{sql}\n")
@@ -40,7 +37,7 @@ async fn validate_as_file(source: &GoalEvaluator, sql: &str) -> Result<Goal, Str
 }
 
 async fn postgres() -> Option<(ScratchDatabase, GoalEvaluator)> {
-    let scratch = ScratchDatabase::postgres(&server()?).await.unwrap();
+    let scratch = ScratchDatabase::postgres(&postgres_server()?).await.unwrap();
     let role_status = goals_role::ensure(scratch.database(), &SECRET, None).await.unwrap();
     assert!(matches!(role_status, RoleStatus::Ready { .. }), "{role_status:?}");
     let login = goals_role::credentials(scratch.database()).await.unwrap().unwrap();
@@ -133,8 +130,9 @@ async fn unpublished_tables_are_unreadable() {
                 );
             }
         }
-        let good = "SELECT r.name AS key FROM racks r, clock, live_candidates, countable_replicas, \
-             goal_states";
+        let good = r"
+            SELECT r.name AS key
+              FROM racks r, clock, live_candidates, countable_replicas, goal_states";
         validate_as_file(&source, good).await.unwrap();
         source.collect(&unvalidated_goal(source.engine(), good), 10).await.unwrap();
     }
@@ -254,11 +252,14 @@ struct SideEffects {
 impl SideEffects {
     async fn capture(observer: &mut PgConnection) -> Self {
         let row = sqlx::query(
-            "SELECT (SELECT count(*) FROM racks), (SELECT count(*) FROM pg_class WHERE relkind = 'r'),
-                    (SELECT count(*) FROM pg_largeobject_metadata),
-                    (SELECT count(*) FROM pg_locks l JOIN pg_database d ON d.oid = l.database
-                      WHERE locktype = 'advisory' AND d.datname = current_database()),
-                    (SELECT last_value FROM racks_id_seq)",
+            r"SELECT (SELECT count(*) FROM racks),
+                     (SELECT count(*) FROM pg_class WHERE relkind = 'r'),
+                     (SELECT count(*) FROM pg_largeobject_metadata),
+                     (SELECT count(*)
+                        FROM pg_locks l
+                        JOIN pg_database d ON d.oid = l.database
+                       WHERE locktype = 'advisory' AND d.datname = current_database()),
+                     (SELECT last_value FROM racks_id_seq)",
         )
         .fetch_one(observer)
         .await
@@ -320,7 +321,9 @@ async fn sqlite_session_blocks_attacks_without_validation() {
         sqlx::query_scalar("SELECT count(*) FROM racks").fetch_one(&mut observer).await.unwrap();
     let version: i64 =
         sqlx::query_scalar("PRAGMA user_version").fetch_one(&mut observer).await.unwrap();
-    assert_eq!((racks, version, file.exists()), (1, 0, false));
+    assert_eq!(racks, 1);
+    assert_eq!(version, 0);
+    assert!(!file.exists());
 }
 
 #[tokio::test]
@@ -329,7 +332,7 @@ async fn sqlite_limits_the_memory_of_a_query() {
     let source = GoalEvaluator::new(scratch.url()).unwrap();
     let goal = |sql: &str| {
         let mut goal = unvalidated_goal(SqlEngine::Sqlite, sql);
-        goal.timeout = 60_000;
+        goal.timeout = Duration::from_mins(1);
         goal
     };
     // Each stops far below the limit, which the other tests in this process share.
@@ -343,8 +346,16 @@ async fn sqlite_limits_the_memory_of_a_query() {
         let message = source.collect(&goal(sql), 10).await.expect_err(sql).message;
         assert!(message.contains("memory limit of 512 MiB"), "{sql}: {message}");
     }
-    let valid = "WITH r (s) AS (SELECT 'a' UNION ALL SELECT printf('%s/', s || s) FROM r LIMIT 3) \
-         SELECT replace(s, 'a', 'aa') AS key FROM r";
+    let valid = r"
+        WITH r (s) AS (
+          SELECT 'a'
+           UNION ALL
+          SELECT printf('%s/', s || s)
+            FROM r
+           LIMIT 3
+        )
+        SELECT replace(s, 'a', 'aa') AS key
+          FROM r";
     let valid = validate_as_file(&source, valid).await.unwrap();
     assert_eq!(source.collect(&valid, 10).await.unwrap().0.len(), 3);
 }
@@ -352,7 +363,7 @@ async fn sqlite_limits_the_memory_of_a_query() {
 /// Runs as the main role, which may take advisory locks, in sessions that stay open.
 #[tokio::test]
 async fn advisory_locks_do_not_outlive_a_query() {
-    let Some(server) = server() else { return };
+    let Some(server) = postgres_server() else { return };
     let scratch = ScratchDatabase::postgres(&server).await.unwrap();
     let mut observer = PgConnection::connect(scratch.url()).await.unwrap();
     let source = GoalEvaluator::new(scratch.url()).unwrap().with_session_reuse();
@@ -507,7 +518,7 @@ async fn unprivileged_migrate_keeps_working_role() {
 
 #[tokio::test]
 async fn migrate_reports_missing_createrole_privilege() {
-    let Some(server) = server() else { return };
+    let Some(server) = postgres_server() else { return };
     let scratch = ScratchDatabase::postgres(&server).await.unwrap();
     let mut main = PgConnection::connect(scratch.url()).await.unwrap();
     let name = format!("trued_plain_{}", std::process::id());
@@ -533,7 +544,8 @@ async fn migrate_reports_missing_createrole_privilege() {
     let RoleStatus::Ready { role, extra_privileges: remains } = role_status else {
         panic!("{role_status:?}")
     };
-    assert_eq!((role, remains), (name.clone(), Vec::new()));
+    assert_eq!(role, name);
+    assert!(remains.is_empty(), "{remains:?}");
     assert_eq!(goals_role::credentials(scratch.database()).await.unwrap().unwrap().password, None);
     db.close().await;
     #[allow(clippy::disallowed_types, reason = "the test generates the role name")]

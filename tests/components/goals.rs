@@ -1,10 +1,11 @@
 //! Tests the built-in goals against their fixtures, and the handling of faulty goals, on both
 //! database engines.
 
-use crate::goal_support::{GoalTestDatabase, engines};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::scratch_databases;
 use trued_goals::builtin;
 use trued_goals::fixture::{self, Fixture, FixtureDatabase};
 use trued_goals::library::{self, GoalLibrary, RepairSubjects};
@@ -65,15 +66,14 @@ async fn run_fixture(
 #[tokio::test]
 async fn builtin_goals_pass_their_fixtures() {
     let mut failed = Vec::new();
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
-        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         for goal in library::builtin_goals(source.engine()).unwrap() {
             failed.extend(run_fixture(&mut scratch, &source, &goal).await);
         }
         drop(scratch);
-        tables.drop().await;
+        tables.close().await;
     }
     assert!(failed.is_empty(), "{}", failed.join("\n\n"));
 }
@@ -84,40 +84,89 @@ async fn goals_read_the_labels_of_a_fixture() {
          fileservers = [{ name = 'a', labels = { disk = 'hdd' } }, { name = 'b' }]\n\
          repositories = [{ name = 'p', on = ['a', 'b'], labels = { cold = '' } }, \
          { name = 'q', on = ['b'] }]";
-    let sql = "SELECT r.repository_id, r.fileserver_id FROM replicas r \
-         JOIN repository_labels l ON l.repository_id = r.repository_id WHERE l.key = 'cold' \
-         AND r.fileserver_id NOT IN (SELECT fileserver_id FROM fileserver_labels \
-         WHERE key = 'disk' AND value = 'hdd')";
+    let sql = r"
+        SELECT r.repository_id, r.fileserver_id
+          FROM replicas r
+          JOIN repository_labels l ON l.repository_id = r.repository_id
+         WHERE l.key = 'cold'
+           AND r.fileserver_id NOT IN (
+                 SELECT fileserver_id
+                   FROM fileserver_labels
+                  WHERE key = 'disk' AND value = 'hdd')";
     let case = Fixture::parse(Path::new("x.toml"), text).unwrap().case.remove(0);
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
-        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         let goal = goal(source.engine(), "replica", "", sql);
         // The second run fails on a duplicate key unless the first run's labels were cleared.
         for _ in 0..2 {
             assert_eq!(fixture::run(&mut scratch, &source, &goal, &case).await.unwrap(), None);
         }
         drop(scratch);
-        tables.drop().await;
+        tables.close().await;
+    }
+}
+
+#[tokio::test]
+async fn invalid_fixture_rows_are_named() {
+    let drift = "repository = 'p', fileserver = 'a'";
+    let problems = [
+        ("replica = [{}]".to_owned(), "did you mean \"replicas\"?"),
+        ("mirors = [{}]".to_owned(), "mirors: not a table that a case can fill; did you mean"),
+        (
+            "mirrors = [{ repository = 'p', pulled = 'now' }]".to_owned(),
+            "mirrors: unknown column \"pulled\"; did you mean \"pulled_at\"?",
+        ),
+        ("mirrors = [{}]".to_owned(), "mirrors: missing `repository`"),
+        (
+            "mirrors = [{ repository = 'q' }]".to_owned(),
+            "mirrors: repository: the case has no repository \"q\" (repositories: p)",
+        ),
+        (format!("quarantine = [{{ {drift}, since = '1d' }}]"), "since: \"1d\" is not a time"),
+        (format!("quarantine = [{{ {drift}, bytes = true }}]"), "bytes: expected an integer"),
+        // The engines word their constraint failures differently.
+        (format!("inventory_drift = [{{ {drift}, found = 'mising' }}]"), "found"),
+        ("attempt_history = [{ outcome = 'faild' }]".to_owned(), "outcome"),
+        (format!("adoptions = [{{ {drift} }}, {{ {drift} }}]"), "constraint"),
+    ];
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
+        let goal = goal(source.engine(), "key", "", "SELECT name AS key FROM racks");
+        for (rows, expected) in &problems {
+            let text = format!(
+                "[[case]]\nname = 'x'\nrepositories = [{{ name = 'p' }}]\n{rows}\nexpect = []"
+            );
+            let case = Fixture::parse(Path::new("x.toml"), &text).unwrap().case.remove(0);
+            let error = fixture::run(&mut scratch, &source, &goal, &case).await.unwrap_err();
+            let message = error.to_string();
+            assert!(message.starts_with("x.toml:4:"), "{rows}: {message}");
+            assert!(message.contains("case \"x\"") && message.contains(expected), "{message}");
+        }
     }
 }
 
 #[tokio::test]
 async fn fixture_mismatch_produces_diff() {
-    let tables = GoalTestDatabase::sqlite().await;
-    let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
-    let text = "[[case]]\nname = 'x'\nrepositories = [{ name = 'p', on = ['a'] }, { name = 'q', on = \
+    let tables = ScratchDatabase::sqlite().await.unwrap();
+    let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
+    let text = "[[case]]\nname = 'x'\n\
+         repositories = [{ name = 'p', on = ['a'] }, { name = 'q', on = \
          ['a', 'b', 'c'] }]\nexpect = ['q']";
     let fixture = Fixture::parse(Path::new("x.toml"), text).unwrap();
     let goal = library::builtin_goals(SqlEngine::Sqlite)
         .unwrap()
         .into_iter()
         .find(|goal| goal.name == "replicas-suffice");
-    let diff = fixture::run(&mut scratch, &tables.source(), &goal.unwrap(), &fixture.case[0])
-        .await
-        .unwrap()
-        .unwrap();
+    let diff = fixture::run(
+        &mut scratch,
+        &GoalEvaluator::new(tables.url()).unwrap(),
+        &goal.unwrap(),
+        &fixture.case[0],
+    )
+    .await
+    .unwrap()
+    .unwrap();
     assert!(
         diff.contains("- q (expected")
             && diff.contains("+ p (returned but not expected; 1 of 3 replicas; the case has "),
@@ -127,13 +176,15 @@ async fn fixture_mismatch_produces_diff() {
 
 #[tokio::test]
 async fn builtin_goal_directory_loads_without_errors() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let library = GoalLibrary::load(goals_dir(), tables.source(), repairs()).await.unwrap();
+    for tables in scratch_databases().await {
+        let library =
+            GoalLibrary::load(goals_dir(), GoalEvaluator::new(tables.url()).unwrap(), repairs())
+                .await
+                .unwrap();
         let errors: Vec<_> = library.entries().filter_map(|entry| entry.error.clone()).collect();
         assert_eq!(errors, Vec::<String>::new());
         assert_eq!(library.running().count(), builtin::FILES.len());
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
@@ -189,12 +240,14 @@ async fn invalid_edit_keeps_previous_version_and_reports_location() {
             "x.sql:7:8: pg_sleep() is not allowed",
         ),
     ];
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
+    for tables in scratch_databases().await {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.sql");
         std::fs::write(&path, valid).unwrap();
-        let mut library = GoalLibrary::load(dir.path(), tables.source(), repairs()).await.unwrap();
+        let mut library =
+            GoalLibrary::load(dir.path(), GoalEvaluator::new(tables.url()).unwrap(), repairs())
+                .await
+                .unwrap();
         let digest = library.get("x").unwrap().running.as_ref().unwrap().digest.clone();
         for (label, text, expected) in &edits {
             std::fs::write(&path, text).unwrap();
@@ -211,29 +264,34 @@ async fn invalid_edit_keeps_previous_version_and_reports_location() {
                 "{label}: {error}"
             );
             let running = entry.running.clone().unwrap();
-            assert_eq!(evaluate(&tables.source(), &running).await.unwrap(), (vec![], false));
+            assert_eq!(
+                evaluate(&GoalEvaluator::new(tables.url()).unwrap(), &running).await.unwrap(),
+                (vec![], false)
+            );
         }
         std::fs::write(&path, valid).unwrap();
         assert!(library.reload().await.unwrap());
         assert_eq!(library.get("x").unwrap().error, None);
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
 /// PostgreSQL evaluates constant expressions when it plans a query, but not when it prepares it.
 #[tokio::test]
 async fn query_that_cannot_be_planned_is_not_loaded() {
-    let Some(server) = engines().into_iter().flatten().next() else { return };
-    let tables = GoalTestDatabase::new(Some(&server)).await;
+    let Some(tables) = trued_db::testing::postgres().await else { return };
     let dir = tempfile::tempdir().unwrap();
     let sql = "SELECT name AS key FROM racks WHERE id > 1 / 0";
     let text = goal(SqlEngine::Postgres, "key", "", sql).text;
     std::fs::write(dir.path().join("x.sql"), &*text).unwrap();
-    let library = GoalLibrary::load(dir.path(), tables.source(), repairs()).await.unwrap();
+    let library =
+        GoalLibrary::load(dir.path(), GoalEvaluator::new(tables.url()).unwrap(), repairs())
+            .await
+            .unwrap();
     assert_eq!(library.inactive(), ["x"]);
     let error = library.get("x").unwrap().error.as_deref().unwrap();
     assert!(error.contains("division by zero (22012)"), "{error}");
-    tables.drop().await;
+    tables.close().await;
 }
 
 /// On both engines, the error gives the location and the engine's own message.
@@ -242,9 +300,8 @@ async fn engine_error_has_location_and_message() {
     let query = |table: &str, condition: &str| {
         format!("SELECT p.id AS repository_id\n  FROM {table} p WHERE {condition}")
     };
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
         for (sql, location, on_sqlite, on_postgres) in [
             (
                 query("repositories", "zorkmid > 3"),
@@ -306,15 +363,14 @@ async fn engine_error_has_location_and_message() {
             );
             assert!(problem.message.contains(expected), "{sql}: {problem}");
         }
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
 #[tokio::test]
 async fn unknown_column_error_has_location_and_suggestion() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
         let sql = "SELECT p.id AS repository_id, :now AS \"ä\",\n       f.rack\n  \
              FROM repositories p, fileservers f";
         let problem =
@@ -341,15 +397,14 @@ async fn unknown_column_error_has_location_and_suggestion() {
             problem.message.contains("column \"repository_id\" is text and must be a number"),
             "{problem}"
         );
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
 #[tokio::test]
 async fn slow_query_times_out_without_blocking_others() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
         let endless = goal(
             source.engine(),
             "repository",
@@ -376,32 +431,40 @@ async fn slow_query_times_out_without_blocking_others() {
         assert!(!problem.is_definition_error);
         assert!(started.elapsed() < Duration::from_millis(3_400), "{:?}", started.elapsed());
         assert!(slowest < Duration::from_secs(1), "{slowest:?}");
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
 #[tokio::test]
 async fn rows_beyond_max_rows_are_dropped() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
-        let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) \
-             SELECT i AS repository_id FROM n";
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let sql = r"
+            WITH RECURSIVE n(i) AS (
+              SELECT 1
+               UNION ALL
+              SELECT i + 1
+                FROM n
+               WHERE i < 5000
+            )
+            SELECT i AS repository_id
+              FROM n";
         let bounded = goal(source.engine(), "repository", "-- max-rows: 1200\n", sql);
         let (rows, more) = evaluate(&source, &bounded).await.unwrap();
-        assert_eq!((rows.len(), more), (1_200, true));
+        assert_eq!(rows.len(), 1_200);
+        assert!(more);
         let exact = goal(source.engine(), "repository", "-- max-rows: 5000\n", sql);
         let (rows, more) = evaluate(&source, &exact).await.unwrap();
-        assert_eq!((rows.len(), more), (5_000, false));
-        tables.drop().await;
+        assert_eq!(rows.len(), 5_000);
+        assert!(!more);
+        tables.close().await;
     }
 }
 
 #[tokio::test]
 async fn parameters_and_evidence_preserve_types() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
         let goal = goal(
             source.engine(),
             "key",
@@ -419,16 +482,15 @@ async fn parameters_and_evidence_preserve_types() {
         assert_eq!(row.evidence["age"], 604_800_000);
         assert_eq!(row.evidence["size"], 2_097_152);
         assert_eq!(row.evidence["share"], 0.25);
-        assert_eq!(row.evidence["since"], evaluated.now - 604_800_000);
-        tables.drop().await;
+        assert_eq!(row.evidence["since"], evaluated.now.as_millis() - 604_800_000);
+        tables.close().await;
     }
 }
 
 #[tokio::test]
 async fn invalid_row_error_names_row_and_column() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
         let sql = "SELECT 1 AS repository_id, 5 AS priority UNION ALL SELECT 2, 5000";
         let problem =
             evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
@@ -447,15 +509,14 @@ async fn invalid_row_error_names_row_and_column() {
             problem.message
         );
         assert!(problem.is_definition_error);
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
 #[tokio::test]
 async fn population_comes_from_counters_or_a_query() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
         for (population, expected) in
             [("", None), ("repositories", Some(0)), ("SELECT 40 + 2 AS n", Some(42))]
         {
@@ -478,15 +539,14 @@ async fn population_comes_from_counters_or_a_query() {
                 .starts_with("goals/x.sql:4:16: population: the query does not return an integer"),
             "{message}"
         );
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
 #[tokio::test]
 async fn session_is_read_only() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
         let mut goal =
             goal(source.engine(), "repository", "", "SELECT id AS repository_id FROM repositories");
         // Simulate a write that got past the tokenizer.
@@ -498,7 +558,7 @@ async fn session_is_read_only() {
         };
         let problem = evaluate(&source, &goal).await.unwrap_err();
         assert!(problem.message.to_lowercase().contains("read"), "{problem}");
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
@@ -524,12 +584,21 @@ fn is_open(path: &Path) -> bool {
 
 #[tokio::test]
 async fn cancelled_evaluation_stops_before_timeout() {
-    let tables = GoalTestDatabase::sqlite().await;
-    let source = tables.source();
-    let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
-         SELECT count(*) AS repository_id FROM n";
+    let tables = ScratchDatabase::sqlite().await.unwrap();
+    let source = GoalEvaluator::new(tables.url()).unwrap();
+    let sql = r"
+        WITH RECURSIVE n(i) AS (
+          SELECT 1
+           UNION ALL
+          SELECT i + 1
+            FROM n
+        )
+        SELECT count(*) AS repository_id
+          FROM n";
     let endless = goal(SqlEngine::Sqlite, "repository", "-- timeout: 10m\n", sql);
-    let path = Path::new(tables.url.strip_prefix("sqlite:").unwrap()).canonicalize().unwrap();
+    let path = Path::new(tables.url().strip_prefix("sqlite:").unwrap()).canonicalize().unwrap();
+    // Only the evaluation may have the file open.
+    tables.database().close().await;
     let waited =
         tokio::time::timeout(Duration::from_millis(300), evaluate(&source, &endless)).await;
     assert!(waited.is_err());
@@ -542,9 +611,9 @@ async fn cancelled_evaluation_stops_before_timeout() {
 
 #[tokio::test]
 async fn replication_goals_never_return_the_same_repository() {
-    let tables = GoalTestDatabase::sqlite().await;
-    let source = tables.source();
-    let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    let tables = ScratchDatabase::sqlite().await.unwrap();
+    let source = GoalEvaluator::new(tables.url()).unwrap();
+    let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
     let shipped = library::builtin_goals(SqlEngine::Sqlite).unwrap();
     let named = |name: &str| shipped.iter().find(|goal| goal.name == name).unwrap();
     let pair = [named("replicas-suffice"), named("racks-differ")];
@@ -570,9 +639,8 @@ async fn replication_goals_never_return_the_same_repository() {
 
 #[tokio::test]
 async fn unknown_quoted_identifier_is_an_error() {
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
         let sql = "SELECT id AS repository_id FROM repositories WHERE \"nmae\" = 'x'";
         let problem =
             source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
@@ -581,6 +649,6 @@ async fn unknown_quoted_identifier_is_an_error() {
                 && problem.message.contains("did you mean \"name\"?"),
             "{problem}"
         );
-        tables.drop().await;
+        tables.close().await;
     }
 }

@@ -7,7 +7,6 @@ mod databases;
 mod dry_runs;
 mod fuzz;
 mod goal_sandbox;
-mod goal_support;
 mod goals;
 mod push_protocol;
 mod recipes;

@@ -13,15 +13,15 @@ use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::SigningKey;
 use futures::StreamExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Output;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use trued_agent::layout::RootLayout;
 use trued_agent::{AgentOptions, Listen};
-use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry};
+use trued_db::pushes::{OpenPushRequest, PushEntry};
 use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::scratch_databases;
 use trued_db::{Database, fileservers, repositories};
 use trued_model::checksum::{ChecksumKey, RefTarget};
 use trued_model::client::Client;
@@ -34,7 +34,9 @@ use trued_model::push::{RefListing, checksum_after};
 use trued_model::rng::Rng;
 use trued_model::wire::ReplicaIdentity;
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
-use trued_queue::ReconcileTrigger;
+use trued_model::{ByteSize, Millis, Timestamp};
+use trued_notify::ReconcileTrigger;
+use trued_replication::metrics::PushMetrics;
 use trued_replication::push::{
     PushContext, PushCoordinator, PushSettings, advertise, receive_pack,
 };
@@ -42,7 +44,9 @@ use trued_replication::push_recovery::{PushRecovery, RecoveryOutcome, RecoveryTi
 use trued_router::http::responses;
 use trued_rpc::AgentClient;
 use trued_runtime::shutdown::Shutdown;
-use trued_runtime::telemetry::PushMetrics;
+use trued_testkit::agent::push::open_expired_push;
+use trued_testkit::git::git_async;
+use trued_testkit::secs;
 
 const KEY: ChecksumKey = ChecksumKey { id: 1, secret: [7; 32] };
 
@@ -88,28 +92,8 @@ struct PushFleet {
     running: JoinSet<()>,
 }
 
-async fn run(directory: &Path, arguments: &[&str]) -> Output {
-    let git = tokio::process::Command::new("git")
-        .current_dir(directory)
-        .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        .env("GIT_CONFIG_NOSYSTEM", "1")
-        .env("GIT_TERMINAL_PROMPT", "0")
-        .args([
-            "-c",
-            "user.name=n",
-            "-c",
-            "user.email=e@localhost",
-            "-c",
-            "init.defaultBranch=main",
-        ])
-        .args(arguments)
-        .kill_on_drop(true)
-        .output();
-    tokio::time::timeout(Duration::from_mins(2), git).await.expect("git timed out").unwrap()
-}
-
 async fn git(directory: &Path, arguments: &[&str]) -> String {
-    let output = run(directory, arguments).await;
+    let output = git_async(directory, arguments, secs(120)).await;
     assert!(
         output.status.success(),
         "git {arguments:?}: {}",
@@ -140,14 +124,16 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         .with_max_level(tracing::Level::INFO)
         .try_init();
     let directory = tempfile::tempdir().unwrap();
-    let (mut running, mut agents) = (JoinSet::new(), Vec::new());
+    let mut running = JoinSet::new();
+    let mut agents = Vec::new();
     let db = scratch.database().clone();
     let work = directory.path().join("work");
     std::fs::create_dir(&work).unwrap();
     git(&work, &["init", "-q", "."]).await;
     git(&work, &["commit", "-q", "--allow-empty", "-m", "first"]).await;
     for number in 1..=agent_count {
-        let (name, rack) = (format!("fs-{number}"), format!("rack-{number}"));
+        let name = format!("fs-{number}");
+        let rack = format!("rack-{number}");
         let root = directory.path().join(&name);
         let (url, stop) = agent(&mut running, &name, &root).await;
         let id = fileservers::add(&db, &name, &rack, &url, &component(&name, Role::Agent))
@@ -157,8 +143,8 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         let verdict = fileservers::HealthAssessment {
             id,
             health,
-            health_since: 1,
-            offline_ms: 0,
+            health_since: Timestamp::from_millis(1),
+            offline_ms: Millis::ZERO,
             counts: true,
             empty_since: None,
         };
@@ -177,10 +163,16 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
     }
     let ids: Vec<_> = agents.iter().map(|test_agent| test_agent.id).collect();
     let replication_factor = u32::try_from(agent_count).unwrap();
-    let import =
-        repositories::plan_import(&db, "a/b", ObjectFormat::Sha1, replication_factor, 10, &ids)
-            .await
-            .unwrap();
+    let import = repositories::plan_import(
+        &db,
+        "a/b",
+        ObjectFormat::Sha1,
+        replication_factor,
+        ByteSize::new(10),
+        &ids,
+    )
+    .await
+    .unwrap();
     for test_agent in &agents {
         let replica_path = RootLayout::new(&test_agent.root).repository(import.id);
         std::fs::create_dir_all(replica_path.parent().unwrap()).unwrap();
@@ -207,7 +199,7 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         )
         .await;
     let (checksum, _) = listed.unwrap();
-    let holders: Vec<_> = ids.iter().map(|id| (*id, 100)).collect();
+    let holders: Vec<_> = ids.iter().map(|id| (*id, ByteSize::new(100))).collect();
     let repository =
         repositories::finish_import(&db, import.id, &checksum, &holders).await.unwrap();
     let coordinator = Arc::new(PushCoordinator {
@@ -220,6 +212,7 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
             ..PushSettings::default()
         },
         pre_receive_hook: None,
+        recovery_deadline: trued_planner::library::recovery_deadline,
         reconcile_trigger: ReconcileTrigger::new(),
         health_tracker: OnceLock::new(),
         queues: trued_replication::push::PushQueues::default(),
@@ -309,10 +302,13 @@ impl PushFleet {
     }
 
     async fn listing(&self, number: usize) -> RefListing {
-        let (to, timeout) = (&self.agents[number].endpoint, Duration::from_secs(20));
-        let (format, all) = (ObjectFormat::Sha1, RefSelection::visible(HiddenRefs::default()));
-        let (agents, id, client) =
-            (&self.coordinator.agents, self.repository.id, Client::default());
+        let to = &self.agents[number].endpoint;
+        let timeout = Duration::from_secs(20);
+        let format = ObjectFormat::Sha1;
+        let all = RefSelection::visible(HiddenRefs::default());
+        let agents = &self.coordinator.agents;
+        let id = self.repository.id;
+        let client = Client::default();
         let (checksum, listing) =
             agents.select_refs(to, id, format, &client, &all, timeout).await.unwrap();
         assert_eq!(checksum, listing.checksum(&KEY, format), "the agent's checksum is current");
@@ -338,7 +334,7 @@ impl PushFleet {
 
     async fn push(&self, arguments: &[&str]) -> (bool, String) {
         let all: Vec<&str> = ["push"].into_iter().chain(arguments.iter().copied()).collect();
-        let output = run(&self.work(), &all).await;
+        let output = git_async(&self.work(), &all, secs(120)).await;
         (output.status.success(), String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
@@ -361,17 +357,9 @@ impl PushFleet {
     }
 }
 
-async fn test_databases() -> Vec<ScratchDatabase> {
-    let mut all = vec![ScratchDatabase::sqlite().await.unwrap()];
-    if let Some(url) = std::env::var("TRUED_TEST_POSTGRES_URL").ok().filter(|url| !url.is_empty()) {
-        all.push(ScratchDatabase::postgres(&url).await.unwrap());
-    }
-    all
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn push_reaches_every_replica() {
-    for scratch in test_databases().await {
+    for scratch in scratch_databases().await {
         let fleet = fleet(scratch, 3).await;
         let url = fleet.url.clone();
         let first = fleet.commit("one").await;
@@ -412,7 +400,7 @@ async fn push_reaches_every_replica() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn push_of_many_refs_is_consistent() {
-    for scratch in test_databases().await {
+    for scratch in scratch_databases().await {
         let fleet = fleet(scratch, 3).await;
         let work = fleet.work();
         let oid = fleet.commit("one").await;
@@ -434,7 +422,7 @@ async fn push_of_many_refs_is_consistent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn push_survives_one_agent_down_but_not_two() {
-    for scratch in test_databases().await {
+    for scratch in scratch_databases().await {
         let fleet = fleet(scratch, 3).await;
         fleet.agents[2].stop.cancel();
         let reachable = || {
@@ -467,7 +455,7 @@ async fn push_survives_one_agent_down_but_not_two() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn in_doubt_push_is_recovered_from_voters() {
-    for scratch in test_databases().await {
+    for scratch in scratch_databases().await {
         let fleet = fleet(scratch, 3).await;
         let before = fleet.current_repository().await;
         let main = RefName(b"refs/heads/main".to_vec());
@@ -483,11 +471,12 @@ async fn in_doubt_push_is_recovered_from_voters() {
             batched: &[],
             new: checksum_after(&KEY, &before.checksum.unwrap(), &commands).unwrap(),
             ready: &ready,
-            lease_ms: -1,
+            lease: Duration::ZERO,
             min_epoch: 0,
         };
-        assert!(matches!(pushes::open(fleet.db(), &request).await.unwrap(), OpenOutcome::Open(_)));
-        let (database, agents) = (fleet.db(), &fleet.coordinator.agents);
+        open_expired_push(fleet.db(), &request).await;
+        let database = fleet.db();
+        let agents = &fleet.coordinator.agents;
         let recovery = PushRecovery {
             database,
             agents,
@@ -500,7 +489,7 @@ async fn in_doubt_push_is_recovered_from_voters() {
         // Apply the update to one voter with Git, as its agent would have.
         let Some(RefTarget::Object(oid)) = &commands[0].new else { panic!() };
         let request = OpenPushRequest { base_version: before.version + 1, ..request };
-        assert!(matches!(pushes::open(fleet.db(), &request).await.unwrap(), OpenOutcome::Open(_)));
+        open_expired_push(fleet.db(), &request).await;
         git(&fleet.replica_path(1), &["update-ref", "refs/heads/y", oid]).await;
         assert_eq!(recovery.recover(before.id, None).await.unwrap(), RecoveryOutcome::Committed);
         fleet.assert_healthy().await;
@@ -514,7 +503,7 @@ async fn in_doubt_push_is_recovered_from_voters() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_pack_is_rejected_without_side_effects() {
-    for scratch in test_databases().await {
+    for scratch in scratch_databases().await {
         let fleet = fleet(scratch, 3).await;
         let oid = "b".repeat(40);
         let mut text = format!("{} {oid} refs/heads/x\0report-status", "0".repeat(40));

@@ -2,10 +2,11 @@
 //! its fixture, and each recipe must load, run and return the documented subjects. Also tests
 //! the goal in `docs/how-to/handle-a-hot-repository.md`.
 
-use crate::goal_support::{GoalTestDatabase, engines};
 use std::ops::Range;
 use std::path::Path;
-use trued_goals::fixture::{self, Expected, Fixture, FixtureCase, FixtureDatabase, TrafficRow};
+use trued_db::testing::scratch_databases;
+use trued_goals::fixture::{self, Expected, Fixture, FixtureCase, FixtureDatabase};
+use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine, library};
 use trued_model::goal::SubjectKind;
 
@@ -45,12 +46,12 @@ fn documented_subjects(line: &str) -> Vec<Expected> {
 
 #[tokio::test]
 async fn first_example_passes_its_fixture() {
-    let (first, fixture) = (&blocks("sql")[0], cases(&blocks("toml")[0].text));
+    let first = &blocks("sql")[0];
+    let fixture = cases(&blocks("toml")[0].text);
     assert!(fixture.iter().any(|case| case.expect.is_empty()) && fixture.len() > 1);
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
-        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         let goal = goal(&first.text, source.engine());
         source.check(&goal).await.unwrap();
         for case in &fixture {
@@ -58,18 +59,13 @@ async fn first_example_passes_its_fixture() {
             assert_eq!(diff, None, "{} on {:?}", case.name, source.engine());
         }
         drop(scratch);
-        tables.drop().await;
+        tables.close().await;
     }
 }
 
 #[tokio::test]
 async fn recipes_return_documented_subjects() {
-    // Skip the goal that queries an external forge database.
-    let recipes: Vec<CodeBlock> = blocks("sql")
-        .into_iter()
-        .skip(1)
-        .filter(|block| !block.text.contains("-- database:"))
-        .collect();
+    let recipes: Vec<CodeBlock> = blocks("sql").into_iter().skip(1).collect();
     assert_eq!(recipes.len(), 19, "the page should have nineteen recipes");
     assert_eq!(
         PAGE.matches("\n### ").count(),
@@ -80,10 +76,9 @@ async fn recipes_return_documented_subjects() {
     let known = trued_planner::library::shipped().unwrap();
     let known = known.subjects();
     let mut failed = Vec::new();
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
-        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         for recipe in &recipes {
             let goal = goal(&recipe.text, source.engine());
             library::check(&goal.path, &recipe.text, &source, &known).await.unwrap();
@@ -94,7 +89,7 @@ async fn recipes_return_documented_subjects() {
             }
         }
         drop(scratch);
-        tables.drop().await;
+        tables.close().await;
     }
     assert!(failed.is_empty(), "{}", failed.join("\n\n"));
 }
@@ -128,6 +123,18 @@ fn load_case(
         let reason = format!("replication factor {factor}, but the load calls for {desired}");
         format!("{{ subject = 'hot', reason = '{reason}' }}")
     });
+    let mut traffic = Vec::new();
+    for (minutes, cores) in load {
+        for minute in minutes.clone() {
+            traffic.extend(["fs0", "fs1"].map(|fileserver| {
+                format!(
+                    "{{ minute = '{minute}m ago', fileserver = '{fileserver}', \
+                     dimension = 'repository', repository = 'hot', cpu_ms = '{cores}m' }}"
+                )
+            }));
+        }
+    }
+    let traffic = traffic.join(", ");
     let text = format!(
         "[[case]]
          name = 'factor {factor} on {fileservers} fileservers under {load:?}'
@@ -136,22 +143,11 @@ fn load_case(
            {{ name = 'hot', replication_factor = {factor}, labels = {{ replicas = 'auto' }} }},
            {{ name = 'manual', replication_factor = 5 }},
          ]
+         traffic_minutes = [{traffic}]
          expect = [{expect}]",
         names.join(", ")
     );
-    let mut case = cases(&text).remove(0);
-    for (minutes, cores) in load {
-        for minute in minutes.clone() {
-            case.traffic.extend(["fs0", "fs1"].map(|fileserver| TrafficRow {
-                fileserver: Some(fileserver.to_owned()),
-                repository: Some("hot".to_owned()),
-                age: Some(format!("{minute}m")),
-                cpu_ms: cores * 60_000,
-                ..TrafficRow::default()
-            }));
-        }
-    }
-    case
+    cases(&text).remove(0)
 }
 
 #[tokio::test]
@@ -175,10 +171,9 @@ async fn replication_factor_follows_load_and_converges() {
     ];
     let known = trued_planner::library::shipped().unwrap();
     let known = known.subjects();
-    for server in engines() {
-        let tables = GoalTestDatabase::new(server.as_deref()).await;
-        let source = tables.source();
-        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         let goal = goal(text, source.engine());
         library::check(&goal.path, text, &source, &known).await.unwrap();
         for (fileservers, factor, load, desired) in &scenarios {
@@ -191,6 +186,6 @@ async fn replication_factor_follows_load_and_converges() {
             }
         }
         drop(scratch);
-        tables.drop().await;
+        tables.close().await;
     }
 }

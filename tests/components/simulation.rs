@@ -1,10 +1,10 @@
 //! Deterministic in-memory simulation of a fleet, with a manual clock and seeded agent, worker and
 //! disk failures.
 //!
-//! Failure detection, health verdicts, admission, planning and removal safety checks use production
-//! code. Disks, leases and the database's compare-and-set are simulated. Thousands of seeds run in
-//! seconds. A failure prints its seed; set `TRUED_TEST_SEED` to reproduce it. To validate the
-//! invariants, disabling any one safety rule must violate one within 200 seeds.
+//! Failure detection, health verdicts, scheduling, planning and removal safety checks use
+//! production code. Disks, leases and the database's compare-and-set are simulated. Thousands of
+//! seeds run in seconds. A failure prints its seed; set `TRUED_TEST_SEED` to reproduce it. To
+//! validate the invariants, disabling any one safety rule must violate one within 200 seeds.
 
 mod rows;
 mod rules;
@@ -58,8 +58,11 @@ fn env_number(name: &str) -> Option<u64> {
 #[test]
 fn invariants_hold_and_fleet_recovers() {
     let single_seed = env_number("TRUED_TEST_SEED");
-    let seed_count = env_number("TRUED_TEST_SEEDS")
-        .unwrap_or(if trued_runtime::testing::is_full_run() { 2_000 } else { 200 });
+    let seed_count = env_number("TRUED_TEST_SEEDS").unwrap_or(if trued_testkit::is_full_run() {
+        2_000
+    } else {
+        200
+    });
     let summary = run(single_seed.map_or(0..seed_count, |seed| seed..seed + 1), None);
     println!("{summary:?}");
     assert_eq!(summary.violation, None);

@@ -3,14 +3,14 @@
 
 use super::disks::{self, QUORUM};
 use super::ledger::{ChainUpdate, ObservedRead, PushOutcome, RefValue, Register};
-use crate::support::rng::TestRng;
-use crate::support::source::{git, git_succeeds};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use trued_testkit::git::{git, git_command, git_succeeds, isolate};
+use trued_testkit::rng::TestRng;
 
 /// Number of private refs per client and repository.
 const PRIVATE_REFS: usize = 3;
@@ -92,15 +92,11 @@ impl SharedState {
     }
 
     fn run_git(&self, store: &Path, arguments: &[&str], seconds: &str) -> Output {
-        let output = Command::new("timeout")
+        let output = isolate(&mut Command::new("timeout"))
             .args(["-s", "KILL", seconds, "git"])
             .args(arguments)
             .current_dir(store)
-            .env("GIT_CONFIG_NOSYSTEM", "1")
-            .env("GIT_CONFIG_GLOBAL", "/dev/null")
-            .env("GIT_TERMINAL_PROMPT", "0")
             .envs(self.ssh.iter().map(|ssh| ("GIT_SSH_COMMAND", &ssh.command)))
-            .stdin(Stdio::null())
             .output()
             .expect("run git");
         // Back off, so that retries against a dead router do not starve other clients of CPU.
@@ -205,12 +201,7 @@ impl<'a> Client<'a> {
             std::fs::write(self.store.join("tree"), format!("100644 blob {blob}\tnoise\n"))
                 .expect("written");
             let file = std::fs::File::open(self.store.join("tree")).expect("open file");
-            let output = Command::new("git")
-                .arg("mktree")
-                .current_dir(&self.store)
-                .stdin(file)
-                .output()
-                .expect("git");
+            let output = git_command(&self.store).arg("mktree").stdin(file).output().expect("git");
             String::from_utf8_lossy(&output.stdout).trim().clone_into(&mut self.tree);
         }
         let message = format!("{} {}", self.number, self.commit_count);
@@ -314,7 +305,8 @@ impl<'a> Client<'a> {
         list_refs: impl Fn(&Path, &str) -> Output,
     ) -> Option<RefMap> {
         let router = self.rng.index(self.state.routers.len());
-        let (corrupted, started) = (self.state.is_corrupted(repository), Instant::now());
+        let corrupted = self.state.is_corrupted(repository);
+        let started = Instant::now();
         let output = list_refs(&self.store, &self.url(router, repository));
         self.state.reads.fetch_add(1, Ordering::Relaxed);
         if !output.status.success() {

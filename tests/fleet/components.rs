@@ -1,17 +1,19 @@
 //! Starts and kills the fleet's component processes, and runs operator commands against them.
 
 use super::network::Network;
-use crate::support::postgres::PostgresServer;
-use crate::support::process::{Process, program, trued};
-use crate::support::proxy::DelayProxy;
-use crate::support::redis::Redis;
-use crate::support::up::{ReplicaInfo, goals_met_since, replicas};
-use crate::support::{secs, wait_until};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use trued_model::Timestamp;
+use trued_testkit::fleet::copy_shipped;
+use trued_testkit::postgres::PostgresServer;
+use trued_testkit::process::{Process, expect_success, program, run_on_database};
+use trued_testkit::proxy::DelayProxy;
+use trued_testkit::redis::Redis;
+use trued_testkit::up::{ReplicaInfo, goals_met_since, replicas};
+use trued_testkit::{secs, wait_until};
 
 pub const CONTROLLERS: usize = 2;
 pub const WORKERS: usize = 2;
@@ -78,7 +80,8 @@ fn settings(directory: &Path, redis: &str, cached_routes: bool) -> String {
 
 /// Writes editable copies of the built-in goals and repairs, with short retry delays.
 fn write_files(directory: &Path) {
-    trued_planner::library::write_shipped(&directory.join("repairs")).expect("write repair files");
+    copy_shipped("repairs", directory);
+    copy_shipped("goals", directory);
     for file in std::fs::read_dir(directory.join("repairs")).expect("repairs").flatten() {
         let text = std::fs::read_to_string(file.path()).expect("read repair file");
         let replaced = ["first ", "max ", "stuck_after "];
@@ -89,15 +92,6 @@ fn write_files(directory: &Path) {
         }
         let quick = "[retry]\nfirst = \"2s\"\nmax = \"15s\"\nstuck_after = 60";
         std::fs::write(file.path(), text.replace("[retry]", quick)).expect("written");
-    }
-    let goals = directory.join("goals");
-    std::fs::create_dir(&goals).expect("create directory");
-    for file in
-        std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/goals")).expect("goals").flatten()
-    {
-        if file.path().extension().is_some_and(|extension| extension == "sql") {
-            std::fs::copy(file.path(), goals.join(file.file_name())).expect("copied");
-        }
     }
 }
 
@@ -142,7 +136,8 @@ impl ChaosFleet {
             }
         });
         for n in 1..=AGENTS {
-            let (name, rack) = (format!("fs-{n}"), format!("rack-{}", n % RACKS));
+            let name = format!("fs-{n}");
+            let rack = format!("rack-{}", n % RACKS);
             fleet.network.mount_disk(&fleet.disk(n), "384m");
             let node = FIRST_AGENT + n - 1;
             let address = format!("{}:7080", fleet.network.address(node));
@@ -157,7 +152,8 @@ impl ChaosFleet {
     }
 
     fn add(&mut self, name: &str, role: &str, credentials: &str) {
-        let (node, directory) = (self.components.len(), self.directory.display());
+        let node = self.components.len();
+        let directory = self.directory.display();
         std::fs::write(self.directory.join(format!("{name}.json")), credentials).expect("written");
         std::fs::write(self.directory.join(format!("{name}.clock")), "+0").expect("written");
         let verb = if role == "controller" { "serve" } else { role };
@@ -348,17 +344,7 @@ impl ChaosFleet {
     }
 
     fn on_database(&self, arguments: &[&str]) -> String {
-        let output = trued()
-            .args(arguments)
-            .args(["--database-url", &self.database_url()])
-            .output()
-            .expect("runs");
-        assert!(
-            output.status.success(),
-            "trued {arguments:?}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        String::from_utf8(output.stdout).expect("text")
+        run_on_database(&self.database_url(), arguments)
     }
 
     /// Whether the database and at least one controller have no active fault.
@@ -385,14 +371,9 @@ impl ChaosFleet {
     }
 
     /// Runs a command that must succeed.
+    #[track_caller]
     pub fn run_ok(&self, arguments: &[&str]) -> String {
-        let output = self.run(arguments);
-        assert!(
-            output.status.success(),
-            "trued {arguments:?}: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
-        String::from_utf8(output.stdout).expect("text")
+        expect_success(arguments, self.run(arguments), String::new)
     }
 
     fn json(&self, arguments: &[&str]) -> Option<Value> {
@@ -423,7 +404,7 @@ impl ChaosFleet {
     }
 
     /// Checks that every goal was met by an evaluation that started after the given timestamp.
-    pub fn met_since(&self, timestamp: i64) -> Result<(), String> {
+    pub fn met_since(&self, timestamp: Timestamp) -> Result<(), String> {
         let status = self.json(&["status"]).ok_or("no controller responded")?;
         if !status["goals"].is_array() {
             return Err(status.to_string());

@@ -4,11 +4,12 @@
 use super::clients::SharedState;
 use super::components::{AGENTS, ChaosFleet};
 use super::faults::{FaultKind, ScheduledFault, index};
-use crate::support::source::{git_succeeds, try_references};
-use crate::support::up::ReplicaInfo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
+use trued_testkit::git::git_succeeds;
+use trued_testkit::source::try_references;
+use trued_testkit::up::ReplicaInfo;
 
 /// Replication factor of every repository.
 pub const REPLICATION_FACTOR: usize = 3;
@@ -33,7 +34,8 @@ impl<'a> CorruptionTracker<'a> {
         let count = |all: &BTreeMap<String, usize>, repository: usize| {
             all.get(&format!("{}.git", self.state.ids[repository])).copied().unwrap_or_default()
         };
-        let (first, second) = (replica_counts(fleet), replica_counts(fleet));
+        let first = replica_counts(fleet);
+        let second = replica_counts(fleet);
         for repository in 0..self.state.repositories {
             // At most one replica is corrupted at a time.
             let expected = REPLICATION_FACTOR - usize::from(self.corrupted.contains(&repository));

@@ -3,10 +3,10 @@
 
 use super::corruption::REPLICATION_FACTOR;
 use super::ledger::RefValue;
-use crate::support::up::replica_path;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use trued_testkit::up::replica_path;
 
 /// Number of replicas that must have an update from the moment it is acknowledged.
 pub const QUORUM: usize = REPLICATION_FACTOR / 2 + 1;
@@ -30,7 +30,8 @@ fn value(replica: &Path, reference: &str) -> RefValue {
 /// Lists unexpected files under the roots after all agents have exited. `faults` is the number of
 /// injected faults.
 pub fn find_leftovers(roots: &[PathBuf], faults: usize) -> Vec<String> {
-    let (mut problems, mut quarantined) = (Vec::new(), BTreeMap::<String, usize>::new());
+    let mut problems = Vec::new();
+    let mut quarantined = BTreeMap::<String, usize>::new();
     for root in roots {
         // Partial transfers are kept for a day so that they can be resumed.
         let is_resumable =
@@ -101,7 +102,7 @@ fn detects_leftover_files() {
     let lock =
         std::fs::File::open(temp_dir.path().join(replica).join("HEAD.lock")).expect("open file");
     let written = lock.metadata().and_then(|metadata| metadata.modified()).expect("read mtime");
-    lock.set_modified(written - crate::support::secs(600)).expect("set mtime");
+    lock.set_modified(written - trued_testkit::secs(600)).expect("set mtime");
     let problems = find_leftovers(&roots, 0).join("\n");
     for expected in ["staging/7-1-push", "why", "HEAD.lock", "2 replicas of repository 7"] {
         assert!(problems.contains(expected), "{expected}: {problems}");

@@ -9,11 +9,11 @@ use super::components::{
 };
 use super::corruption;
 use super::network::{Link, Network, drop_packets, throttle};
-use crate::support::rng::TestRng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use trued_testkit::rng::TestRng;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FaultKind {
@@ -233,7 +233,7 @@ impl FaultInjector {
         eprintln!(
             "fault: {:?} on {target} for {duration:?}, at {}, after {pushes} pushes",
             step.kind,
-            trued_runtime::clock::now()
+            trued_runtime::clock::now().as_millis()
         );
         *self.injected.entry(step.kind).or_default() += 1;
         self.running.push(ActiveFault { until: Instant::now() + duration, node, undo });
@@ -301,9 +301,10 @@ impl FaultInjector {
                 })
             }
             FaultKind::Delay => {
-                fleet.proxies[&node].delay([20, 200, 2_000][index(step.target >> 20, 3)]);
+                let millis = [20, 200, 2_000][index(step.target >> 20, 3)];
+                fleet.proxies[&node].delay(Duration::from_millis(millis));
                 Box::new(move |fleet| {
-                    fleet.proxies[&node].delay(0);
+                    fleet.proxies[&node].delay(Duration::ZERO);
                     true
                 })
             }
@@ -431,9 +432,9 @@ fn inject_on_shared(fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<Undo
             })
         }
         FaultKind::DatabaseHangs => {
-            fleet.postgres.pause(true);
+            fleet.postgres.pause();
             Box::new(|fleet| {
-                fleet.postgres.pause(false);
+                fleet.postgres.resume();
                 true
             })
         }
@@ -459,11 +460,13 @@ fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
                 header.into_iter().filter(|line| !line.starts_with("-- recheck")).collect();
             // The condition matches every row, which the no-condition lint cannot detect.
             let all = if original.contains("-- subject:    replica\n") {
-                "SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason \
-                 FROM replicas WHERE repository_id > 0;"
+                r"SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason
+                    FROM replicas
+                   WHERE repository_id > 0;"
             } else {
-                "SELECT id AS repository_id, 500 AS priority, 'all' AS reason FROM repositories \
-                 WHERE id > 0;"
+                r"SELECT id AS repository_id, 500 AS priority, 'all' AS reason
+                    FROM repositories
+                   WHERE id > 0;"
             };
             std::fs::write(&file, format!("{}\n{all}\n", header.join("\n"))).ok()?;
         }

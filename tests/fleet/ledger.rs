@@ -86,7 +86,8 @@ pub struct ObservedRead {
 fn path_to<'a>(links: &'a [ChainUpdate], last: &RefValue) -> (Vec<&'a ChainUpdate>, RefValue) {
     let by_new: BTreeMap<&str, &'a ChainUpdate> =
         links.iter().map(|link| (link.new.as_str(), link)).collect();
-    let (mut path, mut at): (Vec<&'a ChainUpdate>, RefValue) = (Vec::new(), last.clone());
+    let mut path: Vec<&'a ChainUpdate> = Vec::new();
+    let mut at = last.clone();
     while let Some(value) = &at {
         let Some(link) = by_new.get(value.as_str()).filter(|_| path.len() < links.len()) else {
             break;
@@ -159,15 +160,13 @@ fn detects_lost_reordered_and_rejected_updates() {
     let link = |old: RefValue, new: &str, started: u64, outcome: PushOutcome| ChainUpdate {
         old,
         new: new.to_owned(),
-        started: now + crate::support::secs(started),
-        finished: now + crate::support::secs(started + 1),
+        started: now + trued_testkit::secs(started),
+        finished: now + trued_testkit::secs(started + 1),
         outcome,
         router: 0,
     };
-    let (first, second) = (
-        link(None, "a", 0, PushOutcome::Acknowledged),
-        link(value("a"), "b", 2, PushOutcome::Acknowledged),
-    );
+    let first = link(None, "a", 0, PushOutcome::Acknowledged);
+    let second = link(value("a"), "b", 2, PushOutcome::Acknowledged);
     let concurrent = link(value("a"), "c", 2, PushOutcome::Acknowledged);
     assert!(check_chain(&[first.clone(), second.clone()], &value("b")).is_empty());
     assert!(check_chain(&[first.clone(), second.clone()], &value("a"))[0].starts_with("lost"));
@@ -183,8 +182,9 @@ fn detects_lost_reordered_and_rejected_updates() {
 
 #[test]
 fn detects_stale_reads() {
-    let (value, now) = (|name: &str| Some(name.to_owned()), Instant::now());
-    let at = |seconds: u64| now + crate::support::secs(seconds);
+    let value = |name: &str| Some(name.to_owned());
+    let now = Instant::now();
+    let at = |seconds: u64| now + trued_testkit::secs(seconds);
     let link = |old: RefValue, new: &str, started: u64, outcome: PushOutcome| ChainUpdate {
         old,
         new: new.to_owned(),

@@ -12,13 +12,7 @@
 //! Use `script/fleet SEED=… MINUTES=…` for longer runs; the test suite uses a new seed each time.
 //! This is a separate binary because it saturates two CPUs and would make other tests time out.
 
-#![allow(
-    clippy::expect_used,
-    clippy::unwrap_used,
-    clippy::missing_panics_doc,
-    missing_docs,
-    reason = "tests"
-)]
+#![allow(clippy::expect_used, clippy::unwrap_used, reason = "tests")]
 
 mod clients;
 mod components;
@@ -27,18 +21,15 @@ mod disks;
 mod faults;
 mod ledger;
 mod network;
-#[allow(dead_code, reason = "tests/it uses the remaining items")]
-#[path = "../support/mod.rs"]
-mod support;
 
-use crate::support::ssh::{SshClient, require_openssh};
-use crate::support::{secs, wait_until};
 use clients::{Client, SHARED_REF, SharedState, SshAccess};
 use components::{AGENTS, COMPONENTS, ChaosFleet, ROUTERS};
 use corruption::{CorruptionTracker, REPLICATION_FACTOR};
 use faults::{FaultInjector, FaultSchedule};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use trued_testkit::ssh::{SshClient, require_openssh};
+use trued_testkit::{secs, wait_until};
 
 /// Number of five-second evaluations within which every goal must be met after faults stop.
 const MAX_EVALUATIONS: u64 = 36;
@@ -70,12 +61,12 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         return;
     }
     let seed = env_number("TRUED_TEST_SEED")
-        .unwrap_or_else(|| trued_runtime::clock::now().unsigned_abs() % 1_000_000);
+        .unwrap_or_else(|| trued_runtime::clock::now().as_millis().unsigned_abs() % 1_000_000);
     let duration = secs(env_number("TRUED_TEST_FLEET").unwrap_or(30));
     let all = std::env::var_os("TRUED_TEST_ALL_FAULTS").is_some();
     println!("TRUED_TEST_SEED={seed}");
     let directory = tempfile::tempdir().expect("create directory");
-    let faketime = support::process::faketime();
+    let faketime = trued_testkit::process::faketime();
     let mut schedule = FaultSchedule::generate(seed, all, |kind| {
         faults::is_supported(kind, network::in_namespace(), faketime.is_some())
     });
@@ -86,7 +77,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let faketime = faketime.filter(|_| schedule.kinds.contains(&faults::FaultKind::ClockSkew));
     let cached_routes = seed.is_multiple_of(2);
     let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, cached_routes) else {
-        return trued_runtime::testing::skip("PostgreSQL or Redis is not installed");
+        return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
     let repositories = if duration >= LONG_RUN { 12 } else { 8 };
     for n in 0..repositories {
@@ -160,15 +151,16 @@ fn register_ssh_key(fleet: &ChaosFleet) -> SshAccess {
 fn report_summary(state: &SharedState, faults: &FaultInjector, seed: u64) {
     let violations = state.violations.lock().expect("mutex poisoned");
     let count = |number: &std::sync::atomic::AtomicU64| number.load(Ordering::Relaxed);
-    let (reads, failed) = (count(&state.reads), count(&state.failed_reads));
+    let reads = count(&state.reads);
+    let failed = count(&state.failed_reads);
     println!("faults by kind: {:?}", faults.injected);
     println!(
         "rejected: {}, unknown: {}, reads: {reads}, failed reads: {failed}",
         count(&state.rejected),
         count(&state.unknown)
     );
-    let (acknowledged, over_ssh) =
-        (count(&state.acknowledged), count(&state.acknowledged_over_ssh));
+    let acknowledged = count(&state.acknowledged);
+    let over_ssh = count(&state.acknowledged_over_ssh);
     println!("pushes over SSH: {over_ssh}");
     println!(
         "acknowledged: {acknowledged}, faults: {}, lost: {}, seed: {seed}",
@@ -212,8 +204,9 @@ fn run_faults(
     schedule: &mut FaultSchedule,
     duration: Duration,
 ) -> FaultInjector {
-    let (mut faults, mut corruption, started) =
-        (FaultInjector::default(), CorruptionTracker::new(state), Instant::now());
+    let mut faults = FaultInjector::default();
+    let mut corruption = CorruptionTracker::new(state);
+    let started = Instant::now();
     while started.elapsed() < duration {
         let step = schedule.next();
         let next = Instant::now() + step.delay;
@@ -261,9 +254,12 @@ fn assert_recovers(fleet: &mut ChaosFleet, state: &SharedState, clients: &[Clien
     for repository in 0..state.repositories {
         check_final_refs(fleet, state, clients, repository);
     }
-    let open = "SELECT (SELECT count(*) FROM pushes WHERE state = 'open') + (SELECT count(*) \
-         FROM attempts) + (SELECT count(*) FROM repositories WHERE write_lock_until > (SELECT now \
-         FROM clock))";
+    let open = r"
+        SELECT (SELECT count(*) FROM pushes WHERE state = 'open')
+                 + (SELECT count(*) FROM attempts)
+                 + (SELECT count(*)
+                      FROM repositories
+                     WHERE write_lock_until > (SELECT now FROM clock))";
     wait_until("no push, attempt or write lock remains", secs(30), || {
         match fleet.postgres.query("trued", open).as_str() {
             "0" => Ok(()),
@@ -302,9 +298,16 @@ fn assert_recovers(fleet: &mut ChaosFleet, state: &SharedState, clients: &[Clien
 /// Summarises current and past attempts for open findings. Some CI logs keep only the last lines of
 /// a run.
 fn describe_attempts(fleet: &ChaosFleet) -> String {
-    let attempts = "(SELECT goal, subject, state, progress FROM attempts LIMIT 10) UNION ALL \
-                    (SELECT goal, subject, outcome, left(message, 200) FROM attempt_history \
-                      WHERE finding_id IN (SELECT id FROM findings) ORDER BY id DESC LIMIT 10)";
+    let attempts = r"
+        (SELECT goal, subject, state, progress
+           FROM attempts
+          LIMIT 10)
+        UNION ALL
+        (SELECT goal, subject, outcome, left(message, 200)
+           FROM attempt_history
+          WHERE finding_id IN (SELECT id FROM findings)
+          ORDER BY id DESC
+          LIMIT 10)";
     format!("attempts: {}", fleet.postgres.query("trued", attempts))
 }
 
@@ -316,7 +319,7 @@ fn check_final_refs(
     repository: usize,
 ) {
     let replica = fleet.replicas(&format!("r{repository}")).remove(0);
-    let text = crate::support::source::references(&replica.path);
+    let text = trued_testkit::source::references(&replica.path);
     let final_value = |reference: &str| {
         // The first line is HEAD, which points to the first branch pushed.
         let line = text.lines().skip(1).find(|line| line.split(' ').nth(1) == Some(reference));

@@ -3,13 +3,13 @@
 //! The test runs in process, network and mount namespaces that are removed when it exits. Without
 //! namespace support, components use loopback addresses and links cannot be cut.
 
-use crate::support::process::Process;
 use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use trued_testkit::process::Process;
 
 /// Environment variable that is set when the test runs inside its namespaces.
 const IN_NAMESPACE_VAR: &str = "TRUED_TEST_INSIDE";
@@ -89,7 +89,8 @@ impl Network {
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
                 std::process::exit(1);
             });
-            let hub = "ip link set lo up; ip link add br0 type bridge; ip addr add 10.0.0.1/24 dev br0; \
+            let hub = "ip link set lo up; ip link add br0 type bridge; \
+                 ip addr add 10.0.0.1/24 dev br0; \
                  ip link set br0 up";
             assert!(sh(hub), "failed to create the hub");
             for n in 0..nodes {
@@ -177,7 +178,8 @@ pub fn drop_packets(links: Vec<Link>, stop: &Arc<AtomicBool>) -> std::thread::Jo
 /// stopped.
 pub fn throttle(process: &Process, stop: &Arc<AtomicBool>) {
     use rustix::process::{Pid, Signal, kill_process};
-    let (Some(pid), stop) = (Pid::from_raw(process.pid()), Arc::clone(stop)) else { return };
+    let Some(pid) = Pid::from_raw(process.pid()) else { return };
+    let stop = Arc::clone(stop);
     #[allow(clippy::disallowed_methods, reason = "the thread exits when the stop flag is set")]
     std::thread::spawn(move || {
         while !stop.load(Ordering::Relaxed) {

@@ -1,8 +1,5 @@
 //! API tests: schema fuzzing, injection through untrusted text, webhook delivery, TLS and tokens.
 
-use crate::support::process::trued;
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use std::ffi::OsString;
@@ -11,10 +8,14 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use trued_testkit::process::trued;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
 
 /// Checks applied to every response: no 5xx, conformance to the API schema, and no access without a
 /// token.
-const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,response_headers_conformance,response_schema_conformance,ignored_auth,unsupported_method";
+const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
+    response_headers_conformance,response_schema_conformance,ignored_auth,unsupported_method";
 
 /// Runs Schemathesis on every route with valid and invalid input. It must be on `PATH` or named by
 /// `TRUED_TEST_SCHEMATHESIS`. `TRUED_TEST_FUZZ_SECONDS` sets the duration.
@@ -23,7 +24,7 @@ fn responses_conform_to_openapi_schema() {
     let program = std::env::var_os("TRUED_TEST_SCHEMATHESIS")
         .unwrap_or_else(|| OsString::from("schemathesis"));
     let Ok(seconds) = std::env::var("TRUED_TEST_FUZZ_SECONDS") else {
-        return trued_runtime::testing::skip("slow test; set TRUED_TEST_FUZZ_SECONDS to run it");
+        return trued_testkit::skip("slow test; set TRUED_TEST_FUZZ_SECONDS to run it");
     };
     let dir = tempfile::tempdir().expect("create directory");
     let settings = dir.path().join("trued.toml");
@@ -68,19 +69,22 @@ fn responses_conform_to_openapi_schema() {
 const HOSTILE_NAME: &str = "=<!channel> <img src=x onerror=alert(1)>";
 
 /// A goal whose reasons contain markup, terminal escapes, line breaks and a megabyte of text.
-const HOSTILE_GOAL: &str = "-- goal: nasty\n-- summary: Nothing is <b>nasty</b>.\n-- subject: replica\n\
+const HOSTILE_GOAL: &str = "-- goal: nasty\n-- summary: Nothing is <b>nasty</b>.\n\
+     -- subject: replica\n\
      -- repair: verify\n-- population: replicas\n\
      SELECT p.repository_id, p.fileserver_id, '<script>alert(2)</script>' || char(27) || '[2J' || \
      char(10)\n|| 'FORGED 1' || char(13) || replace(hex(zeroblob(524288)), '0', 'm') AS reason\n\
      FROM replicas p JOIN repositories r ON r.id = p.repository_id WHERE r.name LIKE '%channel%'\n";
 
 /// A repair that prints a megabyte, then a forged log line, a script and a terminal escape.
-const NOISY_REPAIR: &str = "summary = \"Shouts.\"\nsubject = \"key\"\nexec = [\"/bin/sh\", \"-c\", '''\
+const NOISY_REPAIR: &str = "summary = \"Shouts.\"\nsubject = \"key\"\n\
+    exec = [\"/bin/sh\", \"-c\", '''\
     cat > /dev/null; head -c 1048576 /dev/zero | tr '\\0' m >&2; \
     printf '\\nFORGED 2\\r<script>alert(3)</script>\\033[2J' >&2; exit 1''']\n";
 
 /// The goal for that repair. Its key is also hostile.
-const NOISY_GOAL: &str = "-- goal: loud\n-- summary: Nothing is <b>loud</b>.\n-- subject: key\n-- repair: shout\n\
+const NOISY_GOAL: &str = "-- goal: loud\n-- summary: Nothing is <b>loud</b>.\n-- subject: key\n\
+    -- repair: shout\n\
     -- population: repositories\n\
     SELECT '<img src=x onerror=alert(4)>' || char(27) || '[2J' || char(10) || 'FORGED 0' AS key\n\
     WHERE 1 > 0\n";
@@ -94,7 +98,7 @@ fn untrusted_text_is_escaped_in_all_outputs() {
     let settings = dir.path().join("trued.toml");
     let text = format!(
         "[webhooks.chat]\nurl = \"http://{}/\"\nsecret_file = \"{}\"\n\
-         events = \"finding-opened\"\n",
+         events = [\"finding-opened\"]\n",
         hook.local_addr().expect("read local address"),
         key.display()
     );
@@ -274,7 +278,8 @@ fn receive_delivery(hook: &TcpListener, timeout: Duration, response: &str) -> Op
     };
     stream.set_nonblocking(false).expect("set blocking");
     let mut reader = BufReader::new(stream.try_clone().expect("clone stream"));
-    let (mut signature, mut length) = (String::new(), 0);
+    let mut signature = String::new();
+    let mut length = 0;
     loop {
         let mut line = String::new();
         reader.read_line(&mut line).expect("read header");
@@ -300,7 +305,7 @@ fn receive_delivery(hook: &TcpListener, timeout: Duration, response: &str) -> Op
         .expect("missing timestamp")
         .parse()
         .expect("seconds");
-    assert_eq!(signature, trued_controller::webhook::signature(b"s3cret", seconds, &body));
+    assert_eq!(signature, trued_controller::webhooks::signature(b"s3cret", seconds, &body));
     assert!(length < 100_000, "event too large: {length} bytes");
     Some(Delivery { body: serde_json::from_slice(&body).expect("JSON") })
 }
@@ -319,7 +324,7 @@ fn assert_metrics_valid(scraped: &str) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
     let Ok(mut check) = check.spawn() else {
-        return trued_runtime::testing::skip("promtool is not installed");
+        return trued_testkit::skip("promtool is not installed");
     };
     check.stdin.take().expect("take stdin").write_all(text.as_bytes()).expect("written");
     let output = check.wait_with_output().expect("wait for promtool");
@@ -333,7 +338,7 @@ fn remote_access_requires_tls_and_token() {
     let dir = directory.path();
     let external_address = external_address();
     let names = external_address.map_or_else(String::new, |address| format!(",IP:{address}"));
-    trued_runtime::testing::create_certificates(dir, &names);
+    trued_testkit::http::create_certificates(dir, &names);
     let data = dir.join("data");
     let start = |settings: &Path| {
         let mut command = trued();
@@ -360,7 +365,7 @@ fn remote_access_requires_tls_and_token() {
         file("server.key")
     );
     std::fs::write(&settings, text).expect("written");
-    let mut up = crate::support::process::Process::start(&mut start(&settings));
+    let mut up = trued_testkit::process::Process::start(&mut start(&settings));
     up.wait_for_output("ready: https://127.0.0.1:", secs(60));
     let run = |args: &[&str], trusted_ca: &str, token: &str| {
         let mut command = trued();
@@ -377,7 +382,7 @@ fn remote_access_requires_tls_and_token() {
     let (code, printed) = run(&["component", "list"], "ca.pem", "");
     assert_eq!(code, Some(0), "loopback clients need no token: {printed}");
     let Some(external_address) = external_address else {
-        return trued_runtime::testing::skip("this machine has no external address");
+        return trued_testkit::skip("this machine has no external address");
     };
     let up_file = std::fs::read_to_string(data.join("up.json")).expect("read up.json");
     let known: Value = serde_json::from_str(&up_file).expect("JSON");

@@ -1,12 +1,12 @@
 //! The backup goals write small increments, replace a corrupt chain and expire old ones.
 
-use crate::router::git_client_ok;
-use crate::support::source::{git, heavy};
-use crate::support::up::{LocalFleet, assert_healthy};
-use crate::support::{secs, wait_until};
 use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
+use trued_testkit::git::{git, git_client_ok};
+use trued_testkit::source::heavy;
+use trued_testkit::up::{LocalFleet, assert_healthy};
+use trued_testkit::{secs, wait_until};
 
 /// Returns the sorted files below `directory` whose names end with `suffix`.
 pub fn files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
@@ -48,7 +48,8 @@ fn wait_for_files(store: &Path, suffix: &str, count: usize) {
 #[test]
 fn goals_write_verify_replace_and_expire_chains() {
     let directory = tempfile::tempdir().unwrap();
-    let (store, config) = (directory.path().join("store"), directory.path().join("trued.toml"));
+    let store = directory.path().join("store");
+    let config = directory.path().join("trued.toml");
     fs::create_dir(&store).unwrap();
     let schedules = ["removals-finish", "backups-expire", "backups-verified", "backups-current"]
         .map(|goal| format!("[goal.{goal}]\nschedule = \"*/2 * * * * *\"\n"))
@@ -70,7 +71,8 @@ fn goals_write_verify_replace_and_expire_chains() {
     git_client_ok(&source, &["push", &url, "same"]);
     wait_for_backup(&up, "the new ref is backed up", |_| true);
     let packs = files(&store, ".pack");
-    assert_eq!((files(&store, ".manifest").len(), packs.len()), (3, 2));
+    assert_eq!(files(&store, ".manifest").len(), 3);
+    assert_eq!(packs.len(), 2);
     assert!(packs[1].metadata().unwrap().len() < 1024, "the increment repeats old objects");
     up.run_ok(&["backup", "restore", "site", "--name", "copy", "--from", store.to_str().unwrap()]);
     assert_healthy(&up.replicas("copy"), &source, 3);
@@ -94,7 +96,8 @@ fn goals_write_verify_replace_and_expire_chains() {
         up.run(&["backlog", "retry", "--goal", "backups-verified", "--reason", "test", "--yes"]);
         backup["chains"] == 1
     });
-    assert_eq!((files(site, ".manifest").len(), files(site, ".pack").len()), (1, 1));
+    assert_eq!(files(site, ".manifest").len(), 1);
+    assert_eq!(files(site, ".pack").len(), 1);
 
     set(&up, "backups-expire", "retention=30d");
     set(&up, "removals-finish", "retention=1ms");

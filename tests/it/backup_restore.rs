@@ -1,15 +1,15 @@
 //! Destroys a fleet and restores its repositories from the backup store alone.
 
-use crate::support::s3::S3Server;
-use crate::support::source::{git, git_succeeds, heavy, references, small};
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until_with_diagnostics};
 use serde_json::{Value, json};
 use std::ffi::OsStr;
 use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use trued_runtime::testing::skip;
+use trued_testkit::git::{git, git_succeeds};
+use trued_testkit::s3::S3Server;
+use trued_testkit::source::{heavy, references, small};
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, skip, wait_until_with_diagnostics};
 
 type Environment = Vec<(&'static str, String)>;
 
@@ -31,7 +31,7 @@ fn a_destroyed_fleet_is_restored_from_a_directory() {
 
 #[test]
 fn a_destroyed_fleet_is_restored_from_s3() {
-    if !trued_runtime::testing::require_full_run() {
+    if !trued_testkit::require_full_run() {
         return;
     }
     let has_lfs = git_succeeds(Path::new("."), &["lfs", "version"]);

@@ -4,12 +4,12 @@
 //! Small by default. `TRUED_TEST_BALANCE=full` uses twelve agents in four racks with 3,000 small
 //! and 30 large repositories, and watches for further moves for ten minutes.
 
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::heavy;
-use crate::support::{secs, wait_until};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::source::heavy;
+use trued_testkit::{secs, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -76,31 +76,43 @@ impl BalanceStats {
     /// Lowest number of verified replicas of any repository.
     fn min_replicas(&self) -> i64 {
         self.query_scalar(
-            "SELECT min((SELECT count(*) FROM replicas r WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync
-                            AND r.verified_at IS NOT NULL)) FROM repositories p",
+            r"SELECT min((SELECT count(*)
+                FROM replicas r
+               WHERE r.repository_id = p.id
+                 AND r.state = 'live'
+                 AND r.in_sync
+                 AND r.verified_at IS NOT NULL))
+    FROM repositories p",
         )
     }
 
     /// Lowest number of racks used by any repository.
     fn min_racks(&self) -> i64 {
         self.query_scalar(
-            "SELECT min((SELECT count(DISTINCT f.rack_id) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id
-                          WHERE r.repository_id = p.id AND r.state = 'live')) FROM repositories p",
+            r"SELECT min((SELECT count(DISTINCT f.rack_id)
+                FROM replicas r
+                JOIN fileservers f ON f.id = r.fileserver_id
+               WHERE r.repository_id = p.id AND r.state = 'live'))
+    FROM repositories p",
         )
     }
 
     /// Gap between the highest and lowest utilization, in basis points.
     fn spread(&self) -> i64 {
         self.query_scalar(
-            "SELECT max(10000 * disk_used / capacity) - min(10000 * disk_used / capacity) \
-             FROM fileservers",
+            r"SELECT max(10000 * disk_used / capacity) - min(10000 * disk_used / capacity)
+                FROM fileservers",
         )
     }
 
     fn moves(&self) -> i64 {
         self.query_scalar(
-            "SELECT (SELECT count(*) FROM attempt_history WHERE step IN ('move', 'replicate') AND outcome = 'succeeded')
-                  + (SELECT count(*) FROM attempts WHERE step IN ('move', 'replicate'))",
+            r"SELECT (SELECT count(*)
+                FROM attempt_history
+               WHERE step IN ('move', 'replicate') AND outcome = 'succeeded')
+               + (SELECT count(*)
+                    FROM attempts
+                   WHERE step IN ('move', 'replicate'))",
         )
     }
 
@@ -108,9 +120,17 @@ impl BalanceStats {
     /// one point less than the documented gap, so a pause between moves can look like convergence.
     fn met_since_the_last_move(&self) -> i64 {
         self.query_scalar(
-            "SELECT count(*) FROM evaluations WHERE goal = 'disks-balance' AND error IS NULL
-                AND started_at > (SELECT max(finished_at) FROM attempt_history WHERE step IN ('move', 'remove'))
-                AND id > (SELECT max(id) FROM evaluations WHERE goal = 'disks-balance' AND findings > 0)",
+            r"SELECT count(*)
+                FROM evaluations
+               WHERE goal = 'disks-balance'
+                 AND error IS NULL
+                 AND started_at > (
+                       SELECT max(finished_at)
+                         FROM attempt_history
+                        WHERE step IN ('move', 'remove'))
+                 AND id > (SELECT max(id)
+                             FROM evaluations
+                            WHERE goal = 'disks-balance' AND findings > 0)",
         )
     }
 
@@ -123,7 +143,8 @@ impl BalanceStats {
 #[test]
 #[ignore = "slow, and small disks do not always converge to eight points; run it by name"]
 fn new_fileserver_is_filled_and_rebalancing_stops() {
-    let (directory, size) = (tempfile::tempdir().expect("create directory"), size());
+    let directory = tempfile::tempdir().expect("create directory");
+    let size = size();
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 0, SETTINGS);
     for n in 1..=size.fileservers {
@@ -143,7 +164,7 @@ fn new_fileserver_is_filled_and_rebalancing_stops() {
         heavy(&sources, &format!("l{n}"), 1 << 20);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.wait_until_goals_met(size.timeout_secs);
+    fleet.wait_until_goals_met(secs(size.timeout_secs));
     let stats = BalanceStats::open(&engine.url);
     stats.assert_invariants();
 
@@ -154,10 +175,8 @@ fn new_fileserver_is_filled_and_rebalancing_stops() {
     let started = Instant::now();
     wait_until("disks are within eight points", secs(size.timeout_secs), || {
         stats.assert_invariants();
-        let (spread, leaving) = (
-            stats.spread(),
-            stats.query_scalar("SELECT count(*) FROM replicas WHERE state <> 'live'"),
-        );
+        let spread = stats.spread();
+        let leaving = stats.query_scalar("SELECT count(*) FROM replicas WHERE state <> 'live'");
         let moving = stats.query_scalar("SELECT count(*) FROM attempts WHERE step = 'move'");
         let progress = format!("spread {spread} basis points, {leaving} not live, {moving} moving");
         if spread <= 800 && leaving == 0 && moving == 0 && stats.met_since_the_last_move() >= 3 {
@@ -166,7 +185,8 @@ fn new_fileserver_is_filled_and_rebalancing_stops() {
             Err(format!("{progress}\n{}", fleet.logs()))
         }
     });
-    let (moved, took) = (stats.moves(), started.elapsed());
+    let moved = stats.moves();
+    let took = started.elapsed();
     let quiet = Instant::now();
     while quiet.elapsed() < size.quiet {
         stats.assert_invariants();

@@ -1,14 +1,17 @@
 //! Bulk retry of 10,000 findings by filter, confirmed by typing the count in a terminal.
 
-use crate::support::process::{trued, trued_in_terminal};
-use crate::support::{scaled_timeout, secs};
+mod api;
+#[path = "../../src/operate/api/tests/doubles.rs"]
+mod doubles;
+
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::process::Stdio;
 use std::time::Instant;
-use trued_bench::responses;
 use trued_db::scratch::ScratchDatabase;
 use trued_runtime::shutdown::Shutdown;
+use trued_testkit::process::{trued, trued_in_terminal};
+use trued_testkit::{scaled_timeout, secs};
 
 /// Runs a command in a terminal. At the prompt, calls `meanwhile` and then types `number`. Returns
 /// the exit code and output.
@@ -22,7 +25,8 @@ fn run_with_confirmation(
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn command");
     let mut input = process.stdin.take().expect("take stdin");
     let mut output = process.stdout.take().expect("take stdout");
-    let (mut printed, mut buffer) = (Vec::new(), [0; 4096]);
+    let mut printed = Vec::new();
+    let mut buffer = [0; 4096];
     while !String::from_utf8_lossy(&printed).contains("to retry them: ") {
         let count = output.read(&mut buffer).expect("read output");
         assert!(count > 0, "exited before prompting: {}", String::from_utf8_lossy(&printed));
@@ -42,8 +46,7 @@ fn bulk_retry_requires_typing_the_count() {
     let tasks = Shutdown::new();
     let scratch = runtime.block_on(ScratchDatabase::sqlite()).expect("create database");
     runtime.block_on(scratch.add_failed_findings(1, 10_000)).expect("findings");
-    let url =
-        runtime.block_on(responses::serve_api(scratch.database(), &tasks)).expect("start API");
+    let url = runtime.block_on(api::serve(scratch.database(), &tasks));
     let run_json = |args: &[&str]| -> Value {
         let output =
             trued().args(args).args(["-o", "json", "--url", &url]).output().expect("run trued");

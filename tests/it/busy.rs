@@ -4,18 +4,20 @@
 use crate::concurrent_pushes::StopOnDrop;
 use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
 use crate::removal::goals_with_immediate_trim;
-use crate::router::{git_client, git_client_ok, output_text, retry_transient};
-use crate::support::engine::TestDatabase;
-use crate::support::fault_proxy::{FaultProxy, ProxyMode};
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, git_succeeds, heavy, small};
-use crate::support::{history, scaled_timeout, secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Output;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fault_proxy::{FaultProxy, ProxyMode};
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{
+    git, git_client, git_client_ok, git_succeeds, output_text, retry_transient,
+};
+use trued_testkit::source::{heavy, small};
+use trued_testkit::{history, scaled_timeout, secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[router]\nanonymous_reads = true\n\
      anonymous_writes = true\n[goal.replicas-match]\nschedule = \"*/2 * * * * *\"\n";
@@ -145,7 +147,7 @@ fn resync_under_load_falls_back_to_short_write_lock() {
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let clients_dir = directory.path().join("clients");
     std::fs::create_dir(&clients_dir).expect("create directory");
     let url = format!("http://{router}/thing.git");
@@ -204,13 +206,13 @@ fn resync_under_load_falls_back_to_short_write_lock() {
     });
     proxy.set(ProxyMode::All);
     let pushes = client.pushes.into_inner().expect("mutex poisoned");
-    let (locked, unlocked) =
-        (pushes.locked.expect("never locked"), pushes.unlocked.expect("never unlocked"));
+    let locked = pushes.locked.expect("never locked");
+    let unlocked = pushes.unlocked.expect("never unlocked");
     let lasted = unlocked.duration_since(locked);
     println!("{} pushes were acknowledged; locked for {lasted:?}", pushes.acknowledged);
     assert!(lasted < scaled_timeout(secs(20)), "pushes were rejected for {lasted:?}");
     assert!(pushes.errors.is_empty(), "{:#?}", pushes.errors);
-    fleet.wait_until_goals_met(120);
+    fleet.wait_until_goals_met(secs(120));
     let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
     for tip in pushes.tips.values() {
         assert!(all.contains(&format!("{tip} refs/heads/busy")), "{tip} was lost: {all}");
@@ -228,7 +230,7 @@ fn brief_fileserver_outage_loses_no_push_or_replica() {
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).0);
+    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).git);
     let victim = fleet.replicas("thing").remove(0).fileserver;
     let agent =
         &fleet.agents[victim["fs-".len()..].parse::<usize>().expect("parse fileserver number") - 1];
@@ -312,7 +314,7 @@ fn wait_while_killing(
 // `under_load`, `removal` and `takeover` cover its parts in every run.
 #[test]
 fn no_push_is_lost_during_moves_removals_and_crashes() {
-    if !trued_runtime::testing::require_full_run() {
+    if !trued_testkit::require_full_run() {
         return;
     }
     let directory = tempfile::tempdir().expect("create directory");
@@ -336,7 +338,7 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
     for repair in ["re-replicate", "rebalance"] {
         fleet.set_limit(&format!("{repair}.bytes_per_second"), "512KiB");
     }
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let client = PushLoop {
         work_dir: small(directory.path(), "here", 1),
         urls: (0..REPOSITORY_COUNT).map(|n| format!("http://{router}/r{n}.git")).collect(),

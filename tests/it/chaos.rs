@@ -11,19 +11,20 @@ mod ledger;
 
 use crate::concurrent_pushes::StopOnDrop;
 use crate::push::identical_refs;
-use crate::router::{git_client_with, output_text};
-use crate::support::fault_proxy::{FaultProxy, ProxyMode};
-use crate::support::fleet::TestFleet;
-use crate::support::postgres::PostgresServer;
-use crate::support::source::{git, git_succeeds, small};
-use crate::support::{secs, wait_until};
 use ledger::{Ledger, RefChange, RefOutcome};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use trued_model::Timestamp;
 use trued_model::rng::Rng;
+use trued_testkit::fault_proxy::{FaultProxy, ProxyMode};
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client_with, git_succeeds, output_text};
+use trued_testkit::postgres::PostgresServer;
+use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until};
 
 /// Uses short leases so that paused routers often outlast them.
 const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"6s\"\n[router]\n\
@@ -68,7 +69,8 @@ impl Fault {
     /// Picks a random fault and its duration.
     fn draw(rng: &Rng) -> (Self, Duration) {
         let below = |bound: usize| usize::try_from(rng.next() % bound as u64).expect("small");
-        let (agent, router) = (below(FILESERVERS), below(ROUTERS));
+        let agent = below(FILESERVERS);
+        let router = below(ROUTERS);
         let (fault, maximum) = match below(19) {
             0..=3 => (Self::AgentKilled(agent), 4),
             4..=5 => (Self::AgentStopped(agent), 12),
@@ -103,7 +105,7 @@ impl Fault {
             Self::AgentResponsesDropped(n) => world.agent_proxies[n].set(ProxyMode::DropResponses),
             Self::RouterKilled(n) => fleet.routers[n].kill(),
             Self::RouterStopped(n) => fleet.routers[n].signal("STOP"),
-            Self::DatabaseStopped => world.server.pause(true),
+            Self::DatabaseStopped => world.server.pause(),
             Self::RouterPartitioned(n) => world.database_proxies[n].set(ProxyMode::Blocked),
         }
     }
@@ -121,7 +123,7 @@ impl Fault {
                 fleet.restart_router(n + 1);
             }
             Self::RouterStopped(n) => fleet.routers[n].signal("CONT"),
-            Self::DatabaseStopped => world.server.pause(false),
+            Self::DatabaseStopped => world.server.resume(),
             Self::RouterPartitioned(n) => world.database_proxies[n].set(ProxyMode::All),
         }
     }
@@ -137,7 +139,8 @@ fn database_url_via(proxy: &FaultProxy) -> String {
 fn fault(world: &mut ChaosEnv, rng: &Rng, deadline: Instant, over: &AtomicBool) -> usize {
     // Stop the clients when this function returns or panics.
     let _ended = StopOnDrop(over);
-    let (mut now, mut count): (Vec<(Fault, Instant)>, usize) = (Vec::new(), 0);
+    let mut now: Vec<(Fault, Instant)> = Vec::new();
+    let mut count = 0;
     while Instant::now() < deadline && !over.load(Ordering::Relaxed) {
         let (over, rest) = now.into_iter().partition(|(_, deadline)| *deadline <= Instant::now());
         now = rest;
@@ -189,16 +192,15 @@ fn list_refs(
 
 /// Repeatedly reads and pushes a private ref, a shared ref, or both.
 fn run_client(state: &ClientState<'_>, client_id: u64, seed: u64) {
-    let (rng, _ended) = (Rng::new(seed + client_id), StopOnDrop(&state.over));
+    let rng = Rng::new(seed + client_id);
+    let _ended = StopOnDrop(&state.over);
     while !state.over.load(Ordering::Relaxed) {
         let (repository, _) = REPOSITORIES[usize::from(rng.next().is_multiple_of(2))];
         let known = state.ledger.lock().expect("mutex poisoned").acknowledged(repository);
         let Some(now) = list_refs(state, repository, &rng) else { continue };
         state.ledger.lock().expect("mutex poisoned").assert_not_stale(repository, &known, &now);
-        let (own, shared) = (
-            format!("refs/heads/own/{client_id}"),
-            format!("refs/heads/shared/{}", rng.next() % 2),
-        );
+        let own = format!("refs/heads/own/{client_id}");
+        let shared = format!("refs/heads/shared/{}", rng.next() % 2);
         let (names, atomic) = match rng.next() % 4 {
             0 => (vec![own], false),
             1 => (vec![shared], false),
@@ -271,13 +273,21 @@ fn recover_open_pushes(fleet: &TestFleet, work_dir: &Path) {
 
 /// Returns, one line per replica, how many evaluations after `since` its repair needed. Evaluations
 /// during a pending repair count as one, so the count rises only when a repair was ineffective.
-fn evaluations(server: &PostgresServer, since: i64) -> String {
+fn evaluations(server: &PostgresServer, since: Timestamp) -> String {
+    let since = since.as_millis();
     let text = format!(
-        "SELECT a.subject, count(DISTINCT e.id) FROM attempt_history a \
-         JOIN evaluations e ON e.id = (SELECT max(id) FROM evaluations WHERE goal = a.goal \
-         AND error IS NULL AND started_at + duration_ms <= a.queued_at) \
-         WHERE a.goal = 'replicas-match' AND a.outcome IN ('succeeded', 'failed') \
-         AND e.started_at > {since} GROUP BY a.subject"
+        r"SELECT a.subject, count(DISTINCT e.id)
+            FROM attempt_history a
+            JOIN evaluations e
+              ON e.id = (SELECT max(id)
+                           FROM evaluations
+                          WHERE goal = a.goal
+                            AND error IS NULL
+                            AND started_at + duration_ms <= a.queued_at)
+           WHERE a.goal = 'replicas-match'
+             AND a.outcome IN ('succeeded', 'failed')
+             AND e.started_at > {since}
+           GROUP BY a.subject"
     );
     server.query("trued", &text)
 }
@@ -309,18 +319,16 @@ fn world(directory: &Path, server: PostgresServer) -> ChaosEnv {
 // `tests/fleet` checks pushes under faults in every run.
 #[test]
 fn pushes_are_durable_and_atomic_under_faults() {
-    if !trued_runtime::testing::require_full_run() {
+    if !trued_testkit::require_full_run() {
         return;
     }
-    let (duration, seed) = (
-        env_number("TRUED_TEST_STORM", 30),
-        env_number("TRUED_TEST_SEED", std::process::id().into()),
-    );
+    let duration = env_number("TRUED_TEST_STORM", 30);
+    let seed = env_number("TRUED_TEST_SEED", std::process::id().into());
     println!("TRUED_TEST_STORM={duration} TRUED_TEST_SEED={seed}");
     let directory = tempfile::tempdir().expect("create directory");
     // Use PostgreSQL: a process paused during a write would lock a SQLite file.
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
@@ -335,7 +343,8 @@ fn pushes_are_durable_and_atomic_under_faults() {
         over: AtomicBool::new(false),
     };
     let rng = Rng::new(seed);
-    let (api, is_long) = (world.fleet.url.clone(), secs(duration) >= 3 * drains::DRAIN_TIMEOUT);
+    let api = world.fleet.url.clone();
+    let is_long = secs(duration) >= 3 * drains::DRAIN_TIMEOUT;
     let (fault_count, faults_ended_at, drained) = std::thread::scope(|scope| {
         let draining = scope.spawn(|| drains::drain_repeatedly(&api, "four", &state.over, is_long));
         let fault_count = std::thread::scope(|scope| {
@@ -352,7 +361,7 @@ fn pushes_are_durable_and_atomic_under_faults() {
     });
     let fleet = &world.fleet;
     fleet.wait_until_countable();
-    fleet.wait_until_goals_met(180);
+    fleet.wait_until_goals_met(secs(180));
     let found = evaluations(&world.server, faults_ended_at);
     let counts = found.lines().filter_map(|line| line.rsplit('|').next()?.parse::<u32>().ok());
     let maximum = counts.max().unwrap_or(0);

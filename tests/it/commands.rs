@@ -1,11 +1,6 @@
 //! Tests every command as a script would use it: documented JSON, exit codes, and no terminal
 //! escapes in pipes.
 
-use crate::router::output_text;
-use crate::support::process::{Process, trued, trued_in_terminal};
-use crate::support::source::small;
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until};
 use schema::ApiSchema;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -13,6 +8,11 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::process::{Command, Output};
+use trued_testkit::git::output_text;
+use trued_testkit::process::{Process, trued, trued_in_terminal};
+use trued_testkit::source::small;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
 
 mod schema;
 
@@ -160,13 +160,15 @@ const COMMANDS: &[(&str, &str, i32)] = &[
 ];
 
 /// A goal that is unmet while `demo` exists, with a repair that cannot fix it.
-const UNMET_GOAL: &str = "-- goal: always\n-- summary: No repository is named demo.\n-- subject: key\n\
+const UNMET_GOAL: &str = "-- goal: always\n-- summary: No repository is named demo.\n\
+     -- subject: key\n\
      -- repair: nothing\n-- population: repositories\nSELECT name AS key, 'because' AS reason \
      FROM repositories WHERE name = 'demo'\n";
 const PUBLIC_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKYSOHp2i2Ey3KqgJJRCu7yNkhJWryk/kn0Hhj5og/xa";
 /// The failing repair.
-const FAILING_REPAIR: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\
+const FAILING_REPAIR: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\n\
+     exec = [\"/bin/false\"]\n\
      retry.first = \"1m\"\n";
 
 /// Builds a command with colour allowed, so that faulty terminal detection shows up.
@@ -206,7 +208,8 @@ fn fields(response: &Value) -> BTreeSet<String> {
 /// Checks a response against the documentation. For commands that only succeed in another test's
 /// fleet.
 pub fn assert_documented(path: &str, response: &Value) {
-    let (fields, known) = (fields(response), documented(path).unwrap_or_default());
+    let fields = fields(response);
+    let known = documented(path).unwrap_or_default();
     assert!(
         !fields.is_empty() && fields.is_subset(&known),
         "docs/reference/json.md, `{path}`: {fields:?}"
@@ -232,7 +235,8 @@ fn slow_attempt(up: &LocalFleet) -> String {
 fn every_command_has_documented_json_and_exit_code() {
     let mut up = LocalFleet::quiet(&[]);
     let source = small(&up.sources(), "demo", 2);
-    let (goals, repairs) = (up.data().join("goals"), up.data().join("repairs"));
+    let goals = up.data().join("goals");
+    let repairs = up.data().join("repairs");
     std::fs::write(repairs.join("nothing.toml"), FAILING_REPAIR).expect("written");
     std::fs::write(goals.join("always.sql"), UNMET_GOAL).expect("written");
     // Add a goal with a tripped circuit breaker and a slow repair.
@@ -252,14 +256,15 @@ fn every_command_has_documented_json_and_exit_code() {
     up.launch();
     let known: BTreeSet<&str> =
         COMMANDS.iter().map(|(path, ..)| *path).chain(SKIPPED_COMMANDS).collect();
-    let leaves = trued_cli::args::examples::runnable_commands();
+    let leaves = trued_cli::help::runnable_commands();
     for path in &leaves {
         assert!(known.contains(path.as_str()), "`trued {path}` is not covered by this test");
     }
     let document = up.get("/api/openapi.json");
     let (_, document) = document.split_once("\r\n\r\n").expect("missing body");
     let api_schema = ApiSchema(serde_json::from_str(document).expect("JSON"));
-    let (mut failures, mut checked) = (Vec::new(), 0);
+    let mut failures = Vec::new();
+    let mut checked = 0;
     for (path, arguments, code) in COMMANDS {
         let id = || up.json(&["backlog", "--goal", "always"])["findings"][0]["id"].to_string();
         let resolve_arg = |arg: &str| match arg {
@@ -298,7 +303,8 @@ fn every_command_has_documented_json_and_exit_code() {
             ));
             continue;
         };
-        let (fields, known) = (fields(&response), documented(path).unwrap_or_default());
+        let fields = fields(&response);
+        let known = documented(path).unwrap_or_default();
         if fields.is_empty() || !fields.is_subset(&known) {
             let list = fields.iter().map(|item| format!("`{item}`")).collect::<Vec<_>>().join(", ");
             failures.push(format!("docs/reference/json.md lacks: | `{path}` | {list} |"));

@@ -1,16 +1,18 @@
 //! Pushes continue while voters are added, while a rack is down, and through two routers at once.
 
 use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
-use crate::router::{
-    clone_url, git_client, git_client_ok, git_client_with, output_text, retry_transient,
-};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, git_succeeds, many_references, references, small};
-use crate::support::up::{LocalFleet, read_order};
-use crate::support::{history, secs, wait_until};
+use crate::router::clone_url;
+use crate::router::read_order;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{
+    git, git_client, git_client_ok, git_client_with, git_succeeds, output_text, retry_transient,
+};
+use trued_testkit::source::{many_references, references, small};
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{history, secs, wait_until};
 
 /// Allows anonymous reads and pushes.
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[router]\nanonymous_reads = true\n\
@@ -72,7 +74,8 @@ fn replicas_added_during_pushes_become_voters() {
     std::fs::create_dir(&dir).expect("create directory");
     let url = clone_url(&up, "thing");
     let work_dir = clone_with_commit(&dir, &url, "one");
-    let (stopped, pushes) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stopped = AtomicBool::new(false);
+    let pushes = AtomicUsize::new(0);
     let await_three_pushes = || {
         let target = pushes.load(Ordering::Relaxed) + 3;
         wait_until("three more pushes finish", secs(120), || {
@@ -98,7 +101,7 @@ fn replicas_added_during_pushes_become_voters() {
     });
     let count = pushes.into_inner();
     assert!(failed.is_empty(), "{} of {count}: {failed:#?}", failed.len());
-    up.wait_until_goals_met(120);
+    up.wait_until_goals_met(secs(120));
     wait_until("there are six voters", secs(60), || {
         let shown = up.json(&["repo", "show", "thing"]);
         if shown["voter_count"] == 6 { Ok(()) } else { Err(format!("{shown:#}")) }
@@ -153,7 +156,7 @@ fn reads_and_pushes_survive_rack_outage() {
         small(&sources, &format!("r{n}"), 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let dir = directory.path().join("clients");
     std::fs::create_dir(&dir).expect("create directory");
     // The rack that fails must be one that serves reads.
@@ -178,7 +181,7 @@ fn reads_and_pushes_survive_rack_outage() {
     }
     // Goals ignore offline fileservers, so wait for them to be online first.
     fleet.wait_until_countable();
-    fleet.wait_until_goals_met(120);
+    fleet.wait_until_goals_met(secs(120));
     for (n, tip) in tips.iter().enumerate() {
         for replica in fleet.replicas(&format!("r{n}")) {
             let has = references(&replica.path).contains(&format!("{tip} refs/heads/c{n}"));
@@ -193,9 +196,9 @@ fn concurrent_first_pushes_create_one_repository() {
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
     fleet.start_worker();
-    let (strict, _) = fleet.add_router("rt-0", &[]);
+    let strict = fleet.add_router("rt-0", &[]).git;
     fleet.environment.push(("TRUED_ROUTER__AUTO_CREATE".to_owned(), "true".to_owned()));
-    let routers = ["rt-1", "rt-2"].map(|name| fleet.add_router(name, &[]).0);
+    let routers = ["rt-1", "rt-2"].map(|name| fleet.add_router(name, &[]).git);
     let work_dir = small(&directory.path().join("sources"), "thing", 2);
     let rejected =
         git_client(&work_dir, &["push", "-q", &format!("http://{strict}/team/new.git"), "main"]);
@@ -209,7 +212,8 @@ fn concurrent_first_pushes_create_one_repository() {
     );
     std::thread::scope(|scope| {
         for (n, router) in routers.iter().enumerate() {
-            let (work_dir, url) = (&work_dir, format!("http://{router}/team/new.git"));
+            let work_dir = &work_dir;
+            let url = format!("http://{router}/team/new.git");
             scope.spawn(move || {
                 let output = retry_transient(|| {
                     git_client(work_dir, &["push", "-q", &url, &format!("main:refs/heads/b{n}")])
@@ -227,7 +231,7 @@ fn concurrent_first_pushes_create_one_repository() {
         "a numeric name must be rejected: {}",
         output_text(&numeric)
     );
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
     fleet.agents[0].kill();
     fleet.agents[1].kill();
     let too_few_fileservers = git_client(
@@ -249,8 +253,8 @@ fn concurrent_pushes_keep_their_own_results() {
     fleet.start_worker();
     let source = small(directory.path(), "thing", 1);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let urls =
-        ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
+    let urls = ["rt-1", "rt-2"]
+        .map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).git));
 
     let tree = git(&source, &["rev-parse", "main^{tree}"]);
     let text = format!("tree {tree}\nauthor n 0 +0000\ncommitter n 0 +0000\n\nno addresses\n");
@@ -263,7 +267,8 @@ fn concurrent_pushes_keep_their_own_results() {
     let outputs: Vec<_> = std::thread::scope(|scope| {
         let mut clients = Vec::new();
         for ((tip, branch), url) in pushes.iter().zip(urls.iter().cycle()) {
-            let (source, refspec) = (&source, format!("{tip}:refs/heads/{branch}"));
+            let source = &source;
+            let refspec = format!("{tip}:refs/heads/{branch}");
             let push = move || git_client(source, &["push", "-q", url, &refspec]);
             clients.push(scope.spawn(move || retry_transient(push)));
         }
@@ -304,12 +309,13 @@ fn at_most_one_conflicting_push_wins() {
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let routers = ["rt-1", "rt-2"].map(|name| fleet.add_router(name, &[]).0);
+    let routers = ["rt-1", "rt-2"].map(|name| fleet.add_router(name, &[]).git);
     let urls = routers.map(|router| format!("http://{router}/thing.git"));
     let dir = directory.path().join("clients");
     std::fs::create_dir(&dir).expect("create directory");
     let work_dir = clone_with_commit(&dir, &urls[0], "one");
-    let (mut tip, mut neither) = (git(&work_dir, &["rev-parse", "HEAD"]), 0);
+    let mut tip = git(&work_dir, &["rev-parse", "HEAD"]);
+    let mut neither = 0;
     git_client_ok(&work_dir, &["push", "-q", "origin", &format!("{tip}:refs/heads/shared")]);
     for round in 0..rounds {
         let candidates =
@@ -317,7 +323,9 @@ fn at_most_one_conflicting_push_wins() {
         let outcome: Vec<(bool, String)> = std::thread::scope(|scope| {
             let pushing: Vec<_> = (0..2)
                 .map(|n| {
-                    let (work_dir, url, commit) = (&work_dir, &urls[n], &candidates[n]);
+                    let work_dir = &work_dir;
+                    let url = &urls[n];
+                    let commit = &candidates[n];
                     scope.spawn(move || {
                         git_client(
                             work_dir,
@@ -357,7 +365,7 @@ fn at_most_one_conflicting_push_wins() {
     }
     println!("{rounds} rounds, {neither} without a winner");
     assert!(neither * 2 < rounds, "too many rounds had no winner");
-    fleet.wait_until_goals_met(crate::takeover::CONVERGENCE_TIMEOUT_SECS);
+    fleet.wait_until_goals_met(crate::takeover::CONVERGENCE_TIMEOUT);
     let all: Vec<String> =
         fleet.replicas("thing").iter().map(|replica| references(&replica.path)).collect();
     assert!(all.windows(2).all(|two| two[0] == two[1]), "{all:#?}");

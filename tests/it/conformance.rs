@@ -8,13 +8,13 @@ mod cases;
 mod wire;
 
 use crate::router::clone_url;
-use crate::support::source::git;
-use crate::support::up::LocalFleet;
 use cases::{CASES, Case, Pack, STRICTER};
 use std::collections::BTreeMap;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::Output;
+use trued_testkit::git::{git, git_command};
+use trued_testkit::process::output_with_input;
+use trued_testkit::up::LocalFleet;
 use wire::{PushReport, packet};
 
 /// Generic Git messages, for which the router may give a more specific reason.
@@ -35,13 +35,15 @@ fn router_matches_stock_receive_pack() {
     let mut failures = Vec::new();
     for (number, case) in CASES.iter().enumerate() {
         let prepared = EncodedPush::new(&env, number, case);
-        let (expected, actual) = (env.push_to_stock(&prepared), env.push_to_router(&prepared));
+        let expected = env.push_to_stock(&prepared);
+        let actual = env.push_to_router(&prepared);
         println!("{number:2} {}: git {expected:?}, router {actual:?}", case.name);
         if let Err(why) = compare_reports(&prepared, &expected, &actual) {
             failures
                 .push(format!("{}: {why}\n  git    {expected:?}\n  router {actual:?}", case.name));
         }
-        let (plain, routed) = (env.references(&env.stock), env.references(Path::new(&env.url)));
+        let plain = env.references(&env.stock);
+        let routed = env.references(Path::new(&env.url));
         assert_eq!(
             plain, routed,
             "{}: refs differ; git {expected:?}, router {actual:?}",
@@ -67,7 +69,8 @@ fn compare_reports(
         return Ok(());
     }
     for name in &prepared.names {
-        let (git, ours) = (expected.rejection(name), actual.rejection(name));
+        let git = expected.rejection(name);
+        let ours = actual.rejection(name);
         match (git, ours) {
             (None, None) => {}
             (Some(git), Some("")) => {
@@ -108,13 +111,12 @@ impl EncodedPush {
             env.seed(&command);
         }
         let mut commands = Vec::new();
-        let (mut names, mut wanted) = (Vec::new(), Vec::new());
+        let mut names = Vec::new();
+        let mut wanted = Vec::new();
         for command in case.commands.split(';').filter(|command| !command.is_empty()) {
             let mut fields = command.splitn(3, ' ');
-            let (old, new) = (
-                fields.next().expect("missing old value"),
-                fields.next().expect("missing new value"),
-            );
+            let old = fields.next().expect("missing old value");
+            let new = fields.next().expect("missing new value");
             let name = full_ref_name(number, fields.next().expect("missing ref name"));
             if ["N", "P", "S", "bad"].contains(&new) {
                 wanted.push(labels[new].clone());
@@ -168,7 +170,9 @@ impl ConformanceEnv {
             parent = env.commit(&parent, label);
             env.known.insert(label, parent.clone());
         }
-        let (a, b, c) = (env.known["A"].clone(), env.known["B"].clone(), env.known["C"].clone());
+        let a = env.known["A"].clone();
+        let b = env.known["B"].clone();
+        let c = env.known["C"].clone();
         for (name, value) in [("refs/heads/main", &c), ("refs/heads/other", &env.commit(&a, "D"))] {
             git(&env.source, &["update-ref", name, value]);
         }
@@ -179,7 +183,8 @@ impl ConformanceEnv {
         }
         up.run_ok(&["repo", "import", env.source.to_str().expect("text")]);
         env.url = clone_url(up, "thing");
-        let (from, to) = (env.source.to_str().expect("text"), env.stock.to_str().expect("text"));
+        let from = env.source.to_str().expect("text");
+        let to = env.stock.to_str().expect("text");
         git(&env.source, &["clone", "-q", "--bare", from, to]);
         let settings = [
             "receive.fsckObjects=true",
@@ -210,17 +215,18 @@ impl ConformanceEnv {
     }
 
     fn git_with_input(&self, arguments: &[&str], input: &[u8]) -> String {
-        let output = git_with_input(&self.source, arguments, input);
+        let output = try_git(&self.source, arguments, input);
         assert!(output.status.success(), "git {arguments:?}: {output:?}");
         String::from_utf8(output.stdout).expect("text").trim().to_owned()
     }
 
     /// Creates a ref in both repositories before the push under test, without sending objects.
     fn seed(&self, command: &str) {
-        let nothing = git_with_input(&self.source, &["pack-objects", "--stdout", "-q"], b"").stdout;
+        let nothing = try_git(&self.source, &["pack-objects", "--stdout", "-q"], b"").stdout;
         let body = [wire::commands(&[command.to_owned()], "report-status"), nothing].concat();
         let name = command.rsplit(' ').next().expect("missing ref name");
-        let (expected, actual) = (self.receive(&body), wire::post(&self.url, &body));
+        let expected = self.receive(&body);
+        let actual = wire::post(&self.url, &body);
         for (server, response) in [("git", expected), ("router", actual)] {
             let report = PushReport::read(&response, false);
             assert!(
@@ -237,7 +243,7 @@ impl ConformanceEnv {
         labels: &BTreeMap<&'static str, String>,
     ) -> Vec<u8> {
         let pack_objects = |options: &[&str], input: &str| {
-            let output = git_with_input(
+            let output = try_git(
                 &self.source,
                 &[&["pack-objects", "--stdout", "-q"], options].concat(),
                 input.as_bytes(),
@@ -273,7 +279,7 @@ impl ConformanceEnv {
     /// Sends a push to stock `git receive-pack`.
     fn receive(&self, body: &[u8]) -> Vec<u8> {
         let plain = self.stock.to_str().expect("text");
-        git_with_input(&self.stock, &["receive-pack", "--stateless-rpc", plain], body).stdout
+        try_git(&self.stock, &["receive-pack", "--stateless-rpc", plain], body).stdout
     }
 
     fn push_to_stock(&self, prepared: &EncodedPush) -> PushReport {
@@ -295,21 +301,9 @@ impl ConformanceEnv {
     }
 }
 
-fn git_with_input(directory: &Path, arguments: &[&str], input: &[u8]) -> Output {
-    let mut child = Command::new("git")
-        .args(["-c", "user.name=Someone", "-c", "user.email=someone@example.org"])
-        .args(arguments)
-        .current_dir(directory)
-        .env("GIT_CONFIG_NOSYSTEM", "1")
-        .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("run git");
-    // Ignore write errors: if Git stops reading, its response says why.
-    let _ = child.stdin.take().expect("take stdin").write_all(input);
-    child.wait_with_output().expect("wait for git")
+/// Runs Git, which may fail.
+fn try_git(directory: &Path, arguments: &[&str], input: &[u8]) -> Output {
+    output_with_input(git_command(directory).args(arguments), input)
 }
 
 /// Encodes a push's first command with capabilities, for building malformed requests.

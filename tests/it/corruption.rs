@@ -1,13 +1,14 @@
 //! Checks that silent corruption of every kind of file is repaired, at the latest after `trued repo
 //! scrub`.
 
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, git_succeeds, references, small, try_references};
-use crate::support::{secs, wait_until};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_succeeds};
+use trued_testkit::source::{references, small, try_references};
+use trued_testkit::{secs, wait_until};
 
 const FILES: [&str; 14] = [
     "pack",
@@ -120,7 +121,7 @@ fn every_kind_of_file_heals_from_every_kind_of_corruption() {
     let mut fleet = start(directory.path());
     let source = small(directory.path(), "source", 2);
     // Each file gets every second fault, or every fault in a full run.
-    let step = if trued_runtime::testing::is_full_run() { 1 } else { 2 };
+    let step = if trued_testkit::is_full_run() { 1 } else { 2 };
     let cases = FILES.into_iter().enumerate().flat_map(|(number, file)| {
         let faults = FAULTS.into_iter().skip(number % step).step_by(step);
         faults.map(move |fault| (format!("{file}-{fault}").to_lowercase(), file, fault))
@@ -141,7 +142,7 @@ fn every_kind_of_file_heals_from_every_kind_of_corruption() {
         fleet.run_ok(&["repo", "scrub", name]);
     }
     fleet.start_worker();
-    fleet.wait_until_goals_met(240);
+    fleet.wait_until_goals_met(secs(240));
     for (name, ..) in &cases {
         wait_until_healthy(&fleet, name, &refs);
     }

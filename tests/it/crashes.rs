@@ -1,12 +1,12 @@
 //! Process crashes. A dead fileserver's replicas are replaced only after the grace period, and are
 //! kept when it returns.
 
-use crate::support::process::{Process, program, signal, trued};
-use crate::support::source::small;
-use crate::support::up::{LocalFleet, agent_pid, find_agent};
-use crate::support::{scaled_timeout, secs, wait_until};
 use std::process::Command;
 use std::time::{Duration, Instant};
+use trued_testkit::process::{Process, program, signal, trued};
+use trued_testkit::source::small;
+use trued_testkit::up::{LocalFleet, agent_pid, find_agent};
+use trued_testkit::{scaled_timeout, secs, wait_until};
 
 #[test]
 fn dead_fileserver_is_replaced_after_grace_period() {
@@ -15,7 +15,7 @@ fn dead_fileserver_is_replaced_after_grace_period() {
         small(&up.sources(), &format!("r{n}"), 3);
     }
     up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     let victim = up.replicas("r0")[0].fileserver.clone();
     let (pid, command_line) = agent(up.process().pid(), &victim);
 
@@ -62,7 +62,7 @@ fn dead_fileserver_is_replaced_after_grace_period() {
             Err(format!("{listed:#}"))
         }
     });
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     assert_eq!(up.replicas("r0").len(), before, "surplus replicas should be kept");
 }
 
@@ -75,12 +75,13 @@ fn children_exit_with_parent_and_restart_resumes() {
     up.process().kill();
     wait_until("all agents have exited", secs(30), || all_exited(&first));
     up.launch();
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     assert_eq!(up.replicas("kept").len(), 3);
     let second = children(&mut up);
     up.process().signal("INT");
     let code = up.process().wait_for_exit(scaled_timeout(secs(10)));
-    assert_eq!((code, all_exited(&second)), (Some(0), Ok(())), "{}", up.process().logs());
+    assert_eq!(code, Some(0), "{}", up.process().logs());
+    assert_eq!(all_exited(&second), Ok(()), "{}", up.process().logs());
 }
 
 fn children(up: &mut LocalFleet) -> Vec<i32> {

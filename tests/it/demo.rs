@@ -1,9 +1,10 @@
 //! `script/demo`, the first command that the README suggests after a build.
 
-use crate::support::process::program;
-use crate::support::source::{git, small};
 use std::path::Path;
 use std::process::Command;
+use trued_testkit::git::git;
+use trued_testkit::process::program;
+use trued_testkit::source::small;
 
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/script");
 

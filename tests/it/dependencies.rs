@@ -1,15 +1,7 @@
 //! A component starts without its database, its stores or Redis, and recovers without a restart.
 
 use crate::probes::wait_for_response;
-use crate::router::{git_client_ok, http_get};
-use crate::support::engine::{TestDatabase, postgres_server, psql};
-use crate::support::fault_proxy::{FaultProxy, ProxyMode};
-use crate::support::fleet::TestFleet;
-use crate::support::port::free_port;
-use crate::support::process::{Process, program, trued};
-use crate::support::source::small;
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until};
+use crate::router::http_get;
 use serde_json::Value;
 use std::fs;
 use std::io::Read as _;
@@ -17,6 +9,17 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use trued_db::testing::postgres_server;
+use trued_testkit::engine::{TestDatabase, psql};
+use trued_testkit::fault_proxy::{FaultProxy, ProxyMode};
+use trued_testkit::fleet::RouterAddresses;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::git_client_ok;
+use trued_testkit::port::free_port;
+use trued_testkit::process::{Process, program, trued};
+use trued_testkit::source::small;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
 
 const DEPENDENCY_CODES: [&str; 3] = ["LFS_STORE_DOWN", "BACKUP_STORE_DOWN", "REDIS_DOWN"];
 
@@ -51,7 +54,7 @@ fn missing_stores_degrade_only_their_features_until_they_return() {
     );
     let mut fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 3, &settings);
     fleet.start_worker();
-    let (address, probes) = fleet.add_router("rt-1", &[]);
+    let RouterAddresses { git: address, metrics: probes, .. } = fleet.add_router("rt-1", &[]);
     let status = || fleet.json(&["status"]);
     let lfs_down = ("LFS_STORE_DOWN", "ctl-1, rt-1");
     wait_for_codes(status, &[lfs_down, ("BACKUP_STORE_DOWN", "wrk-1 cannot use")]);
@@ -124,7 +127,7 @@ fn component(directory: &Path, database: &str, through: &str, role: &str) -> (Co
 #[test]
 fn components_wait_for_their_database() {
     let Some(server) = postgres_server() else {
-        return trued_runtime::testing::skip("no PostgreSQL server is configured");
+        return trued_testkit::skip("no PostgreSQL server is configured");
     };
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();

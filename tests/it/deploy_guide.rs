@@ -1,16 +1,17 @@
 //! Runs the commands of the deployment guide, with local addresses and paths, on an empty database.
 
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::port::free_port;
-use crate::support::process::{Process, program};
-use crate::support::redis::Redis;
-use crate::support::source::small;
-use crate::support::{secs, wait_until, wait_until_with_diagnostics};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use trued_db::testing::postgres_server;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::port::free_port;
+use trued_testkit::process::{Process, program};
+use trued_testkit::redis::Redis;
+use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until, wait_until_with_diagnostics};
 
 const GUIDE: &str = include_str!("../../docs/how-to/deploy.md");
 /// Stands in for `/etc/trued/trued.toml`, which agents do not have.
@@ -39,7 +40,9 @@ impl Shell {
     fn new(directory: &Path, database: &str, redis: &str) -> Self {
         let local = || format!("127.0.0.1:{}", free_port());
         let path = |name: &str| directory.join(name).display().to_string();
-        let (api, join, router) = (local(), local(), local());
+        let api = local();
+        let join = local();
+        let router = local();
         let substitutions = [
             ("/var/lib/trued", path("lib")),
             ("/srv/trued", path("srv")),
@@ -118,14 +121,15 @@ impl Shell {
 #[test]
 fn deployment_guide_reaches_an_authenticated_push() {
     let (Some(server), Some(mut redis)) = (postgres_server(), Redis::prepare()) else {
-        return trued_runtime::testing::skip("PostgreSQL or Redis is not available");
+        return trued_testkit::skip("PostgreSQL or Redis is not available");
     };
     redis.start();
     let directory = tempfile::tempdir().expect("create directory");
     let database = TestDatabase::postgres(&server, "deploy_guide");
     let mut shell = Shell::new(directory.path(), &database.url, &redis.url());
     // Writing the configuration counts as a command.
-    let (mut processes, mut other_commands) = (Vec::new(), 1);
+    let mut processes = Vec::new();
+    let mut other_commands = 1;
     for line in guide_lines("sh") {
         let runs = |command: &&str| line.contains(&format!("trued {command} "));
         if ["serve", "worker", "router", "agent"].iter().any(runs) {
@@ -213,7 +217,8 @@ fn assert_joining_again_takes_no_use(shell: &Shell, state: &Path) {
         serde_json::from_slice(&std::fs::read(path).expect("read credentials")).expect("JSON")
     };
     let first = read("worker/credentials.json");
-    let (pending, key) = (state.join("again.json.joining"), first["secret_key"].as_str());
+    let pending = state.join("again.json.joining");
+    let key = first["secret_key"].as_str();
     std::fs::write(&pending, key.expect("secret key")).expect("write key");
     std::fs::write(state.join("token"), &shell.variables["WORKER_TOKEN"]).expect("write token");
     let worker = "trued worker --join https://ctl-1:7081 --credentials /var/lib/trued/again.json \

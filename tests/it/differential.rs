@@ -12,14 +12,14 @@ pub mod http_backend;
 
 use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;
-use crate::support::source::references;
-use crate::support::ssh::{SshClient, require_openssh};
-use crate::support::up::LocalFleet;
 use crate::traffic::operation_log;
 use http_backend::HttpBackend;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use trued_model::traffic::{self, CacheResult};
+use trued_testkit::source::references;
+use trued_testkit::ssh::{SshClient, require_openssh};
+use trued_testkit::up::LocalFleet;
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential");
 
@@ -45,7 +45,8 @@ fn client_operations_match_stock_git_over_ssh() {
     let shown = up.json(&["repo", "show", "probe"]);
     let router = shown["ssh_url"].as_str().expect("missing ssh_url").trim_end_matches("/probe.git");
     let stock = format!("ssh://stock{}", up.sources().display());
-    let (wrapper, openssh) = (format!("bash '{FILES}/ssh.sh'"), client.command_line());
+    let wrapper = format!("bash '{FILES}/ssh.sh'");
+    let openssh = client.command_line();
     let environment = [
         ("GIT_SSH_COMMAND", wrapper.as_str()),
         ("GIT_SSH_VARIANT", "ssh"),
@@ -88,7 +89,8 @@ struct Outcome {
 }
 
 fn parse(table: &str) -> Vec<Operation<'_>> {
-    let (mut fixture, mut operations) = ("", Vec::new());
+    let mut fixture = "";
+    let mut operations = Vec::new();
     for (row, line) in
         table.lines().zip(1..).filter(|(row, _)| !row.is_empty() && !row.starts_with('#'))
     {

@@ -1,14 +1,14 @@
 //! Full and read-only disks, on real file systems. These tests need the privilege to mount.
 
-use crate::router::{git_client, git_client_ok, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, small};
-use crate::support::up::check_healthy;
-use crate::support::{secs, wait_until};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, git_client_ok, output_text};
+use trued_testkit::source::small;
+use trued_testkit::up::check_healthy;
+use trued_testkit::{secs, wait_until};
 
 /// The grace period is far longer than a test, so nothing waits for it.
 const SETTINGS: &str = "[router]\nanonymous_reads = true\nanonymous_writes = true\n\
@@ -56,7 +56,7 @@ impl Fixture {
         fleet.start_worker();
         let source = small(directory.path(), "thing", 3);
         fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-        let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).0);
+        let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).git);
         Some(Self { fleet, source, url, disks, _directory: directory })
     }
 

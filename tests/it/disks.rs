@@ -3,16 +3,19 @@
 
 use crate::goal_files::metrics;
 use crate::removal::evaluate_until_met;
-use crate::support::engine::{TestDatabase, postgres_server, psql};
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, heavy, references, small};
-use crate::support::up::{LocalFleet, assert_healthy, check_healthy, replica_path};
-use crate::support::{secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use trued_db::testing::postgres_server;
 use trued_db::{Database, repositories};
+use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::FileserverId;
+use trued_testkit::engine::{TestDatabase, psql};
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_command};
+use trued_testkit::source::{heavy, references, small};
+use trued_testkit::up::{LocalFleet, assert_healthy, check_healthy, replica_path};
+use trued_testkit::{secs, wait_until};
 
 /// Reads every file under a directory, except the agent's scratch files and operation log.
 fn read_tree(directory: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
@@ -40,7 +43,7 @@ fn snapshot_disks(fleet: &TestFleet, agents: usize) -> BTreeMap<PathBuf, Vec<u8>
 /// Runs `trued inventory` against a database with the controller's credentials.
 fn inventory(fleet: &TestFleet, url: &str, arguments: &[&str]) -> (Option<i32>, String) {
     let credentials = fleet.directory.join("ctl-1.json");
-    let output = crate::support::process::trued()
+    let output = trued_testkit::process::trued()
         .arg("inventory")
         .args(arguments)
         .args(["--database-url", url, "--credentials"])
@@ -79,7 +82,7 @@ fn database_is_rebuilt_without_changing_disks() {
         small(&sources, name, 3);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.wait_until_goals_met(90);
+    fleet.wait_until_goals_met(secs(90));
     let (code, printed) = inventory(&fleet, &engine.url, &["verify"]);
     assert_eq!(code, Some(0), "{printed}");
     assert!(printed.contains("36 replicas compared on 6 fileservers, 0 differ"), "{printed}");
@@ -122,7 +125,7 @@ fn database_is_rebuilt_without_changing_disks() {
             Err(status.to_string())
         }
     });
-    fleet.wait_until_goals_met(90);
+    fleet.wait_until_goals_met(secs(90));
     assert_eq!(
         rows(&fleet, &names),
         before,
@@ -162,8 +165,11 @@ fn rebuilt_database_has_the_goals_role() {
     let args = ["import", "--dry-run", "--key-from", &key, "--fileserver", &fileserver];
     let (code, printed) = inventory(&fleet, &rebuilt.url, &args);
     assert_eq!(code, Some(0), "{printed}");
-    let readable = "SELECT has_table_privilege(role, 'racks', 'SELECT'), \
-         has_table_privilege(role, 'fleet', 'SELECT') FROM goals_role WHERE password IS NOT NULL";
+    let readable = r"
+        SELECT has_table_privilege(role, 'racks', 'SELECT'),
+               has_table_privilege(role, 'fleet', 'SELECT')
+          FROM goals_role
+         WHERE password IS NOT NULL";
     assert_eq!(psql(&rebuilt.url, readable).trim(), "t|f");
 }
 
@@ -230,18 +236,14 @@ fn truncate_object(replica: &Path) {
 pub fn unpack_objects(replica: &Path) -> PathBuf {
     let tree = git(replica, &["ls-tree", "main"]);
     let blob = tree.split_whitespace().nth(2).expect("missing blob").to_owned();
-    let (packs, aside) = (replica.join("objects/pack"), replica.with_extension("aside"));
+    let packs = replica.join("objects/pack");
+    let aside = replica.with_extension("aside");
     std::fs::rename(&packs, &aside).expect("renamed");
     std::fs::create_dir(&packs).expect("create directory");
     for pack in std::fs::read_dir(&aside).expect("packs").flatten().map(|entry| entry.path()) {
         if pack.extension().is_some_and(|extension| extension == "pack") {
             let file = std::fs::File::open(pack).expect("open pack");
-            let status = std::process::Command::new("git")
-                .arg("-C")
-                .arg(replica)
-                .args(["-c", "safe.directory=*", "unpack-objects", "-q"])
-                .stdin(file)
-                .status();
+            let status = git_command(replica).args(["unpack-objects", "-q"]).stdin(file).status();
             assert!(status.is_ok_and(|status| status.success()));
         }
     }
@@ -261,12 +263,12 @@ fn scrub_finds_empty_object_and_replica_is_rebuilt() {
     let up = LocalFleet::start(&[]);
     small(&up.sources(), "torn", 6);
     up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     let replica = up.replicas("torn").remove(1);
     truncate_object(&replica.path);
     scrub_always(&up);
     wait_until("the replica is healthy again", secs(120), || {
-        let intact = crate::support::source::git_succeeds(&replica.path, &["fsck", "--full"]);
+        let intact = trued_testkit::git::git_succeeds(&replica.path, &["fsck", "--full"]);
         if intact {
             check_healthy(&up.replicas("torn"), &up.sources().join("torn"))
         } else {
@@ -290,7 +292,7 @@ fn corrupt_sole_replica_is_reported_and_kept() {
     let up = LocalFleet::start(&[]);
     let source = small(&up.sources(), "alone", 6);
     up.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     let replica = up.replicas("alone").remove(0);
     truncate_object(&replica.path);
     scrub_always(&up);
@@ -378,7 +380,15 @@ fn partial_import_restarts_when_source_changes() {
     let id = tokio::runtime::Runtime::new().expect("build runtime").block_on(async {
         let db = Database::open(&engine.url).await.expect("open database");
         let on = [1, 2, 3].map(FileserverId);
-        let plan = repositories::plan_import(&db, "changing", ObjectFormat::Sha1, 3, 1, &on).await;
+        let plan = repositories::plan_import(
+            &db,
+            "changing",
+            ObjectFormat::Sha1,
+            3,
+            ByteSize::new(1),
+            &on,
+        )
+        .await;
         db.close().await;
         plan.expect("plan the import").id.0
     });

@@ -2,14 +2,8 @@
 //! fileservers and replaced disks.
 
 use crate::commands::assert_documented;
-use crate::router::{clone_url, git_client_ok};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::mtls::{self, client_config, read_credentials};
-use crate::support::process::{Process, signal, trued};
-use crate::support::source::{heavy, small};
-use crate::support::up::{LocalFleet, ReplicaInfo, agent_pid, assert_healthy};
-use crate::support::{scaled_timeout, secs, wait_until};
+use crate::router::clone_url;
+use crate::router::read_order;
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -21,6 +15,14 @@ use std::time::{Duration, Instant};
 use trued_model::grant::{Action, Credentials, Endpoint, GRANT_HEADER, Grant};
 use trued_model::id::RepositoryId;
 use trued_runtime::mtls::{Identity, git_pin};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git_client_ok, isolate};
+use trued_testkit::mtls::{self, client_config, read_credentials};
+use trued_testkit::process::{Process, signal, trued};
+use trued_testkit::source::{heavy, small};
+use trued_testkit::up::{LocalFleet, ReplicaInfo, agent_pid, assert_healthy};
+use trued_testkit::{scaled_timeout, secs, wait_until};
 
 const REPOSITORIES: usize = 6;
 
@@ -63,7 +65,7 @@ fn reader(up: &LocalFleet, name: &str, fileserver: &str) -> DirectReader {
         },
         source: None,
         epoch: None,
-        expires_at: trued_runtime::clock::now() + 600_000,
+        expires_at: trued_runtime::clock::now() + secs(600),
     };
     let grant = grant.sign(&caller.signing_key().expect("invalid signing key"));
     DirectReader { port, path: format!("/v1/repositories/{id}/git"), grant, caller, agent }
@@ -74,7 +76,7 @@ impl DirectReader {
         let certificate = tempfile::NamedTempFile::new().expect("create file");
         let identity = Identity::of(&self.caller).expect("create identity");
         std::fs::write(&certificate, identity.pem()).expect("written");
-        Command::new("git")
+        isolate(&mut Command::new("git"))
             .args(["-c", &format!("http.sslCert={}", certificate.path().display())])
             .args(["-c", &format!("http.pinnedPubkey={}", git_pin(&self.agent.component.keys()))])
             .args(["-c", "http.sslVerify=false"])
@@ -232,7 +234,8 @@ fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
     let drained = fleet.replicas("thing").remove(0).fileserver;
     fleet.run_ok(&["fileserver", "evacuate", &drained, "--watch", "--timeout", "90s"]);
     let replicas = fleet.replicas("thing");
-    assert_eq!((replicas.len(), live_elsewhere(&replicas, &[&drained])), (3, 3), "{replicas:#?}");
+    assert_eq!(replicas.len(), 3, "{replicas:#?}");
+    assert_eq!(live_elsewhere(&replicas, &[&drained]), 3, "{replicas:#?}");
 }
 
 // An impossible drain is rejected immediately, with the numbers, and changes nothing.
@@ -283,7 +286,7 @@ fn concurrent_drains_wait_for_running_clones() {
     assert!(
         !replicas_on_disk(&up, &first).is_empty() && !replicas_on_disk(&up, &second).is_empty()
     );
-    let tip = crate::support::source::git(&source, &["rev-parse", "HEAD"]);
+    let tip = trued_testkit::git::git(&source, &["rev-parse", "HEAD"]);
     let slow_clone = reader(&up, "heavy", &first).start_slow_clone(&tip);
 
     let mut watch = spawn_command(
@@ -393,7 +396,7 @@ fn blocked_drain_reports_cause_and_can_be_cancelled() {
     });
     up.run_ok(&["fileserver", "serve", &holders[0], "--reason", "changed my mind"]);
     signal(stopped, "CONT");
-    up.wait_until_goals_met(120);
+    up.wait_until_goals_met(secs(120));
     assert!(live_elsewhere(&up.replicas("r0"), &[]) >= 3);
     assert_eq!(up.json(&["fileserver", "show", &holders[0]])["intent"], "serve");
 }
@@ -422,7 +425,7 @@ fn wait_until_reads_need_no_failover(up: &LocalFleet) {
 fn empty_disk_is_rebuilt_only_after_confirmation() {
     let mut up = LocalFleet::start(&["--fileservers", "4"]);
     import_repositories(&up);
-    let victim = up.read_order("r0").remove(0).fileserver;
+    let victim = read_order(&up.json(&["repo", "show", "r0"])).remove(0).fileserver;
     let before = replica_count(&up, &victim);
     let others = (1..=4).map(|n| format!("fs-{n}")).filter(|name| *name != victim);
     let elsewhere: Vec<PathBuf> = others.flat_map(|name| replicas_on_disk(&up, &name)).collect();
@@ -465,7 +468,7 @@ fn empty_disk_is_rebuilt_only_after_confirmation() {
         if missing.is_empty() { Ok(()) } else { Err(format!("{missing:?}")) }
     });
     assert!(elsewhere.iter().all(|replica| replica.exists()), "no other replica may be removed");
-    up.wait_until_goals_met(120);
+    up.wait_until_goals_met(secs(120));
 }
 
 #[test]

@@ -4,9 +4,10 @@
 use crate::concurrent_pushes::env_size;
 use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;
-use crate::support::source::{git, many_references, small};
-use crate::support::up::LocalFleet;
 use std::process::Command;
+use trued_testkit::git::git;
+use trued_testkit::source::{many_references, small};
+use trued_testkit::up::LocalFleet;
 
 const PROGRAM: &str = include_str!("dulwich/client.py");
 
@@ -16,10 +17,11 @@ fn dulwich_clones_fetches_and_pushes() {
          inspect.signature(p.push).parameters['atomic']";
     let found = Command::new("python3").args(["-c", probe]).output();
     if !found.is_ok_and(|found| found.status.success()) {
-        return trued_runtime::testing::skip("dulwich with atomic push support is not installed");
+        return trued_testkit::skip("dulwich with atomic push support is not installed");
     }
     let up = &LocalFleet::quiet(&["--fileservers", "3"]);
-    let (sources, references) = (up.sources(), env_size("TRUED_TEST_REFERENCES", 400));
+    let sources = up.sources();
+    let references = env_size("TRUED_TEST_REFERENCES", 400);
     small(&sources, "thing", 5);
     many_references(&sources, "many", references);
     git(&sources, &["init", "-q", "--object-format=sha256", "sha256"]);

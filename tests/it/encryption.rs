@@ -1,14 +1,6 @@
 //! Checks what a network attacker can do to agent traffic: neither read it nor impersonate an
 //! agent.
 
-use crate::router::git_client_ok;
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::port::free_port;
-use crate::support::process::trued;
-use crate::support::source::git;
-use crate::support::up::{assert_healthy, check_healthy};
-use crate::support::{history, secs, wait_until};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use std::io::{Read as _, Write as _};
@@ -16,6 +8,13 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use trued_model::grant::GRANT_HEADER;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client_ok};
+use trued_testkit::port::free_port;
+use trued_testkit::process::trued;
+use trued_testkit::up::{assert_healthy, check_healthy};
+use trued_testkit::{history, secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[heartbeat]\ninterval = \"2s\"\n\
      [router]\nanonymous_reads = true\nanonymous_writes = true\n";
@@ -38,7 +37,8 @@ impl Capture {
     fn proxy_to(&self, server: &str) -> String {
         let address = format!("127.0.0.1:{}", free_port());
         let listener = TcpListener::bind(&address).expect("bind port");
-        let (capture, server) = (self.clone(), server.to_owned());
+        let capture = self.clone();
+        let server = server.to_owned();
         std::thread::spawn(move || {
             for client in listener.incoming().map_while(Result::ok) {
                 let Ok(server) = TcpStream::connect(&server) else { continue };
@@ -88,7 +88,8 @@ impl Capture {
         // The last replica may still be receiving a push when the client returns.
         wait_until(&format!("the proxies have carried the {what}"), secs(30), || {
             let after = self.totals();
-            let (sent, received) = (after[0] - before[0], after[1] - before[1]);
+            let sent = after[0] - before[0];
+            let received = after[1] - before[1];
             let is_carried = sent >= uploads * FILE_BYTES && received >= downloads * FILE_BYTES;
             if is_carried { Ok(()) } else { Err(format!("{sent} bytes sent, {received} received")) }
         });
@@ -131,7 +132,8 @@ fn agent_traffic_reveals_no_refs_objects_or_grants() {
     let directory = tempfile::tempdir().expect("create directory");
     let dir = directory.path();
     let mut fleet = TestFleet::start(dir, &TestDatabase::sqlite(dir).url, 0, SETTINGS);
-    let (agents, clients) = (Capture::default(), Capture::default());
+    let agents = Capture::default();
+    let clients = Capture::default();
     let add_agent = |fleet: &mut TestFleet, n: usize| {
         let address = format!("127.0.0.1:{}", free_port());
         fleet.add_agent_at(n, &address, &agents.proxy_to(&address));
@@ -140,7 +142,7 @@ fn agent_traffic_reveals_no_refs_objects_or_grants() {
         add_agent(&mut fleet, n);
     }
     fleet.wait_until_countable();
-    let url = format!("http://{}/thing.git", clients.proxy_to(&fleet.add_router("rt-1", &[]).0));
+    let url = format!("http://{}/thing.git", clients.proxy_to(&fleet.add_router("rt-1", &[]).git));
     fleet.start_worker();
     git(dir, &["init", "-q", "-b", BRANCH, "thing"]);
     let source = dir.join("thing");

@@ -2,16 +2,17 @@
 //! stop other clients.
 
 use crate::push::wait_for_identical_refs;
-use crate::router::{git_client, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::process::Process;
-use crate::support::source::{git, small};
-use crate::support::{secs, wait_until};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::RouterAddresses;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, output_text};
+use trued_testkit::process::Process;
+use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until};
 
 /// Both clients are anonymous, so only their addresses distinguish them.
 const SETTINGS: &str = "[router]\nanonymous_reads = true\nanonymous_writes = true\n\
@@ -100,7 +101,7 @@ fn unfinished_requests_keep_the_router_and_the_controller_below_one_gibibyte() {
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, &settings);
     let source = small(directory.path(), "thing", 1);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let (router, metrics) = fleet.add_router("rt-1", &[]);
+    let RouterAddresses { git: router, metrics, .. } = fleet.add_router("rt-1", &[]);
 
     let command = format!("{} {} refs/heads/{}", "0".repeat(40), "1".repeat(40), "x".repeat(4_000));
     let commands = format!("{:04x}{command}", command.len() + 4).repeat(1_000);
@@ -141,8 +142,9 @@ fn greedy_client_does_not_stop_others_at_any_stage() {
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
     let source = small(directory.path(), "thing", 1);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let (router, metrics) = fleet.add_router("rt-1", &[]);
-    let (url, health_before) = (format!("http://{router}/thing.git"), health(&fleet));
+    let RouterAddresses { git: router, metrics, .. } = fleet.add_router("rt-1", &[]);
+    let url = format!("http://{router}/thing.git");
+    let health_before = health(&fleet);
     // On a busy machine, a push may finish without its slowest replica.
     fleet.start_worker();
     // Git connects from 127.0.0.1 and gets one try.

@@ -2,14 +2,14 @@
 //! interpret differently.
 
 use crate::router::clone_url;
-use crate::support::mtls::{self, client_config, read_credentials};
-use crate::support::secs;
-use crate::support::up::LocalFleet;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_rustls::rustls::ClientConfig;
+use trued_testkit::mtls::{self, client_config, read_credentials};
+use trued_testkit::secs;
+use trued_testkit::up::LocalFleet;
 
 /// Sends a raw request and reads until the connection closes or is idle for the given time.
 fn send_raw(

@@ -1,13 +1,14 @@
 //! Runs every installed Git version as a client. Agents use the first one on `PATH`.
 
 use crate::push::wait_for_identical_refs;
-use crate::router::{clone_url, git_client_with, retry_transient};
-use crate::support::secs;
-use crate::support::source::{git, small};
-use crate::support::up::LocalFleet;
+use crate::router::clone_url;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use trued_testkit::git::{git, git_client_with, retry_transient};
+use trued_testkit::secs;
+use trued_testkit::source::small;
+use trued_testkit::up::LocalFleet;
 
 /// Maps each installed Git version to its path.
 fn installed_gits() -> BTreeMap<String, PathBuf> {

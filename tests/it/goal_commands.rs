@@ -1,15 +1,13 @@
 //! Tests the commands that check, run and override goals, and their exit codes.
 
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::process::trued;
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until};
-use serde_json::{Value, json};
-use sqlx::{Connection as _, PgConnection, SqliteConnection};
-use tokio::runtime::Runtime;
-use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::postgres_server;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::process::trued;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
 
-const LOW_SEVERITY_GOAL: &str = "-- goal: probe\n-- summary: Nothing is wrong.\n-- subject: key\n-- severity: low\n--\n\
+const LOW_SEVERITY_GOAL: &str = "-- goal: probe\n-- summary: Nothing is wrong.\n-- subject: key\n\
+     -- severity: low\n--\n\
      SELECT 'a' AS key, 'r' AS reason WHERE 1 > 0 UNION ALL SELECT 'b', 'r' WHERE 1 > 0\n";
 
 /// A query error is neither success nor a finding.
@@ -157,86 +155,6 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
     assert!(up.run(&["goal", "explain", "probe"]).status.success());
 }
 
-/// Creates external databases with one project each: SQLite, and PostgreSQL if available.
-async fn forges() -> Vec<(&'static str, ScratchDatabase)> {
-    let create_table = "CREATE TABLE projects AS SELECT CAST('a/one' AS TEXT) AS name";
-    let file = ScratchDatabase::sqlite().await.expect("create SQLite database");
-    let mut connection = SqliteConnection::connect(file.url()).await.expect("opened");
-    sqlx::query(create_table).execute(&mut connection).await.expect("create table");
-    let mut forges = vec![("file", file)];
-    if let Some(server) = postgres_server() {
-        let served = ScratchDatabase::postgres(&server).await.expect("create PostgreSQL database");
-        let mut connection = PgConnection::connect(served.url()).await.expect("connected");
-        sqlx::query(create_table).execute(&mut connection).await.expect("create table");
-        forges.push(("server", served));
-    }
-    forges
-}
-
-/// These goals report findings in `observe` mode. When a database is unreachable, only its goal
-/// becomes unknown.
-#[test]
-fn external_database_outage_affects_only_its_goals() {
-    let (runtime, directory) =
-        (Runtime::new().expect("build runtime"), tempfile::tempdir().expect("create directory"));
-    let forges = runtime.block_on(forges());
-    let settings = directory.path().join("trued.toml");
-    let section = |(name, forge): &(&str, ScratchDatabase)| {
-        format!("[databases.{name}]\nurl = \"{}\"\n", forge.url())
-    };
-    std::fs::write(&settings, forges.iter().map(section).collect::<Vec<_>>().concat())
-        .expect("written");
-    let up = LocalFleet::start(&["--config", settings.to_str().expect("text")]);
-    for (name, _) in &forges {
-        let text = format!(
-            "-- goal: {name}-is-empty\n-- summary: The forge has no projects.\n-- subject: key\n\
-             -- mode: observe\n-- database: {name}\n--\nSELECT name AS key FROM projects\n"
-        );
-        std::fs::write(up.data().join(format!("goals/{name}-is-empty.sql")), text)
-            .expect("written");
-    }
-    for (name, _) in &forges {
-        let goal = format!("{name}-is-empty");
-        wait_until("the finding is counted", secs(45), || {
-            let status = up.json(&["status"]);
-            let found = status["goals"]
-                .as_array()
-                .expect("goals")
-                .iter()
-                .find(|entry| entry["name"] == goal);
-            match found {
-                Some(entry) if entry["findings"] == 1 && entry["state"] == "unmet" => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        });
-        let run = up.json(&["goal", "run", &goal]);
-        assert_eq!(
-            (&run["total"], &run["rows"][0]["subject"]["key"]),
-            (&json!(1), &json!("a/one")),
-            "{run}"
-        );
-    }
-    let mut unreachable = Vec::new();
-    for (name, forge) in forges {
-        runtime.block_on(forge.close());
-        unreachable.push(format!("{name}-is-empty"));
-        let since = trued_runtime::clock::now();
-        wait_until("only goals with an unreachable database are unknown", secs(90), || {
-            let status = up.json(&["status"]);
-            let goals = status["goals"].as_array().expect("goals");
-            let is_evaluated =
-                |entry: &Value| entry["evaluated_at"].as_i64().is_some_and(|at| at > since);
-            let unknown = goals.iter().filter(|entry| entry["state"] == "unknown");
-            let unknown: Vec<_> = unknown.filter_map(|entry| entry["name"].as_str()).collect();
-            if unknown == unreachable && goals.iter().all(is_evaluated) {
-                Ok(())
-            } else {
-                Err(format!("{status:#}"))
-            }
-        });
-    }
-}
-
 #[test]
 fn goal_test_prints_diff_for_failing_case() {
     let directory = tempfile::tempdir().expect("create directory");
@@ -263,7 +181,8 @@ fn goal_test_prints_diff_for_failing_case() {
         "{printed}"
     );
     let fixture = directory.path().join("tests/few.toml");
-    let cases = "[[case]]\nname = \"four\"\nrepositories = [{ name = \"p\", replication_factor = 4 }]\n\
+    let cases = "[[case]]\nname = \"four\"\n\
+         repositories = [{ name = \"p\", replication_factor = 4 }]\n\
          expect = []\n[[case]]\nname = \"three\"\n\
          repositories = [{ name = \"q\", replication_factor = 3 }]\nexpect = [\"q\"]\n";
     std::fs::write(&fixture, cases).expect("written");

@@ -1,7 +1,7 @@
 //! Valid and invalid edits to goal files on a running fleet.
 
-use crate::support::up::LocalFleet;
-use crate::support::{scaled_timeout, secs, wait_until};
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{scaled_timeout, secs, wait_until};
 
 /// Invalid goals: label, content, expected error location and SQLSTATE.
 const INVALID_GOALS: [(&str, &str, &str, &str); 11] = [
@@ -44,7 +44,8 @@ const INVALID_GOALS: [(&str, &str, &str, &str); 11] = [
     ),
     (
         "no condition",
-        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n-- repair: re-replicate\n--\n\
+        "-- goal: probe\n-- summary: Nothing.\n-- subject: repository\n-- repair: re-replicate\n\
+         --\n\
          SELECT id AS repository_id FROM repositories\n",
         "probe.sql:6:1: the query has no condition",
         "F0000",
@@ -65,9 +66,11 @@ const INVALID_GOALS: [(&str, &str, &str, &str); 11] = [
     ),
 ];
 
-const VALID_GOAL: &str = "-- goal: probe\n-- summary: No repository is called forbidden.\n-- subject: repository\n--\n\
+const VALID_GOAL: &str = "-- goal: probe\n-- summary: No repository is called forbidden.\n\
+     -- subject: repository\n--\n\
      SELECT id AS repository_id FROM repositories WHERE name = 'forbidden'\n";
-const ENDLESS_GOAL: &str = "-- goal: probe\n-- summary: Endless.\n-- subject: repository\n-- timeout: 2s\n--\n\
+const ENDLESS_GOAL: &str = "-- goal: probe\n-- summary: Endless.\n-- subject: repository\n\
+     -- timeout: 2s\n--\n\
      WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i AS repository_id \
      FROM n WHERE i < 0\n";
 

@@ -2,15 +2,17 @@
 //! the error appears in status, logs and metrics.
 
 use crate::router::http_get;
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::fleet::TestFleet;
-use crate::support::{is_long, secs, wait_until};
 use std::path::Path;
+use trued_db::testing::postgres_server;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::{is_long, secs, wait_until};
 
 const SETTINGS: &str = "schedule = \"*/2 * * * * *\"\npoll_interval = \"2s\"\n";
 
 /// Always has exactly one finding, which shows that it is still running.
-const VALID_GOAL: &str = "-- goal: probe\n-- summary: The clock stands still.\n-- subject: key\n--\n\
+const VALID_GOAL: &str = "-- goal: probe\n-- summary: The clock stands still.\n-- subject: key\n\
+     --\n\
      SELECT 'a' AS key, 'r' AS reason\n  FROM clock WHERE now > 0\n";
 
 /// A file change and, if it is invalid, the expected error fragments on SQLite and PostgreSQL.
@@ -121,7 +123,8 @@ fn broken_goal_file_keeps_running_and_is_reported() {
         let differs = |edit: &&FileEdit| edit.errors.is_some_and(|[one, other]| one != other);
         for edit in EDITS.iter().filter(|edit| n == 0 || is_long() || differs(edit)) {
             assert_still_evaluated(&fleet, edit.name);
-            let (evaluated, earlier) = (evaluated(&fleet), logged(&fleet).len());
+            let evaluated = evaluated(&fleet);
+            let earlier = logged(&fleet).len();
             (edit.apply)(&goals);
             match edit.errors {
                 Some(messages) => wait_until_reported(&fleet, edit.name, messages[n], earlier),
@@ -187,7 +190,7 @@ fn wait_until_reported(fleet: &TestFleet, name: &str, all: &[&str], earlier: usi
 
 /// Waits for an evaluation of the last valid version that starts after this call.
 fn assert_still_evaluated(fleet: &TestFleet, name: &str) {
-    let now = trued_runtime::clock::now();
+    let now = trued_runtime::clock::now().as_millis();
     wait_until("the last valid version is evaluated", secs(30), || {
         let status = fleet.json(&["status"]);
         let goals = status["goals"].as_array().expect("goals");

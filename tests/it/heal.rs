@@ -1,10 +1,11 @@
 //! Checks that corrupt replicas are detected and repaired automatically, and that imports are
 //! exact.
 
-use crate::support::corruption::{CORRUPTIONS, truncate_pack};
-use crate::support::source::{git, heavy, many_references, references, small};
-use crate::support::up::{LocalFleet, assert_healthy, check_healthy};
-use crate::support::{secs, wait_until};
+use trued_testkit::corruption::{CORRUPTIONS, truncate_pack};
+use trued_testkit::git::git;
+use trued_testkit::source::{heavy, many_references, references, small};
+use trued_testkit::up::{LocalFleet, assert_healthy, check_healthy};
+use trued_testkit::{secs, wait_until};
 
 #[test]
 fn every_kind_of_corruption_is_repaired() {
@@ -13,7 +14,7 @@ fn every_kind_of_corruption_is_repaired() {
         small(&up.sources(), name, 8);
     }
     up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     for (name, corrupt) in CORRUPTIONS {
         let replicas = up.replicas(name);
         assert_healthy(&replicas, &up.sources().join(name), 3);
@@ -25,7 +26,7 @@ fn every_kind_of_corruption_is_repaired() {
             .iter()
             .try_for_each(|(name, _)| check_healthy(&up.replicas(name), &up.sources().join(name)))
     });
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     for (name, _) in CORRUPTIONS {
         assert_healthy(&up.replicas(name), &up.sources().join(name), 3);
         let history = up.run_ok(&["why", name]);
@@ -44,7 +45,7 @@ fn repository_with_many_refs_is_imported_and_replicated() {
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     assert_healthy(&up.replicas("many"), &source, 3);
     up.run_ok(&["repo", "set-replicas", "many", "4"]);
-    up.wait_until_goals_met(90);
+    up.wait_until_goals_met(secs(90));
     assert_healthy(&up.replicas("many"), &source, 4);
     assert_eq!(up.json(&["repo", "show", "many"])["voter_count"], 4);
 }

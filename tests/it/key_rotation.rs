@@ -1,17 +1,18 @@
 //! Rotates and revokes keys while a fleet serves Git clients.
 
-use crate::router::{git_client_ok, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::process::trued;
-use crate::support::source::small;
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until};
 use serde_json::Value;
 use std::path::Path;
 use trued_model::grant::{Credentials, Endpoint};
-use trued_model::wire::RpcErrorCode;
+use trued_model::wire::route::Empty;
+use trued_model::wire::{RpcErrorCode, calls, scope};
 use trued_rpc::{AgentClient, CallError};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git_client_ok, output_text};
+use trued_testkit::process::trued;
+use trued_testkit::source::small;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
 
 const SETTINGS: &str = "[heartbeat]\ninterval = \"1s\"\n[router]\nanonymous_writes = true\n";
 
@@ -59,7 +60,8 @@ fn trusted_keys(fleet: &TestFleet, n: usize, client: &Credentials) -> Result<Val
     let agent = Endpoint { name, url: format!("https://{}", fleet.address(n)), keys };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let client = AgentClient::new(client).expect("valid credentials");
-    let trusted = runtime.expect("runtime").block_on(client.components(&agent))?;
+    let call = client.call(calls::GetTrustedKeys, &agent, scope::Fileserver, &Empty);
+    let trusted = runtime.expect("runtime").block_on(call)?;
     Ok(serde_json::to_value(trusted.components).expect("JSON"))
 }
 

@@ -1,14 +1,14 @@
 //! Checks that routers and agents stream large transfers without buffering them.
 //! `TRUED_TEST_MEBIBYTES` sets the size (1,024 for a full run).
 
-use crate::router::{git_client_with, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::process::Process;
-use crate::support::secs;
-use crate::support::source::{git, heavy, small};
 use std::path::Path;
 use std::time::Instant;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client_with, output_text};
+use trued_testkit::process::Process;
+use trued_testkit::secs;
+use trued_testkit::source::{heavy, small};
 
 const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[router]\nanonymous_reads = true\n\
      anonymous_writes = true\n[push]\nmax_object_size = \"10GiB\"\n";
@@ -37,7 +37,7 @@ fn large_push_and_clone_use_bounded_memory() {
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
     let source = small(&directory.path().join("sources"), "thing", 1);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let url = format!("http://{router}/thing.git");
     let large = heavy(directory.path(), "large", mebibytes << 20);
     let assert_streams = |what: &str, work_dir: &Path, arguments: &[&str]| {

@@ -1,14 +1,15 @@
 //! Git LFS with the real `git-lfs`, and uploads through the API.
 
-use crate::router::{clone_url, git_client_with, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::port::free_port;
-use crate::support::ssh::{SshClient, require_openssh};
-use crate::support::up::LocalFleet;
-use crate::support::{is_long, secs};
+use crate::router::clone_url;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git_client_with, output_text};
+use trued_testkit::port::free_port;
+use trued_testkit::ssh::{SshClient, require_openssh};
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{is_long, secs};
 
 /// The timeouts keep a busy test machine from looking like a failed fileserver.
 const SETTINGS: &str = "[heartbeat]\ninterval = \"1s\"\ntimeout = \"30s\"\n\
@@ -19,7 +20,7 @@ const HELLO_OID: &str = "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e7304336
 pub fn require_git_lfs() -> bool {
     let installed = Command::new("git-lfs").arg("version").output().is_ok();
     if !installed {
-        trued_runtime::testing::skip("git-lfs is not installed");
+        trued_testkit::skip("git-lfs is not installed");
     }
     installed
 }
@@ -77,13 +78,15 @@ fn git_lfs_pushes_and_clones_over_http_and_ssh() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
-    let (root, store) = (directory.path(), directory.path().join("store"));
+    let root = directory.path();
+    let store = directory.path().join("store");
     std::fs::create_dir(&store).unwrap();
     let database = TestDatabase::sqlite(root);
     let settings = format!("{SETTINGS}[lfs]\nurl = \"{}\"\n", store.display());
     let mut fleet = TestFleet::start(root, &database.url, 2, &settings);
     // The second router issues tokens over SSH, and the first one must accept them.
-    let (address, port) = (fleet.add_router("rt-1", &[]).0, free_port());
+    let address = fleet.add_router("rt-1", &[]).git;
+    let port = free_port();
     fleet.environment.extend([
         ("TRUED_SSH__LISTEN".to_owned(), format!("127.0.0.1:{port}")),
         ("TRUED_ROUTER__URL".to_owned(), format!("http://{address}")),
@@ -136,7 +139,8 @@ fn local_fleet_serves_objects_from_the_api_and_keeps_them_for_an_undelete() {
     }
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
     up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
-    let (root, url) = (up.sources(), clone_url(&up, "thing"));
+    let root = up.sources();
+    let url = clone_url(&up, "thing");
     let source = init(&root);
     commit(&source, "small.bin", b"hello");
     git(&source, &["push", "--no-verify", &url, "main"]);
@@ -149,7 +153,7 @@ fn local_fleet_serves_objects_from_the_api_and_keeps_them_for_an_undelete() {
         ("hello".to_owned(), 200, "stored in thing"),
         ("hello".to_owned(), 200, "stored in thing"),
     ] {
-        let request = trued_runtime::testing::http_client()
+        let request = trued_testkit::http::http_client()
             .put(format!("{api}?oid={HELLO_OID}&size={}", body.len()))
             .header("content-type", "application/octet-stream");
         let response = runtime.block_on(async {

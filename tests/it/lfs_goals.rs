@@ -2,12 +2,13 @@
 
 use crate::backup_goals::files;
 use crate::lfs::{assert_content, commit, git, init, require_git_lfs, try_git};
-use crate::router::{clone_url, output_text};
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until_with_diagnostics};
+use crate::router::clone_url;
 use serde_json::Value;
 use std::fs;
 use std::path::PathBuf;
+use trued_testkit::git::output_text;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until_with_diagnostics};
 
 /// A fleet with backups, and a clone with two LFS files.
 struct Fixture {
@@ -128,7 +129,8 @@ fn a_lost_lfs_object_is_reported_until_it_is_pushed_again_and_a_purge_is_final()
     let unconfirmed = fleet.up.run(&["repo", "purge-lfs", "site", &oid, "--reason", "leak"]);
     assert!(output_text(&unconfirmed).contains("--yes"), "{unconfirmed:?}");
     fleet.run(&format!("repo purge-lfs site {oid} --reason leak --dry-run"));
-    assert_eq!((files(&fleet.live, &oid).len(), files(&fleet.backups, &oid).len()), (1, 1));
+    assert_eq!(files(&fleet.live, &oid).len(), 1);
+    assert_eq!(files(&fleet.backups, &oid).len(), 1);
     fleet.run(&format!("repo purge-lfs site {oid} --reason leak --yes"));
     let copies = || files(&fleet.live, &oid).len() + files(&fleet.backups, &oid).len();
     fleet.wait("all copies are deleted", || copies() == 0);
@@ -136,7 +138,8 @@ fn a_lost_lfs_object_is_reported_until_it_is_pushed_again_and_a_purge_is_final()
     let pushed = try_git(&fleet.source, &["lfs", "push", "--all", &url]);
     assert!(output_text(&pushed).contains("permanently deleted"), "{pushed:?}");
     fleet.run("backup restore site --name copy");
-    assert_eq!((copies(), files(&fleet.live, &fleet.oid("b.bin")).len()), (0, 2));
+    assert_eq!(copies(), 0);
+    assert_eq!(files(&fleet.live, &fleet.oid("b.bin")).len(), 2);
 }
 
 #[test]

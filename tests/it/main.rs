@@ -3,9 +3,7 @@
 #![allow(
     clippy::expect_used,
     clippy::unwrap_used,
-    clippy::missing_panics_doc,
     clippy::missing_docs_in_private_items,
-    missing_docs,
     reason = "tests"
 )]
 
@@ -13,7 +11,6 @@ mod api;
 mod backup_goals;
 mod backup_restore;
 mod balance;
-mod bench;
 mod bulk;
 mod busy;
 mod chaos;
@@ -67,11 +64,8 @@ mod scrub;
 mod sighup;
 mod soak;
 mod ssh;
-#[path = "../support/mod.rs"]
-mod support;
 mod takeover;
 mod tls;
-#[cfg(feature = "otlp")]
 mod traces;
 mod traffic;
 mod under_load;

@@ -2,15 +2,15 @@
 
 use crate::differential::http_backend::HttpBackend;
 use crate::lfs;
-use crate::router::{clone_url, git_client, git_client_ok, on_engines, output_text};
-use crate::support::fault_proxy::{FaultProxy, ProxyMode};
-use crate::support::process::trued;
-use crate::support::source::git;
-use crate::support::ssh::{SshClient, require_openssh};
-use crate::support::up::{LocalFleet, QUIET_SCHEDULE};
-use crate::support::{secs, wait_until};
+use crate::router::{clone_url, on_engines};
 use serde_json::Value;
 use trued_runtime::clock;
+use trued_testkit::fault_proxy::{FaultProxy, ProxyMode};
+use trued_testkit::git::{git, git_client, git_client_ok, output_text};
+use trued_testkit::process::trued;
+use trued_testkit::ssh::{SshClient, require_openssh};
+use trued_testkit::up::{LocalFleet, QUIET_SCHEDULE};
+use trued_testkit::{secs, wait_until};
 
 /// Waits until the state of the mirror `site` passes `check`, and returns it.
 fn wait_for(up: &LocalFleet, what: &str, check: impl Fn(&Value) -> bool) -> Value {
@@ -24,7 +24,7 @@ fn wait_for(up: &LocalFleet, what: &str, check: impl Fn(&Value) -> bool) -> Valu
 
 /// Requests a pull and waits for it to succeed.
 fn pull(up: &LocalFleet) -> Value {
-    let since = clock::now();
+    let since = clock::now().as_millis();
     up.run_ok(&["mirror", "sync", "site"]);
     wait_for(up, "a pull succeeds", |mirror| mirror["pulled_at"].as_i64() >= Some(since))
 }
@@ -38,7 +38,8 @@ fn failed_pull(up: &LocalFleet, text: &str) -> Value {
 #[test]
 fn mirror_follows_its_upstream_and_outlasts_its_failures() {
     on_engines("mirrors", |up| {
-        let (root, source) = (up.sources(), up.sources().join("site"));
+        let root = up.sources();
+        let source = up.sources().join("site");
         git(&root, &["init", "-q", "--object-format=sha256", "-b", "old", "site"]);
         git(&source, &["commit", "-q", "--allow-empty", "-m", "one"]);
         for name in ["refs/heads/a", "refs/heads/forced", "refs/tags/v1"] {
@@ -137,7 +138,8 @@ fn mirror_copies_lfs_objects_over_ssh_with_rotated_credentials() {
     up.launch();
     up.run_ok(&["repo", "default-replicas", "1"]);
     up.run_ok(&["repo", "create", "origin"]);
-    let (root, origin) = (up.sources(), clone_url(&up, "origin"));
+    let root = up.sources();
+    let origin = clone_url(&up, "origin");
     let source = lfs::init(&root);
     lfs::commit(&source, "first.bin", b"first");
     lfs::git(&source, &["push", &origin, "main"]);

@@ -1,32 +1,34 @@
 //! Two controllers, three workers and six agents under random kills, corruption, pauses beyond the
 //! lease and clock jumps.
 
-use crate::support::corruption::CORRUPTIONS;
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::fleet::TestFleet;
-use crate::support::history;
-use crate::support::process::faketime;
-use crate::support::rng::TestRng;
-use crate::support::source::{heavy, small};
-use crate::support::up::{assert_healthy, check_healthy};
-use crate::support::{is_long, secs, wait_until};
-use crate::takeover::CONVERGENCE_TIMEOUT_SECS;
+use crate::takeover::CONVERGENCE_TIMEOUT;
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use trued_db::testing::postgres_server;
+use trued_goals::schedule::Timetable;
+use trued_model::Timestamp;
+use trued_testkit::corruption::CORRUPTIONS;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::process::faketime;
+use trued_testkit::rng::TestRng;
+use trued_testkit::source::{heavy, small};
+use trued_testkit::up::{assert_healthy, check_healthy};
+use trued_testkit::{history, is_long, scaled_timeout, secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[worker]\nlease = \"9s\"\n";
 /// Goal schedule; must match `SETTINGS`.
 const SCHEDULE: &str = "*/5 * * * * *";
 const REPOSITORIES: u64 = 12;
 /// Attempt lease; must match `SETTINGS`.
-const LEASE_MS: i64 = 9_000;
+const LEASE: Duration = secs(9);
 /// How long a worker is paused.
-const PAUSE_DURATION: std::time::Duration = secs(12);
+const PAUSE_DURATION: Duration = secs(12);
 /// At 1 MiB/s, a repository of this size takes longer than a lease to copy.
 const MEBIBYTES: usize = 12;
 
 /// Duration of fault injection: 30 seconds, or `TRUED_TEST_LONG` seconds.
-fn fault_duration() -> std::time::Duration {
+fn fault_duration() -> Duration {
     secs(std::env::var("TRUED_TEST_LONG").ok().and_then(|text| text.parse().ok()).unwrap_or(30))
 }
 
@@ -48,25 +50,28 @@ fn fleet(directory: &Path, engine: &TestDatabase, repositories: u64) -> TestFlee
         small(&sources, &format!("r{n}"), 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.wait_until_goals_met(90);
+    fleet.wait_until_goals_met(secs(90));
     fleet
 }
 
 // `tests/fleet` injects the same faults in every run.
 #[test]
 fn fleet_converges_after_random_kills_and_corruption() {
-    if !trued_runtime::testing::require_full_run() {
+    if !trued_testkit::require_full_run() {
         return;
     }
     let Some(server) = postgres_server() else {
-        return trued_runtime::testing::skip("TRUED_TEST_POSTGRES_URL is not set");
+        return trued_testkit::skip("TRUED_TEST_POSTGRES_URL is not set");
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "many");
     let mut fleet = fleet(directory.path(), &engine, REPOSITORIES);
     let sources = directory.path().join("sources");
-    let (mut rng, started) = (TestRng::new(seed()), Instant::now());
-    let (mut killed, mut corrupted, mut stopped) = (0, 0, None::<(usize, Instant)>);
+    let mut rng = TestRng::new(seed());
+    let started = Instant::now();
+    let mut killed = 0;
+    let mut corrupted = 0;
+    let mut stopped = None::<(usize, Instant)>;
     // A busy machine injects fewer faults per second, so allow it more time.
     while started.elapsed() < fault_duration() * if killed >= 5 && corrupted >= 2 { 1 } else { 4 } {
         if let Some((n, _)) = stopped.take_if(|(_, until)| *until <= Instant::now()) {
@@ -81,7 +86,7 @@ fn fleet_converges_after_random_kills_and_corruption() {
             let (_, corrupt) = CORRUPTIONS[rng.index(CORRUPTIONS.len())];
             corrupted += u32::from(corrupt(&replicas[rng.index(3)].path));
         }
-        std::thread::sleep(std::time::Duration::from_millis(rng.below(1500)));
+        std::thread::sleep(Duration::from_millis(rng.below(1500)));
         match rng.index(13) {
             0 => fleet.kill_controller(0),
             1 => fleet.kill_controller(1),
@@ -116,13 +121,13 @@ fn fleet_converges_after_random_kills_and_corruption() {
             }
         })
     });
-    fleet.wait_until_goals_met(90);
+    fleet.wait_until_goals_met(secs(90));
     for n in 0..REPOSITORIES {
         let name = format!("r{n}");
         assert_healthy(&fleet.replicas(&name), &sources.join(&name), 3);
     }
     history::assert_no_overlapping_attempts(&history::attempts(&engine.url));
-    history::assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
+    assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
 }
 
 // One controller and worker jump an hour ahead and another pair an hour behind, then back, then
@@ -132,10 +137,10 @@ fn fleet_converges_after_random_kills_and_corruption() {
 #[test]
 fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     let Some(server) = postgres_server() else {
-        return trued_runtime::testing::skip("TRUED_TEST_POSTGRES_URL is not set");
+        return trued_testkit::skip("TRUED_TEST_POSTGRES_URL is not set");
     };
     let Some(library) = faketime() else {
-        return trued_runtime::testing::skip("libfaketime is not installed");
+        return trued_testkit::skip("libfaketime is not installed");
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "clocks");
@@ -143,7 +148,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     let sources = directory.path().join("sources");
     let source = heavy(&sources, "heavy", MEBIBYTES << 20);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
+    fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
     fleet.set_limit("re-replicate.bytes_per_second", "1MiB");
     let shifts = ["one", "other"].map(|name| directory.path().join(name));
     for (n, shift) in shifts.iter().enumerate() {
@@ -159,9 +164,10 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     let jumps = [["+3600", "-3600"], ["+0", "+0"], ["-3600", "+3600"]];
     let jumps = if is_long() { &jumps[..] } else { &jumps[..2] };
     for (n, jump) in jumps.iter().enumerate() {
-        let (name, replication_factor) = (format!("r{n}"), 4 + n);
+        let name = format!("r{n}");
+        let replication_factor = 4 + n;
         fleet.run_ok(&["repo", "set-replicas", "heavy", &replication_factor.to_string()]);
-        wait_until("a transfer is running", secs(CONVERGENCE_TIMEOUT_SECS), || {
+        wait_until("a transfer is running", CONVERGENCE_TIMEOUT, || {
             let replicas = fleet.replicas("heavy");
             let is_creating = replicas.iter().any(|replica| replica.state == "creating");
             if is_creating { Ok(()) } else { Err(format!("{replicas:?}\n{}", fleet.logs())) }
@@ -177,7 +183,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
         );
         wait_until(
             &format!("the long transfer finishes after a jump to {jump:?} s"),
-            secs(CONVERGENCE_TIMEOUT_SECS),
+            CONVERGENCE_TIMEOUT,
             || {
                 let replicas = fleet.replicas("heavy");
                 if replicas.len() == replication_factor {
@@ -220,10 +226,10 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     );
     let longest = completed
         .iter()
-        .filter_map(|attempt| Some(attempt.finished_at - attempt.started_at?))
+        .filter_map(|attempt| Some(attempt.finished_at.since(attempt.started_at?)))
         .max();
-    assert!(longest > Some(LEASE_MS), "no attempt outlasted a lease: {completed:#?}");
-    history::assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
+    assert!(longest > Some(LEASE), "no attempt outlasted a lease: {completed:#?}");
+    assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
 }
 
 /// Returns the environment for a component whose clock offset is read from a file.
@@ -237,4 +243,50 @@ fn faketime_env(library: &str, shift: &Path) -> Vec<(String, String)> {
         ("DONT_FAKE_MONOTONIC", "1"),
     ];
     environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}
+
+/// Asserts that goals are evaluated once per scheduled time. A late evaluation can start just
+/// before the next, so two count as duplicates only if they are close together with no scheduled
+/// time between them.
+fn assert_no_duplicate_evaluations(url: &str, schedule: &str) {
+    let schedule = schedule.parse::<cron::Schedule>().expect("parse schedule");
+    let text = r"
+        SELECT goal, started_at
+          FROM evaluations
+         WHERE error IS NULL
+         ORDER BY goal, started_at";
+    let rows: Vec<(String, Timestamp)> = history::rows(url, text);
+    // Skip each goal's first evaluation, which runs immediately regardless of the schedule.
+    let mut seen = std::collections::HashSet::new();
+    let rows: Vec<_> = rows.into_iter().filter(|(goal, _)| !seen.insert(goal.clone())).collect();
+    let same_slot = |goal: &str, current: Timestamp, next: Timestamp| {
+        let times = Timetable { schedule: &schedule, goal, staggered: false };
+        next.since(current) < times.next(current).period / 2 && times.missed(current, next) == 0
+    };
+    // Events cause additional evaluations by design.
+    let goals =
+        trued_goals::builtin::builtin_goals(trued_goals::SqlEngine::Postgres).expect("goals");
+    let has_triggers =
+        |name: &str| goals.iter().any(|goal| goal.name == name && !goal.triggers.is_empty());
+    let duplicates: Vec<_> = rows
+        .windows(2)
+        .filter(|pair| !has_triggers(&pair[0].0))
+        .filter(|pair| pair[0].0 == pair[1].0 && same_slot(&pair[0].0, pair[0].1, pair[1].1))
+        .collect();
+    let gaps = rows
+        .windows(2)
+        .filter(|pair| pair[0].0 == pair[1].0)
+        .map(|pair| pair[1].1.since(pair[0].1));
+    let longest = gaps.max().unwrap_or_default();
+    println!("{} evaluations, longest gap {longest:?}; duplicates: {duplicates:?}", rows.len());
+    // A controller killed during an evaluation blocks the goal until its lease expires, and this
+    // can happen twice in a row.
+    assert!(longest < scaled_timeout(secs(60)), "a goal was not evaluated for too long");
+    assert!(rows.len() > 10, "too few evaluations");
+    // A restarted controller evaluates overdue goals immediately, so allow a few early evaluations.
+    assert!(
+        duplicates.len() * 50 <= rows.len(),
+        "duplicate evaluations: {duplicates:?} of {}",
+        rows.len()
+    );
 }

@@ -1,12 +1,13 @@
 //! Applies the recipes in `docs/how-to/set-a-policy.md` to running fleets. Each must pass
 //! `goal check` without warnings, reach its end state, and then cause no further repairs.
 
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::fleet::TestFleet;
-use crate::support::source::heavy;
-use crate::support::{secs, wait_until_with_diagnostics};
 use std::path::{Path, PathBuf};
-use trued_db::{Database, with_pool};
+use trued_db::Database;
+use trued_db::testing::postgres_server;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::source::heavy;
+use trued_testkit::{secs, wait_until_with_diagnostics};
 
 const PAGE: &str = include_str!("../../docs/how-to/set-a-policy.md");
 
@@ -61,7 +62,7 @@ impl PolicyFleet {
 
     /// Returns the first column of each row, which must be text.
     fn query(&self, text: &'static str) -> Vec<String> {
-        let rows = async { with_pool!(self.db, p => sqlx::query_scalar(text).fetch_all(p).await) };
+        let rows = async { trued_db::testing::query(&self.db, text).scalars().await };
         self.runtime.block_on(rows).unwrap()
     }
 
@@ -89,8 +90,9 @@ impl PolicyFleet {
         assert!(check.status.success() && warnings.is_empty(), "{name}: {warnings}");
         let versions = || {
             let all = self.query(
-                "SELECT goal || ' ' || completed_digest FROM goal_states \
-                                   WHERE completed_digest IS NOT NULL",
+                r"SELECT goal || ' ' || completed_digest
+                    FROM goal_states
+                   WHERE completed_digest IS NOT NULL",
             );
             all.into_iter().find(|version| version.starts_with(&format!("{name} ")))
         };
@@ -137,8 +139,13 @@ impl PolicyFleet {
             attempts = self.attempts();
             // Evaluating every goal is slow, so that waits until the fleet appears settled.
             let pending = self.query(
-                "SELECT goal FROM goal_states WHERE state <> 'met'
-                 UNION SELECT 'fileservers-evacuate' FROM replicas WHERE state = 'leaving'",
+                r"SELECT goal
+                    FROM goal_states
+                   WHERE state <> 'met'
+                   UNION
+                  SELECT 'fileservers-evacuate'
+                    FROM replicas
+                   WHERE state = 'leaving'",
             );
             self.query("SELECT goal FROM findings WHERE state IN ('ready', 'running')").is_empty()
                 && self.evaluate(&pending)
@@ -156,7 +163,8 @@ impl PolicyFleet {
     /// attempt may start.
     fn assert_impossible(&self, example: usize) {
         let (set, why) = blocks("Diagnose", "sh")[example].trim().split_once('\n').unwrap();
-        let (documented, attempts) = (blocks("Diagnose", "text")[example].trim(), self.attempts());
+        let documented = blocks("Diagnose", "text")[example].trim();
+        let attempts = self.attempts();
         self.fleet.run_ok(&arguments(set));
         self.wait_until(documented, || self.fleet.run_ok(&arguments(why)).contains(documented));
         assert!(!self.evaluate(&[]));
@@ -166,25 +174,36 @@ impl PolicyFleet {
     /// Returns `NAME FACTOR REPLICAS` for each repository, counting only healthy replicas.
     fn replication(&self) -> Vec<String> {
         self.query(
-            "SELECT repository || ' ' || replication_factor || ' ' || healthy_count
-               FROM repository_redundancy ORDER BY repository_id",
+            r"SELECT repository || ' ' || replication_factor || ' ' || healthy_count
+                FROM repository_redundancy
+               ORDER BY repository_id",
         )
     }
 
     /// Returns the repository of each scrub that `prod-scrubbed` started.
     fn scrubs(&self) -> Vec<String> {
         self.query(
-            "SELECT p.name FROM attempt_history h JOIN repositories p ON p.id = h.repository_id
-              WHERE h.goal = 'prod-scrubbed' AND h.outcome = 'succeeded' ORDER BY p.id",
+            r"SELECT p.name
+                FROM attempt_history h
+                JOIN repositories p ON p.id = h.repository_id
+               WHERE h.goal = 'prod-scrubbed' AND h.outcome = 'succeeded'
+               ORDER BY p.id",
         )
     }
 
     /// Whether rebalancing has ever chosen a destination in the rack.
     fn rebalanced_into(&self, rack: &str) -> bool {
         let racks = self.query(
-            "SELECT rack FROM fileserver_usage WHERE fileserver_id IN (
-               SELECT destination_id FROM attempts WHERE repair = 'rebalance' UNION ALL
-               SELECT destination_id FROM attempt_history WHERE repair = 'rebalance')",
+            r"SELECT rack
+                FROM fileserver_usage
+               WHERE fileserver_id IN (
+                       SELECT destination_id
+                         FROM attempts
+                        WHERE repair = 'rebalance'
+                        UNION ALL
+                       SELECT destination_id
+                         FROM attempt_history
+                        WHERE repair = 'rebalance')",
         );
         racks.iter().any(|name| name == rack)
     }
@@ -223,10 +242,11 @@ fn replication_and_scrub_recipes_converge() {
     assert_eq!(test.replication(), all_four);
     // An attempt with an outdated plan ends as stale and changes nothing, so it is not a raise.
     let raised = test.query(
-        "SELECT p.name || ' ' || h.outcome
-           FROM attempt_history h JOIN repositories p ON p.id = h.repository_id
-          WHERE h.repair = 'set-replication' AND (h.outcome <> 'stale' OR p.name = 'new')
-          ORDER BY p.id",
+        r"SELECT p.name || ' ' || h.outcome
+            FROM attempt_history h
+            JOIN repositories p ON p.id = h.repository_id
+           WHERE h.repair = 'set-replication' AND (h.outcome <> 'stale' OR p.name = 'new')
+           ORDER BY p.id",
     );
     let once_each = ["prod/api succeeded", "team/site succeeded", "large succeeded"];
     assert_eq!(raised, once_each, "the new repository should not need the goal");
@@ -257,9 +277,11 @@ fn placement_recipes_converge() {
     test.follow("Keep archives");
     test.fleet.run_ok(&["repo", "create", "archive/new"]);
     test.converge();
-    let archives =
-        "SELECT fileserver FROM replica_details JOIN fileserver_usage USING (fileserver_id)
-          WHERE repository LIKE 'archive/%' ORDER BY repository_id, fileserver";
+    let archives = r"SELECT fileserver
+            FROM replica_details
+            JOIN fileserver_usage USING (fileserver_id)
+           WHERE repository LIKE 'archive/%'
+           ORDER BY repository_id, fileserver";
     assert_eq!(test.query(archives), ["fs-3", "fs-4", "fs-5"].repeat(2));
 
     test.assert_impossible(0);

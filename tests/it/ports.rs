@@ -1,8 +1,8 @@
 //! Checks that port allocation is safe while other tests spawn processes.
 
-use crate::support::port::{free_port, is_free};
 use std::net::TcpListener;
 use std::process::Command;
+use trued_testkit::port::{free_port, is_free};
 
 #[test]
 fn port_probe_does_not_leak_into_child_processes() {

@@ -2,17 +2,16 @@
 //! report each problem within ten seconds, and work must resume automatically.
 
 use crate::lfs::{assert_content, commit, git, init, require_git_lfs, try_git};
-use crate::router::{git_client, output_text};
-use crate::support::fleet::TestFleet;
-use crate::support::history;
-use crate::support::postgres::PostgresServer;
-use crate::support::proxy::DelayProxy;
-use crate::support::source::small;
-use crate::support::{scaled_timeout, secs, wait_until};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git_client, output_text};
+use trued_testkit::postgres::PostgresServer;
+use trued_testkit::proxy::DelayProxy;
+use trued_testkit::source::small;
+use trued_testkit::{history, holds_within, scaled_timeout, secs, wait_until, wait_until_async};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[worker]\nlease = \"15s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n\
@@ -32,7 +31,7 @@ const REPAIR_TIMEOUT: Duration = secs(20);
 fn database_outages_are_reported_and_work_resumes() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut primary) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     let mut standby = primary.standby(directory.path(), &["hot_standby=on"]);
     let dir = directory.path().join("fleet");
@@ -46,8 +45,8 @@ fn database_outages_are_reported_and_work_resumes() {
         small(&sources, &format!("r{n}"), 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.wait_until_goals_met(60);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    fleet.wait_until_goals_met(secs(60));
+    let router = fleet.add_router("rt-1", &[]).git;
     assert_warns_of_async_replication(&fleet);
 
     primary.stop();
@@ -70,9 +69,9 @@ fn database_outages_are_reported_and_work_resumes() {
     primary.query("postgres", "SELECT pg_reload_conf()");
     assert_work_resumes(&fleet, "read-only for a while", 2);
 
-    primary.pause(true);
+    primary.pause();
     wait_for_database_health(&fleet, Some("read-only"));
-    primary.pause(false);
+    primary.resume();
     assert_work_resumes(&fleet, "hung", 3);
 
     wait_for_standby(&primary);
@@ -85,7 +84,7 @@ fn database_outages_are_reported_and_work_resumes() {
     standby.launch();
     assert_work_resumes(&fleet, "promoted standby restarted", 5);
 
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
     let all = history::attempts(&standby.url());
     history::assert_no_overlapping_attempts(&all);
 }
@@ -97,7 +96,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     }
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut primary) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     let mut standby = primary.standby(directory.path(), &["hot_standby=on"]);
     let dir = directory.path().join("fleet");
@@ -107,7 +106,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
         format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
     let settings = format!("{SETTINGS}[lfs]\nurl = \"{}\"\n", store.display());
     let mut fleet = TestFleet::start(&dir, &url, 2, &settings);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let clone_url = |name: &str| format!("http://{router}/{name}.git");
     // Each repository gets its own fileserver, so that no agent notices a repeated ID.
     fleet.run_ok(&["fileserver", "quiesce", "fs-2", "--reason", "a test"]);
@@ -168,7 +167,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
 fn missing_synchronous_standby_is_reported_and_recovers() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
@@ -231,7 +230,8 @@ fn wait_for_database_health(fleet: &TestFleet, fragment: Option<&str>) {
 
 /// Asserts that health recovers, a goal is evaluated and a repair completes.
 fn assert_work_resumes(fleet: &TestFleet, after: &str, repository: usize) {
-    let (returned, since) = (Instant::now(), trued_runtime::clock::now());
+    let returned = Instant::now();
+    let since = trued_runtime::clock::now().as_millis();
     wait_until(
         &format!("{after}: goals are evaluated again"),
         scaled_timeout(RESUME_TIMEOUT),
@@ -272,8 +272,9 @@ fn wait_for_standby(primary: &PostgresServer) {
     wait_until("the standby has caught up", secs(20), || {
         let behind = primary.query(
             "postgres",
-            "SELECT count(*) FROM pg_stat_replication \
-             WHERE replay_lsn >= pg_current_wal_lsn() - 100000",
+            r"SELECT count(*)
+                FROM pg_stat_replication
+               WHERE replay_lsn >= pg_current_wal_lsn() - 100000",
         );
         if behind == "1" { Ok(()) } else { Err(behind) }
     });
@@ -283,7 +284,7 @@ fn wait_for_standby(primary: &PostgresServer) {
 fn slow_database_throttles_dispatch_and_recovers_gradually() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     let proxy = DelayProxy::start(format!("127.0.0.1:{}", server.port), "127.0.0.1");
     let dir = directory.path().join("fleet");
@@ -291,14 +292,14 @@ fn slow_database_throttles_dispatch_and_recovers_gradually() {
     let url = format!("postgres://postgres@127.0.0.1:{}/trued", proxy.port);
     let mut fleet = TestFleet::start(&dir, &url, 3, SETTINGS);
     fleet.start_worker();
-    proxy.delay(200);
+    proxy.delay(Duration::from_millis(200));
     let low = wait_for_rate(&fleet, secs(40), |rate| rate <= 25);
     let reported = fleet.run_unchecked(&["status"]);
     assert!(
         reported.contains("BREAKER     sql throttles dispatch and evaluation to"),
         "{reported}"
     );
-    proxy.delay(0);
+    proxy.delay(Duration::ZERO);
     let back = wait_for_rate(&fleet, secs(180), |rate| rate == 100);
     assert!(low.iter().any(|rate| *rate < 100), "{low:?}");
     assert!(back.len() >= 4, "the rate should recover in steps: {back:?}");
@@ -324,15 +325,14 @@ fn wait_for_rate(fleet: &TestFleet, timeout: Duration, ok: impl Fn(i64) -> bool)
 async fn password_file_is_reloaded_without_restart() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     server.query("postgres", "CREATE ROLE app LOGIN PASSWORD 'old'");
     server.write("pg_hba.conf", "host all app all scram-sha-256\nhost all all all trust\n");
     server.query("postgres", "SELECT pg_reload_conf()");
     let url = |password: &str| format!("postgres://app:{password}@127.0.0.1:{}/trued", server.port);
-    while Database::open(&url("wrong")).await.is_ok() {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let is_rejected = async || Database::open(&url("wrong")).await.is_err();
+    wait_until_async("the server checks passwords", secs(60), is_rejected).await;
     let file = directory.path().join("password");
     std::fs::write(&file, "old\n").expect("written");
     let db = Database::open(&url("old")).await.expect("opened");
@@ -355,9 +355,6 @@ async fn password_file_is_reloaded_without_restart() {
 }
 
 async fn wait_for_pool_health(db: &Database, predicate: impl Fn(Option<String>) -> bool) {
-    let started = Instant::now();
-    while !predicate(db.health().problem()) {
-        assert!(started.elapsed() < secs(30), "{:?}", db.health().problem());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let holds = holds_within(secs(30), async || predicate(db.health().problem())).await;
+    assert!(holds, "{:?}", db.health().problem());
 }

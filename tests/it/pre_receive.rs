@@ -1,12 +1,12 @@
 //! Checks that a pre-receive hook can inspect pushed objects before any ref changes.
 
 use crate::push::{clone_with_commit, wait_for_identical_refs};
-use crate::router::{git_client, git_client_ok, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, small};
-use crate::support::{secs, wait_until};
 use std::os::unix::fs::PermissionsExt as _;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, git_client_ok, output_text};
+use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until};
 
 /// Extracts the documentation's example hook, which reads the pushed objects and rejects a
 /// forbidden file.
@@ -40,7 +40,7 @@ fn hook_inspects_objects_before_refs_change() {
     let sources = directory.path().join("sources");
     small(&sources, "thing", 3);
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let clients = directory.path().join("clients");
     std::fs::create_dir(&clients).expect("create directory");
     let work_dir = clone_with_commit(&clients, &format!("http://{router}/thing.git"), "good");
@@ -71,7 +71,7 @@ fn hook_inspects_objects_before_refs_change() {
     git(&work_dir, &["add", "."]);
     git(&work_dir, &["commit", "-q", "-m", "more"]);
     git_client_ok(&work_dir, &["push", "-q", "origin", "good"]);
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
 }
 
 /// Lists the staging directory of the fileserver that stores this replica.

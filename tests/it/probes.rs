@@ -2,11 +2,11 @@
 //! startup rejects.
 
 use crate::router::http_get;
-use crate::support::fleet::TestFleet;
-use crate::support::port::free_port;
-use crate::support::process::{Process, trued};
-use crate::support::{secs, wait_until};
 use std::process::Output;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::port::free_port;
+use trued_testkit::process::{Process, trued};
+use trued_testkit::{secs, wait_until};
 
 pub fn wait_for_response(port: u16, path: &str, expected: &[&str]) -> String {
     let mut response = String::new();
@@ -77,7 +77,7 @@ fn check_and_startup_report_the_same_error() {
         ("worker", "redis.url = 'redis://host/not-a-number'", "invalid Redis URL"),
         ("router", "redis.routing_map = true", "redis.url is empty"),
         ("router", "router.certificate = '/nonexistent'", "must be set together"),
-        ("router", "ssh.host_keys = '/nonexistent'", "ssh.host_keys"),
+        ("router", "ssh.host_keys = ['/nonexistent']", "ssh.host_keys"),
         ("router", "ssh.user_ca_file = '/nonexistent'", "/nonexistent"),
         ("router", "push.pre_receive_hook = '/nonexistent'", "push.pre_receive_hook"),
         ("agent", "agent.fsck = 'nonsense=ignore'", "agent.fsck is invalid"),

@@ -1,12 +1,12 @@
 //! Checks that `trued repo purge-unreachable` removes a force-pushed secret from every copy.
 
-use crate::router::{git_client, git_client_ok};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, git_succeeds, small};
-use crate::support::{secs, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, git_client_ok, git_succeeds};
+use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n";
@@ -49,7 +49,7 @@ fn purged_commit_is_gone_from_every_copy_and_cannot_be_restored_by_undo() {
     let directory = tempfile::tempdir().unwrap();
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, SETTINGS);
-    let url = format!("http://{}/site.git", fleet.add_router("rt-1", &[]).0);
+    let url = format!("http://{}/site.git", fleet.add_router("rt-1", &[]).git);
     let source = small(directory.path(), "site", 1);
     let secret = commit(&source, "secret");
     fleet.run_ok(&["repo", "import", source.to_str().unwrap()]);
@@ -58,7 +58,8 @@ fn purged_commit_is_gone_from_every_copy_and_cannot_be_restored_by_undo() {
     let on_disk = || (1..=4).flat_map(|n| copies_with(&root(n), &secret)).collect::<Vec<_>>();
 
     // The fourth fileserver gets an orphaned and a quarantined copy.
-    let (first, offline) = (replicas[0].fileserver_number(), replicas[2].fileserver_number());
+    let first = replicas[0].fileserver_number();
+    let offline = replicas[2].fileserver_number();
     let spare = (1..=4).find(|n| replicas.iter().all(|row| row.fileserver_number() != *n)).unwrap();
     let id = fleet.json(&["repo", "show", "site"])["id"].to_string();
     let orphan = root(spare).join(replicas[0].path.strip_prefix(root(first)).unwrap());

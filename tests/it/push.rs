@@ -1,13 +1,13 @@
 //! Pushes through a router: replication, the default branch, renames and fileserver failures.
 
-use crate::router::{
-    clone_url, git_client, git_client_ok, on_engines, output_text, retry_transient,
-};
-use crate::support::process::signal;
-use crate::support::source::{git, references, small, try_references};
-use crate::support::up::{LocalFleet, ReplicaInfo, agent_pid, find_agent};
-use crate::support::{secs, wait_until};
+use crate::router::read_order;
+use crate::router::{clone_url, on_engines};
 use std::path::{Path, PathBuf};
+use trued_testkit::git::{git, git_client, git_client_ok, output_text, retry_transient};
+use trued_testkit::process::signal;
+use trued_testkit::source::{references, small, try_references};
+use trued_testkit::up::{LocalFleet, ReplicaInfo, agent_pid, find_agent};
+use trued_testkit::{secs, wait_until};
 
 /// Clones into directory `name` and adds a commit on a new branch of the same name.
 pub fn clone_with_commit(dir: &Path, url: &str, name: &str) -> PathBuf {
@@ -99,10 +99,8 @@ fn pushes_reach_every_replica() {
         let plain = |all: &str| -> Vec<String> {
             all.lines().map(|line| line.split(' ').take(2).collect::<Vec<_>>().join(" ")).collect()
         };
-        let (cloned, stored) = (
-            plain(&references(&mirror)),
-            plain(&wait_for_identical_refs(|| up.replicas("thing"), 3)),
-        );
+        let cloned = plain(&references(&mirror));
+        let stored = plain(&wait_for_identical_refs(|| up.replicas("thing"), 3));
         assert!(
             up.metrics().contains("trued_pushes_total{outcome=\"committed\"}"),
             "pushes should appear in metrics"
@@ -170,7 +168,7 @@ fn push_needs_quorum_and_lagging_replica_catches_up() {
     let pid = up.process().pid();
 
     // Reads prefer the replica that will miss the push.
-    let replicas = up.read_order("thing");
+    let replicas = read_order(&up.json(&["repo", "show", "thing"]));
     let [first, second] = [0, 1].map(|index| agent_pid(pid, &replicas[index].fileserver));
     signal(first, "STOP");
     let tip = {
@@ -197,7 +195,7 @@ fn push_needs_quorum_and_lagging_replica_catches_up() {
         let output = git_client(&work_dir, &["push", "origin", "one"]);
         if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
     });
-    up.wait_until_goals_met(90);
+    up.wait_until_goals_met(secs(90));
     let tip = git(&work_dir, &["rev-parse", "one"]);
     assert!(
         wait_for_identical_refs(|| up.replicas("thing"), 3)
@@ -217,7 +215,8 @@ fn acknowledged_pushes_survive_fileserver_crashes() {
     let url = clone_url(&up, "thing");
     let clients: Vec<PathBuf> =
         (0..4).map(|n| clone_with_commit(&dir, &url, &format!("c{n}"))).collect();
-    let (pushes, kills) = (12, 6);
+    let pushes = 12;
+    let kills = 6;
     let acknowledged: Vec<(String, String)> = std::thread::scope(|scope| {
         let pushing: Vec<_> = clients
             .iter()
@@ -225,8 +224,8 @@ fn acknowledged_pushes_survive_fileserver_crashes() {
             .map(|(n, work_dir)| {
                 scope.spawn(move || {
                     let push = |k: usize| {
-                        let (tip, branch) =
-                            (commit(work_dir, &format!("{n}-{k}")), format!("refs/heads/c{n}/{k}"));
+                        let tip = commit(work_dir, &format!("{n}-{k}"));
+                        let branch = format!("refs/heads/c{n}/{k}");
                         let output = git_client(
                             work_dir,
                             &["push", "-q", "origin", &format!("HEAD:{branch}")],
@@ -256,7 +255,7 @@ fn acknowledged_pushes_survive_fileserver_crashes() {
     // The success count varies, because each agent is killed as soon as the previous one restarts,
     // before it catches up.
     assert!(!acknowledged.is_empty(), "no push succeeded");
-    up.wait_until_goals_met(120);
+    up.wait_until_goals_met(secs(120));
     let all = wait_for_identical_refs(|| up.replicas("thing"), 3);
     for (branch, tip) in acknowledged {
         assert!(

@@ -1,17 +1,17 @@
 //! Push events reach their receiver in order, whichever component fails.
 
 use crate::push::{clone_with_commit, wait_for_identical_refs};
-use crate::router::{git_client, git_client_ok, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::port::free_port;
-use crate::support::source::{git, small};
-use crate::support::{secs, wait_until};
 use serde_json::{Value, json};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, git_client_ok, output_text};
+use trued_testkit::port::free_port;
+use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[push]\nlease = \"3s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n\
@@ -88,7 +88,7 @@ fn read_event(stream: &TcpStream) -> Option<Value> {
     reader.read_exact(&mut body).ok()?;
     let signature = header("trued-signature: ").expect("a signature");
     let seconds = signature[2..].split(',').next()?.parse().expect("a timestamp");
-    assert_eq!(signature, trued_controller::webhook::signature(b"s3cret", seconds, &body));
+    assert_eq!(signature, trued_controller::webhooks::signature(b"s3cret", seconds, &body));
     let event: Value = serde_json::from_slice(&body).expect("JSON");
     assert_eq!(event["id"].as_str(), header("trued-delivery: "));
     Some(event)
@@ -136,7 +136,7 @@ fn no_push_event_is_lost_whatever_fails() {
     let webhook = |name: &str, port: u16| {
         format!(
             "[webhooks.{name}]\nurl = \"http://127.0.0.1:{port}/hidden\"\nsecret_file = \"{}\"\n\
-             events = \"push\"\n",
+             events = [\"push\"]\n",
             key.display()
         )
     };
@@ -150,12 +150,13 @@ fn no_push_event_is_lost_whatever_fails() {
         fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
     }
     fleet.add_router("rt-1", &[]);
-    let router = fleet.add_router("rt-2", &[]).0;
+    let router = fleet.add_router("rt-2", &[]).git;
     let url = format!("http://{router}/thing.git");
     let work_dir = clone_with_commit(dir, &url, "one");
     git_client_ok(dir, &["init", "-q", "--bare", "ci.git"]);
     let receiver = Arc::new(Receiver::default());
-    let (server, clone) = (Arc::clone(&receiver), dir.join("ci.git"));
+    let server = Arc::clone(&receiver);
+    let clone = dir.join("ci.git");
     std::thread::spawn(move || server.serve(&listener, &clone, &url));
     wait_for_refusal(&fleet, "ci");
     wait_for_refusal(&fleet, "dead");
@@ -166,7 +167,7 @@ fn no_push_event_is_lost_whatever_fails() {
     receiver.wait_for(Mode::Accepting, &first, &fleet);
 
     // An aborted push has no event. The next push recovers it.
-    push_into_crash(&fleet, &work_dir, "push.verdict");
+    push_into_crash(&fleet, &work_dir, "push.quorum-voted");
     fleet.restart_router(1);
     fleet.routers[0].wait_until_ready(secs(60));
     receiver.set(Mode::Down);
@@ -178,7 +179,7 @@ fn no_push_event_is_lost_whatever_fails() {
     receiver.wait_for(Mode::Hung, &retried, &fleet);
     fleet.controller.as_mut().expect("running").kill();
     let unattended = push(&work_dir, "unattended");
-    let recovered = push_into_crash(&fleet, &work_dir, "push.done");
+    let recovered = push_into_crash(&fleet, &work_dir, "push.commits-acknowledged");
     fleet.kill_worker(0);
     receiver.set(Mode::Accepting);
     fleet.start_controller();

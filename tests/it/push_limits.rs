@@ -2,10 +2,10 @@
 //! to existing data.
 
 use crate::push::wait_for_identical_refs;
-use crate::router::{git_client, git_client_ok, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, heavy};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, git_client_ok, output_text};
+use trued_testkit::source::heavy;
 
 const SETTINGS: &str = "[router]\nanonymous_reads = true\nanonymous_writes = true\n[push]\n\
      max_object_size = \"512KiB\"\nmax_repository_size = \"1536KiB\"\n";
@@ -18,7 +18,7 @@ fn rejections_name_the_limit_and_change_nothing() {
     fleet.start_worker();
     let source = heavy(directory.path(), "thing", 700 << 10);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let url = format!("http://{router}/thing.git");
 
     // The new file is sent as a delta against the imported object, which exceeds the limit.

@@ -3,15 +3,15 @@
 
 use crate::push::{clone_with_commit, wait_for_identical_refs};
 use crate::removal::{evaluate, evaluate_until_met};
-use crate::router::{git_client, git_client_ok, output_text};
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::fleet::TestFleet;
-use crate::support::history;
-use crate::support::postgres::PostgresServer;
-use crate::support::source::{git, small};
-use crate::support::{secs, wait_until};
 use std::path::Path;
 use std::process::Output;
+use trued_db::testing::postgres_server;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, git_client_ok, output_text};
+use trued_testkit::postgres::PostgresServer;
+use trued_testkit::source::small;
+use trued_testkit::{history, secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"3s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n";
@@ -25,8 +25,8 @@ fn crash_during_push(engine: &TestDatabase, directory: &Path, crashes: [RouterCr
     fleet.start_worker();
     let source = small(&directory.join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let urls =
-        ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
+    let urls = ["rt-1", "rt-2"]
+        .map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).git));
     let work_dir = clone_with_commit(directory, &urls[1], "one");
     let tip = git(&work_dir, &["rev-parse", "HEAD"]);
     for (point, committed, push_follows) in crashes {
@@ -42,7 +42,7 @@ fn crash_during_push(engine: &TestDatabase, directory: &Path, crashes: [RouterCr
             git_client_ok(&work_dir, &["push", "-q", "origin", &format!("{tip}:{branch}-next")]);
         } else {
             // Without another push, the goal triggers recovery.
-            fleet.wait_until_goals_met(60);
+            fleet.wait_until_goals_met(secs(60));
         }
         let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
         assert_eq!(
@@ -53,7 +53,7 @@ fn crash_during_push(engine: &TestDatabase, directory: &Path, crashes: [RouterCr
         fleet.restart_router(1);
         fleet.routers[0].wait_until_ready(secs(60));
     }
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
 }
 
 #[test]
@@ -63,10 +63,11 @@ fn push_is_recovered_consistently_after_router_crash() {
         std::fs::create_dir(directory.path().join(name)).expect("create directory");
     }
     let dir = directory.path().join("one");
-    let crashes = [("push.verdict", false, true), ("push.done", true, false)];
+    let crashes = [("push.quorum-voted", false, true), ("push.commits-acknowledged", true, false)];
     crash_during_push(&TestDatabase::sqlite(&dir), &dir, crashes);
     if let Some(server) = postgres_server() {
-        let crashes = [("push.verdict", false, false), ("push.done", true, true)];
+        let crashes =
+            [("push.quorum-voted", false, false), ("push.commits-acknowledged", true, true)];
         crash_during_push(
             &TestDatabase::postgres(&server, "settling"),
             &directory.path().join("two"),
@@ -82,7 +83,7 @@ fn evaluations_recover_push_of_dead_router() {
         directory.path(),
         &TestDatabase::sqlite(directory.path()).url,
         |fleet, work_dir| {
-            std::fs::write(fleet.failpoints_file(), "push.done").expect("written");
+            std::fs::write(fleet.failpoints_file(), "push.commits-acknowledged").expect("written");
             git_client(work_dir, &["push", "-q", "origin", "one"])
         },
     );
@@ -92,11 +93,16 @@ fn evaluations_recover_push_of_dead_router() {
 fn evaluations_recover_push_after_database_outage() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut server) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     assert_recovered_by_evaluations(directory.path(), &server.url(), |fleet, work_dir| {
-        let output =
-            push_while_paused(fleet, "push.done", work_dir, &["origin", "one"], || server.stop());
+        let output = push_while_paused(
+            fleet,
+            "push.commits-acknowledged",
+            work_dir,
+            &["origin", "one"],
+            || server.stop(),
+        );
         server.launch();
         output
     });
@@ -140,7 +146,7 @@ fn assert_recovered_by_evaluations(
     let source = small(&directory.join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
     evaluate_until_met(&fleet);
-    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).0);
+    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).git);
     let work_dir = clone_with_commit(directory, &url, "one");
     assert!(
         !push(&fleet, &work_dir).status.success(),
@@ -160,10 +166,8 @@ fn assert_recovered_by_evaluations(
     });
     // A second evaluation resyncs any replica that responded late. No third may be needed.
     let _ = evaluate(&fleet);
-    let (all, tip) = (
-        wait_for_identical_refs(|| fleet.replicas("thing"), 3),
-        git(&work_dir, &["rev-parse", "one"]),
-    );
+    let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
+    let tip = git(&work_dir, &["rev-parse", "one"]);
     assert!(
         all.contains(&format!("{tip} refs/heads/one")),
         "the push committed on replicas should be kept: {all}"
@@ -181,12 +185,12 @@ fn router_resuming_after_lease_expiry_cannot_commit() {
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let urls =
-        ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
+    let urls = ["rt-1", "rt-2"]
+        .map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).git));
     let work_dir = clone_with_commit(directory.path(), &urls[1], "one");
     let late = push_while_paused(
         &fleet,
-        "push.verdict",
+        "push.quorum-voted",
         &work_dir,
         &[&urls[0], "one:refs/heads/late"],
         || {
@@ -199,7 +203,7 @@ fn router_resuming_after_lease_expiry_cannot_commit() {
         "the push was aborted and must not be acknowledged: {}",
         output_text(&late)
     );
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
     let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
     assert!(all.contains("refs/heads/next") && !all.contains("refs/heads/late"), "{all}");
 }

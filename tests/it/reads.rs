@@ -2,14 +2,16 @@
 //! refs.
 
 use crate::ref_updates::post;
-use crate::router::{clone_url, git_client, git_client_ok, output_text};
-use crate::support::source::{git, git_succeeds, heavy, small};
-use crate::support::up::{LocalFleet, check_healthy};
-use crate::support::{secs, wait_until};
+use crate::router::clone_url;
+use crate::router::read_order;
 use serde_json::json;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
+use trued_testkit::git::{git, git_client, git_client_ok, git_succeeds, output_text};
+use trued_testkit::source::{heavy, small};
+use trued_testkit::up::{LocalFleet, check_healthy};
+use trued_testkit::{secs, wait_until};
 
 const V2: &str = "Git-Protocol: version=2\r\n";
 
@@ -52,7 +54,8 @@ fn response(mut stream: TcpStream) -> String {
 fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
     let up = LocalFleet::quiet(&[]);
     let source = small(&up.sources(), "thing", 2);
-    let (url, tip) = (import(&up, &source), git(&source, &["rev-parse", "main"]));
+    let url = import(&up, &source);
+    let tip = git(&source, &["rev-parse", "main"]);
     for version in ["protocol.version=0", "protocol.version=2"] {
         let output = git_client(
             up.directory.path(),
@@ -114,8 +117,8 @@ fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
     git(&source, &["add", "z"]);
     git(&source, &["commit", "-q", "--amend", "-m", "two files"]);
     let url = import(&up, &source);
-    up.wait_until_goals_met(60);
-    let replica = up.read_order("thing").remove(0).path;
+    up.wait_until_goals_met(secs(60));
+    let replica = read_order(&up.json(&["repo", "show", "thing"])).remove(0).path;
     let mut files =
         std::fs::read_dir(replica.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
     let pack =
@@ -154,10 +157,10 @@ fn damaged_refs_fail_over_until_no_valid_replica_remains() {
     let url = import(&up, &source);
     git(&source, &["branch", "loose"]);
     git_client_ok(&source, &["push", &url, "loose"]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     let expected = git_client_ok(&source, &["ls-remote", "."]);
     let versions = ["protocol.version=0", "protocol.version=1", "protocol.version=2"];
-    let first = up.read_order("thing").remove(0).path;
+    let first = read_order(&up.json(&["repo", "show", "thing"])).remove(0).path;
     std::fs::write(first.join("refs/heads/loose"), [0; 41]).unwrap();
     for version in versions {
         assert_eq!(git_client_ok(&source, &["-c", version, "ls-remote", &url]), expected);
@@ -218,7 +221,7 @@ fn archives_contain_repository_files_only() {
 #[test]
 fn hidden_refs_are_invisible_to_clients_and_still_replicated() {
     let config = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(config.path(), "[router]\nhide_refs = \"refs/pull/ !refs/pull/open\"\n")
+    std::fs::write(config.path(), "[router]\nhide_refs = ['refs/pull/', '!refs/pull/open']\n")
         .unwrap();
     let up = LocalFleet::quiet(&["--config", config.path().to_str().unwrap()]);
     let source = small(&up.sources(), "thing", 1);

@@ -2,16 +2,19 @@
 //! at most one poll interval later.
 
 use crate::push::clone_with_commit;
-use crate::router::git_client_ok;
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::fleet::TestFleet;
-use crate::support::history::{self, FinishedAttempt};
-use crate::support::redis::Redis;
-use crate::support::source::{references, small};
-use crate::support::{scaled_timeout, secs, wait_until, wait_until_with_diagnostics};
+use std::time::Duration;
+use trued_db::testing::postgres_server;
+use trued_model::Timestamp;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::git_client_ok;
+use trued_testkit::history::{self, FinishedAttempt};
+use trued_testkit::redis::Redis;
+use trued_testkit::source::{references, small};
+use trued_testkit::{scaled_timeout, secs, wait_until, wait_until_with_diagnostics};
 
 /// A poll interval long enough to distinguish polling from notifications.
-const POLL_INTERVAL_MS: i64 = 12_000;
+const POLL_INTERVAL: Duration = secs(12);
 
 fn settings(redis: &Redis) -> String {
     format!(
@@ -27,7 +30,7 @@ fn settings(redis: &Redis) -> String {
 #[test]
 fn redis_failures_delay_repairs_by_at_most_one_poll() {
     let Some(mut redis) = Redis::prepare() else {
-        return trued_runtime::testing::skip("no redis-server is installed");
+        return trued_testkit::skip("no redis-server is installed");
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = match postgres_server() {
@@ -49,10 +52,11 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
     wait_for_worker_connection(&redis);
     let notified = add_replica(&fleet, "r1");
     // Let running attempts finish so that pausing the worker does not lose one.
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
     fleet.workers[0].signal("STOP");
     wait_for_blocked_workers(&redis, 0);
-    let (mut resumed_at, failed) = (0, deliveries_failed(&fleet));
+    let mut resumed_at = Timestamp::EPOCH;
+    let failed = deliveries_failed(&fleet);
     let flushed = add_replica_while(&fleet, "r2", || {
         resumed_at = flush_pending_notification(&redis, &fleet, failed);
     });
@@ -75,23 +79,22 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
 
     for (what, finished) in [("notified", &notified), ("after a restart", &again)] {
         assert!(
-            queue_time_ms(finished) < POLL_INTERVAL_MS / 2,
+            queue_time(finished) < POLL_INTERVAL / 2,
             "{what}: a notification should be faster than polling: {finished:?}"
         );
     }
-    let after = flushed.started_at.unwrap_or(flushed.finished_at) - resumed_at;
-    let latest = POLL_INTERVAL_MS * 5 / 4
-        + i64::try_from(scaled_timeout(secs(2)).as_millis()).expect("seconds");
+    let after = flushed.started_at.unwrap_or(flushed.finished_at).since(resumed_at);
+    let latest = POLL_INTERVAL * 5 / 4 + scaled_timeout(secs(2));
     assert!(after <= latest, "flushed: should start within one poll of resuming: {flushed:?}");
     for (what, finished) in
         [("absent", absent), ("paused", paused), ("full", full), ("killed", killed)]
     {
         assert!(
-            queue_time_ms(&finished) <= latest,
+            queue_time(&finished) <= latest,
             "{what}: should start within one poll: {finished:?}"
         );
     }
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
     let all = history::attempts(&engine.url);
     history::assert_no_overlapping_attempts(&all);
     let replicas: Vec<_> = all.iter().filter(|attempt| attempt.repair == "re-replicate").collect();
@@ -104,7 +107,7 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
 #[test]
 fn router_triggers_immediate_resync_of_lagging_replica() {
     let Some(mut redis) = Redis::prepare() else {
-        return trued_runtime::testing::skip("no redis-server is installed");
+        return trued_testkit::skip("no redis-server is installed");
     };
     redis.start();
     let directory = tempfile::tempdir().expect("create directory");
@@ -118,7 +121,7 @@ fn router_triggers_immediate_resync_of_lagging_replica() {
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let dir = directory.path().join("clients");
     std::fs::create_dir(&dir).expect("create directory");
     let work_dir = clone_with_commit(&dir, &format!("http://{router}/thing.git"), "one");
@@ -153,7 +156,7 @@ fn wait_for_blocked_workers(redis: &Redis, workers: usize) {
 ///
 /// Notifications are sent once. If the failure count exceeds `failed`, as after a two-second stall,
 /// the notification may already be lost.
-fn flush_pending_notification(redis: &Redis, fleet: &TestFleet, failed: usize) -> i64 {
+fn flush_pending_notification(redis: &Redis, fleet: &TestFleet, failed: usize) -> Timestamp {
     let diagnostics = || format!("{:#}\n{}", fleet.json(&["status"]), fleet.logs());
     let is_queued = || match history::queued(&fleet.database_url) {
         repairs if repairs.iter().any(|repair| repair == "re-replicate") => Ok(()),
@@ -186,8 +189,8 @@ fn wait_for_redis_down(fleet: &TestFleet, down: bool) {
     });
 }
 
-fn queue_time_ms(finished: &FinishedAttempt) -> i64 {
-    finished.started_at.unwrap_or(finished.finished_at) - finished.queued_at
+fn queue_time(finished: &FinishedAttempt) -> Duration {
+    finished.started_at.unwrap_or(finished.finished_at).since(finished.queued_at)
 }
 
 /// Raises the replication factor to four and returns the attempt that added the replica.

@@ -2,12 +2,14 @@
 //! imports into empty repositories.
 
 use crate::push::wait_for_identical_refs;
-use crate::router::{clone_url, git_client_ok, on_engines};
-use crate::support::source::{git, references, small};
-use crate::support::up::LocalFleet;
+use crate::router::{clone_url, on_engines};
 use serde_json::{Value, json};
 use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
+use trued_testkit::git::{git, git_client_ok};
+use trued_testkit::secs;
+use trued_testkit::source::{references, small};
+use trued_testkit::up::LocalFleet;
 
 /// Posts JSON to the API and returns the status and body.
 pub fn post(up: &LocalFleet, path: &str, body: &Value) -> (u16, Value) {
@@ -33,6 +35,10 @@ fn send(up: &LocalFleet, path: &str, kind: &str, body: &[u8]) -> (u16, Value) {
     (status, serde_json::from_str(json).unwrap_or(Value::Null))
 }
 
+fn change(name: &str, old: Option<&str>, new: Option<&str>) -> Value {
+    json!({ "name": name, "old": old, "new": new })
+}
+
 #[test]
 fn api_updates_head_and_refs_on_all_replicas() {
     on_engines("references", |up| {
@@ -41,7 +47,6 @@ fn api_updates_head_and_refs_on_all_replicas() {
         let url = clone_url(up, "thing");
         let tips = ["v0", "v1", "main"].map(|name| git(&source, &["rev-parse", name]));
         let path = "/api/v1/repositories/thing/refs";
-        let change = |name: &str, old: Option<&str>, new: Option<&str>| json!({ "name": name, "old": old, "new": new });
 
         let create = json!({ "changes": [
             change("refs/heads/made", None, Some(&tips[0])),
@@ -65,10 +70,8 @@ fn api_updates_head_and_refs_on_all_replicas() {
             change("refs/heads/beside", None, Some(&tips[2])),
         ] });
         let (status, result) = post(up, path, &stale);
-        assert_eq!(
-            (status, &result["changes"][0]["refused"]),
-            (200, &json!("incorrect old value provided"))
-        );
+        assert_eq!(status, 200);
+        assert_eq!(result["changes"][0]["refused"], "incorrect old value provided");
         assert_eq!(
             result["changes"][1]["refused"], "atomic push failure",
             "the update must be atomic"
@@ -102,7 +105,7 @@ fn api_updates_head_and_refs_on_all_replicas() {
             "{all}"
         );
         assert!(!all.contains("refs/heads/beside"), "{all}");
-        up.wait_until_goals_met(60);
+        up.wait_until_goals_met(secs(60));
     });
 }
 
@@ -200,6 +203,6 @@ fn import_populates_only_empty_repositories() {
         let rejected = up.run(&["repo", "import", broken.to_str().expect("text")]);
         assert_eq!(rejected.status.code(), Some(1));
         assert!(!wait_for_identical_refs(|| up.replicas("broken"), 3).contains("refs/tags/v0"));
-        up.wait_until_goals_met(60);
+        up.wait_until_goals_met(secs(60));
     });
 }

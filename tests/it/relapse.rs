@@ -2,22 +2,22 @@
 
 use crate::busy::shorten_resync_retries;
 use crate::concurrent_pushes::StopOnDrop;
-use crate::support::corruption::add_stray_ref;
-use crate::support::engine::TestDatabase;
-use crate::support::fault_proxy::ProxyMode;
-use crate::support::fleet::TestFleet;
-use crate::support::source::small;
-use crate::support::up::check_healthy;
-use crate::support::{history, secs, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use trued_testkit::corruption::add_stray_ref;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fault_proxy::ProxyMode;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::source::small;
+use trued_testkit::up::check_healthy;
+use trued_testkit::{history, secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[heartbeat]\ninterval = \"2s\"\n";
 
 // The controller's tests cover the escalation, and `busy` the write lock, in every run.
 #[test]
 fn recurring_corruption_escalates_to_write_lock_then_stuck() {
-    if !trued_runtime::testing::require_full_run() {
+    if !trued_testkit::require_full_run() {
         return;
     }
     let directory = tempfile::tempdir().expect("create directory");
@@ -56,15 +56,16 @@ fn recurring_corruption_escalates_to_write_lock_then_stuck() {
         });
     });
     assert_eq!(check_healthy(&fleet.replicas("other"), &sources.join("other")), Ok(()));
-    let (shown, why) =
-        (fleet.json(&["repo", "show", "relapsing"]), fleet.run_unchecked(&["why", "relapsing"]));
+    let shown = fleet.json(&["repo", "show", "relapsing"]);
+    let why = fleet.run_unchecked(&["why", "relapsing"]);
     let mut finished = history::attempts(&engine.url);
     finished.retain(|item| {
         shown["id"] == item.repository && item.repair == "resync" && item.outcome == "succeeded"
     });
     let locked: Vec<bool> = finished.iter().map(|item| item.write_lock).collect();
     println!("{why}");
-    assert_eq!((locked.iter().position(|item| *item), locked.len()), (Some(5), 12), "{locked:?}");
+    assert_eq!(locked.iter().position(|item| *item), Some(5), "{locked:?}");
+    assert_eq!(locked.len(), 12, "{locked:?}");
     assert!(shown["push_wait_reason"].is_null(), "the write lock should be released: {shown:#}");
     assert!(why.contains("stuck") && why.contains("does not have the authoritative checksum"));
 }

@@ -1,14 +1,16 @@
 //! Tests crashes during replica removal, and removing and undeleting repositories.
 
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::fleet::TestFleet;
-use crate::support::process::trued;
-use crate::support::source::{git_succeeds, references, small, try_references};
-use crate::support::up::{LocalFleet, ReplicaInfo, assert_healthy, replicas};
-use crate::support::{is_long, secs, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use trued_db::testing::postgres_server;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::git_succeeds;
+use trued_testkit::process::trued;
+use trued_testkit::source::{references, small, try_references};
+use trued_testkit::up::{LocalFleet, ReplicaInfo, assert_healthy, replicas};
+use trued_testkit::{is_long, secs, wait_until};
 
 /// Uses short leases so that they expire during the test. Goals are evaluated only on request.
 const SETTINGS: &str = r#"
@@ -30,18 +32,18 @@ enum Victim {
 /// Failpoints in a removal: before and after the intent is recorded, during and after the rename,
 /// and before the outcome is recorded.
 const SINGLE_CRASHES: [(&str, Victim); 9] = [
-    ("removal.asked", Victim::Worker),
+    ("removal.confirmed", Victim::Worker),
     ("removal.marked", Victim::Agent),
-    ("quarantine.noted", Victim::Agent),
+    ("quarantine.metadata-written", Victim::Agent),
     ("quarantine.renamed", Victim::Worker),
     ("removal.renamed", Victim::Agent),
-    ("removal.asked", Victim::Agent),
+    ("removal.confirmed", Victim::Agent),
     ("removal.marked", Victim::Worker),
     ("quarantine.renamed", Victim::Agent),
     ("removal.renamed", Victim::Worker),
 ];
 const DOUBLE_CRASHES: [(&str, Victim); 4] = [
-    ("removal.asked", Victim::Both),
+    ("removal.confirmed", Victim::Both),
     ("removal.marked", Victim::Both),
     ("quarantine.renamed", Victim::Both),
     ("removal.renamed", Victim::Both),
@@ -179,7 +181,8 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
     let _ = evaluate(fleet);
     wait_until(&format!("the database matches the disks, {label}"), secs(90), || {
         let shown = fleet.json(&["repo", "show", name]);
-        let (rows, on_disk) = (replicas(&shown), intact_replicas(fleet, name));
+        let rows = replicas(&shown);
+        let on_disk = intact_replicas(fleet, name);
         assert!(on_disk.len() >= 3, "{label}: {on_disk:?}");
         let is_healthy = |replica: &ReplicaInfo| {
             replica.state == "live" && replica.in_sync && replica.path.is_dir()
@@ -208,7 +211,7 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
 fn intact_replicas(fleet: &TestFleet, name: &str) -> Vec<PathBuf> {
     let source = fleet.directory.join(name);
     let id = fleet.json(&["repo", "show", name])["id"].as_i64().expect("missing id");
-    let relative_path = crate::support::up::replica_path(id);
+    let relative_path = trued_testkit::up::replica_path(id);
     let paths = (1..=4).map(|n| fleet.directory.join(format!("fs-{n}")).join(&relative_path));
     let is_intact = |path: &PathBuf| {
         path.is_dir()
@@ -266,7 +269,7 @@ fn undelete_restores_removed_repository_exactly() {
     let up = LocalFleet::quiet(&[]);
     let source = small(&up.sources(), "kept", 4);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     let replica_list = up.replicas("kept");
     let before = snapshots(&replica_list);
     let id = up.json(&["repo", "show", "kept"])["id"].to_string();
@@ -296,7 +299,7 @@ fn undelete_restores_removed_repository_exactly() {
     let listed = up.run_ok(&["repo", "list", "--removed"]);
     assert!(listed.contains("kept"), "{listed}");
     up.run_ok(&["repo", "create", "kept"]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     assert_eq!(
         snapshots(&replica_list),
         before,
@@ -306,7 +309,7 @@ fn undelete_restores_removed_repository_exactly() {
     let taken = up.run(&["repo", "undelete", "kept"]);
     assert!(!taken.status.success() && String::from_utf8_lossy(&taken.stderr).contains("--name"));
     up.run_ok(&["repo", "undelete", &id, "--name", "back"]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     assert_healthy(&up.replicas("back"), &source, 3);
     assert_eq!(snapshots(&up.replicas("back")), before, "the replicas should be byte-identical");
 

@@ -1,10 +1,10 @@
 //! Invalid or missing repair files: components restart with the last valid version, and health
 //! reports the problem.
 
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::{secs, wait_until};
 use trued_db::{Database, repairs};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::{secs, wait_until};
 
 const SETTINGS: &str = "[goals]\npoll_interval = \"1s\"\n";
 

@@ -2,13 +2,14 @@
 //! preserved until an operator decides. Rolled-back disks never win by majority.
 
 use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
-use crate::router::{clone_url, git_client, git_client_ok, output_text};
-use crate::support::process::trued;
-use crate::support::source::{git, git_succeeds, references, small};
-use crate::support::up::{LocalFleet, ReplicaInfo};
-use crate::support::{secs, wait_until, wait_until_with_diagnostics};
+use crate::router::clone_url;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use trued_testkit::git::{git, git_client, git_client_ok, git_succeeds, output_text};
+use trued_testkit::process::trued;
+use trued_testkit::source::{references, small};
+use trued_testkit::up::{LocalFleet, ReplicaInfo};
+use trued_testkit::{secs, wait_until, wait_until_with_diagnostics};
 
 /// The database file and SQLite's write-ahead log files.
 const DATABASE_FILES: [&str; 3] = ["trued.db", "trued.db-wal", "trued.db-shm"];
@@ -40,7 +41,7 @@ fn restored_database_loses_no_push() {
     std::fs::create_dir(&dir).expect("create directory");
     let work_dir = clone_with_commit(&dir, &clone_url(&up, "lost"), "before");
     git_client_ok(&work_dir, &["push", "-q", "origin", "before"]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
 
     stop(&mut up);
     let backup = up.directory.path().join("backup");
@@ -111,7 +112,7 @@ fn restored_database_loses_no_push() {
         || format!("{:#}", up.json(&["attempts"])),
     );
     git_client_ok(&work_dir, &["push", "-q", "origin", "HEAD:refs/heads/late"]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     let all = wait_for_identical_refs(|| up.replicas("lost"), 3);
     assert!(all.contains(&format!("{tip} refs/heads/before")), "{all}");
     assert!(all.contains(&format!("{tip} refs/heads/late")), "{all}");
@@ -237,7 +238,7 @@ fn rolled_back_majority_is_resynced_from_current_replica() {
     let mut up = LocalFleet::start(&["--fileservers", "3"]);
     let source = small(&up.sources(), "thing", 3);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     let replicas = up.replicas("thing");
     stop(&mut up);
     replicas[..2].iter().for_each(snapshot_disk);
@@ -256,7 +257,7 @@ fn rolled_back_majority_is_resynced_from_current_replica() {
             all => Err(all),
         }
     });
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
 }
 
 /// Returns the agent's record of refs that were overwritten in a replica.
@@ -284,8 +285,9 @@ fn operator_chooses_when_all_replicas_are_rolled_back() {
         wait_for_identical_refs(|| up.replicas("thing"), 3)
     };
     push(&up, "older");
-    up.wait_until_goals_met(60);
-    let (replicas, tip) = (up.replicas("thing"), git(&work_dir, &["rev-parse", "older"]));
+    up.wait_until_goals_met(secs(60));
+    let replicas = up.replicas("thing");
+    let tip = git(&work_dir, &["rev-parse", "older"]);
     stop(&mut up);
     replicas[..2].iter().for_each(snapshot_disk);
     up.launch();
@@ -347,5 +349,5 @@ fn operator_chooses_when_all_replicas_are_rolled_back() {
             "overwritten commits should still exist: {replica:?}"
         );
     }
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
 }

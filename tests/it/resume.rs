@@ -1,12 +1,12 @@
 //! Interrupted transfers resume from the data already received, and an unresponsive destination is
 //! replaced.
 
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::heavy;
-use crate::support::up::assert_healthy;
-use crate::support::{scaled_timeout, secs, wait_until};
 use std::path::{Path, PathBuf};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::source::heavy;
+use trued_testkit::up::assert_healthy;
+use trued_testkit::{scaled_timeout, secs, wait_until};
 
 const SIZE: u64 = 60 << 20;
 const SETTINGS: &str = r#"
@@ -52,7 +52,7 @@ fn transfer_resumes_after_worker_and_agent_crashes() {
     let directory = tempfile::tempdir().expect("create directory");
     let (_engine, mut fleet, source) = fleet(directory.path(), 4, "5MiB");
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
     let holders: Vec<String> =
         fleet.replicas("heavy").iter().map(|item| item.fileserver.clone()).collect();
     let free = (1..=4)
@@ -76,7 +76,7 @@ fn transfer_resumes_after_worker_and_agent_crashes() {
     fleet.start_worker();
     wait_for_bytes(&fleet, SIZE / 2);
     fleet.restart_agent(free);
-    fleet.wait_until_goals_met(150);
+    fleet.wait_until_goals_met(secs(150));
     assert_healthy(&fleet.replicas("heavy"), &source, 4);
     let moved = sources.iter().map(|pid| bytes_read(*pid)).sum::<u64>() - before;
     assert!(moved >= SIZE, "too little was read from the sources: {moved}");
@@ -89,7 +89,7 @@ fn unresponsive_destination_is_replaced() {
     let directory = tempfile::tempdir().expect("create directory");
     let (_engine, fleet, source) = fleet(directory.path(), 3, "2MiB");
     fleet.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
-    fleet.wait_until_goals_met(60);
+    fleet.wait_until_goals_met(secs(60));
     fleet.run_ok(&["repo", "set-replicas", "heavy", "2"]);
     let mut stalled = 0;
     wait_until("a transfer is running", secs(60), || {
@@ -114,6 +114,6 @@ fn unresponsive_destination_is_replaced() {
         if started_elsewhere || complete { Ok(()) } else { Err(fleet.run_ok(&["why", "heavy"])) }
     });
     fleet.agents[stalled - 1].signal("CONT");
-    fleet.wait_until_goals_met(120);
+    fleet.wait_until_goals_met(secs(120));
     assert_healthy(&fleet.replicas("heavy"), &source, 2);
 }

@@ -1,64 +1,23 @@
 //! Real Git clients reading through a router: all protocols, crashed and hung fileservers, a
 //! database outage and a partitioned router.
 
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::fleet::TestFleet;
-use crate::support::postgres::PostgresServer;
-use crate::support::process::signal;
-use crate::support::source::{git, git_succeeds, many_references, references, small};
-use crate::support::up::{LocalFleet, read_order};
-use crate::support::{is_long, secs, wait_until};
+use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output, Stdio};
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
-
-/// Runs Git as a client with protocol v2 and no password prompts.
-pub fn git_client(directory: &Path, arguments: &[&str]) -> Output {
-    git_client_with(
-        Path::new("git"),
-        secs(120),
-        directory,
-        &[&["-c", "protocol.version=2"], arguments].concat(),
-    )
-}
-
-/// Like [`git_client`], but with the given Git binary, its default protocol and a timeout.
-pub fn git_client_with(
-    program: &Path,
-    timeout: Duration,
-    directory: &Path,
-    arguments: &[&str],
-) -> Output {
-    Command::new("timeout")
-        .arg(timeout.as_secs().to_string())
-        .arg(program)
-        .args(arguments)
-        .current_dir(directory)
-        .env("GIT_CONFIG_NOSYSTEM", "1")
-        .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        .env("GIT_TERMINAL_PROMPT", "0")
-        // This variable would take precedence over the test's CA.
-        .env_remove("GIT_SSL_CAINFO")
-        .stdin(Stdio::null())
-        .output()
-        .expect("run git")
-}
-
-pub fn output_text(output: &Output) -> String {
-    format!(
-        "{}{}",
-        String::from_utf8_lossy(&output.stdout),
-        String::from_utf8_lossy(&output.stderr)
-    )
-}
-
-pub fn git_client_ok(directory: &Path, arguments: &[&str]) -> String {
-    let output = retry_transient(|| git_client(directory, arguments));
-    assert!(output.status.success(), "git {arguments:?}: {}", output_text(&output));
-    output_text(&output)
-}
+use std::time::Instant;
+use trued_db::testing::postgres_server;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::RouterAddresses;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, git_client_ok, git_command, git_succeeds, output_text};
+use trued_testkit::postgres::PostgresServer;
+use trued_testkit::process::signal;
+use trued_testkit::source::{many_references, references, small};
+use trued_testkit::up::{LocalFleet, ReplicaInfo, replicas};
+use trued_testkit::{secs, wait_until};
 
 /// Sends a GET request and returns the raw response.
 pub fn http_get(listen: &str, path: &str) -> String {
@@ -72,7 +31,7 @@ pub fn http_get(listen: &str, path: &str) -> String {
 /// Runs a test on PostgreSQL. Most other tests use SQLite, so it is used only in a full run or if
 /// PostgreSQL is not available.
 pub fn on_engines(name: &str, test: impl Fn(&LocalFleet)) {
-    if trued_runtime::testing::is_full_run() || postgres_server().is_none() {
+    if trued_testkit::is_full_run() || postgres_server().is_none() {
         test(&LocalFleet::quiet(&[]));
     }
     if let Some(server) = postgres_server() {
@@ -81,17 +40,16 @@ pub fn on_engines(name: &str, test: impl Fn(&LocalFleet)) {
     }
 }
 
-/// Retries up to three times if the error says "try again". On a busy machine replicas vote late,
-/// and pushes are rejected during recovery. There are no retries with `TRUED_TEST_LONG`.
-pub fn retry_transient(run: impl Fn() -> Output) -> Output {
-    let mut output = run();
-    for _ in 0..3 {
-        if is_long() || output.status.success() || !output_text(&output).contains("try again") {
-            break;
-        }
-        output = run();
-    }
-    output
+/// Returns the replicas from the JSON output of `repo show` in the order in which an idle router
+/// tries them. Fileserver `fs-N` must have ID N.
+pub fn read_order(shown: &Value) -> Vec<ReplicaInfo> {
+    let repository = RepositoryId(shown["id"].as_i64().expect("missing id"));
+    let mut replicas = replicas(shown);
+    replicas.sort_by_key(|replica| {
+        let id = FileserverId(i64::try_from(replica.fileserver_number()).expect("small number"));
+        std::cmp::Reverse(trued_replication::balancer::affinity(repository, id))
+    });
+    replicas
 }
 
 /// Returns a repository's clone URL from `repo show`.
@@ -117,7 +75,8 @@ fn clones_are_routed_with_every_protocol() {
         assert!(url.ends_with("/team/sub/plain.git"), "{url}");
 
         for version in ["0", "1", "2"] {
-            let (option, target) = (format!("protocol.version={version}"), format!("v{version}"));
+            let option = format!("protocol.version={version}");
+            let target = format!("v{version}");
             git_client_ok(&dir, &["-c", &option, "clone", "-q", "--mirror", &url, &target]);
             assert_eq!(
                 git(&dir.join(&target), &["rev-parse", "main"]),
@@ -165,13 +124,8 @@ fn assert_gzip_fetch(dir: &Path, url: &str) {
     }
     let mut arguments = vec!["fetch", "-q", url];
     arguments.extend(refspecs.iter().map(String::as_str));
-    let output = Command::new("git")
-        .args(&arguments)
-        .current_dir(&clone)
-        .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        .env("GIT_TRACE_CURL", "1")
-        .output()
-        .expect("run git");
+    let output =
+        git_command(&clone).args(&arguments).env("GIT_TRACE_CURL", "1").output().expect("run git");
     let traced = String::from_utf8_lossy(&output.stderr).to_lowercase();
     assert!(output.status.success(), "{traced}");
     assert!(traced.contains("content-encoding: gzip"), "the request should be compressed");
@@ -203,7 +157,8 @@ fn run_reads(
     count: usize,
     meanwhile: impl FnOnce(&AtomicBool),
 ) -> Vec<String> {
-    let (next, finished) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let next = AtomicUsize::new(0);
+    let finished = AtomicBool::new(false);
     let mut failed = Vec::new();
     std::thread::scope(|scope| {
         let clients: Vec<_> = (0..4)
@@ -215,8 +170,8 @@ fn run_reads(
                         if n >= count {
                             return failed;
                         }
-                        let (url, target) =
-                            (format!("http://{router}/r{}.git", n % 4), format!("c{n}"));
+                        let url = format!("http://{router}/r{}.git", n % 4);
+                        let target = format!("c{n}");
                         let started = Instant::now();
                         let output = match n % 3 {
                             0 => git_client(dir, &["ls-remote", "-q", &url]),
@@ -255,10 +210,12 @@ fn reads_survive_rolling_fileserver_failures() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let (mut fleet, sources) = fleet(directory.path(), &engine.url, "");
-    let (router, metrics_address) = fleet.add_router("rt-1", &[]);
+    let RouterAddresses { git: router, metrics: metrics_address, .. } =
+        fleet.add_router("rt-1", &[]);
     let dir = directory.path().join("clones");
     std::fs::create_dir(&dir).expect("create directory");
-    let (mut killed, mut stopped) = (0, 0);
+    let mut killed = 0;
+    let mut stopped = 0;
     // Start with a fileserver that serves reads. A short run may not reach the others.
     let first = read_order(&fleet.json(&["repo", "show", "r1"]))[0].fileserver_number();
     let failed = run_reads(&dir, &router, read_count(), |finished| {
@@ -316,22 +273,23 @@ fn reads_survive_rolling_fileserver_failures() {
 fn cached_reads_continue_during_database_outage() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(mut server) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
     let (mut fleet, _) = fleet(&dir, &server.url(), "");
     fleet.environment.push(("TRUED_ROUTE_CACHE__MAX_STALE".into(), "20s".into()));
-    let (router, metrics_address) = fleet.add_router("rt-1", &[]);
+    let RouterAddresses { git: router, metrics: metrics_address, .. } =
+        fleet.add_router("rt-1", &[]);
     let url = |name: &str| format!("http://{router}/{name}.git");
     git_client_ok(&dir, &["ls-remote", "-q", &url("r1")]);
     assert!(http_get(&metrics_address, "/metrics").contains("trued_router_route_cache_stale 0"));
 
     // The outage starts here from the router's point of view.
     let outage_start = Instant::now();
-    server.pause(true);
+    server.pause();
     git_client_ok(&dir, &["ls-remote", "-q", &url("r1")]);
-    server.pause(false);
+    server.resume();
     server.stop();
     git_client_ok(&dir, &["clone", "-q", "--bare", &url("r1"), "one"]);
     assert!(http_get(&metrics_address, "/metrics").contains("trued_router_route_cache_stale 1"));
@@ -366,7 +324,7 @@ fn peer_reports(url: &str) -> Vec<trued_db::routing::PeerReport> {
         tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     runtime.block_on(async {
         let db = trued_db::Database::open(url).await.expect("open database");
-        trued_db::routing::peer_reports(&db, 30_000).await.expect("read")
+        trued_db::routing::peer_reports(&db, secs(30)).await.expect("read")
     })
 }
 
@@ -375,15 +333,15 @@ fn partitioned_router_triggers_no_repairs() {
     let isolate = ["unshare", "-n", "sh", "-c", "ip link set lo up && exec \"$@\"", "sh"];
     let possible = Command::new(isolate[0]).args(&isolate[1..]).arg("true").output();
     if !possible.is_ok_and(|output| output.status.success()) {
-        return trued_runtime::testing::skip("cannot create a network namespace");
+        return trued_testkit::skip("cannot create a network namespace");
     }
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     // Replace replicas almost immediately if a fileserver is marked offline.
     let short_grace = "[fleet]\ngrace = \"2s\"\n[heartbeat]\ninterval = \"2s\"\n";
     let (mut fleet, sources) = fleet(directory.path(), &engine.url, short_grace);
-    let (healthy_router, _) = fleet.add_router("rt-1", &[]);
-    let (partitioned, _) = fleet.add_router("rt-2", &isolate);
+    let healthy_router = fleet.add_router("rt-1", &[]).git;
+    let partitioned = fleet.add_router("rt-2", &isolate).git;
     let inside = fleet.routers[1].pid().to_string();
     let url = format!("http://{partitioned}/r1.git");
     let started = Instant::now();

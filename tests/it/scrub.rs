@@ -1,12 +1,13 @@
 //! Silent pack corruption is found on request, or after the replica has served a clone.
 
-use crate::router::git_client;
-use crate::support::source::{git_succeeds, heavy};
-use crate::support::up::{LocalFleet, assert_healthy};
-use crate::support::{secs, wait_until};
+use crate::router::read_order;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use trued_testkit::git::{git_client, git_succeeds};
+use trued_testkit::source::heavy;
+use trued_testkit::up::{LocalFleet, assert_healthy};
+use trued_testkit::{secs, wait_until};
 
 /// Flips a byte in the middle of the largest pack and keeps its size and modification time.
 fn corrupt_pack(replica: &Path) {
@@ -15,7 +16,8 @@ fn corrupt_pack(replica: &Path) {
     let pack = files.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let metadata = pack.metadata().unwrap();
     fs::set_permissions(&pack, Permissions::from_mode(0o644)).unwrap();
-    let (file, mut byte) = (File::options().read(true).write(true).open(pack).unwrap(), [0]);
+    let file = File::options().read(true).write(true).open(pack).unwrap();
+    let mut byte = [0];
     file.read_exact_at(&mut byte, metadata.len() / 2).unwrap();
     file.write_all_at(&[!byte[0]], metadata.len() / 2).unwrap();
     file.set_modified(metadata.modified().unwrap()).unwrap();
@@ -45,9 +47,9 @@ fn a_requested_scrub_heals_a_flipped_byte_without_a_scheduled_evaluation() {
 #[test]
 fn a_corrupt_replica_that_serves_clones_heals_without_a_scrub_request() {
     let (up, _) = fleet_with_repository(&[]);
-    up.wait_until_goals_met(60);
+    up.wait_until_goals_met(secs(60));
     let url = up.json(&["repo", "show", "data"])["clone_url"].as_str().unwrap().to_owned();
-    let replica = up.read_order("data").remove(0);
+    let replica = read_order(&up.json(&["repo", "show", "data"])).remove(0);
     corrupt_pack(&replica.path);
     wait_until("the replica is rebuilt", secs(120), || {
         git_client(tempfile::tempdir().unwrap().path(), &["clone", "--bare", &url]);

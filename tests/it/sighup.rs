@@ -1,10 +1,10 @@
 //! Tests `SIGHUP`, as sent by `systemctl reload`, and recovery from panics in long-running loops.
 
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::{secs, wait_until};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::{secs, wait_until};
 
 /// Polls so rarely that only a signal can trigger a reload during the test.
 const SETTINGS: &str = "[goals]\npoll_interval = \"1h\"\n";
@@ -66,7 +66,7 @@ fn accept_and_sighup_loops_survive_panics() {
     };
     assert_survives("client.accepted", &|| check_liveness(&api).map_err(|error| error.to_string()));
     assert_survives("client.accepted", &|| fleet.check_agent(1));
-    arm_panic("hangup.heard");
+    arm_panic("sighup.received");
     let agent = &mut fleet.agents[0];
     agent.signal("HUP");
     agent.wait_for_output("the SIGHUP loop panicked", secs(20));

@@ -8,18 +8,21 @@
 
 mod client;
 
-use crate::support::engine::{TestDatabase, postgres_server, psql};
-use crate::support::fleet::TestFleet;
-use crate::support::process::Process;
-use crate::support::{secs, wait_until};
 use client::SoakClient;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use trued_bench::agents::{self, AgentBehaviour, SimulatedAgents};
-use trued_db::{Database, fileservers, goals, synthetic_fleet};
+use trued_bench::{statistics, synthetic_fleet};
+use trued_db::testing::postgres_server;
+use trued_db::{Database, fileservers, goals};
 use trued_goals::builtin::FILES;
+use trued_model::Timestamp;
 use trued_model::fleet::Fileserver;
 use trued_runtime::shutdown::Shutdown;
+use trued_testkit::engine::{TestDatabase, psql};
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::process::Process;
+use trued_testkit::{secs, wait_until};
 
 /// Results are asserted only for runs this long. In shorter runs, caches are still warming and
 /// other tests interfere.
@@ -53,10 +56,10 @@ fn growth_factor(samples: &[u64]) -> f64 {
     median(&samples[last..]) / median(&samples[last.saturating_sub(third)..last.max(1)])
 }
 
-/// Returns the longest gap between evaluations since a timestamp, in milliseconds, and the affected
-/// goal.
-async fn longest_gap(db: &Database, since: i64) -> (i64, &'static str) {
-    let (now, mut longest) = (db.now().await.expect("read database clock"), (0, ""));
+/// Returns the longest gap between evaluations since a timestamp, and the affected goal.
+async fn longest_gap(db: &Database, since: Timestamp) -> (Duration, &'static str) {
+    let now = db.now().await.expect("read database clock");
+    let mut longest = (Duration::ZERO, "");
     for (file, _) in FILES {
         let goal = file.trim_end_matches(".sql");
         let rows = goals::evaluation_history(db, goal, i64::MAX, 10_000)
@@ -65,7 +68,7 @@ async fn longest_gap(db: &Database, since: i64) -> (i64, &'static str) {
         let started = rows.iter().map(|row| row.started_at).take_while(|at| *at >= since);
         let mut later = now;
         for at in started.chain([since]) {
-            longest = longest.max((later - at, goal));
+            longest = longest.max((later.since(at), goal));
             later = at;
         }
     }
@@ -82,11 +85,12 @@ fn run_soak(
     times: [Duration; 3],
 ) -> [Vec<u64>; COMPONENTS.len()] {
     let [duration, downtime, uptime] = times;
-    let (started, mut samples) = (Instant::now(), COMPONENTS.map(|_| Vec::new()));
+    let started = Instant::now();
+    let mut samples = COMPONENTS.map(|_| Vec::new());
     let turn = (downtime + uptime).as_secs();
     while started.elapsed() < duration {
-        let (number, offset) =
-            (started.elapsed().as_secs() / turn, started.elapsed().as_secs() % turn);
+        let number = started.elapsed().as_secs() / turn;
+        let offset = started.elapsed().as_secs() % turn;
         let target = &all[usize::try_from(number).expect("small") % all.len()];
         let down = (offset < downtime.as_secs()).then_some(target.id);
         fake_agents.set_unreachable(down.into_iter().collect());
@@ -126,7 +130,7 @@ fn create_fleet(url: &str, repositories: u64) {
 // A short run checks only that the measurements work.
 #[test]
 fn memory_stays_flat_and_evaluations_are_on_time() {
-    if !trued_runtime::testing::require_full_run() {
+    if !trued_testkit::require_full_run() {
         return;
     }
     let duration = secs(env_number("TRUED_TEST_SOAK").unwrap_or(30));
@@ -135,14 +139,15 @@ fn memory_stays_flat_and_evaluations_are_on_time() {
     let (period, schedule) = if is_long { (120, "0 */2 * * * *") } else { (5, "*/5 * * * * *") };
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = postgres_server() else {
-        return trued_runtime::testing::skip("no PostgreSQL");
+        return trued_testkit::skip("no PostgreSQL");
     };
     let engine = TestDatabase::postgres(&server, "soak");
     create_fleet(&engine.url, repositories);
     // Avoid name clashes with the real fileservers.
     psql(&engine.url, "UPDATE fileservers SET name = 'memory-' || name");
 
-    let (runtime, shutdown) = (Runtime::new().expect("build runtime"), Shutdown::new());
+    let runtime = Runtime::new().expect("build runtime");
+    let shutdown = Shutdown::new();
     let behaviour =
         AgentBehaviour { latency: Duration::from_millis(5), ..AgentBehaviour::default() };
     let (db, fake_agents) = runtime.block_on(async {
@@ -164,13 +169,12 @@ fn memory_stays_flat_and_evaluations_are_on_time() {
     let times = [duration, secs(2 * period + 10), secs(period)];
     let samples = run_soak(&fleet, &client, &fake_agents, &in_memory, times);
     let (gap, goal) = runtime.block_on(longest_gap(&db, since));
-    let late = (gap - 1_000 * i64::try_from(period).expect("small")).max(0);
+    let late = gap.saturating_sub(secs(period));
     let mut created = 0;
     // A fileserver that is down at the end of a short run stays down.
     wait_until("replicas are created elsewhere", secs(120), || {
-        let progress = runtime
-            .block_on(synthetic_fleet::progress(&db, "replicas-suffice", since))
-            .expect("asked");
+        let progress =
+            runtime.block_on(statistics::progress(&db, "replicas-suffice", since)).expect("asked");
         created = progress.succeeded;
         if created > 0 { Ok(()) } else { Err(format!("{progress:?}\n{}", fleet.logs())) }
     });
@@ -180,7 +184,7 @@ fn memory_stays_flat_and_evaluations_are_on_time() {
     });
     println!(
         "soak: {} s, {repositories} repositories, {created} replicas created, {} pushes, latest \
-         evaluation: {goal} by {late} ms, memory: {}",
+         evaluation: {goal} by {late:?}, memory: {}",
         duration.as_secs(),
         samples[0].len(),
         memory.collect::<Vec<_>>().join("; ")
@@ -197,10 +201,7 @@ fn memory_stays_flat_and_evaluations_are_on_time() {
         !is_long || samples.iter().all(|samples| growth_factor(samples) <= MAX_GROWTH),
         "memory grew: see above"
     );
-    assert!(
-        !is_long || late <= 1_000 * i64::try_from(period).expect("small"),
-        "{goal} was late: {warned:#?}"
-    );
+    assert!(!is_long || late <= secs(period), "{goal} was late: {warned:#?}");
 }
 
 #[test]

@@ -1,18 +1,18 @@
 //! Git over SSH with real clients. `differential` compares Git's operations with stock git.
 
 use crate::push::wait_for_identical_refs;
-use crate::router::{git_client_with, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::port::free_port;
-use crate::support::process::Process;
-use crate::support::source::{git, heavy, small};
-use crate::support::ssh::{SshClient, require_openssh};
-use crate::support::up::read_order;
-use crate::support::{secs, wait_until};
+use crate::router::read_order;
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client_with, output_text};
+use trued_testkit::port::free_port;
+use trued_testkit::process::Process;
+use trued_testkit::source::{heavy, small};
+use trued_testkit::ssh::{SshClient, require_openssh};
+use trued_testkit::{secs, wait_until};
 
 /// The timeouts keep a busy test machine from looking like a failed fileserver.
 const SETTINGS: &str = "[router]\nper_try_timeout = \"30s\"\ndeadline = \"60s\"\n\
@@ -46,7 +46,8 @@ impl Fixture {
         let settings = format!("{SETTINGS}[ssh]\nuser_ca_file = \"{}\"\n", ca_file.display());
         let mut fleet = TestFleet::start(directory.path(), &database.url, replicas, &settings);
         let source = small(directory.path(), "thing", 2);
-        let (path, replicas) = (source.to_str().unwrap(), replicas.to_string());
+        let path = source.to_str().unwrap();
+        let replicas = replicas.to_string();
         fleet.run_ok(&["repo", "import", path, "--replicas", &replicas]);
         fleet.run_ok(&["ssh-key", "add", "ann", &ann.public_key(), "--write", "thing"]);
         let port = add_router(&mut fleet, "rt-1");
@@ -139,7 +140,8 @@ fn ssh_admits_only_valid_keys_and_certificates_and_only_git_commands() {
     assert_refused(&fixture.git(&bob, &["push", &url(*port), "main:new"]), "not push access");
     fleet.run_ok(&["ssh-key", "remove", &bob.fingerprint(), "--reason", "a test"]);
 
-    let (carol, stranger) = (fixture.generate_key("carol"), fixture.generate_key("stranger"));
+    let carol = fixture.generate_key("carol");
+    let stranger = fixture.generate_key("stranger");
     assert_refused(&fixture.list_refs(&stranger), UNKNOWN_KEY);
     carol.certify(authority, &["-n", "ann", "-V", "20200101:20200102"]);
     assert_refused(&fixture.list_refs(&carol), "a certificate that has not expired");
@@ -170,7 +172,7 @@ fn libgit2_pushes_and_deletes_over_ssh() {
     let probe = "import pygit2; assert pygit2.features & pygit2.GIT_FEATURE_SSH";
     let found = Command::new(PYTHON).args(["-c", probe]).output();
     if !found.is_ok_and(|found| found.status.success()) {
-        return trued_runtime::testing::skip("pygit2 with SSH support is not installed");
+        return trued_testkit::skip("pygit2 with SSH support is not installed");
     }
     if !require_openssh() {
         return;
@@ -227,7 +229,8 @@ fn vanished_ssh_client_leaves_no_process() {
     let update = packet(&format!("{} {tip} refs/heads/heavy\0 report-status", "0".repeat(40)));
     std::fs::write(fixture.directory.path().join("commands"), update + "0000").unwrap();
     let push = format!(
-        "(cat commands; echo HEAD | git -C heavy pack-objects -q --revs --stdout | head -c 2500000; \
+        "(cat commands; echo HEAD | git -C heavy pack-objects -q --revs --stdout | \
+         head -c 2500000; \
          sleep 120) | {}",
         fixture.ssh("\"git-receive-pack 'thing'\"")
     );
@@ -237,7 +240,8 @@ fn vanished_ssh_client_leaves_no_process() {
     let fifo = fixture.fleet.replicas("thing")[0].path.join("info/attributes");
     std::fs::create_dir_all(fifo.parent().unwrap()).unwrap();
     rustix::fs::mkfifoat(rustix::fs::CWD, &fifo, rustix::fs::Mode::RWXU).unwrap();
-    let (ssh, url) = (fixture.ann.command_line(), url(fixture.port));
+    let ssh = fixture.ann.command_line();
+    let url = url(fixture.port);
     let clone = format!("git -c core.sshCommand='{ssh}' clone -q --depth 1 {url} clone");
     assert_cancelled(&fixture, &clone, "pack-objects");
 }
@@ -261,7 +265,8 @@ impl FetchSession {
     /// Sends a request and returns the packets before the next flush packet, or before `last`.
     fn exchange(&mut self, request: &str, last: Option<&[u8]>) -> Vec<Vec<u8>> {
         self.0.stdin.as_mut().unwrap().write_all(request.as_bytes()).unwrap();
-        let (stdout, mut packets) = (self.0.stdout.as_mut().unwrap(), Vec::<Vec<u8>>::new());
+        let stdout = self.0.stdout.as_mut().unwrap();
+        let mut packets = Vec::<Vec<u8>>::new();
         loop {
             let mut header = [0; 4];
             if let Err(error) = stdout.read_exact(&mut header) {
@@ -290,8 +295,10 @@ fn agent_killed_between_negotiation_rounds_fails_no_ssh_fetch() {
     }
     let mut fixture = Fixture::start(3);
     let [tip, common] = ["main", "main~"].map(|name| git(&fixture.source, &["rev-parse", name]));
-    let (have, done) = (|id: &str| packet(&format!("have {id}")), packet("done"));
-    let (common, unknown) = (have(&common), have(&"1".repeat(40)));
+    let have = |id: &str| packet(&format!("have {id}"));
+    let done = packet("done");
+    let common = have(&common);
+    let unknown = have(&"1".repeat(40));
     // In protocol 0 only the first round names the common commit, so the router must remember it.
     let wants = packet(&format!("want {tip} multi_ack_detailed side-band-64k")) + "0000";
     let version_0 = [format!("{wants}{common}{unknown}0000"), done.clone()];

@@ -1,22 +1,22 @@
 //! Worker takeover and controller crashes, with components as separate processes.
 //! `TRUED_TEST_MEBIBYTES` sets the size of the interrupted transfer (default 24).
 
-use crate::support::corruption::CORRUPTIONS;
-use crate::support::engine::{TestDatabase, postgres_server};
-use crate::support::fleet::TestFleet;
-use crate::support::history;
-use crate::support::mtls::read_credentials;
-use crate::support::rng::TestRng;
-use crate::support::source::{heavy, small};
-use crate::support::up::{ReplicaInfo, assert_healthy, check_healthy};
-use crate::support::{scaled_timeout, secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
+use trued_db::testing::postgres_server;
 use trued_model::grant::Endpoint;
 use trued_model::id::RepositoryId;
-use trued_model::wire::QuarantineRequest;
+use trued_model::wire::{QuarantineRequest, calls, scope};
 use trued_rpc::AgentClient;
-use trued_runtime::testing::is_full_run;
+use trued_testkit::corruption::CORRUPTIONS;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::mtls::read_credentials;
+use trued_testkit::rng::TestRng;
+use trued_testkit::source::{heavy, small};
+use trued_testkit::up::{ReplicaInfo, assert_healthy, check_healthy};
+use trued_testkit::{history, is_full_run, scaled_timeout, secs, wait_until};
 
 /// Uses short leases so that they expire during the test.
 const SETTINGS: &str = r#"
@@ -25,11 +25,11 @@ schedule = "*/30 * * * * *"
 [worker]
 lease = "9s"
 "#;
-const LEASE_MS: i64 = 9_000;
+const LEASE: Duration = secs(9);
 
-/// Seconds allowed for all goals to be met. A large replica is also repacked, and on a busy machine
+/// Time allowed for all goals to be met. A large replica is also repacked, and on a busy machine
 /// repacking pauses for a minute after each second.
-pub const CONVERGENCE_TIMEOUT_SECS: u64 = 420;
+pub const CONVERGENCE_TIMEOUT: Duration = secs(420);
 
 /// Returns PostgreSQL, and SQLite in a full run or if PostgreSQL is not available.
 fn engines(directory: &Path, name: &str) -> Vec<TestDatabase> {
@@ -49,7 +49,7 @@ fn killed_workers_transfer_is_taken_over() {
         let source = heavy(&dir, "heavy", mebibytes() << 20);
         throttle_transfers(&fleet);
         fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
+        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
         fleet.run_ok(&["repo", "set-replicas", "heavy", "4"]);
         wait_until("a transfer is running", secs(60), || {
             partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(()))
@@ -58,18 +58,16 @@ fn killed_workers_transfer_is_taken_over() {
         fleet.workers[0].kill();
         let killed = trued_runtime::clock::now();
         fleet.start_worker();
-        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
+        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
         let finished = history::attempts(&engine.url);
-        let mut lost = finished
+        let lost = finished
             .iter()
-            .filter(|attempt| attempt.outcome == "lost")
-            .map(|attempt| attempt.finished_at - killed);
-        let takeover_ms = lost.find(|after| *after >= 0);
-        let limit_ms =
-            LEASE_MS + i64::try_from(scaled_timeout(secs(5)).as_millis()).expect("seconds");
+            .find(|attempt| attempt.outcome == "lost" && attempt.finished_at >= killed);
+        let takeover = lost.map(|attempt| attempt.finished_at.since(killed));
+        let limit = LEASE + scaled_timeout(secs(5));
         assert!(
-            takeover_ms.is_some_and(|takeover_ms| takeover_ms <= limit_ms),
-            "taken over after {takeover_ms:?} ms: {finished:#?}"
+            takeover.is_some_and(|takeover| takeover <= limit),
+            "taken over after {takeover:?}: {finished:#?}"
         );
         assert_healthy(&fleet.replicas("heavy"), &source, 4);
         let why = fleet.run_ok(&["why", "heavy"]);
@@ -88,7 +86,7 @@ fn worker_resuming_after_lease_expiry_is_fenced() {
         let source = heavy(&dir, "heavy", mebibytes() << 20);
         throttle_transfers(&fleet);
         fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
-        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
+        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
         fleet.run_ok(&["repo", "set-replicas", "heavy", "4"]);
         wait_until("a transfer is running", secs(60), || {
             partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(()))
@@ -100,11 +98,11 @@ fn worker_resuming_after_lease_expiry_is_fenced() {
             .find(|replica| replica.state == "creating")
             .expect("no partial replica");
         fleet.start_worker();
-        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
+        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
         fleet.workers[0].signal("CONT");
         fleet.workers[0].wait_for_output("attempt no longer owned", secs(30));
         assert_old_epoch_rejected(&fleet, &partial.fileserver);
-        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
+        fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT);
         assert_healthy(&fleet.replicas("heavy"), &source, 4);
     }
 }
@@ -122,9 +120,11 @@ fn repairs_converge_despite_repeated_controller_crashes() {
         small(&sources, &format!("r{n}"), 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.wait_until_goals_met(90);
-    let (mut rng, mut applied) = (TestRng::new(0x5eed), BTreeMap::<_, u32>::new());
-    let (started, first) = (std::time::Instant::now(), rng.below(repositories));
+    fleet.wait_until_goals_met(secs(90));
+    let mut rng = TestRng::new(0x5eed);
+    let mut applied = BTreeMap::<_, u32>::new();
+    let started = std::time::Instant::now();
+    let first = rng.below(repositories);
     for (turn, (kind, corrupt)) in (0..crashes).zip(CORRUPTIONS.iter().cycle()) {
         let name = format!("r{}", (first + turn) % repositories);
         let replicas = fleet.replicas(&name);
@@ -135,7 +135,7 @@ fn repairs_converge_despite_repeated_controller_crashes() {
         {
             *applied.entry(kind).or_default() += 1;
         }
-        std::thread::sleep(std::time::Duration::from_millis(rng.below(1000)));
+        std::thread::sleep(Duration::from_millis(rng.below(1000)));
         fleet.controller.as_mut().expect("running").kill();
         fleet.start_controller();
     }
@@ -147,9 +147,7 @@ fn repairs_converge_despite_repeated_controller_crashes() {
             .try_for_each(|name| check_healthy(&fleet.replicas(&name), &sources.join(&name)))
     });
     // Both waits share a three-minute limit from the last corruption.
-    fleet.wait_until_goals_met(
-        (fault_duration + secs(180)).saturating_sub(started.elapsed()).as_secs(),
-    );
+    fleet.wait_until_goals_met((fault_duration + secs(180)).saturating_sub(started.elapsed()));
     println!(
         "corruptions in {fault_duration:.0?}: {applied:?}; all goals met after {:.0?}",
         started.elapsed()
@@ -176,7 +174,8 @@ fn assert_old_epoch_rejected(fleet: &TestFleet, fileserver: &str) {
     let response = tokio::runtime::Runtime::new().expect("build runtime").block_on(async {
         let agents = AgentClient::new(&credentials).expect("build agent client");
         let request = QuarantineRequest { reason: "too late".to_owned(), version: None };
-        agents.quarantine(&to, RepositoryId(lost.repository), lost.epoch, &request).await
+        let scope = scope::Epoch { repository: RepositoryId(lost.repository), epoch: lost.epoch };
+        agents.call(calls::Quarantine, &to, scope, &request).await
     });
     assert!(format!("{response:?}").contains("StaleEpoch"), "{response:?}");
 }

@@ -1,28 +1,29 @@
 //! Tests TLS to PostgreSQL and Redis and from Git clients, password files, and rejection of
 //! transaction-mode poolers.
 
-use crate::router::{git_client, git_client_ok, http_get, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::port::free_port;
-use crate::support::postgres::PostgresServer;
-use crate::support::process::{Process, trued};
-use crate::support::redis::Redis;
-use crate::support::source::small;
-use crate::support::{secs, wait_until};
+use crate::router::http_get;
 use std::path::Path;
 use std::process::Command;
-use trued_runtime::testing::create_certificates;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git_client, git_client_ok, output_text};
+use trued_testkit::http::create_certificates;
+use trued_testkit::port::free_port;
+use trued_testkit::postgres::PostgresServer;
+use trued_testkit::process::{Process, trued};
+use trued_testkit::redis::Redis;
+use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until};
 
 #[test]
 fn postgres_and_redis_use_tls_and_password_files() {
     let directory = tempfile::tempdir().expect("create directory");
     let dir = directory.path();
     let Some(server) = PostgresServer::start(dir, &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     let Some(mut redis) = Redis::prepare() else {
-        return trued_runtime::testing::skip("no redis-server is installed");
+        return trued_testkit::skip("no redis-server is installed");
     };
     create_certificates(dir, "");
     let key = std::fs::read_to_string(dir.join("server.key")).expect("read key");
@@ -46,8 +47,9 @@ fn postgres_and_redis_use_tls_and_password_files() {
             Ok(())
         }
     });
-    let (ca, another, password) =
-        (dir.join("ca.pem"), dir.join("another.pem"), dir.join("password"));
+    let ca = dir.join("ca.pem");
+    let another = dir.join("another.pem");
+    let password = dir.join("password");
     std::fs::write(&password, "se/cret\n").expect("written");
     let url = |mode: &str, root: &Path| {
         format!(
@@ -117,7 +119,8 @@ fn postgres_and_redis_use_tls_and_password_files() {
     serve.wait_for_output("connected to Redis", secs(180));
     // Redis may connect before the API is listening.
     wait_until("the controller is ready and both connections are up", secs(90), || {
-        let (metrics, ready) = (http_get(&listen, "/metrics"), http_get(&listen, "/readyz"));
+        let metrics = http_get(&listen, "/metrics");
+        let ready = http_get(&listen, "/readyz");
         let both = metrics.contains("trued_redis_up 1") && metrics.contains("trued_database_up 1");
         if both && ready.contains("200 OK") { Ok(()) } else { Err(format!("{ready}\n{metrics}")) }
     });
@@ -155,7 +158,7 @@ fn router_reloads_renewed_certificate() {
     let mut fleet = TestFleet::start(&path_of("fleet"), &engine.url, 3, &settings);
     let source = small(&path_of("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", "1"]);
-    let (router, _) = fleet.add_router("rt-1", &[]);
+    let router = fleet.add_router("rt-1", &[]).git;
     let url = format!("https://{router}/thing.git");
     let trust_option =
         |name: &str| format!("http.sslCAInfo={}", path_of(name).join("ca.pem").display());
@@ -192,11 +195,11 @@ fn router_reloads_renewed_certificate() {
 #[test]
 fn transaction_mode_pooler_is_rejected() {
     if Command::new("pgbouncer").arg("-V").output().is_err() {
-        return trued_runtime::testing::skip("pgbouncer is not installed");
+        return trued_testkit::skip("pgbouncer is not installed");
     }
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     for (mode, supported) in [("transaction", false), ("session", true)] {
         let port = free_port();

@@ -1,11 +1,11 @@
 //! Checks that traces propagate across processes and reach an OTLP collector.
 
-use crate::support::source::small;
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
+use trued_testkit::source::small;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
 
 /// The span fields that this test needs.
 #[derive(Debug, Clone, PartialEq)]
@@ -34,7 +34,8 @@ fn collector() -> (String, Arc<Mutex<Vec<Span>>>) {
 /// Handles one request. Returns `None` when the connection closes.
 fn handle_request(mut stream: &TcpStream, all: &Mutex<Vec<Span>>) -> Option<()> {
     let mut reader = BufReader::new(stream);
-    let (mut line, mut length) = (String::new(), 0);
+    let mut line = String::new();
+    let mut length = 0;
     reader.read_line(&mut line).ok().filter(|read| *read > 0)?;
     assert!(line.starts_with("POST /v1/traces "), "{line}");
     while line.trim() != "" {
@@ -84,7 +85,7 @@ fn trace_links_finding_to_git_processes() {
     let source = small(&up.sources(), "traced", 5);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     up.run_ok(&["repo", "set-replicas", "traced", "4"]);
-    up.wait_until_goals_met(90);
+    up.wait_until_goals_met(secs(90));
     wait_until("a git span is linked to a finding", secs(30), || {
         let all = received.lock().expect("mutex poisoned").clone();
         let ancestors = ["agent.request", "attempt.run", "finding.wait"];

@@ -1,15 +1,14 @@
 //! The fetch cache and admission control through a router, with real Git clients.
 
-use crate::router::{git_client, git_client_ok, output_text};
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::process::Process;
-use crate::support::source::{git, small};
-use crate::support::{secs, wait_until};
 use rustix::fs::{CWD, Mode, mkfifoat};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use trued_model::traffic::{CacheResult, Operation, OperationOutcome, OperationRecord};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client, git_client_ok, git_command, output_text};
+use trued_testkit::process::Process;
+use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until};
 
 /// The timeouts keep a busy test machine from looking like a failed fileserver.
 const SETTINGS: &str = "[router]\nper_try_timeout = \"30s\"\ndeadline = \"60s\"\n\
@@ -35,9 +34,10 @@ impl Fixture {
         (1..=replicas).for_each(|n| fleet.add_configured_agent(n));
         fleet.wait_until_countable();
         let source = small(directory.path(), "thing", 2);
-        let (path, replicas) = (source.to_str().unwrap(), replicas.to_string());
+        let path = source.to_str().unwrap();
+        let replicas = replicas.to_string();
         fleet.run_ok(&["repo", "import", path, "--replicas", &replicas]);
-        let (_, metrics_address) = fleet.add_router("rt-1", &[]);
+        let metrics_address = fleet.add_router("rt-1", &[]).metrics;
         let url = url_with_token(&fleet, "ann", "thing");
         Self { fleet, source, url, metrics_address, directory }
     }
@@ -106,7 +106,7 @@ fn ran_git(record: &OperationRecord) -> bool {
 #[test]
 fn herd_of_identical_fetches_builds_one_pack_per_replica() {
     let fixture = Fixture::start(3, "");
-    let rounds = if trued_runtime::testing::is_full_run() { 4 } else { 2 };
+    let rounds = if trued_testkit::is_full_run() { 4 } else { 2 };
     for _ in 0..rounds {
         std::thread::scope(|scope| {
             let herd: Vec<_> = (0..50).map(|_| scope.spawn(|| fixture.shallow_clone(2))).collect();
@@ -133,7 +133,8 @@ fn herd_of_identical_fetches_builds_one_pack_per_replica() {
 #[test]
 fn cache_hits_start_no_process_and_are_never_stale_or_unauthorized() {
     let fixture = Fixture::start(3, "");
-    let (source, url) = (&fixture.source, fixture.url.as_str());
+    let source = &fixture.source;
+    let url = fixture.url.as_str();
     for version in [0, 2] {
         let protocol = format!("protocol.version={version}");
         let list_refs = |url: &str| git_client(source, &["-c", &protocol, "ls-remote", url]);
@@ -152,7 +153,8 @@ fn cache_hits_start_no_process_and_are_never_stale_or_unauthorized() {
         warm_up();
         git(source, &["commit", "-q", "--allow-empty", "-m", &tag]);
         fixture.push("main");
-        let (tip, before) = (git(source, &["rev-parse", "main"]), fixture.child_page_faults());
+        let tip = git(source, &["rev-parse", "main"]);
+        let before = fixture.child_page_faults();
         assert!(output_text(&list_refs(url)).contains(&format!("{tip}\trefs/heads/main")));
         assert_eq!(git(fixture.shallow_clone(version).path(), &["rev-parse", "main"]), tip);
         assert!(fixture.child_page_faults() > before, "a miss must be visible as a process");
@@ -187,13 +189,13 @@ fn overload_follows_quota_overrides_and_marks_no_fileserver_offline() {
     mkfifoat(CWD, &fifo, Mode::RWXU).unwrap();
     let writer = std::fs::File::options().read(true).write(true).open(&fifo).unwrap();
 
-    let (waiting, shed) = ("trued: waiting for capacity", "request rejected: this user is over");
+    let waiting = "trued: waiting for capacity";
+    let shed = "request rejected: this user is over";
     let mut clients: Vec<Process> = Vec::new();
     wait_until("clients wait, and more are shed than would fail a fileserver", secs(60), || {
         // At most four run and one waits.
         if clients.iter_mut().map(Process::has_exited).filter(|exited| !exited).count() < 7 {
-            let mut command = Command::new("git");
-            command.env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_CONFIG_GLOBAL", "/dev/null");
+            let mut command = git_command(directory.path());
             command.args(["clone", "-q", "--bare", "--depth", "1", url]);
             command.arg(directory.path().join(format!("clone-{}", clients.len())));
             clients.push(Process::start(&mut command));

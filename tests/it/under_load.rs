@@ -2,13 +2,13 @@
 
 use crate::concurrent_pushes::StopOnDrop;
 use crate::push::{clone_with_commit, wait_for_identical_refs};
-use crate::router::git_client_ok;
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::source::{git, git_succeeds, small};
-use crate::support::{history, secs, wait_until};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_client_ok, git_succeeds};
+use trued_testkit::source::small;
+use trued_testkit::{history, secs, wait_until};
 
 /// With a yearly schedule, every evaluation in the test is an early one.
 const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[heartbeat]\ninterval = \"1s\"\n\
@@ -65,7 +65,7 @@ fn replicas_catch_up_and_maintenance_completes_without_a_failed_push() {
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().unwrap()]);
-    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).0);
+    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).git);
     let load = &Load::default();
     let tips = std::thread::scope(|scope| {
         let stop = StopOnDrop(&load.stop);

@@ -1,12 +1,13 @@
 //! Tests the push log and undo with real pushes, repacks and moves.
 
 use crate::push::wait_for_identical_refs;
-use crate::router::{clone_url, git_client_ok, on_engines};
-use crate::support::source::{git, git_succeeds, small};
-use crate::support::up::LocalFleet;
-use crate::support::{secs, wait_until};
+use crate::router::{clone_url, on_engines};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
+use trued_testkit::git::{git, git_client_ok, git_succeeds};
+use trued_testkit::source::small;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
 
 /// Creates the repository `site`. Returns a local repository with three commits, and the URL.
 fn create_site(up: &LocalFleet) -> (PathBuf, String) {

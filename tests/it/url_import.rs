@@ -1,17 +1,17 @@
 //! Imports from URLs, and imports with LFS objects. A fleet's own router is the upstream.
 
-use crate::router::output_text;
-use crate::support::engine::TestDatabase;
-use crate::support::fleet::TestFleet;
-use crate::support::port::free_port;
-use crate::support::process::{Process, trued};
-use crate::support::source::{git, references, small};
-use crate::support::ssh::{SshClient, require_openssh};
-use crate::support::{secs, wait_until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use trued_object_store::Digest;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, output_text};
+use trued_testkit::port::free_port;
+use trued_testkit::process::{Process, trued};
+use trued_testkit::source::{references, small};
+use trued_testkit::ssh::{SshClient, require_openssh};
+use trued_testkit::{secs, wait_until};
 use trued_upstream::{Credentials, Upstream, UpstreamOptions};
 
 /// The timeouts keep a busy test machine from looking like a failed fileserver.
@@ -20,7 +20,8 @@ const SETTINGS: &str = "[router]\nper_try_timeout = \"30s\"\ndeadline = \"60s\"\
 
 /// Commits a pointer to `content`, and returns the path at which Git LFS would store the object.
 fn commit_pointer(repository: &Path, content: &str) -> PathBuf {
-    let (oid, size) = (Digest::of(content.as_bytes()).sha256.to_string(), content.len());
+    let oid = Digest::of(content.as_bytes()).sha256.to_string();
+    let size = content.len();
     let pointer =
         format!("version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize {size}\n");
     fs::write(repository.join("large"), pointer).unwrap();
@@ -78,7 +79,7 @@ fn imports_carry_refs_head_and_lfs_objects_from_paths_http_and_ssh() {
 
     fleet.environment.push(("TRUED_LFS__URL".to_owned(), root.join("store").display().to_string()));
     fleet.kill_controller(0);
-    let (address, _) = fleet.add_router("rt-1", &[]);
+    let address = fleet.add_router("rt-1", &[]).git;
     wait_until("the controller responds", secs(60), || {
         let output = fleet.run(&["repo", "show", "site"]);
         if output.status.success() { Ok(()) } else { Err(output_text(&output)) }
@@ -190,7 +191,8 @@ fn interrupted_import_deletes_its_clone_and_stops_git() {
     let root = directory.path();
     fs::create_dir(root.join("tmp")).unwrap();
     let fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 1, SETTINGS);
-    let (pid_file, mut pid) = (root.join("pid"), String::new());
+    let pid_file = root.join("pid");
+    let mut pid = String::new();
     let ssh = format!("sh -c 'echo $$ >{}; exec sleep 300' --", pid_file.display());
     let mut process = Process::start(import(&fleet, &["host:site"]).env("GIT_SSH_COMMAND", ssh));
     wait_until("git runs ssh", secs(60), || {

@@ -1,12 +1,12 @@
 //! Operator mistakes must produce a clear error and the right exit code, with no partial changes.
 
-use crate::support::postgres::PostgresServer;
-use crate::support::process::{Process, trued};
-use crate::support::redis::Redis;
-use crate::support::source::small;
-use crate::support::up::LocalFleet;
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use trued_testkit::postgres::PostgresServer;
+use trued_testkit::process::{Process, trued};
+use trued_testkit::redis::Redis;
+use trued_testkit::source::small;
+use trued_testkit::up::LocalFleet;
 
 fn assert_fails_with(output: &Output, code: i32, fragments: &[&str]) {
     let printed = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -19,8 +19,10 @@ fn assert_fails_with(output: &Output, code: i32, fragments: &[&str]) {
 
 /// Records a migration from a future version in the database.
 fn add_future_migration(database: &Path) {
-    let sql = "INSERT INTO _sqlx_migrations (version, description, installed_on, success, checksum, \
-         execution_time) VALUES (9999, 'later', CURRENT_TIMESTAMP, 1, x'00', 0)";
+    let sql = r"
+        INSERT INTO _sqlx_migrations
+               (version, description, installed_on, success, checksum, execution_time)
+        VALUES (9999, 'later', CURRENT_TIMESTAMP, 1, x'00', 0)";
     let status = std::process::Command::new("python3")
         .args([
             "-c",
@@ -60,7 +62,7 @@ fn unknown_flags_and_keys_are_rejected() {
 fn newer_data_directory_is_rejected() {
     let mut up = LocalFleet::quiet(&[]);
     up.process().signal("TERM");
-    up.process().wait_for_exit(crate::support::secs(15));
+    up.process().wait_for_exit(trued_testkit::secs(15));
     let database = up.data().join("trued.db");
     assert!(database.exists());
     add_future_migration(&database);
@@ -89,7 +91,7 @@ fn port_in_use_is_reported() {
 fn agent_rejects_another_fileservers_root() {
     let mut up = LocalFleet::quiet(&[]);
     up.process().signal("TERM");
-    up.process().wait_for_exit(crate::support::secs(15));
+    up.process().wait_for_exit(trued_testkit::secs(15));
     let output = trued()
         .args(["agent", "--listen", "127.0.0.1:0", "--credentials"])
         .arg(up.data().join("keys/fs-1.json"))
@@ -208,7 +210,7 @@ fn port_in_use_error_names_the_setting() {
 fn agent_with_port_in_use_creates_nothing() {
     let mut up = LocalFleet::quiet(&["--fileservers", "1"]);
     up.process().signal("TERM");
-    up.process().wait_for_exit(crate::support::secs(15));
+    up.process().wait_for_exit(trued_testkit::secs(15));
     let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("bind port");
     let address = occupied.local_addr().expect("read local address").to_string();
     let root = up.directory.path().join("root");
@@ -330,7 +332,8 @@ fn credentials_from_another_fleet_are_rejected() {
     let directory = tempfile::tempdir().expect("create directory");
     let other = directory.path().join("other");
     std::fs::create_dir(&other).expect("create directory");
-    let (ours, theirs) = (database(directory.path()), database(&other));
+    let ours = database(directory.path());
+    let theirs = database(&other);
     for (command, role) in COMPONENTS {
         let credentials = register_component(&other, &theirs, role);
         let output = component_command(command, &credentials, &ours)
@@ -463,44 +466,40 @@ fn slow_start_reports_what_it_is_waiting_for() {
     let mut command = trued();
     command.args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(up.data());
     let mut process = Process::start(&mut command);
-    process.wait_for_output("waiting for fileserver fs-2 to be online", crate::support::secs(60));
-    process.wait_for_output("not ready after 2", crate::support::secs(60));
-    process.wait_for_output("ready, but not all fileservers are online", crate::support::secs(60));
+    process.wait_for_output("waiting for fileserver fs-2 to be online", trued_testkit::secs(60));
+    process.wait_for_output("not ready after 2", trued_testkit::secs(60));
+    process.wait_for_output("ready, but not all fileservers are online", trued_testkit::secs(60));
     process.signal("TERM");
-    process.wait_for_exit(crate::support::secs(30));
+    process.wait_for_exit(trued_testkit::secs(30));
 }
 
 #[test]
 fn database_login_failure_is_reported_clearly() {
     let directory = tempfile::tempdir().expect("create directory");
     let Some(server) = PostgresServer::start(directory.path(), &[]) else {
-        return trued_runtime::testing::skip("no PostgreSQL server is installed");
+        return trued_testkit::skip("no PostgreSQL server is installed");
     };
     server.query("postgres", "CREATE ROLE app LOGIN PASSWORD 'right'");
     server.write("pg_hba.conf", "host all app all scram-sha-256\nhost all all all trust\n");
     server.query("postgres", "SELECT pg_reload_conf()");
     let url = |who: &str, name: &str| format!("postgres://{who}@127.0.0.1:{}/{name}", server.port);
-    crate::support::wait_until(
-        "the new pg_hba.conf is in effect",
-        crate::support::secs(20),
-        || {
-            let output = trued()
-                .args(["migrate", "--check", "--database-url", &url("app:wrong", "trued")])
-                .output()
-                .expect("runs");
-            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-            if output.status.code() == Some(1) {
-                return Err(printed);
-            }
-            assert_fails_with(
-                &output,
-                5,
-                &["password authentication failed for user \"app\"\n", "database.password_file"],
-            );
-            assert!(!printed.contains("at line") && !printed.contains("wrong"), "{printed}");
-            Ok(())
-        },
-    );
+    trued_testkit::wait_until("the new pg_hba.conf is in effect", trued_testkit::secs(20), || {
+        let output = trued()
+            .args(["migrate", "--check", "--database-url", &url("app:wrong", "trued")])
+            .output()
+            .expect("runs");
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+        if output.status.code() == Some(1) {
+            return Err(printed);
+        }
+        assert_fails_with(
+            &output,
+            5,
+            &["password authentication failed for user \"app\"\n", "database.password_file"],
+        );
+        assert!(!printed.contains("at line") && !printed.contains("wrong"), "{printed}");
+        Ok(())
+    });
     let output = trued()
         .args(["migrate", "--database-url", &url("postgres", "nonesuch")])
         .output()

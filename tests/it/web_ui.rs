@@ -6,18 +6,17 @@
 
 mod overview;
 
-use crate::support::browser::Browser;
-use crate::support::source;
-use crate::support::up::LocalFleet;
-use crate::support::{is_long, secs, wait_until};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
+use trued_testkit::browser::Browser;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{is_long, secs, source, wait_until};
 
 /// Script that runs in each page and returns its problems.
 const CHECK: &str = include_str!("web_ui/check.js");
 
 /// Source of the route table, used to check that every route is tested.
-const ROUTES: &str = include_str!("../../src/api/ui.rs");
+const ROUTES: &str = include_str!("../../src/operate/api/ui.rs");
 
 /// A repository name that injects an image with a script handler.
 const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)>";
@@ -51,7 +50,8 @@ const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
 
 /// A goal whose output contains script injection, terminal escapes, line breaks and a very long
 /// value.
-const HOSTILE_GOAL: &str = "-- goal: markup\n-- summary: Nothing is <b onclick=alert(1)>bold</b>.\n-- subject: replica\n\
+const HOSTILE_GOAL: &str = "-- goal: markup\n\
+     -- summary: Nothing is <b onclick=alert(1)>bold</b>.\n-- subject: replica\n\
      -- repair: verify\n--\nSELECT repository_id, fileserver_id, '<img src=x \
      onerror=alert(1)><script>alert(2)</script>' || char(27) || '[31m' || char(10) || 'x' AS \
      reason,\nhex(zeroblob(2000)) AS long FROM replicas WHERE state = 'live'\n";
@@ -185,7 +185,7 @@ fn assert_search_and_sorting_work(browser: &Browser, base: &str) {
 #[test]
 fn every_page_passes_browser_checks() {
     let Some(browser) = Browser::start() else {
-        trued_runtime::testing::skip("chromium and chromedriver are not on PATH");
+        trued_testkit::skip("chromium and chromedriver are not on PATH");
         return;
     };
     let up = unhealthy_fleet();
@@ -220,6 +220,7 @@ fn every_page_passes_browser_checks() {
         ("login", "/login"),
     ];
     let routes = ROUTES.lines().filter(|line| line.contains(", get("));
+    assert!(routes.clone().count() > 20, "the route table was not parsed");
     for route in routes.filter_map(|line| line.split('"').nth(1)) {
         assert!(
             pages.iter().any(|(_, path)| matches_route(route, path)),
@@ -279,7 +280,7 @@ fn every_page_passes_browser_checks() {
 #[test]
 fn fleet_can_be_watched_and_operated() {
     let Some(browser) = Browser::start() else {
-        trued_runtime::testing::skip("chromium and chromedriver are not on PATH");
+        trued_testkit::skip("chromium and chromedriver are not on PATH");
         return;
     };
     let mut up = LocalFleet::quiet(&["--no-respawn", "--grace", "1h"]);

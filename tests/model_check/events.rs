@@ -8,7 +8,7 @@ use super::state::{
 use trued_model::fleet::{Intent, ReplicaState};
 use trued_model::id::{FileserverId, RackId};
 use trued_model::push::{
-    Ballot, FencedVoter, InDoubtPush, RecoveryDecision, VoteOutcome, VoterCandidate,
+    Ballot, FencedVoter, InDoubtPush, PotentialVoter, RecoveryDecision, VoteOutcome,
     decide_recovery, quorum, select_voters, tally,
 };
 use trued_model::wire::push::Vote;
@@ -86,7 +86,7 @@ fn open(state: &State, rules: &ModelConfig, push: usize, base: Content, next: &m
         if state.indices().any(|at| ready & 1 << at != 0 && !state.replicas[at].in_sync) {
             continue;
         }
-        let candidates: Vec<VoterCandidate> =
+        let candidates: Vec<PotentialVoter> =
             state.indices().map(|at| candidate(state, at, ready & 1 << at != 0)).collect();
         let seats = if rules.fixed_voter_count { rules.initial_voters } else { ready.count_ones() };
         let Ok(chosen) = select_voters(&candidates, seats) else { continue };
@@ -95,7 +95,8 @@ fn open(state: &State, rules: &ModelConfig, push: usize, base: Content, next: &m
             with(state, |draft| {
                 draft.epoch += 1;
                 let new = base.with(push);
-                let (version, epoch) = (draft.version, draft.epoch);
+                let version = draft.version;
+                let epoch = draft.epoch;
                 draft.row =
                     Some(OpenPushRow { push: u8::try_from(push).unwrap(), epoch, version, new });
                 draft.pushes[push] = PushPhase::Voting { version, base, epoch };
@@ -111,8 +112,8 @@ fn open(state: &State, rules: &ModelConfig, push: usize, base: Content, next: &m
     }
 }
 
-fn candidate(state: &State, at: usize, ready: bool) -> VoterCandidate {
-    VoterCandidate {
+fn candidate(state: &State, at: usize, ready: bool) -> PotentialVoter {
+    PotentialVoter {
         fileserver: id(at),
         rack: RackId(i64::try_from(at).unwrap()),
         state: ReplicaState::Live,
@@ -200,7 +201,8 @@ fn ballots(
             VoterState::PrepareSent => Ballot::Pending,
             VoterState::Voted(before) => {
                 let before = if rules.base { before } else { base };
-                let (after, before) = (before.with(push).checksum(), before.checksum());
+                let after = before.with(push).checksum();
+                let before = before.checksum();
                 Ballot::Cast(Vote { before, after, journal_version: 0 })
             }
             _ => return None,
@@ -302,7 +304,10 @@ fn advance(state: &mut State, authoritative: Content, equal: &[bool]) {
 }
 
 fn take_over(state: &State, rules: &ModelConfig, next: &mut Transitions) {
-    let (Some(row), true) = (state.row, state.takeovers < rules.takeovers) else { return };
+    let Some(row) = state.row else { return };
+    if state.takeovers >= rules.takeovers {
+        return;
+    }
     next.push((
         "a push is taken over",
         with(state, |draft| {

@@ -113,7 +113,8 @@ struct Model {
 
 /// Returns the requested commands, the accepted updates and the results of a push.
 fn validate(push: &str, refs: &RefListing) -> (Vec<RefCommand>, Vec<RefCommand>, Results) {
-    let (atomic, by_server) = (push.starts_with("atomic "), push.starts_with("server "));
+    let atomic = push.starts_with("atomic ");
+    let by_server = push.starts_with("server ");
     let requested = commands(push.trim_start_matches("atomic ").trim_start_matches("server "));
     let decided = decide(&requested, refs, CommandRules { atomic, by_server, ..CLIENT });
     let mut updates = decided.commands;
@@ -128,7 +129,8 @@ fn validate(push: &str, refs: &RefListing) -> (Vec<RefCommand>, Vec<RefCommand>,
 
 impl Model {
     fn new(rule: Rule, initial: &str, pushes: [&'static str; PUSHES]) -> Self {
-        let (plans, serial_outcomes) = (HashMap::new(), HashSet::new());
+        let plans = HashMap::new();
+        let serial_outcomes = HashSet::new();
         let mut model =
             Self { rule, pushes, listings: vec![listing(initial)], plans, serial_outcomes };
         model.run_serially(0, &[None, None, None]);
@@ -148,7 +150,8 @@ impl Model {
         for push in (0..PUSHES).filter(|push| results[*push].is_none()) {
             let (_, updates, result) = validate(self.pushes[push], &self.listings[refs]);
             let after = applied(&self.listings[refs], &updates);
-            let (after, mut results) = (self.intern(after), results.clone());
+            let after = self.intern(after);
+            let mut results = results.clone();
             results[push] = Some(result);
             self.run_serially(after, &results);
         }
@@ -160,7 +163,9 @@ impl Model {
             return Ok(plan.clone());
         }
         let current = &self.listings[refs];
-        let (mut plan, mut batch, mut all) = (Plan::default(), PushBatch::default(), Vec::new());
+        let mut plan = Plan::default();
+        let mut batch = PushBatch::default();
+        let mut all = Vec::new();
         for &push in offered {
             let visible = if self.rule == Rule::ValidateAgainstBatch { all.len() } else { 0 };
             let (requested, updates, results) =
@@ -235,7 +240,8 @@ impl Model {
 
     /// Returns all reachable states, or the first violation.
     fn explore(&mut self) -> Result<HashSet<State>, (Violation, State)> {
-        let (mut seen, mut pending) = (HashSet::from([State::default()]), vec![State::default()]);
+        let mut seen = HashSet::from([State::default()]);
+        let mut pending = vec![State::default()];
         while let Some(state) = pending.pop() {
             if !self.serial_outcomes.contains(&(state.refs, state.results())) {
                 return Err((Violation::NotSerializable, state));

@@ -55,7 +55,8 @@ impl Replica<'_> {
 /// Returns the number of commits, or a push that commits a wrong checksum.
 fn explore(source: Source) -> Result<usize, String> {
     let committed = listing(COMMITTED);
-    let (base, mut commits) = (checksum(&committed), 0);
+    let base = checksum(&committed);
+    let mut commits = 0;
     for (changed, push) in CHANGED.iter().flat_map(|changed| PUSHES.map(|push| (changed, push))) {
         let disk = listing(changed);
         // Unchanged, changed without being noticed, and changed and read again.
@@ -92,8 +93,8 @@ fn commit_without_intact_replica(reread_refs: bool) -> Option<String> {
     let base = checksum(&committed);
     let mut cases = CHANGED.iter().flat_map(|changed| PUSHES.map(|push| (changed, push)));
     cases.find_map(|(changed, push)| {
-        let (disk, updates) =
-            (listing(changed), decide(&commands(push), &committed, CLIENT).commands);
+        let disk = listing(changed);
+        let updates = decide(&commands(push), &committed, CLIENT).commands;
         let replica = Replica { disk: &disk, kept: if reread_refs { &disk } else { &committed } };
         let vote = replica.vote(&updates, Source::KeptView);
         let ballots = [(FileserverId(0), vote.clone()), (FileserverId(1), vote)];

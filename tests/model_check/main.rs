@@ -56,7 +56,8 @@ fn explore(rules: &ModelConfig) -> SearchResult {
 }
 
 fn event_trace(came_from: &HashMap<State, Option<(State, String)>>, end: State) -> Vec<String> {
-    let (mut at, mut events) = (end, vec![format!("{end:?}")]);
+    let mut at = end;
+    let mut events = vec![format!("{end:?}")];
     while let Some(Some((before, event))) = came_from.get(&at) {
         events.push(event.clone());
         at = *before;

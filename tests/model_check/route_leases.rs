@@ -195,7 +195,8 @@ impl State {
 /// Returns all reachable states, or the first one that allows a stale read.
 fn explore(rule: Rule) -> Result<HashSet<State>, State> {
     let first = State { readable: 0b11, ..State::default() };
-    let (mut seen, mut pending) = (HashSet::from([first]), vec![first]);
+    let mut seen = HashSet::from([first]);
+    let mut pending = vec![first];
     while let Some(state) = pending.pop() {
         if state.allows_stale_read() {
             return Err(state);

@@ -4,10 +4,10 @@
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
+mod dependencies;
 mod files;
 
 use files::{File, list, production_sources, read, root};
-use std::collections::BTreeMap;
 
 const PAGES: &[&str] =
     &["docs", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "packaging/README.md"];
@@ -24,22 +24,9 @@ fn first_arguments<'a>(text: &'a str, call: &str) -> Vec<&'a str> {
     calls.filter_map(|rest| rest.split('"').next()).collect()
 }
 
-/// Returns the column names of each table in an engine's schema. Columns are the lines of a
-/// `CREATE TABLE` statement that start with a lower-case word.
-fn tables(engine: &str) -> BTreeMap<String, Vec<String>> {
-    let first_word = |text: &str| text.split_whitespace().next().unwrap_or_default().to_owned();
-    let mut tables = BTreeMap::new();
-    for file in list(&[&format!("migrations/{engine}")], ".sql") {
-        for table in file.text.split("\nCREATE TABLE ").skip(1) {
-            let body = table.lines().skip(1).take_while(|line| !line.starts_with(')'));
-            // Deeper indentation continues a column definition.
-            let body = body.filter(|line| !line.starts_with("     "));
-            let columns = body.map(first_word).filter(|word| word.starts_with(char::is_lowercase));
-            tables.insert(first_word(table), columns.collect());
-        }
-    }
-    assert!(tables.len() > 10, "the {engine} schema was not parsed");
-    tables
+/// Returns the word after each occurrence of `prefix`.
+fn words_after<'a>(text: &'a str, prefix: &str) -> Vec<&'a str> {
+    text.split(prefix).skip(1).filter_map(|rest| rest.split_whitespace().next()).collect()
 }
 
 #[test]
@@ -60,41 +47,94 @@ fn comments_fit_in_100_columns() {
     );
 }
 
+/// Whether a line starts a statement such as `let (a, b) = (x, y);` or `(a, b) = (x, y);`.
+fn assigns_tuple_literal(line: &str) -> bool {
+    let statement = line.trim_start();
+    let statement = statement.strip_prefix("let ").unwrap_or(statement);
+    let Some((pattern, value)) = statement.split_once(") = ") else { return false };
+    let is_literal = value.starts_with('(') && value.ends_with(");") && value.contains(", ");
+    pattern.starts_with('(') && (is_literal || value == "(")
+}
+
+#[test]
+fn bindings_are_not_packed_into_tuples() {
+    let sources = list(&["src", "tests", "benches"], ".rs");
+    assert_none(sources.iter().flat_map(|file| file.find(assigns_tuple_literal)));
+}
+
+// Workspace builds enable the test helpers, so only a release build would find such a use.
+#[test]
+fn production_code_does_not_use_test_helpers() {
+    let uses_helper = |line: &str| line.contains("testing::") && !line.contains("//");
+    assert_none(production_sources().iter().flat_map(|file| file.find(uses_helper)));
+}
+
+/// Returns the text after each quotation mark. SQL in a raw string may start on the next line.
+fn string_starts(file: &File) -> Vec<&str> {
+    let quotes = file.text.match_indices('"').filter(|(at, _)| {
+        let line = file.text[..*at].rsplit('\n').next().unwrap();
+        !line.trim_start().starts_with("//")
+    });
+    quotes.map(|(at, _)| file.text[at + 1..].trim_start()).collect()
+}
+
 // Labels such as `/* attempts::claim */` identify statements in `pg_stat_activity`.
 #[test]
 fn sql_is_labelled_and_confined_to_the_db_crate() {
-    let verbs = [
-        "SELECT ",
-        "INSERT INTO ",
-        "UPDATE ",
-        "DELETE FROM ",
-        "WITH ",
-        "CREATE ",
-        "ALTER ",
-        "DROP ",
-    ];
-    let unlabelled = |line: &str| verbs.iter().any(|verb| line.contains(&format!("\"{verb}")));
-    let sources = production_sources();
-    assert_none(sources.iter().filter(|file| !file.path.starts_with("src/goals/")).flat_map(
-        |file| {
-            let in_db = file.path.starts_with("src/db/");
-            file.find(|line| {
-                !line.trim_start().starts_with("//")
-                    && (unlabelled(line) || (!in_db && line.contains("\"/* ")))
-            })
-        },
-    ));
+    let verbs =
+        ["SELECT", "INSERT INTO", "UPDATE", "DELETE FROM", "WITH", "CREATE", "ALTER", "DROP"];
+    let starts_with_verb = |text: &str| {
+        let mut rests = verbs.iter().filter_map(|verb| text.strip_prefix(verb));
+        rests.any(|rest| rest.starts_with([' ', '\n']))
+    };
+    let mut sources = production_sources();
+    sources.retain(|file| !file.path.starts_with("src/reconcile/goals/"));
+
+    let mut labelled = 0;
+    let mut violations = Vec::new();
+    for file in &sources {
+        let is_in_db = file.path.starts_with("src/base/db/");
+        for text in string_starts(file) {
+            let has_label = text.starts_with("/* ");
+            labelled += usize::from(has_label);
+            if starts_with_verb(text) || (has_label && !is_in_db) {
+                violations.push(format!("{}: {}", file.path, text.lines().next().unwrap()));
+            }
+        }
+    }
+    assert!(labelled > 300, "only {labelled} statements were found");
+    assert_none(violations);
 }
 
 #[test]
 fn both_engines_have_the_same_tables() {
-    assert_eq!(tables("postgres"), tables("sqlite"));
+    for postgres in list(&["migrations"], "postgres.sql") {
+        let sqlite = read(&postgres.path.replace("postgres.sql", "sqlite.sql"));
+        for definition in ["CREATE VIEW ", "ADD COLUMN "] {
+            assert_eq!(words_after(&postgres.text, definition), words_after(&sqlite, definition));
+        }
+        for text in [&postgres.text, &sqlite] {
+            assert!(!text.contains("CREATE TABLE"), "tables belong in a shared file");
+        }
+    }
+}
+
+#[test]
+fn migration_files_are_listed() {
+    let source = read("src/base/db/engine/schema/migrations.rs");
+    let paths = list(&["migrations"], ".sql").into_iter().map(|file| file.path);
+    assert_none(paths.filter(|path| !source.contains(path.as_str())));
 }
 
 #[test]
 fn tables_are_documented() {
     let page = read("docs/reference/schema.md");
-    assert_none(tables("sqlite").into_keys().filter(|table| !page.contains(&format!("`{table}`"))));
+    let files = list(&["migrations"], ".sql");
+    let tables: Vec<_> =
+        files.iter().flat_map(|file| words_after(&file.text, "\nCREATE TABLE ")).collect();
+    assert!(tables.len() > 10, "the schema was not parsed");
+    let undocumented = tables.into_iter().filter(|table| !page.contains(&format!("`{table}`")));
+    assert_none(undocumented.map(str::to_owned));
 }
 
 #[test]
@@ -104,15 +144,28 @@ fn shipped_goals_have_a_runbook() {
     assert_none(pages.filter(|page| !index.contains(&format!("]({page})"))));
 }
 
+/// Blanks the command lines in each `examples(&[...])` of the CLI. Line numbers stay the same.
+fn without_help_examples(text: &str) -> String {
+    let mut parts = text.split("examples(&[");
+    let mut kept = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (examples, rest) = part.split_once("])").unwrap();
+        kept.extend(examples.matches('\n'));
+        kept.push_str(rest);
+    }
+    kept
+}
+
 // A renamed copy of a shipped goal must behave like the original.
 #[test]
 fn code_does_not_name_shipped_goals() {
     let goals = list(&["goals"], ".sql");
     let names_goal = |line: &str| goals.iter().any(|goal| line.contains(goal.stem()));
     let mut files = production_sources();
-    files.retain(|file| {
-        !["src/goals/builtin.rs", "src/cli/args/examples.rs"].contains(&&*file.path)
-    });
+    files.retain(|file| !file.path.ends_with("/goals/builtin.rs"));
+    for file in &mut files {
+        file.text = without_help_examples(&file.text);
+    }
     files.extend(list(&["packaging/prometheus"], ".rules.yml"));
     assert_none(files.iter().flat_map(|file| file.find(names_goal)));
 }
@@ -139,24 +192,53 @@ fn shipped_goals_are_deterministic() {
 #[test]
 fn metrics_are_documented() {
     let page = read("docs/reference/metrics.md");
-    let mut sources = production_sources();
-    sources.retain(|file| file.path.contains("/telemetry/"));
-    let names: Vec<_> =
-        sources.iter().flat_map(|file| first_arguments(&file.text, "register(")).collect();
-    assert!(names.len() > 20, "only {} metrics were found", names.len());
+    let sources = production_sources();
+    let mut names = Vec::new();
+    // The `metrics!` macro's own documentation has an example.
+    for file in sources.iter().filter(|file| !file.path.ends_with("/telemetry/metrics.rs")) {
+        names.extend(first_arguments(&file.text, "#[metric("));
+        if file.path.ends_with("/metrics/traffic.rs") {
+            names.extend(first_arguments(&file.text, "name:"));
+            names.extend(first_arguments(&file.text, "encode_descriptor("));
+        }
+    }
+    assert!(names.len() > 65, "only {} metrics were found", names.len());
     assert_none(
         names.iter().map(|name| format!("`trued_{name}")).filter(|name| !page.contains(name)),
     );
 }
 
+/// Returns the sources of the crate that declares the API's operations.
+fn api_type_sources() -> Vec<File> {
+    let mut sources = production_sources();
+    sources.retain(|file| file.path.contains("/api-types/"));
+    sources
+}
+
 #[test]
 fn api_routes_are_documented() {
-    let (page, source) = (read("docs/reference/http.md"), read("src/api/v1.rs"));
-    let calls = [".get(", ".post(", ".put(", ".stream("];
-    let routes: Vec<_> = calls.iter().flat_map(|call| first_arguments(&source, call)).collect();
+    let page = read("docs/reference/http.md");
+    let sources = api_type_sources();
+    let routes: Vec<_> =
+        sources.iter().flat_map(|file| first_arguments(&file.text, " path:")).collect();
     assert!(routes.len() > 50, "only {} routes were found", routes.len());
     assert_none(
         routes.iter().map(|route| format!("/api/v1{route}`")).filter(|route| !page.contains(route)),
+    );
+}
+
+// The compiler checks the operations of every area that is dispatched at all.
+#[test]
+fn every_area_of_operations_is_dispatched() {
+    let all = production_sources();
+    let dispatch = all.iter().find(|file| file.path.ends_with("/api/dispatch.rs")).unwrap();
+    let sources = api_type_sources();
+    let blocks =
+        sources.iter().flat_map(|file| file.text.split("\noperations! {\n    enum ").skip(1));
+    let areas: Vec<_> = blocks.filter_map(|block| block.split(';').next()).collect();
+    assert!(areas.len() > 20, "only {} areas were found", areas.len());
+    assert_none(
+        areas.iter().map(|area| format!(" {area} {{")).filter(|area| !dispatch.text.contains(area)),
     );
 }
 
@@ -212,8 +294,8 @@ fn the_readme_quotes_a_shipped_goal() {
 
 #[test]
 fn the_container_uses_the_pinned_toolchain() {
-    let (toolchain, container) =
-        (read("rust-toolchain.toml"), read("packaging/compose/Dockerfile"));
+    let toolchain = read("rust-toolchain.toml");
+    let container = read("packaging/compose/Dockerfile");
     let channel = toolchain.split('"').nth(1).unwrap();
     let expected = [format!("/rust:{channel}-slim"), format!("RUSTUP_TOOLCHAIN={channel}\n")];
     assert_none(expected.into_iter().filter(|text| !container.contains(text)));

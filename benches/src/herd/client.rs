@@ -1,13 +1,12 @@
 //! A protocol 2 client that discards packs. Git would spend more CPU time on indexing a pack than
 //! the server spends on sending it.
 
+use anyhow::{Context as _, ensure};
+use reqwest::{RequestBuilder, Response, StatusCode};
 use std::fmt::Write as _;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-
-use anyhow::{Context as _, ensure};
-use reqwest::{RequestBuilder, Response, StatusCode};
 
 /// Time allowed for one request, and for its retries.
 const TIMEOUT: Duration = Duration::from_mins(5);
@@ -80,7 +79,8 @@ impl FetchClient {
 
     /// Fetches a pack with a request that was never sent before, and returns the duration.
     pub(crate) async fn uncacheable_fetch(&self, depth: Depth) -> anyhow::Result<Duration> {
-        let (started, nonce) = (Instant::now(), NEXT_NONCE.fetch_add(1, Ordering::Relaxed));
+        let started = Instant::now();
+        let nonce = NEXT_NONCE.fetch_add(1, Ordering::Relaxed);
         discard_pack(self.request_pack(depth, Some(nonce)).await?).await?;
         Ok(started.elapsed())
     }
@@ -92,7 +92,8 @@ impl FetchClient {
         depth: Depth,
         nonce: Option<u64>,
     ) -> anyhow::Result<Response> {
-        let (want, width) = (format!("want {}", self.head), self.head.len());
+        let want = format!("want {}", self.head);
+        let width = self.head.len();
         let shallow = nonce.map(|nonce| format!("shallow {nonce:0width$x}"));
         let mut arguments = vec!["thin-pack", "no-progress", "include-tag", "ofs-delta"];
         arguments.extend(shallow.as_deref());
@@ -103,7 +104,8 @@ impl FetchClient {
 
     async fn command(&self, name: &str, arguments: &[&str]) -> anyhow::Result<Response> {
         let format = if self.head.len() == 40 { "sha1" } else { "sha256" };
-        let (command, format) = (format!("command={name}"), format!("object-format={format}"));
+        let command = format!("command={name}");
+        let format = format!("object-format={format}");
         let body = format!("{}0001{}0000", packets(&[&command, &format])?, packets(arguments)?);
         let request = self.http.post(format!("{}/git-upload-pack", self.url));
         self.send(
@@ -133,7 +135,8 @@ impl FetchClient {
 
 /// Reads a response, and fails unless it has a pack's signature and a final flush packet.
 pub(crate) async fn discard_pack(mut response: Response) -> anyhow::Result<()> {
-    let (mut head, mut tail) = (Vec::new(), Vec::new());
+    let mut head = Vec::new();
+    let mut tail = Vec::new();
     while let Some(chunk) = response.chunk().await? {
         head.extend_from_slice(&chunk[..chunk.len().min(HEAD_SIZE - head.len())]);
         tail.extend_from_slice(&chunk[chunk.len().saturating_sub(200)..]);

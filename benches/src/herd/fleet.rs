@@ -1,19 +1,18 @@
 //! Runs `trued up` with one repository, and measures its processes.
 
+use super::client::FetchClient;
+use crate::cpu;
+use anyhow::{Context as _, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-
-use anyhow::{Context as _, ensure};
-use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
 use tempfile::TempDir;
-
-use super::client::FetchClient;
-use crate::cpu;
+use trued_model::ByteSize;
 
 /// Name of the imported repository.
 pub(crate) const NAME: &str = "bench";
@@ -42,12 +41,12 @@ pub(crate) struct LocalFleet {
 #[derive(Debug)]
 pub(crate) struct MemoryBaseline {
     pid: String,
-    bytes: u64,
+    bytes: ByteSize,
 }
 
 impl MemoryBaseline {
     /// Returns the bytes by which the peak has exceeded the baseline.
-    pub(crate) fn peak_growth(&self) -> u64 {
+    pub(crate) fn peak_growth(&self) -> ByteSize {
         cpu::read_memory_bytes(&self.pid, "VmHWM:").saturating_sub(self.bytes)
     }
 }
@@ -79,14 +78,20 @@ impl LocalFleet {
     ) -> anyhow::Result<Self> {
         let head =
             stdout_of(Command::new("git").arg("-C").arg(repository).args(["rev-parse", "HEAD"]))?;
-        let (directory, count) = (tempfile::tempdir()?, fileservers.to_string());
+        let directory = tempfile::tempdir()?;
+        let count = fileservers.to_string();
         let [log, summary] = ["log", "summary"].map(|name| directory.path().join(name));
         let mut up = trued(program, &directory);
         up.args(["up", "--listen", "127.0.0.1:0", "--fileservers", &count]);
         up.envs(settings.iter().copied());
         let process = up.stdout(File::create(&summary)?).stderr(File::create(&log)?).spawn()?;
-        let (program, clone_url) = (program.to_owned(), String::new());
-        let mut fleet = Self { process, program, directory, clone_url, head };
+        let mut fleet = Self {
+            process,
+            program: program.to_owned(),
+            directory,
+            clone_url: String::new(),
+            head,
+        };
         let started = Instant::now();
         // `trued up` prints its summary once the fileservers are online.
         while !std::fs::read_to_string(&summary)?.contains("ready: ") {
@@ -168,7 +173,8 @@ impl LocalFleet {
     pub(crate) fn reset_peak_memory(&self) -> anyhow::Result<Vec<MemoryBaseline>> {
         let router = self.process.id();
         let baseline = |pid: u32| {
-            let (path, pid) = (format!("/proc/{pid}/clear_refs"), pid.to_string());
+            let path = format!("/proc/{pid}/clear_refs");
+            let pid = pid.to_string();
             std::fs::write(&path, "5").with_context(|| format!("cannot write {path}"))?;
             Ok(MemoryBaseline { bytes: cpu::read_memory_bytes(&pid, "VmRSS:"), pid })
         };
@@ -177,7 +183,8 @@ impl LocalFleet {
 
     /// Waits for the maintenance that follows an import.
     pub(crate) async fn wait_until_idle(&self) -> anyhow::Result<()> {
-        let (started, interval) = (Instant::now(), Duration::from_secs(2));
+        let started = Instant::now();
+        let interval = Duration::from_secs(2);
         loop {
             let before = self.cpu_time();
             tokio::time::sleep(interval).await;

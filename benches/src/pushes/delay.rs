@@ -3,7 +3,6 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
-
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -25,7 +24,8 @@ impl DelayProxy {
     /// handshake is not delayed.
     pub(super) async fn start(target: SocketAddr, delay: Duration) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let (address, mut task) = (listener.local_addr()?, JoinSet::new());
+        let address = listener.local_addr()?;
+        let mut task = JoinSet::new();
         task.spawn(async move {
             let mut connections = JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
@@ -41,7 +41,8 @@ async fn relay(mut client: TcpStream, target: SocketAddr, delay: Duration) -> io
     let mut server = TcpStream::connect(target).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+    let (from_client, to_client) = client.split();
+    let (from_server, to_server) = server.split();
     tokio::try_join!(forward(from_client, to_server, delay), forward(from_server, to_client, delay))
         .map(drop)
 }
@@ -80,8 +81,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delays_all_chunks_by_the_same_time() {
-        let (input, mut output) = (vec![7_u8; 10 * CHUNK_SIZE], Vec::new());
-        let (started, delay) = (Instant::now(), Duration::from_secs(1));
+        let input = vec![7_u8; 10 * CHUNK_SIZE];
+        let mut output = Vec::new();
+        let started = Instant::now();
+        let delay = Duration::from_secs(1);
         forward(input.as_slice(), &mut output, delay).await.unwrap();
         assert_eq!(output, input);
         assert!((delay..delay * 2).contains(&started.elapsed()));

@@ -1,9 +1,7 @@
 //! An unreplicated Git server: `git http-backend` as a CGI program, with `fsync` on.
 
-use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
-
+use super::writers::{create_repository, git};
+use crate::herd::fleet::stdout_of;
 use anyhow::Context as _;
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -11,13 +9,13 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::serve::ListenerExt as _;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-
-use super::writers::{create_repository, git};
-use crate::herd::fleet::stdout_of;
 
 /// The prefix that both servers hide.
 pub(super) const HIDDEN_REFS: &str = "refs/pull";
@@ -34,9 +32,10 @@ pub(super) struct StockServer {
 
 impl StockServer {
     pub(super) async fn start() -> anyhow::Result<Self> {
-        let (root, listener) =
-            (TempDir::new()?, TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?);
-        let (address, path) = (listener.local_addr()?, root.path().to_owned());
+        let root = TempDir::new()?;
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let address = listener.local_addr()?;
+        let path = root.path().to_owned();
         let app = Router::new().fallback(move |request: Request| async move {
             run_backend(&path, request).await.unwrap_or_else(|error| {
                 (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")).into_response()

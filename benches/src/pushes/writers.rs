@@ -1,17 +1,15 @@
 //! Git clients that push one small, previously generated commit at a time.
 
+use crate::herd::fleet::stdout_of;
+use anyhow::{Context as _, ensure};
+use futures::future::try_join_all;
 use std::fmt::Write as _;
 use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
-
-use anyhow::{Context as _, ensure};
-use futures::future::try_join_all;
 use tempfile::TempDir;
-
-use crate::herd::fleet::stdout_of;
 
 const PUSH_TIMEOUT: Duration = Duration::from_mins(10);
 /// Time of the first commit, in seconds since the epoch. A fixed time gives that commit the same ID
@@ -39,7 +37,8 @@ async fn run(command: Command) -> anyhow::Result<String> {
 
 /// Returns the `git fast-import` command for a commit that rewrites the file named after `branch`.
 fn commit(branch: &str, number: u32, parent: &str) -> String {
-    let (time, content) = (FIRST_COMMIT_TIME + number, format!("{branch} {number}\n"));
+    let time = FIRST_COMMIT_TIME + number;
+    let content = format!("{branch} {number}\n");
     format!(
         "commit refs/heads/{branch}\ncommitter bench <bench@example.org> {time} +0000\ndata 0\n\
          {parent}M 100644 inline {branch}\ndata {}\n{content}\n",
@@ -89,7 +88,8 @@ impl Writers {
     /// Creates `count` writers on the branches `PREFIX-N`, with enough commits for `pushes` pushes
     /// in total to each remote.
     pub(super) fn create(prefix: &str, count: u32, pushes: u32) -> anyhow::Result<Self> {
-        let (directory, mut members) = (TempDir::new()?, Vec::new());
+        let directory = TempDir::new()?;
+        let mut members = Vec::new();
         // Some writers are served faster than others, and must not run out of commits.
         let length = pushes.min(3 * pushes.div_ceil(count));
         for name in (0..count).map(|number| format!("{prefix}-{number}")) {
@@ -123,7 +123,9 @@ impl Remote<'_> {
     /// Runs all writers concurrently for `count` pushes in total, and returns the duration. Fails
     /// if any push fails.
     pub(super) async fn time_pushes(&mut self, count: u32) -> anyhow::Result<Duration> {
-        let (started, url, claimed) = (Instant::now(), &self.url, &AtomicU32::new(0));
+        let started = Instant::now();
+        let url = &self.url;
+        let claimed = &AtomicU32::new(0);
         let runs = self.writers.iter().zip(&mut self.pushed).map(|(writer, pushed)| async move {
             while let Some(id) = writer.commits.get(*pushed)
                 && claimed.fetch_add(1, Ordering::Relaxed) < count

@@ -1,15 +1,13 @@
 //! OpenSSH's client and server with private keys and configuration.
 
+use crate::herd::fleet::stdout_of;
+use anyhow::{Context as _, ensure};
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
-
-use anyhow::{Context as _, ensure};
 use tempfile::TempDir;
-
-use crate::herd::fleet::stdout_of;
 
 const SSHD: &str = "/usr/sbin/sshd";
 /// Both servers support these, but would not choose the same by default.
@@ -32,7 +30,6 @@ impl SshClient {
         Ok(Self { directory, key })
     }
 
-    /// Returns the path of the public key.
     pub(super) fn public_key(&self) -> String {
         format!("{}.pub", self.key)
     }
@@ -53,7 +50,8 @@ impl SshClient {
 
     /// Makes and deletes a bare clone. Returns the duration of the clone.
     pub(super) fn time_clone(&self, url: &str) -> anyhow::Result<Duration> {
-        let (clone, started) = (tempfile::tempdir_in(&self.directory)?, Instant::now());
+        let clone = tempfile::tempdir_in(&self.directory)?;
+        let started = Instant::now();
         stdout_of(self.git(clone.path()).args(["clone", "-q", "--bare", url, "."]))?;
         Ok(started.elapsed())
     }
@@ -74,7 +72,8 @@ impl Sshd {
         }
         let port = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port();
         let directory = client.directory.path();
-        let (config, log) = (directory.join("sshd_config"), directory.join("sshd.log"));
+        let config = directory.join("sshd_config");
+        let log = directory.join("sshd.log");
         // A private `HOME` keeps the user's shell startup files out of the measurement.
         let settings = format!(
             "ListenAddress 127.0.0.1:{port}\nHostKey \"{0}\"\nAuthorizedKeysFile \"{0}.pub\"\n\
@@ -88,7 +87,8 @@ impl Sshd {
         let mut command = Command::new(SSHD);
         command.args(["-D", "-e", "-f"]).arg(config).stderr(File::create(&log)?);
         let process = command.spawn().with_context(|| format!("failed to run {SSHD}"))?;
-        let (mut server, started) = (Self { process, port }, Instant::now());
+        let mut server = Self { process, port };
+        let started = Instant::now();
         while TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err() {
             ensure!(
                 started.elapsed() < START_TIMEOUT && server.process.try_wait()?.is_none(),

@@ -1,11 +1,11 @@
 //! Tests the goal headers that change how a query runs: `batch`, `reason`, `scope` and `kind`.
 
-use super::engines;
+use crate::synthetic_fleet::SyntheticFleet;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
-use trued_db::synthetic_fleet::SyntheticFleet;
-use trued_db::{Database, candidates, with_pool};
+use trued_db::testing::scratch_databases;
+use trued_db::{Database, candidates};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, builtin};
 use trued_model::finding::{Subject, Violation};
@@ -25,7 +25,7 @@ async fn create_fleet(db: &Database) -> GoalEvaluator {
 }
 
 async fn write(db: &Database, text: &'static str) {
-    with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+    trued_db::testing::query(db, text).execute().await.unwrap();
 }
 
 fn goal(source: &GoalEvaluator, rest: &str) -> Goal {
@@ -48,7 +48,7 @@ async fn rows(source: &GoalEvaluator, goal: &Goal) -> Vec<Violation> {
 
 #[tokio::test]
 async fn batch_limits_the_evaluation_but_not_the_recheck() {
-    for scratch in engines().await {
+    for scratch in scratch_databases().await {
         let source = create_fleet(scratch.database()).await;
         let goal = goal(
             &source,
@@ -68,7 +68,7 @@ async fn batch_limits_the_evaluation_but_not_the_recheck() {
 
 #[tokio::test]
 async fn header_must_name_columns_of_the_query() {
-    for scratch in engines().await {
+    for scratch in scratch_databases().await {
         let source = GoalEvaluator::new(scratch.url()).unwrap();
         for (header, column) in [
             ("-- batch: 2 order by age", "age"),
@@ -85,7 +85,7 @@ async fn header_must_name_columns_of_the_query() {
 
 #[tokio::test]
 async fn recheck_does_not_depend_on_stale_candidates() {
-    for scratch in engines().await {
+    for scratch in scratch_databases().await {
         let db = scratch.database();
         let source = create_fleet(db).await;
         write(db, "UPDATE fileservers SET counts_for_replication = FALSE WHERE id = 1").await;
@@ -103,7 +103,7 @@ const RULE: &str = "-- subject: replica\n-- kind: placement\n-- repair: relocate
 
 #[tokio::test]
 async fn placement_rule_forbids_placements_that_do_not_exist_yet() {
-    for scratch in engines().await {
+    for scratch in scratch_databases().await {
         let db = scratch.database();
         let source = create_fleet(db).await;
         write(db, "UPDATE repositories SET name = 'archive/' || id WHERE id IN (1, 3)").await;
@@ -118,11 +118,17 @@ async fn placement_rule_forbids_placements_that_do_not_exist_yet() {
 
 #[tokio::test]
 async fn moves_stay_within_the_pool_and_the_placement_rules() {
-    for scratch in engines().await {
+    for scratch in scratch_databases().await {
         let db = scratch.database();
         let source = create_fleet(db).await;
         write(db, "UPDATE repositories SET bytes = 1").await;
-        write(db, "UPDATE fileservers SET capacity = 1000, disk_used = CASE WHEN id > 3 THEN 100 ELSE 800 END").await;
+        write(
+            db,
+            r"
+            UPDATE fileservers
+               SET capacity = 1000, disk_used = CASE WHEN id > 3 THEN 100 ELSE 800 END",
+        )
+        .await;
         let destinations = async |source: &GoalEvaluator, goal: &Goal| -> BTreeSet<i64> {
             let rows = rows(source, goal).await;
             rows.iter().flat_map(|row| &row.hints.destination_ids).map(|id| id.0).collect()

@@ -1,17 +1,23 @@
 //! Tests that pushes alone trigger a repack, since nothing else may inspect the replicas for a
 //! week.
 
-use crate::push_cost::push;
+use crate::synthetic_fleet::SyntheticFleet;
+use anyhow::Context as _;
+use std::time::Duration;
+use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
+use trued_db::repositories;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::synthetic_fleet::SyntheticFleet;
-use trued_db::testing::postgres;
+use trued_db::testing::scratch_databases;
 use trued_goals::builtin;
 use trued_goals::session::GoalEvaluator;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::ReplicaState;
 use trued_model::id::RepositoryId;
 
 #[tokio::test]
 async fn repack_is_due_after_more_than_twenty_pushes() {
-    for scratch in [ScratchDatabase::sqlite().await.unwrap()].into_iter().chain(postgres().await) {
+    for scratch in scratch_databases().await {
         let fleet = SyntheticFleet {
             repositories: 2,
             fileservers: 3,
@@ -26,9 +32,45 @@ async fn repack_is_due_after_more_than_twenty_pushes() {
         let goal = goals.iter().find(|goal| goal.name == "replicas-packed").unwrap();
         for (pushes, found) in [(1, 0), (20, 3)] {
             for _ in 0..pushes {
-                push(&scratch, RepositoryId(1), 1_000).await.unwrap();
+                push(&scratch, RepositoryId(1), ByteSize::new(1_000)).await.unwrap();
             }
             assert_eq!(source.collect(goal, 10).await.unwrap().0.len(), found);
         }
     }
+}
+
+/// Opens and commits a push as a router does, with all replicas voting and the size updated.
+async fn push(
+    scratch: &ScratchDatabase,
+    repository: RepositoryId,
+    added_bytes: ByteSize,
+) -> anyhow::Result<()> {
+    let db = scratch.database();
+    let row = repositories::by_id(db, repository)
+        .await?
+        .context("repository not found in the synthetic fleet")?;
+    let replicas = pushes::replicas(db, repository).await?;
+    let live =
+        replicas.iter().filter(|replica| replica.state == ReplicaState::Live && replica.in_sync);
+    let ready: Vec<_> = live.map(|replica| replica.id).collect();
+    let sum = blake3::hash(&row.version.to_le_bytes());
+    let new = Checksum { key: 1, sum: *sum.as_bytes() };
+    let opening = OpenPushRequest {
+        repository,
+        router: "bench",
+        base_version: row.version,
+        push: PushEntry { pusher: "", commands: &[] },
+        batched: &[],
+        new,
+        ready: &ready,
+        lease: Duration::from_mins(1),
+        min_epoch: 0,
+    };
+    let OpenOutcome::Open(open) = pushes::open(db, &opening).await? else {
+        anyhow::bail!("failed to open a push")
+    };
+    let closing =
+        PushHandle { repository, id: open.id, epoch: open.epoch, base_version: open.base_version };
+    pushes::commit(db, closing, &new, &ready, row.bytes + added_bytes).await?;
+    Ok(())
 }

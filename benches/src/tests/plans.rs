@@ -1,4 +1,4 @@
-//! Checks that every statement in `database/` and every built-in goal uses an index and never fully
+//! Checks that every statement in `trued-db` and every built-in goal uses an index and never fully
 //! scans a table that grows with the fleet.
 //!
 //! `plans.txt` is a snapshot of SQLite's plans, which are the same on every machine. An unchanged
@@ -6,12 +6,13 @@
 //! for full scans until the snapshot is updated with `INSTA_UPDATE=always cargo test --lib
 //! plans::`. PostgreSQL plans depend on the data, so that test creates a fleet.
 
+use crate::synthetic_fleet::{self, SyntheticFleet};
 use sqlx::{Connection as _, Executor as _, PgConnection, Row as _, SqliteConnection};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use trued_db::Engine;
-use trued_db::scratch::{ScratchDatabase, SyntheticBacklog};
-use trued_db::synthetic_fleet::{self, SyntheticFleet};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::backlog::SyntheticBacklog;
 use trued_db::testing::postgres;
 use trued_db::testing::statements::{Statement, statements};
 use trued_goals::builtin;
@@ -31,8 +32,6 @@ const LARGE_TABLES: [&str; 8] = [
 
 /// Label prefixes of statements that may do a full scan, with the reason.
 const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
-    ("backlog::", "creates test data"),
-    ("synthetic_fleet::", "creates or monitors a benchmark fleet"),
     ("goals::close", "closes the findings of removed goals, which may be all findings"),
     ("events::opened", "reads a limited number of the newest findings"),
     ("history::", "batches use a limit that the generic plan does not know"),
@@ -40,7 +39,7 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("report::backlog::counts", "counts the backlog"),
     ("report::backlog::ids", "pages through the findings that an operator selected"),
     ("report::timeline::closed, of a fileserver", "reads newest first, up to a limit"),
-    ("report::timeline::ended, of a fileserver", "reads newest first, up to a limit"),
+    ("report::timeline::finished, of a fileserver", "reads newest first, up to a limit"),
     ("maintenance_leases::count_affected", "run on demand; reads every repository of a fileserver"),
     ("candidates::populations", "the background scan counts everything once per pass"),
     ("candidates::upper_bound", "finds the end of a batch by reading a fixed number of IDs"),
@@ -107,8 +106,10 @@ fn open_ended_range_is_a_full_scan() {
     ));
 }
 
+/// Ignores whitespace, so that a statement keeps its snapshot when only its layout changes.
 fn digest(text: &str) -> String {
-    blake3::hash(text.as_bytes()).to_hex().chars().take(8).collect()
+    let words: String = text.split_whitespace().collect();
+    blake3::hash(words.as_bytes()).to_hex().chars().take(8).collect()
 }
 
 type Plans = BTreeMap<String, Vec<String>>;
@@ -155,7 +156,8 @@ async fn no_full_scans_and_stable_plans_on_sqlite() {
     let views = "SELECT name, sql FROM sqlite_schema WHERE type = 'view'";
     let views: Vec<(String, String)> =
         sqlx::query_as(views).fetch_all(&mut connection).await.expect("list views");
-    let (mut plans, mut violations) = (Plans::new(), Vec::new());
+    let mut plans = Plans::new();
+    let mut violations = Vec::new();
     for statement in statements().into_iter().filter(|statement| statement.is_for(Engine::Sqlite)) {
         if statement.creates_temp_table() {
             connection
@@ -196,17 +198,41 @@ async fn no_full_scans_and_stable_plans_on_sqlite() {
 }
 
 /// Seeds history and findings for many goals, like a fleet that has run for a while.
-const SEED_HISTORY: &str = "UPDATE findings SET goal = 'g' || id % 40, opened_evaluation = id % 1000;
-    INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan,
-           source_id, destination_id, bytes, epoch, worker, queued_at, started_at, finished_at, message)
-    SELECT i, i, 'g' || i % 40, 'repository:' || i, i, 'verify', 'verify', 1, 'succeeded', '{}', 1 + i % 300, 1 + i % 300,
-           0, 1, 'w', now - i * 1000, now - i * 1000, now - i * 1000, '' FROM generate_series(1, 34000) i, clock;
-    INSERT INTO finding_history (id, goal, subject, repository_id, fileserver_id, priority, evidence, opened_at, closed_at,
-           tries, ineffective)
-    SELECT i, 'g' || i % 40, 'repository:' || i, i, 1 + i % 300, 1, '{}', now - i * 1000, now - i * 1000, 0, 0
+const SEED_HISTORY: &str = r"
+    UPDATE findings
+       SET goal = 'g' || id % 40, opened_evaluation = id % 1000;
+    INSERT INTO attempt_history
+           (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan,
+            source_id, destination_id, bytes, epoch, worker, queued_at, started_at, finished_at,
+            message)
+    SELECT i, i,
+           'g' || i % 40,
+           'repository:' || i,
+           i, 'verify', 'verify', 1, 'succeeded', '{}',
+           1 + i % 300,
+           1 + i % 300,
+           0, 1, 'w',
+           now - i * 1000,
+           now - i * 1000,
+           now - i * 1000,
+           ''
+      FROM generate_series(1, 34000) i, clock;
+    INSERT INTO finding_history
+           (id, goal, subject, repository_id, fileserver_id, priority, evidence, opened_at,
+            closed_at, tries, ineffective)
+    SELECT i,
+           'g' || i % 40,
+           'repository:' || i,
+           i,
+           1 + i % 300,
+           1, '{}',
+           now - i * 1000,
+           now - i * 1000,
+           0, 0
       FROM generate_series(1, 34000) i, clock;
     INSERT INTO repository_labels (repository_id, key, value)
-    SELECT id, 'team', 't' || id % 100 FROM repositories;
+    SELECT id, 'team', 't' || id % 100
+      FROM repositories;
     VACUUM ANALYZE";
 
 /// Collects the large tables that a PostgreSQL plan scans fully.
@@ -239,7 +265,7 @@ fn collect_full_scans(
     reason = "statements are extracted from the database module's source"
 )]
 async fn plan(connection: &mut PgConnection, text: &str) -> Option<serde_json::Value> {
-    let head = text.split(" */ ").nth(1).and_then(|rest| rest.split_whitespace().next())?;
+    let head = text.split_once("*/")?.1.split_whitespace().next()?;
     if !["SELECT", "INSERT", "UPDATE", "DELETE", "WITH"].contains(&head) {
         return None;
     }
@@ -409,7 +435,9 @@ async fn scans_after_loss(
     source: &GoalEvaluator,
     connection: &mut PgConnection,
 ) -> Vec<String> {
-    let lose = "UPDATE fileservers SET health = 'offline', counts_for_replication = FALSE \
+    let lose = r"
+        UPDATE fileservers
+           SET health = 'offline', counts_for_replication = FALSE
          WHERE name = 'fs-1'";
     connection.execute(lose).await.expect("simulate a fileserver loss");
     trued_db::candidates::refresh(scratch.database()).await.expect("refresh candidates");

@@ -1,19 +1,22 @@
 //! Tests that a quarantined replica is kept for a week after its repository is removed, even if no
 //! other replica had to be removed first.
 
+use crate::synthetic_fleet::SyntheticFleet;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::synthetic_fleet::SyntheticFleet;
 use trued_db::testing::postgres;
-use trued_db::with_pool;
 use trued_goals::builtin;
 use trued_goals::session::GoalEvaluator;
 
 /// The repository's other replicas were on lost fileservers, so their rows are deleted as soon as
 /// it is removed.
-const INSERT_TOMBSTONE: &str = "INSERT INTO tombstones (repository_id, name, removed_at) SELECT 900, 'gone', now - 3600000 \
-     FROM clock";
-const INSERT_QUARANTINED: &str = "INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes) \
-     SELECT 900, min(id), 'quarantine/900-1.git', 1, 'spare', 1 FROM fileservers";
+const INSERT_TOMBSTONE: &str = r"
+    INSERT INTO tombstones (repository_id, name, removed_at)
+    SELECT 900, 'gone', now - 3600000
+      FROM clock";
+const INSERT_QUARANTINED: &str = r"
+    INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
+    SELECT 900, min(id), 'quarantine/900-1.git', 1, 'spare', 1
+      FROM fileservers";
 const AGE_TOMBSTONE: &str = "UPDATE tombstones SET removed_at = 1";
 
 async fn assert_retained_for_a_week(scratch: ScratchDatabase) {
@@ -31,10 +34,10 @@ async fn assert_retained_for_a_week(scratch: ScratchDatabase) {
     let goals = builtin::builtin_goals(source.engine()).unwrap();
     let goal = goals.iter().find(|goal| goal.name == "quarantine-purged").unwrap();
     for text in [INSERT_TOMBSTONE, INSERT_QUARANTINED] {
-        with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+        trued_db::testing::query(db, text).execute().await.unwrap();
     }
     assert_eq!(source.collect(goal, 10).await.unwrap().0.len(), 0);
-    with_pool!(db, p => sqlx::query(AGE_TOMBSTONE).execute(p).await.map(drop)).unwrap();
+    trued_db::testing::query(db, AGE_TOMBSTONE).execute().await.unwrap();
     assert_eq!(source.collect(goal, 10).await.unwrap().0.len(), 1);
     scratch.close().await;
 }

@@ -1,12 +1,11 @@
 //! Tests that batched rechecks return the same results as individual ones.
 
-use super::engines;
+use crate::synthetic_fleet::SyntheticFleet;
 use futures::future::join_all;
 use std::path::Path;
 use std::sync::Arc;
-use trued_db::synthetic_fleet::SyntheticFleet;
-use trued_db::testing::postgres;
-use trued_db::{candidates, with_pool};
+use trued_db::candidates;
+use trued_db::testing::{postgres, scratch_databases};
 use trued_goals::session::{GoalEvaluator, RecheckBatcher};
 use trued_goals::{Goal, builtin};
 use trued_model::finding::Subject;
@@ -15,8 +14,9 @@ use trued_model::id::{FileserverId, RepositoryId};
 
 const FAULTS: [&str; 2] = [
     "UPDATE fileservers SET counts_for_replication = FALSE, health = 'offline' WHERE name = 'fs-1'",
-    "UPDATE replicas SET verified_at = repository_id, scrubbed_at = repository_id \
-     WHERE repository_id % 2 = 0",
+    r"UPDATE replicas
+         SET verified_at = repository_id, scrubbed_at = repository_id
+       WHERE repository_id % 2 = 0",
 ];
 
 fn key_goal(source: &GoalEvaluator, rest: &str) -> Arc<Goal> {
@@ -47,8 +47,9 @@ async fn recheck_batch(
 
 #[tokio::test]
 async fn batched_recheck_matches_evaluation_for_builtin_goals() {
-    for scratch in engines().await {
-        let (db, source) = (scratch.database(), GoalEvaluator::new(scratch.url()).unwrap());
+    for scratch in scratch_databases().await {
+        let db = scratch.database();
+        let source = GoalEvaluator::new(scratch.url()).unwrap();
         let fleet = SyntheticFleet {
             repositories: 12,
             fileservers: 6,
@@ -59,10 +60,11 @@ async fn batched_recheck_matches_evaluation_for_builtin_goals() {
         };
         fleet.create(db, |_| {}).await.unwrap();
         for text in FAULTS {
-            with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+            trued_db::testing::query(db, text).execute().await.unwrap();
         }
         candidates::refresh(db).await.unwrap();
-        let (rechecks, mut unmet) = (RecheckBatcher::new(source.clone()), 0);
+        let rechecks = RecheckBatcher::new(source.clone());
+        let mut unmet = 0;
         for goal in builtin::builtin_goals(source.engine())
             .unwrap()
             .into_iter()
@@ -75,8 +77,8 @@ async fn batched_recheck_matches_evaluation_for_builtin_goals() {
                     .flat_map(|id| [2, 3].map(|on| Subject::Replica(id, FileserverId(on))))
                     .collect(),
             };
-            let (goal, (rows, _)) =
-                (Arc::new(goal.clone()), source.collect(&goal, 1_000).await.unwrap());
+            let (rows, _) = source.collect(&goal, 1_000).await.unwrap();
+            let goal = Arc::new(goal);
             let returned: Vec<_> = subjects
                 .iter()
                 .map(|subject| rows.iter().any(|row| row.subject == *subject))
@@ -90,13 +92,14 @@ async fn batched_recheck_matches_evaluation_for_builtin_goals() {
 
 #[tokio::test]
 async fn recheck_uses_current_rows_and_given_version() {
-    for scratch in engines().await {
+    for scratch in scratch_databases().await {
         let source = GoalEvaluator::new(scratch.url()).unwrap();
-        let (rechecks, keys) = (RecheckBatcher::new(source.clone()), ["a", " $1 ", "c"].map(key));
+        let rechecks = RecheckBatcher::new(source.clone());
+        let keys = ["a", " $1 ", "c"].map(key);
         let goal = key_goal(&source, "SELECT name AS key FROM racks");
         assert_eq!(recheck_batch(&rechecks, &goal, &keys).await, [false; 3]);
         let add = "INSERT INTO racks (name) VALUES ('c')";
-        with_pool!(scratch.database(), p => sqlx::query(add).execute(p).await.map(drop)).unwrap();
+        trued_db::testing::query(scratch.database(), add).execute().await.unwrap();
         assert_eq!(recheck_batch(&rechecks, &goal, &keys).await, [false, false, true]);
         let edit = key_goal(
             &source,
@@ -114,9 +117,11 @@ async fn failing_recheck_does_not_affect_its_batch() {
         &source,
         "-- recheck: SELECT 1 WHERE CAST(:key AS INTEGER) > 1\nSELECT '2' AS key",
     );
-    let (rechecks, keys) = (RecheckBatcher::new(source), ["1", "no number", "2"].map(key));
+    let rechecks = RecheckBatcher::new(source);
+    let keys = ["1", "no number", "2"].map(key);
     let results = join_all(keys.iter().map(|subject| rechecks.is_violated(&goal, subject))).await;
-    assert_eq!((&results[0], &results[2]), (&Ok(false), &Ok(true)));
+    assert_eq!(results[0], Ok(false));
+    assert_eq!(results[2], Ok(true));
     assert!(
         results[1].as_ref().is_err_and(|problem| problem.message.contains("22P02")),
         "{results:?}"
@@ -127,17 +132,19 @@ async fn failing_recheck_does_not_affect_its_batch() {
 async fn rechecks_share_one_session_and_reconnect() {
     let Some(scratch) = postgres().await else { return };
     let source = GoalEvaluator::new(scratch.url()).unwrap();
-    let (goal, rechecks) = (key_goal(&source, "SELECT 'a' AS key"), RecheckBatcher::new(source));
-    let end = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity \
-         WHERE datname = current_database() AND application_name = 'trued goal' \
-         AND query LIKE '/* goal.rest */%'";
+    let goal = key_goal(&source, "SELECT 'a' AS key");
+    let rechecks = RecheckBatcher::new(source);
+    let end = r"
+        SELECT count(pg_terminate_backend(pid, 5000))
+          FROM pg_stat_activity
+         WHERE datname = current_database()
+           AND application_name = 'trued goal'
+           AND query LIKE '/* goal.idle_timeout */%'";
     let mut terminated: i64 = 0;
     // Retry, because the session closes as idle if the test stalls for a few seconds.
     for _ in 0..5 {
         assert_eq!(recheck_batch(&rechecks, &goal, &vec![key("a"); 100]).await, [true; 100]);
-        terminated =
-            with_pool!(scratch.database(), p => sqlx::query_scalar(end).fetch_one(p).await)
-                .unwrap();
+        terminated = trued_db::testing::query(scratch.database(), end).scalar().await.unwrap();
         if terminated > 0 {
             break;
         }

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 use trued_db::testing::postgres;
-use trued_db::with_pool;
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, SqlEngine};
 
@@ -24,8 +23,8 @@ async fn eval(source: &GoalEvaluator, value: &str) -> String {
 async fn session_is_reset_reused_and_replaced_when_closed() {
     let Some(scratch) = postgres().await else { return };
     let source = GoalEvaluator::new(scratch.url()).unwrap().with_session_reuse();
-    let (process, memory) =
-        (eval(&source, "pg_backend_pid()").await, "current_setting('work_mem')");
+    let process = eval(&source, "pg_backend_pid()").await;
+    let memory = "current_setting('work_mem')";
     let before = eval(&source, memory).await;
     eval(&source, "set_config('work_mem', '77MB', FALSE) || CAST(pg_try_advisory_lock(7) AS TEXT)")
         .await;
@@ -35,13 +34,13 @@ async fn session_is_reset_reused_and_replaced_when_closed() {
     assert_eq!(eval(&source, locks).await, eval(&source, "0").await);
     assert_eq!(eval(&source, "pg_backend_pid()").await, process);
 
-    let end = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity \
-         WHERE datname = current_database() AND application_name = 'trued goal' AND state = 'idle'";
-    assert_eq!(
-        with_pool!(scratch.database(), p => sqlx::query_scalar::<_, i64>(end).fetch_one(p).await)
-            .unwrap(),
-        1
-    );
+    let end = r"
+        SELECT count(pg_terminate_backend(pid, 5000))
+          FROM pg_stat_activity
+         WHERE datname = current_database()
+           AND application_name = 'trued goal'
+           AND state = 'idle'";
+    assert_eq!(trued_db::testing::query(scratch.database(), end).scalar::<i64>().await.unwrap(), 1);
     assert_ne!(eval(&source, "pg_backend_pid()").await, process);
     scratch.close().await;
 }
@@ -49,11 +48,14 @@ async fn session_is_reset_reused_and_replaced_when_closed() {
 #[tokio::test]
 async fn evidence_matches_server_json_for_all_types() {
     let Some(scratch) = postgres().await else { return };
-    let columns = r#"CAST(-2 AS SMALLINT) AS small, -3 AS whole, -9223372036854775807 AS big, CAST(NULL AS INT) AS none,
-        NULL AS unknown, 'ä"\' AS "c1", CAST('v' AS VARCHAR(9)) AS "Odd ""name", CAST('c' AS CHAR(3)) AS padded, '' AS empty,
-        TRUE AS yes, 1.50 AS exact, CAST('NaN' AS FLOAT8) AS nan, DATE '2026-12-26' AS day, ARRAY[1, 2] AS list,
-        CAST('ab' AS BYTEA) AS raw, CAST('{"a": [null]}' AS JSONB) AS document, ROW(1, 'a') AS pair,
-        CAST(7 AS information_schema.cardinal_number) AS domain, CAST(NULL AS DATE) AS never"#;
+    let columns = r#"
+        CAST(-2 AS SMALLINT) AS small, -3 AS whole, -9223372036854775807 AS big,
+        CAST(NULL AS INT) AS none, NULL AS unknown, 'ä"\' AS "c1",
+        CAST('v' AS VARCHAR(9)) AS "Odd ""name", CAST('c' AS CHAR(3)) AS padded, '' AS empty,
+        TRUE AS yes, 1.50 AS exact, CAST('NaN' AS FLOAT8) AS nan, DATE '2026-12-26' AS day,
+        ARRAY[1, 2] AS list, CAST('ab' AS BYTEA) AS raw, CAST('{"a": [null]}' AS JSONB) AS document,
+        ROW(1, 'a') AS pair, CAST(7 AS information_schema.cardinal_number) AS domain,
+        CAST(NULL AS DATE) AS never"#;
     let source = GoalEvaluator::new(scratch.url()).unwrap();
     let (rows, _) =
         source.collect(&unchecked(format!("SELECT 'a' AS key, {columns}")), 1).await.unwrap();
@@ -61,7 +63,8 @@ async fn evidence_matches_server_json_for_all_types() {
         "SELECT 'a' AS key, (SELECT row_to_json(g) FROM (SELECT {columns}) g) AS whole"
     ));
     let (written, _) = source.collect(&written, 1).await.unwrap();
-    assert_eq!((rows[0].evidence.len(), &rows[0].evidence["small"]), (19, &serde_json::json!(-2)));
+    assert_eq!(rows[0].evidence.len(), 19);
+    assert_eq!(rows[0].evidence["small"], -2);
     assert_eq!(Some(&rows[0].evidence), written[0].evidence["whole"].as_object());
     scratch.close().await;
 }

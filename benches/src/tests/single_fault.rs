@@ -1,9 +1,9 @@
 //! Tests that a candidate-scoped goal returns the same rows as it would for all repositories.
 
-use super::engines;
+use crate::synthetic_fleet::SyntheticFleet;
 use std::collections::BTreeSet;
-use trued_db::synthetic_fleet::SyntheticFleet;
-use trued_db::{Database, candidates, with_pool};
+use trued_db::testing::scratch_databases;
+use trued_db::{Database, candidates};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, builtin};
 use trued_model::finding::Violation;
@@ -12,20 +12,31 @@ use trued_model::finding::Violation;
 const FAULTS: [&str; 15] = [
     "UPDATE fileservers SET counts_for_replication = FALSE, health = 'offline' WHERE name = 'fs-6'",
     // Replace some of its replicas, in both used and unused racks.
-    "INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, checksum_key, \
-     in_sync, bytes, state_since) SELECT r.repository_id, f.id, 'live', r.version, r.checksum, 1, \
-     TRUE, r.bytes, r.state_since FROM replicas r, fileservers f WHERE f.name = 'fs-7' \
-     AND r.repository_id % 7 < 4 AND r.fileserver_id IN (SELECT id FROM fileservers \
-     WHERE name IN ('fs-1', 'fs-2', 'fs-6')) ON CONFLICT DO NOTHING",
+    r"INSERT INTO replicas
+             (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+              bytes, state_since)
+      SELECT r.repository_id, f.id, 'live', r.version, r.checksum, 1, TRUE, r.bytes, r.state_since
+        FROM replicas r, fileservers f
+       WHERE f.name = 'fs-7'
+         AND r.repository_id % 7 < 4
+         AND r.fileserver_id IN (
+               SELECT id
+                 FROM fileservers
+                WHERE name IN ('fs-1', 'fs-2', 'fs-6'))
+          ON CONFLICT DO NOTHING",
     "UPDATE replicas SET out_of_sync_since = 1 WHERE NOT in_sync AND repository_id % 11 < 5",
-    "INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, checksum_key, \
-     in_sync, bytes, state_since) SELECT p.id, f.id, 'live', p.version, p.checksum, 1, TRUE, \
-     p.bytes, p.created_at FROM repositories p, fileservers f WHERE f.name = 'fs-8' \
-     AND p.id % 13 < 2 ON CONFLICT DO NOTHING",
+    r"INSERT INTO replicas
+             (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+              bytes, state_since)
+      SELECT p.id, f.id, 'live', p.version, p.checksum, 1, TRUE, p.bytes, p.created_at
+        FROM repositories p, fileservers f
+       WHERE f.name = 'fs-8' AND p.id % 13 < 2
+          ON CONFLICT DO NOTHING",
     "UPDATE repositories SET replication_factor = 4 WHERE id % 13 < 2",
     "UPDATE fileservers SET health = 'offline' WHERE name = 'fs-1'",
-    "UPDATE fileservers SET counts_for_replication = FALSE, intent = 'evacuate' \
-     WHERE name = 'fs-2'",
+    r"UPDATE fileservers
+         SET counts_for_replication = FALSE, intent = 'evacuate'
+       WHERE name = 'fs-2'",
     "UPDATE fileservers SET counts_for_replication = FALSE, empty_since = 1 WHERE name = 'fs-3'",
     "UPDATE fileservers SET capacity = capacity * 100, disk_free = disk_free * 100",
     "UPDATE repositories SET replication_factor = 1 + id % 2 WHERE id % 5 = 0",
@@ -33,19 +44,22 @@ const FAULTS: [&str; 15] = [
     "UPDATE replicas SET state = 'leaving' WHERE (repository_id + fileserver_id) % 37 = 0",
     "UPDATE replicas SET state = 'removing' WHERE (repository_id + fileserver_id) % 41 = 0",
     "UPDATE fileservers SET rack_id = (SELECT max(id) FROM racks) WHERE name IN ('fs-4', 'fs-5')",
-    "UPDATE repositories SET rack_count = (SELECT count(DISTINCT f.rack_id) FROM replicas r \
-       JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = repositories.id)",
+    r"UPDATE repositories
+         SET rack_count = (
+               SELECT count(DISTINCT f.rack_id)
+                 FROM replicas r
+                 JOIN fileservers f ON f.id = r.fileserver_id
+                WHERE r.repository_id = repositories.id)",
 ];
 
 async fn write(db: &Database, text: &'static str) {
-    with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+    trued_db::testing::query(db, text).execute().await.unwrap();
 }
 
 #[allow(clippy::disallowed_types, reason = "the conditions are test constants")]
 async fn count_single_fault(db: &Database, condition: &str) -> i64 {
     let text = format!("SELECT count(*) FROM candidates WHERE single_fault AND {condition}");
-    with_pool!(db, p => sqlx::query_scalar(sqlx::AssertSqlSafe(text.clone())).fetch_one(p).await)
-        .unwrap()
+    trued_db::testing::query(db, sqlx::AssertSqlSafe(text.clone())).scalar().await.unwrap()
 }
 
 async fn violations(source: &GoalEvaluator, goals: &[Goal]) -> Vec<BTreeSet<String>> {
@@ -63,8 +77,9 @@ async fn violations(source: &GoalEvaluator, goals: &[Goal]) -> Vec<BTreeSet<Stri
 
 #[tokio::test]
 async fn builtin_goals_miss_no_violation_outside_candidates() {
-    for scratch in engines().await {
-        let (db, source) = (scratch.database(), GoalEvaluator::new(scratch.url()).unwrap());
+    for scratch in scratch_databases().await {
+        let db = scratch.database();
+        let source = GoalEvaluator::new(scratch.url()).unwrap();
         let fleet = SyntheticFleet {
             repositories: 900,
             fileservers: 24,
@@ -86,10 +101,14 @@ async fn builtin_goals_miss_no_violation_outside_candidates() {
                 "single-fault candidates where {condition}"
             );
         }
-        let differences = "SELECT count(*) FROM (SELECT * FROM candidate_redundancy EXCEPT \
-                           SELECT * FROM repository_redundancy) AS d";
-        let differences: i64 =
-            with_pool!(db, p => sqlx::query_scalar(differences).fetch_one(p).await).unwrap();
+        let differences = r"
+            SELECT count(*)
+              FROM (SELECT *
+                      FROM candidate_redundancy
+                    EXCEPT
+                    SELECT *
+                      FROM repository_redundancy) AS d";
+        let differences: i64 = trued_db::testing::query(db, differences).scalar().await.unwrap();
         assert_eq!(differences, 0, "the two redundancy views should agree in every column");
         let mut goals = builtin::builtin_goals(source.engine()).unwrap();
         goals.retain(|goal| goal.candidates_only);

@@ -1,13 +1,13 @@
 //! Builders for database rows, with defaults for fields that the simulation ignores.
 
-use trued_model::Timestamp;
-use trued_model::attempt::Step;
 use trued_model::checksum::Checksum;
 use trued_model::finding::{Finding, FindingState, PlanHints, PriorityClass, Subject};
 use trued_model::fleet::{
     Fileserver, Health, Intent, ObjectFormat, Replica, ReplicaState, Repository,
 };
 use trued_model::id::{EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
+use trued_model::step::Step;
+use trued_model::{ByteSize, Millis, Timestamp};
 
 /// Checksum of a replica that has every push up to `version`.
 pub fn checksum(version: i64) -> Checksum {
@@ -26,17 +26,17 @@ pub fn fileserver(id: i64, rack: i64) -> Fileserver {
         keys: Vec::new(),
         intent: Intent::Serve,
         health: Health::Online,
-        health_since: 0,
-        offline_ms: 0,
+        health_since: Timestamp::EPOCH,
+        offline_ms: Millis::ZERO,
         counts_for_replication: true,
         empty_since: None,
         compared_start_id: None,
         start_id: None,
         root_id: None,
         root: None,
-        capacity: 100_000,
-        disk_used: 0,
-        disk_free: 100_000,
+        capacity: ByteSize::new(100_000),
+        disk_used: ByteSize::ZERO,
+        disk_free: ByteSize::new(100_000),
         load: 0,
         processes: 0,
         long_reads: 0,
@@ -46,7 +46,7 @@ pub fn fileserver(id: i64, rack: i64) -> Fileserver {
         disk_state: trued_model::fleet::DiskState::Ok,
         self_test_error: None,
         inventory_generation: 0,
-        seen_at: Some(0),
+        seen_at: Some(Timestamp::EPOCH),
     }
 }
 
@@ -55,7 +55,7 @@ pub fn repository(id: i64, replication_factor: u32) -> Repository {
         id: RepositoryId(id),
         name: format!("r{id}"),
         object_format: ObjectFormat::Sha1,
-        bytes: 10,
+        bytes: ByteSize::new(10),
         replication_factor,
         voter_count: replication_factor,
         version: 1,
@@ -81,8 +81,8 @@ pub fn replica(
         checksum: Some(checksum(version)),
         in_sync,
         out_of_sync_since: None,
-        bytes: 10,
-        verified_at: Some(0),
+        bytes: ByteSize::new(10),
+        verified_at: Some(Timestamp::EPOCH),
         corruption: None,
         copied_from: None,
     }
@@ -116,6 +116,6 @@ pub fn finding(id: i64, step: Step, subject: Subject, now: Timestamp) -> Finding
         deferral: None,
         tries: 0,
         ineffective: 0,
-        next_at: 0,
+        next_at: Timestamp::EPOCH,
     }
 }

@@ -1,20 +1,22 @@
-//! Simulates dispatch and workers: attempts are admitted, claimed under a lease, executed, and
+//! Simulates dispatch and workers: attempts are queued, claimed under a lease, executed, and
 //! recorded unless they were taken over.
 
 use super::rows::{checksum, replica};
 use super::rules::SafetyRule;
 use super::world::{DiskReplica, GRACE, InvariantResult, World};
 use std::collections::BTreeMap;
+use std::time::Duration;
 use trued_model::Timestamp;
-use trued_model::attempt::{Attempt, AttemptEvent, AttemptState, Plan, Step};
+use trued_model::attempt::{Attempt, AttemptEvent, AttemptState, Plan};
 use trued_model::finding::Finding;
 use trued_model::fleet::{Health, ReplicaState};
 use trued_model::id::{AttemptId, FileserverId, RackId, RepositoryId};
+use trued_model::step::Step;
 use trued_planner::safety;
-use trued_planner::scheduler::admit::{Admission, SchedulerInput, admit};
+use trued_planner::scheduler::{Decision, SchedulerInput, schedule};
 use trued_planner::view::RepositoryView;
 
-const LEASE: Timestamp = 30_000;
+const LEASE: Duration = Duration::from_secs(30);
 
 /// An attempt claimed by a worker.
 #[derive(Debug, Clone)]
@@ -34,7 +36,7 @@ pub struct SimWorker {
 }
 
 impl World {
-    /// Runs one dispatch round with the production admission logic.
+    /// Runs one dispatch round with the production scheduler.
     pub fn dispatch(&mut self) -> InvariantResult {
         let mut fleet = self.database.clone();
         if self.is_disabled(SafetyRule::Racks) {
@@ -60,8 +62,8 @@ impl World {
             now: self.now,
             seed: u64::from(self.tick),
         };
-        for decision in admit(&facts) {
-            if let Admission::Admit { finding, plan } = decision {
+        for decision in schedule(&facts) {
+            if let Decision::Start { finding, plan } = decision {
                 let finding = self.findings[finding].clone();
                 self.check_rack_diversity(&plan)?;
                 let busy = |item: &Attempt| item.plan.repository_id == plan.repository_id;
@@ -70,7 +72,7 @@ impl World {
                     && self.attempts.iter().any(busy)
                 {
                     return Err(format!(
-                        "tick {}: {plan:?} was admitted for a busy repository",
+                        "tick {}: {plan:?} was queued for a busy repository",
                         self.tick
                     ));
                 }
@@ -110,7 +112,7 @@ impl World {
         let view = &self.database.repositories[&id];
         let live = view.replicas.iter().filter(|item| item.state == ReplicaState::Live);
         let within_grace = live.filter(|item| {
-            let offline = self.database.fileservers[&item.fileserver_id].offline_ms;
+            let offline = self.database.fileservers[&item.fileserver_id].offline_ms.to_duration();
             self.downtime(item.fileserver_id).max(offline) < GRACE
         });
         if within_grace.count() >= view.repository.replication_factor as usize {
@@ -179,7 +181,8 @@ impl World {
         view.repository.repair_epoch += 1;
         let item = &mut self.attempts[index];
         item.state = item.state.transition(AttemptEvent::Claim).unwrap();
-        (item.epoch, item.lease_until) = (view.repository.repair_epoch, Some(self.now + LEASE));
+        item.epoch = view.repository.repair_epoch;
+        item.lease_until = Some(self.now + LEASE);
         let attempt = item.clone();
         let source_version = self.readable_source_version(&attempt.plan);
         if attempt.plan.step == Step::Remove && !self.begin_removal(&attempt)? {
@@ -206,7 +209,8 @@ impl World {
 
     /// Marks attempts with expired leases as lost so that they can be retried.
     fn take_over(&mut self) -> InvariantResult {
-        let (now, early) = (self.now, self.is_disabled(SafetyRule::Leases));
+        let now = self.now;
+        let early = self.is_disabled(SafetyRule::Leases);
         let is_expired =
             |item: &Attempt| item.lease_until.is_some_and(|until| until <= now || early);
         for lost in self.attempts.extract_if(.., |item| is_expired(item)).collect::<Vec<_>>() {
@@ -240,8 +244,8 @@ impl World {
     /// Verifies the other replicas and marks this one as removing. Returns false if it is still
     /// needed.
     fn begin_removal(&mut self, attempt: &Attempt) -> Result<bool, String> {
-        let (id, target) =
-            (attempt.plan.repository_id.unwrap(), attempt.plan.destination_id.unwrap());
+        let id = attempt.plan.repository_id.unwrap();
+        let target = attempt.plan.destination_id.unwrap();
         let mut verified = self.database.repositories[&id].clone();
         for item in &mut verified.replicas {
             let agent = &self.agents[&item.fileserver_id];
@@ -275,8 +279,10 @@ impl World {
     /// Completes a step. The agent and the database each check that the attempt is still current.
     fn finish(&mut self, job: &SimJob) -> InvariantResult {
         let plan = &job.attempt.plan;
-        let (id, target) = (plan.repository_id.unwrap(), plan.destination_id.unwrap());
-        let (epochs, epoch) = (!self.is_disabled(SafetyRule::Epochs), job.attempt.epoch);
+        let id = plan.repository_id.unwrap();
+        let target = plan.destination_id.unwrap();
+        let epochs = !self.is_disabled(SafetyRule::Epochs);
+        let epoch = job.attempt.epoch;
         let agent = self.agents.get_mut(&target).unwrap();
         let highest_epoch = agent.epochs.entry(id).or_default();
         if !agent.up || (epochs && *highest_epoch > epoch) {

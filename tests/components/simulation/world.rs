@@ -4,18 +4,20 @@ use super::rows::{checksum, fileserver, finding, replica, repository};
 use super::rules::SafetyRule;
 use super::work::{SimJob, SimWorker};
 use std::collections::{BTreeMap, BTreeSet};
-use trued_controller::assessment;
-use trued_controller::detector::{FailureDetector, HeartbeatOutcome};
+use std::time::Duration;
+use trued_controller::observe::assessment;
+use trued_controller::observe::detector::{FailureDetector, HeartbeatOutcome};
 use trued_model::Timestamp;
-use trued_model::attempt::{Attempt, Step};
+use trued_model::attempt::Attempt;
 use trued_model::finding::{Finding, Subject};
 use trued_model::fleet::{Health, ReplicaState, quorum};
 use trued_model::id::{AttemptId, FileserverId, RackId, RepositoryId};
+use trued_model::step::Step;
 use trued_planner::RepairSet;
 use trued_planner::view::{FleetView, RepositoryView};
 
-pub const TICK: Timestamp = 5_000;
-pub const GRACE: Timestamp = 60_000;
+pub const TICK: Duration = Duration::from_secs(5);
+pub const GRACE: Duration = Duration::from_mins(1);
 /// Number of ticks with fault injection. The next constant limits the ticks allowed for recovery.
 const FAULT_TICKS: u32 = 60;
 const RECOVERY_TICKS: u32 = 300;
@@ -38,7 +40,7 @@ pub struct SimAgent {
     pub epochs: BTreeMap<RepositoryId, i64>,
     detector: FailureDetector,
     /// Actual duration of the current outage.
-    downtime: Timestamp,
+    downtime: Duration,
 }
 
 pub struct World {
@@ -66,7 +68,7 @@ impl World {
             disabled_rule,
             rng_state: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
             tick: 0,
-            now: 0,
+            now: Timestamp::EPOCH,
             agents: BTreeMap::new(),
             database: FleetView { max_utilization: 90, ..FleetView::default() },
             repairs: trued_planner::library::shipped().unwrap(),
@@ -77,12 +79,17 @@ impl World {
             ended: BTreeSet::new(),
             completed_steps: BTreeMap::new(),
         };
-        let (racks, servers) = (3 + world.random_below(2), 5 + world.random_below(3));
+        let racks = 3 + world.random_below(2);
+        let servers = 5 + world.random_below(3);
         for id in 1..=servers {
             let row = fileserver(id, 1 + id % racks);
-            let detector = FailureDetector::resume(&row, 0);
-            let (disk, epochs) = (BTreeMap::new(), BTreeMap::new());
-            world.agents.insert(row.id, SimAgent { up: true, disk, epochs, detector, downtime: 0 });
+            let detector = FailureDetector::resume(&row, world.now);
+            let disk = BTreeMap::new();
+            let epochs = BTreeMap::new();
+            world.agents.insert(
+                row.id,
+                SimAgent { up: true, disk, epochs, detector, downtime: Duration::ZERO },
+            );
             world.database.fileservers.insert(row.id, row);
         }
         for id in 1..=2 + world.random_below(4) {
@@ -125,7 +132,8 @@ impl World {
     /// Injects faults for a while, then runs without faults until the fleet is healthy.
     pub fn run(&mut self) -> InvariantResult {
         while self.tick < FAULT_TICKS + RECOVERY_TICKS {
-            (self.tick, self.now) = (self.tick + 1, self.now + TICK);
+            self.tick += 1;
+            self.now += TICK;
             let faults_stopped = self.tick > FAULT_TICKS;
             if faults_stopped {
                 self.agents.values_mut().for_each(|agent| agent.up = true);
@@ -155,7 +163,8 @@ impl World {
 
     fn inject_faults(&mut self) {
         for id in self.database.fileservers.keys().copied().collect::<Vec<_>>() {
-            let (crashes, recovers) = (self.one_in(30), self.one_in(8));
+            let crashes = self.one_in(30);
+            let recovers = self.one_in(8);
             let agent = self.agents.get_mut(&id).unwrap();
             agent.up = if agent.up { !crashes } else { recovers };
         }
@@ -217,11 +226,13 @@ impl World {
         if voters.len() < quorum(view.repository.voter_count) as usize {
             return;
         }
-        (view.repository.version, view.repository.checksum) = (next, Some(checksum(next)));
+        view.repository.version = next;
+        view.repository.checksum = Some(checksum(next));
         for item in &mut view.replicas {
             item.in_sync = voters.contains(&item.fileserver_id);
             if item.in_sync {
-                (item.version, item.checksum) = (Some(next), Some(checksum(next)));
+                item.version = Some(next);
+                item.checksum = Some(checksum(next));
                 self.agents
                     .get_mut(&item.fileserver_id)
                     .unwrap()
@@ -237,14 +248,24 @@ impl World {
     fn observe(&mut self) {
         for (id, agent) in &mut self.agents {
             let row = self.database.fileservers.get_mut(id).unwrap();
-            agent.downtime = if agent.up { 0 } else { agent.downtime + TICK };
+            agent.downtime = if agent.up { Duration::ZERO } else { agent.downtime + TICK };
             let heartbeat =
                 if agent.up { HeartbeatOutcome::Healthy } else { HeartbeatOutcome::Missed };
-            agent.detector.observe(heartbeat, self.now, std::time::Duration::from_mins(1));
-            let grace = if self.disabled_rule == Some(SafetyRule::GracePeriod) { 0 } else { GRACE };
+            agent.detector.observe(heartbeat, self.now, Duration::from_mins(1));
+            let grace = if self.disabled_rule == Some(SafetyRule::GracePeriod) {
+                Duration::ZERO
+            } else {
+                GRACE
+            };
+            let inventory = if agent.up {
+                assessment::InventoryState::Compared
+            } else {
+                assessment::InventoryState::Uncompared
+            };
             row.counts_for_replication =
-                assessment::counts_for_replication(row, &agent.detector, false, agent.up, grace);
-            (row.health, row.offline_ms) = (agent.detector.health, agent.detector.offline_ms);
+                assessment::counts_for_replication(row, &agent.detector, None, inventory, grace);
+            row.health = agent.detector.health;
+            row.offline_ms = agent.detector.offline_time.into();
         }
         if !self.tick.is_multiple_of(4) {
             return;
@@ -253,7 +274,8 @@ impl World {
             for item in &mut view.replicas {
                 let agent = &self.agents[&item.fileserver_id];
                 if agent.up && agent.disk.get(id).is_none_or(|on_disk| !on_disk.intact) {
-                    (item.in_sync, item.checksum) = (false, None);
+                    item.in_sync = false;
+                    item.checksum = None;
                 }
             }
         }
@@ -276,8 +298,8 @@ impl World {
             let counted = live.filter(|item| {
                 self.database.fileservers[&item.fileserver_id].counts_for_replication
             });
-            let (counted, replication_factor) =
-                (counted.collect::<Vec<_>>(), view.repository.replication_factor as usize);
+            let counted = counted.collect::<Vec<_>>();
+            let replication_factor = view.repository.replication_factor as usize;
             if counted.len() < replication_factor {
                 violations.push((Step::Replicate, Subject::Repository(*id)));
             } else if counted.len() > replication_factor {
@@ -351,7 +373,7 @@ impl World {
     }
 
     /// Returns how long a fileserver has actually been down.
-    pub fn downtime(&self, id: FileserverId) -> Timestamp {
+    pub fn downtime(&self, id: FileserverId) -> Duration {
         self.agents[&id].downtime
     }
 }

@@ -1,12 +1,12 @@
 //! Simulates an operator who drains fileservers throughout the chaos test.
 
-use crate::router::output_text;
-use crate::support::process::trued;
-use crate::support::up::replicas;
-use crate::support::{secs, wait_until};
 use serde_json::Value;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use trued_testkit::git::output_text;
+use trued_testkit::process::trued;
+use trued_testkit::up::replicas;
+use trued_testkit::{secs, wait_until};
 
 /// Time limit for one drain.
 pub const DRAIN_TIMEOUT: Duration = secs(180);

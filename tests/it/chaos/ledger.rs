@@ -1,8 +1,8 @@
 //! Records every push and its reported result, and checks reads and the final state against them.
 
-use crate::support::source::git;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
+use trued_testkit::git::git;
 
 /// The result reported to a client for one ref.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use tokio::runtime::{Builder, Runtime};
 
 /// Optional features that routers also enable. Everything else has git's default.
-pub const CONFIG: &str = "'http.receivepack=true' 'http.uploadarchive=true' 'receive.advertisePushOptions=true' \
+pub const CONFIG: &str = "'http.receivepack=true' 'http.uploadarchive=true' \
+    'receive.advertisePushOptions=true' \
     'uploadpack.allowFilter=true' 'uploadpack.allowAnySHA1InWant=true'";
 
 /// Serves the repositories in a directory until dropped.

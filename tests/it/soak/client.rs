@@ -1,10 +1,10 @@
 //! A Git client that generates load on the router and real agents in a synthetic fleet.
 
-use crate::support::engine::psql;
-use crate::support::fleet::TestFleet;
-use crate::support::source::{self, git, git_succeeds};
-use crate::support::{secs, wait_until};
 use std::path::PathBuf;
+use trued_testkit::engine::psql;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::git::{git, git_succeeds};
+use trued_testkit::{secs, source, wait_until};
 
 /// A client with one repository.
 pub struct SoakClient {
@@ -24,7 +24,7 @@ impl SoakClient {
         place_on(true);
         fleet.run_ok(&["repo", "import", work.to_str().expect("text")]);
         place_on(false);
-        let (router, _) = fleet.add_router("rt-1", &[]);
+        let router = fleet.add_router("rt-1", &[]).git;
         Self { work, url: format!("http://{router}/real.git") }
     }
 

@@ -1,23 +1,26 @@
 //! Checks of the overview in a healthy and in a damaged fleet.
 
-use crate::router::{clone_url, git_client_ok};
-use crate::support::browser::Browser;
-use crate::support::process::signal;
-use crate::support::up::{LocalFleet, agent_pid};
-use crate::support::{secs, wait_until};
+use crate::router::clone_url;
 use serde_json::{Value, json};
+use trued_testkit::browser::Browser;
+use trued_testkit::git::git_client_ok;
+use trued_testkit::process::signal;
+use trued_testkit::up::{LocalFleet, agent_pid};
+use trued_testkit::{secs, wait_until};
 
 /// The repository that the checks use. Its write quorum needs both of its replicas.
 const REPOSITORY: &str = "team/app";
 
 /// Returns the cells of each cause, the panels and the charts that fit on the first screen.
 const FIRST_SCREEN: &str = "
-    const shown = (selector) => Array.from(document.querySelectorAll(selector)).filter((element) => {
+    const all = (selector) => Array.from(document.querySelectorAll(selector));
+    const shown = (selector) => all(selector).filter((element) => {
         const box = element.getBoundingClientRect();
         return box.height > 0 && box.bottom <= innerHeight && box.right <= innerWidth;
     });
     return {
-        causes: shown('.causes tbody tr').map((row) => Array.from(row.cells, (cell) => cell.innerText)),
+        causes: shown('.causes tbody tr')
+            .map((row) => Array.from(row.cells, (cell) => cell.innerText)),
         panels: shown('.panel').map((panel) => panel.innerText.replace(/\\s+/g, ' ')).join(' | '),
         charts: shown('.chart canvas').length,
     };";

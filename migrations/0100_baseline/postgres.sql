@@ -1,0 +1,94 @@
+-- The parts of the baseline schema that are specific to PostgreSQL.
+
+-- The database's current time. All leases use this clock.
+CREATE VIEW clock AS SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint AS now;
+
+-- == Generated columns ==
+
+-- Whether placement may choose this fileserver, ignoring free space.
+ALTER TABLE fileservers ADD COLUMN accepts_replicas BOOLEAN GENERATED ALWAYS AS (
+    intent = 'serve' AND health = 'online' AND counts_for_replication AND empty_since IS NULL
+    AND weight > 0 AND capacity > 0) STORED;
+
+-- The versions as major * 10^12 + minor * 10^6 + patch.
+ALTER TABLE fileservers ADD COLUMN agent_version_number BIGINT GENERATED ALWAYS AS (
+    CASE WHEN agent_version IS NOT NULL THEN
+        COALESCE(CAST(substring(agent_version FROM '^(\d{1,6})') AS BIGINT), 0) * 1000000000000
+        + COALESCE(CAST(substring(agent_version FROM '^\d+\.(\d{1,6})') AS BIGINT), 0) * 1000000
+        + COALESCE(CAST(substring(agent_version FROM '^\d+\.\d+\.(\d{1,6})') AS BIGINT), 0)
+    END) STORED;
+ALTER TABLE fileservers ADD COLUMN git_version_number BIGINT GENERATED ALWAYS AS (
+    CASE WHEN git_version IS NOT NULL THEN
+        COALESCE(CAST(substring(git_version FROM '^(\d{1,6})') AS BIGINT), 0) * 1000000000000
+        + COALESCE(CAST(substring(git_version FROM '^\d+\.(\d{1,6})') AS BIGINT), 0) * 1000000
+        + COALESCE(CAST(substring(git_version FROM '^\d+\.\d+\.(\d{1,6})') AS BIGINT), 0)
+    END) STORED;
+
+-- == Indexes ==
+
+-- Fleet-wide totals skip the far more numerous rows of repositories, users and addresses.
+CREATE INDEX traffic_operations ON traffic_minutes (minute) WHERE dimension = 'operation';
+
+-- Listing and prefix search need byte order, but the unique index uses the database's collation.
+CREATE INDEX repositories_by_name ON repositories (name COLLATE "C") WHERE removed_at IS NULL;
+
+-- Verification and scrub order per fileserver. Unverified replicas sort first. An unscrubbed replica
+-- counts from its creation, spread over the preceding hour to break ties.
+CREATE INDEX replicas_verify_order ON replicas (fileserver_id, COALESCE(verified_at, repository_id));
+CREATE INDEX replicas_scrub_order
+    ON replicas (fileserver_id, COALESCE(scrubbed_at, state_since - repository_id % 3600000));
+
+-- == Storage and statistics ==
+
+-- These rows change often. Free space lets an update stay on its page and skip the indexes.
+ALTER TABLE repositories SET (fillfactor = 90);
+ALTER TABLE replicas SET (fillfactor = 90);
+ALTER TABLE findings SET (fillfactor = 90);
+ALTER TABLE attempts SET (fillfactor = 70);
+
+-- Without this hint the planner estimates 65 replicas per repository.
+ALTER TABLE replicas ALTER COLUMN repository_id SET (n_distinct = -0.33);
+
+-- == Row counts ==
+
+-- These triggers fire only on inserts and deletes, so pushes never contend on counters.
+-- They run per statement, so a bulk load updates each repository once.
+CREATE FUNCTION replicas_recount() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE repositories p
+       SET replica_count = c.replicas, rack_count = c.racks
+      FROM (SELECT t.repository_id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS racks
+              FROM (SELECT DISTINCT repository_id FROM touched) t
+              LEFT JOIN replicas r ON r.repository_id = t.repository_id
+              LEFT JOIN fileservers f ON f.id = r.fileserver_id
+             GROUP BY t.repository_id) c
+     WHERE p.id = c.repository_id AND (p.replica_count <> c.replicas OR p.rack_count <> c.racks);
+    UPDATE counters SET value = value + (CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END) * (SELECT count(*) FROM touched)
+     WHERE name = 'replicas';
+    -- The row lock taken above serializes these upserts, which prevents deadlocks.
+    INSERT INTO counters (name, value)
+    SELECT 'replicas@' || fileserver_id, (CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END) * count(*)
+      FROM touched
+     GROUP BY fileserver_id
+        ON CONFLICT (name) DO UPDATE SET value = counters.value + excluded.value;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER replicas_inserted AFTER INSERT ON replicas
+    REFERENCING NEW TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION replicas_recount();
+CREATE TRIGGER replicas_deleted AFTER DELETE ON replicas
+    REFERENCING OLD TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION replicas_recount();
+
+CREATE FUNCTION rows_counted() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    UPDATE counters SET value = value + (CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END) * (SELECT count(*) FROM touched)
+     WHERE name = TG_TABLE_NAME;
+    RETURN NULL;
+END $$;
+CREATE TRIGGER repositories_inserted AFTER INSERT ON repositories
+    REFERENCING NEW TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION rows_counted();
+CREATE TRIGGER repositories_deleted AFTER DELETE ON repositories
+    REFERENCING OLD TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION rows_counted();
+CREATE TRIGGER fileservers_inserted AFTER INSERT ON fileservers
+    REFERENCING NEW TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION rows_counted();
+CREATE TRIGGER fileservers_deleted AFTER DELETE ON fileservers
+    REFERENCING OLD TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION rows_counted();

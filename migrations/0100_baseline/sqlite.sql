@@ -1,0 +1,79 @@
+-- The parts of the baseline schema that are specific to SQLite.
+
+-- The database's current time. All leases use this clock.
+CREATE VIEW clock AS SELECT CAST(unixepoch('subsec') * 1000 AS INTEGER) AS now;
+
+-- == Generated columns ==
+
+-- Whether placement may choose this fileserver, ignoring free space.
+ALTER TABLE fileservers ADD COLUMN accepts_replicas BOOLEAN GENERATED ALWAYS AS (
+    intent = 'serve' AND health = 'online' AND counts_for_replication AND empty_since IS NULL
+    AND weight > 0 AND capacity > 0) VIRTUAL;
+
+-- The versions as major * 10^12 + minor * 10^6 + patch.
+ALTER TABLE fileservers ADD COLUMN agent_version_number BIGINT GENERATED ALWAYS AS (
+    min(abs(CAST(agent_version AS INTEGER)), 999999) * 1000000000000
+    + min(abs(CAST(substr(ltrim(agent_version, '0123456789'), 2) AS INTEGER)), 999999) * 1000000
+    + min(abs(CAST(substr(ltrim(substr(ltrim(agent_version, '0123456789'), 2), '0123456789'), 2)
+                   AS INTEGER)), 999999)) VIRTUAL;
+ALTER TABLE fileservers ADD COLUMN git_version_number BIGINT GENERATED ALWAYS AS (
+    min(abs(CAST(git_version AS INTEGER)), 999999) * 1000000000000
+    + min(abs(CAST(substr(ltrim(git_version, '0123456789'), 2) AS INTEGER)), 999999) * 1000000
+    + min(abs(CAST(substr(ltrim(substr(ltrim(git_version, '0123456789'), 2), '0123456789'), 2)
+                   AS INTEGER)), 999999)) VIRTUAL;
+
+-- == Indexes ==
+
+-- Fleet-wide totals skip the far more numerous rows of repositories, users and addresses.
+-- The index includes the measures, because a lookup of each row would be several times slower.
+CREATE INDEX traffic_operations
+    ON traffic_minutes (minute, requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed)
+    WHERE dimension = 'operation';
+
+-- Verification and scrub order per fileserver. Unverified replicas sort first. An unscrubbed replica
+-- counts from its creation, spread over the preceding hour to break ties.
+-- The always-true conditions keep other queries on the narrower replicas_by_fileserver.
+CREATE INDEX replicas_verify_order ON replicas (fileserver_id, COALESCE(verified_at, repository_id))
+    WHERE COALESCE(verified_at, repository_id) IS NOT NULL;
+CREATE INDEX replicas_scrub_order
+    ON replicas (fileserver_id, COALESCE(scrubbed_at, state_since - repository_id % 3600000))
+    WHERE COALESCE(scrubbed_at, state_since - repository_id % 3600000) IS NOT NULL;
+
+-- == Row counts ==
+
+-- These triggers fire only on inserts and deletes, so pushes never contend on counters.
+CREATE TRIGGER replicas_inserted AFTER INSERT ON replicas BEGIN
+    UPDATE repositories
+       SET replica_count = replica_count + 1,
+           rack_count = (SELECT count(DISTINCT f.rack_id) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id
+                          WHERE r.repository_id = NEW.repository_id)
+     WHERE id = NEW.repository_id;
+    UPDATE counters SET value = value + 1 WHERE name = 'replicas';
+END;
+CREATE TRIGGER replicas_deleted AFTER DELETE ON replicas BEGIN
+    UPDATE repositories
+       SET replica_count = replica_count - 1,
+           rack_count = (SELECT count(DISTINCT f.rack_id) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id
+                          WHERE r.repository_id = OLD.repository_id)
+     WHERE id = OLD.repository_id;
+    UPDATE counters SET value = value - 1 WHERE name = 'replicas';
+END;
+CREATE TRIGGER repositories_inserted AFTER INSERT ON repositories BEGIN
+    UPDATE counters SET value = value + 1 WHERE name = 'repositories';
+END;
+CREATE TRIGGER repositories_deleted AFTER DELETE ON repositories BEGIN
+    UPDATE counters SET value = value - 1 WHERE name = 'repositories';
+END;
+CREATE TRIGGER fileservers_inserted AFTER INSERT ON fileservers BEGIN
+    UPDATE counters SET value = value + 1 WHERE name = 'fileservers';
+END;
+CREATE TRIGGER fileservers_deleted AFTER DELETE ON fileservers BEGIN
+    UPDATE counters SET value = value - 1 WHERE name = 'fileservers';
+END;
+CREATE TRIGGER fileserver_count_inserted AFTER INSERT ON replicas BEGIN
+    INSERT INTO counters (name, value) VALUES ('replicas@' || NEW.fileserver_id, 1)
+        ON CONFLICT (name) DO UPDATE SET value = value + 1;
+END;
+CREATE TRIGGER fileserver_count_deleted AFTER DELETE ON replicas BEGIN
+    UPDATE counters SET value = value - 1 WHERE name = 'replicas@' || OLD.fileserver_id;
+END;

@@ -1,0 +1,405 @@
+-- The views of the baseline schema, for both engines. See ../README.md for the dialect.
+
+-- == Views for goals ==
+
+-- docs/reference/goal-views.md documents these views. They also contain the query planner tuning,
+-- so that goals need none:
+--   * Derived columns are correlated subqueries, which run only if a goal uses the column.
+--   * NOT IN (SELECT id FROM fileservers ...) is computed once per query, unlike a join.
+--   * CROSS JOIN fixes the join order on SQLite.
+--   * + 0 and || '' rule out an index that only appears to be selective.
+
+-- A superset of the repositories that violate a placement goal, computed from indexes alone.
+--
+-- A candidate is single_fault if its replication factor is at least 3, all replicas are live and in
+-- distinct racks, and exactly one is unhealthy. The replica count must equal the replication
+-- factor, or exceed it by one if the unhealthy replica is on a lost fileserver. After a fileserver
+-- failure most candidates are single_fault, and goals can handle them without reading their rows.
+--
+-- Each anomaly has a weight, and single_fault requires a total of 1. CROSS JOIN makes SQLite start
+-- from the few unhealthy fileservers instead of scanning all replicas.
+CREATE VIEW live_candidates AS
+  SELECT repository_id, single_fault,
+         CASE WHEN single_fault THEN fileserver_id END AS faulty_fileserver_id,
+         CASE WHEN single_fault THEN replication_factor END AS replication_factor,
+         CASE WHEN single_fault THEN replication_factor + more END AS replica_count
+    FROM (SELECT g.repository_id, g.fileserver_id, g.more,
+                 COALESCE(p.replication_factor, 3) AS replication_factor,
+                 g.weight = 1 AND g.more <= g.lost AND COALESCE(p.replication_factor, 3) >= 3 AS single_fault
+            FROM (SELECT repository_id, sum(weight) AS weight, max(fileserver_id) AS fileserver_id,
+                         max(more) AS more, max(lost) AS lost
+                    FROM (SELECT id AS repository_id, CAST(NULL AS BIGINT) AS fileserver_id, 1 AS more, 0 AS lost,
+                                 CASE WHEN replica_count = replication_factor + 1 AND rack_count = replica_count
+                                      THEN 0 ELSE 2 END AS weight
+                            FROM repositories
+                           WHERE miscounted
+                          UNION ALL
+                          SELECT id, NULL, 0, 0, 2
+                            FROM repositories
+                           WHERE shares_rack
+                          UNION ALL
+                          SELECT repository_id, fileserver_id, 0, 0, 1
+                            FROM replicas
+                           WHERE NOT in_sync
+                          UNION ALL
+                          SELECT repository_id, NULL, 0, 0, 2
+                            FROM replicas
+                           WHERE state <> 'live'
+                          UNION ALL
+                          SELECT r.repository_id, f.id, 0,
+                                 CASE WHEN NOT f.counts_for_replication AND f.intent IN ('serve', 'quiesce')
+                                      THEN 1 ELSE 0 END, 1
+                            FROM fileservers f
+                           CROSS JOIN replicas r
+                           WHERE r.fileserver_id = f.id
+                             AND (NOT f.counts_for_replication OR f.health <> 'online')) AS s
+                   GROUP BY repository_id) AS g
+            LEFT JOIN repositories p ON p.id = g.repository_id AND p.replication_factor <> 3) AS graded;
+
+-- Bytes in transit per fileserver, which disk_used does not reflect yet:
+--   arriving  transfers that are queued or running
+--   landed    transfers that finished since the last heartbeat
+--   leaving   replicas being moved or removed, plus quarantine if whole_disk is set, or else
+--             replicas quarantined since the last heartbeat
+-- Correlated subqueries force index lookups regardless of planner estimates.
+CREATE VIEW fileserver_flows AS
+  SELECT f.id AS fileserver_id, CAST(COALESCE(sum(m.arriving), 0) AS BIGINT) AS arriving,
+         CAST(COALESCE(sum(m.landed), 0) AS BIGINT) AS landed, CAST(COALESCE(sum(m.leaving), 0) AS BIGINT) AS leaving
+    FROM fileservers f
+    LEFT JOIN (SELECT destination_id AS fileserver_id, bytes AS arriving, 0 AS landed, 0 AS leaving
+                 FROM attempts
+                WHERE step IN ('replicate', 'move')
+               UNION ALL
+               SELECT g.id, 0, (SELECT sum(h.bytes) FROM attempt_history h
+                                 WHERE h.destination_id = g.id AND h.finished_at > g.seen_at - 3000
+                                   AND h.finished_at > (SELECT now FROM clock) - 120000
+                                   AND h.outcome = 'succeeded' AND h.step IN ('replicate', 'move')), 0
+                 FROM fileservers g
+               UNION ALL
+               SELECT (SELECT d.fileserver_id FROM findings d WHERE d.id = a.finding_id), 0, 0, a.bytes
+                 FROM attempts a
+                WHERE a.step = 'move'
+               UNION ALL
+               SELECT fileserver_id, 0, 0, sum(bytes)
+                 FROM replicas
+                WHERE state IN ('leaving', 'removing')
+                GROUP BY fileserver_id
+               UNION ALL
+               SELECT q.fileserver_id, 0, 0, sum(q.bytes)
+                 FROM fileservers g
+                 JOIN quarantine q ON q.fileserver_id = g.id
+                WHERE g.whole_disk
+                GROUP BY q.fileserver_id
+               UNION ALL
+               SELECT q.fileserver_id, 0, 0, q.bytes
+                 FROM quarantine q
+                WHERE q.since > (SELECT now FROM clock) - 120000
+                  AND q.since > (SELECT g.seen_at FROM fileservers g
+                                  WHERE g.id = q.fileserver_id AND NOT g.whole_disk)
+              ) m ON m.fileserver_id = f.id
+   GROUP BY f.id;
+
+-- Disk usage once the transfers and removals in progress have finished. Without that correction,
+-- every evaluation would move the same bytes again.
+CREATE VIEW fileserver_usage AS
+  SELECT f.id AS fileserver_id, f.name AS fileserver, f.rack_id, k.name AS rack,
+         f.accepts_replicas, f.capacity,
+         CAST(f.disk_used + w.arriving + w.landed - w.leaving AS DOUBLE PRECISION)
+           / NULLIF(f.capacity, 0) AS utilization
+    FROM fileservers f
+    JOIN racks k ON k.id = f.rack_id
+    JOIN fileserver_flows w ON w.fileserver_id = f.id;
+
+-- Repositories whose backup is out of date, including removed and purged ones.
+CREATE VIEW due_backups AS
+  SELECT id AS repository_id, backup_due_since AS due_since, bytes
+    FROM repositories
+   WHERE backup_due_since IS NOT NULL
+  UNION ALL
+  SELECT repository_id, backup_due_since, CAST(0 AS BIGINT)
+    FROM tombstones
+   WHERE backup_due_since IS NOT NULL;
+
+-- Chains that may be deleted: those with a newer verified chain, and those of removed repositories.
+CREATE VIEW expirable_backup_chains AS
+  SELECT c.id, c.repository_id, c.chain, c.bytes, c.superseded_at
+    FROM backup_chains c
+   WHERE c.superseded_at IS NOT NULL
+     AND (EXISTS (SELECT 1 FROM backup_chains n
+                   WHERE n.repository_id = c.repository_id AND n.id > c.id AND n.verified_at + 0 > 0)
+          OR (SELECT p.id FROM repositories p
+               WHERE p.id = c.repository_id AND p.removed_at IS NULL) IS NULL);
+
+-- Replicas that count towards the replication factor.
+CREATE VIEW countable_replicas AS
+  SELECT r.repository_id, r.fileserver_id,
+         (SELECT f.rack_id FROM fileservers f WHERE f.id = r.fileserver_id) AS rack_id,
+         r.in_sync, r.out_of_sync_since
+    FROM replicas r
+   WHERE r.state = 'live'
+     AND r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE NOT counts_for_replication);
+
+-- Replicas that can serve the authoritative refs. A suspect fileserver has missed only one
+-- heartbeat, so its replicas are included.
+CREATE VIEW healthy_replicas AS
+  SELECT r.repository_id, r.fileserver_id
+    FROM replicas r
+   WHERE r.in_sync AND r.state IN ('live', 'leaving')
+     AND r.fileserver_id NOT IN (SELECT id FROM fileservers
+                                  WHERE health = 'offline' OR empty_since IS NOT NULL);
+
+-- Replicas with derived columns. last_verified and last_scrubbed match the indexes
+-- replicas_verify_order and replicas_scrub_order.
+CREATE VIEW replica_details AS
+  SELECT r.repository_id, r.fileserver_id, p.name AS repository, r.state, r.in_sync,
+         r.bytes, r.packs, r.loose, r.indexed, r.verified_at, r.scrubbed_at,
+         r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online') AS online,
+         COALESCE(r.verified_at, r.repository_id) AS last_verified,
+         COALESCE(r.scrubbed_at, r.state_since - r.repository_id % 3600000) AS last_scrubbed,
+         (SELECT i.found FROM inventory_drift i
+           WHERE i.repository_id = r.repository_id AND i.fileserver_id = r.fileserver_id
+             AND i.found <> 'untracked') AS drift,
+         (SELECT h.finished_at FROM attempt_history h
+           WHERE h.repository_id = r.repository_id AND h.destination_id = r.fileserver_id
+             AND h.step = 'repack' AND h.outcome = 'succeeded'
+           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repacked_at
+    FROM replicas r
+    LEFT JOIN repositories p ON p.id = r.repository_id AND p.removed_at IS NULL;
+
+-- Replica counts of each repository.
+--
+-- stale_since is the time since which the repository has depended on an out-of-sync replica. A
+-- replica is ignored once enough better ones exist to meet the replication factor.
+CREATE VIEW repository_redundancy AS
+  SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.created_at,
+         p.checksum IS NOT NULL AS initialized, p.replication_factor,
+         (SELECT count(*) FROM replicas r
+           WHERE r.repository_id = p.id AND r.state IN ('live', 'leaving')) AS complete_count,
+         (SELECT count(*) FROM replicas r
+           WHERE r.repository_id = p.id AND r.state IN ('live', 'leaving') AND r.in_sync
+             AND r.fileserver_id NOT IN (SELECT id FROM fileservers
+                                          WHERE empty_since IS NOT NULL)) AS intact_count,
+         (SELECT count(*) FROM healthy_replicas r WHERE r.repository_id = p.id) AS healthy_count,
+         (SELECT count(*) FROM countable_replicas r
+           WHERE r.repository_id = p.id) AS countable_count,
+         (SELECT count(*) FROM countable_replicas r
+           WHERE r.repository_id = p.id AND r.in_sync) AS in_sync_count,
+         (SELECT count(DISTINCT r.rack_id) FROM countable_replicas r
+           WHERE r.repository_id = p.id) AS countable_racks,
+         (SELECT min(r.out_of_sync_since) FROM countable_replicas r
+           WHERE r.repository_id = p.id AND NOT r.in_sync
+             AND (SELECT count(*) FROM countable_replicas o
+                   WHERE o.repository_id = p.id
+                     AND (o.in_sync OR o.out_of_sync_since IS NULL
+                          OR o.out_of_sync_since > r.out_of_sync_since))
+                 < p.replication_factor) AS stale_since
+    FROM repositories p
+   WHERE p.removed_at IS NULL;
+
+-- repository_redundancy restricted to candidates. Goals with `scope: candidates` are evaluated
+-- against this view, so both must return the same values.
+--
+-- The second branch covers single-fault candidates, of which a failed fileserver produces hundreds
+-- of thousands. It derives their counts from the candidate row, without reading their replicas.
+CREATE VIEW candidate_redundancy AS
+  SELECT p.*
+    FROM candidates s
+   CROSS JOIN repository_redundancy p
+   WHERE p.repository_id = s.repository_id AND NOT s.single_fault
+  UNION ALL
+  SELECT s.repository_id,
+         (SELECT p.name FROM repositories p WHERE p.id = s.repository_id),
+         (SELECT p.bytes FROM repositories p WHERE p.id = s.repository_id),
+         (SELECT p.created_at FROM repositories p WHERE p.id = s.repository_id),
+         TRUE, s.replication_factor::BIGINT, s.replica_count::BIGINT,
+         s.replica_count - CASE WHEN f.empty_since IS NOT NULL THEN 1
+                                WHEN NOT f.counts_for_replication OR f.health <> 'online' THEN 0
+                                ELSE 1 END::BIGINT,
+         s.replica_count - CASE WHEN f.empty_since IS NOT NULL OR f.health = 'offline' THEN 1
+                                WHEN NOT f.counts_for_replication OR f.health <> 'online' THEN 0
+                                ELSE 1 END::BIGINT,
+         s.replica_count - CASE WHEN f.counts_for_replication THEN 0 ELSE 1 END::BIGINT,
+         s.replica_count - CASE WHEN f.counts_for_replication AND f.health <> 'online' THEN 0
+                                ELSE 1 END::BIGINT,
+         s.replica_count - CASE WHEN f.counts_for_replication THEN 0 ELSE 1 END::BIGINT,
+         CASE WHEN f.counts_for_replication AND f.health = 'online'
+              THEN (SELECT r.out_of_sync_since FROM replicas r
+                     WHERE r.repository_id = s.repository_id AND r.fileserver_id = f.id
+                       AND NOT r.in_sync) END
+    FROM candidates s
+    JOIN fileservers f ON f.id = s.faulty_fileserver_id;
+
+-- Replicas on online fileservers that their repository does not need, because enough others are
+-- countable, in sync and online. Also includes replicas whose removal has begun. Single-fault
+-- candidates have neither.
+--
+-- stable_since is the latest change to any of the repository's replicas or their fileservers. It is
+-- NULL unless all are countable, in sync and online.
+CREATE VIEW surplus_replicas AS
+  SELECT r.repository_id, r.fileserver_id, r.state, r.bytes, f.intent,
+         p.replication_factor, p.replica_count,
+         CASE WHEN f.capacity > 0 THEN 100 * f.disk_used / f.capacity ELSE 0 END AS percent_used,
+         (SELECT count(*) FROM countable_replicas o
+           WHERE o.repository_id = p.id AND o.rack_id = f.rack_id) > 1 AS shares_rack,
+         (SELECT max(CASE WHEN o.state_since > g.health_since THEN o.state_since
+                          ELSE g.health_since END)
+            FROM replicas o
+            JOIN fileservers g ON g.id = o.fileserver_id
+           WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync
+             AND g.counts_for_replication AND g.health = 'online'
+          HAVING count(*) = p.replica_count) AS stable_since
+    FROM candidates s
+   CROSS JOIN repositories p
+   CROSS JOIN replicas r
+   CROSS JOIN fileservers f
+   WHERE NOT s.single_fault AND p.id = s.repository_id AND r.repository_id = p.id
+     AND f.id = r.fileserver_id AND p.removed_at IS NULL AND f.health = 'online'
+     AND p.miscounted AND p.replica_count > p.replication_factor AND r.state IN ('live', 'leaving')
+     AND (SELECT count(*) FROM countable_replicas o
+           WHERE o.repository_id = p.id AND o.fileserver_id <> r.fileserver_id AND o.in_sync
+             AND o.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online'))
+         >= p.replication_factor
+  UNION ALL
+  SELECT r.repository_id, r.fileserver_id, r.state, r.bytes, f.intent,
+         p.replication_factor, p.replica_count,
+         CASE WHEN f.capacity > 0 THEN 100 * f.disk_used / f.capacity ELSE 0 END, FALSE, NULL
+    FROM replicas r
+   CROSS JOIN repositories p
+   CROSS JOIN fileservers f
+   WHERE r.state <> 'live' AND r.state = 'removing' AND p.id = r.repository_id
+     AND f.id = r.fileserver_id AND p.removed_at IS NULL AND f.health = 'online';
+
+-- The location of each countable replica, for placement rules. Other replicas are being replaced
+-- anyway, and moving them as well would create a surplus.
+CREATE VIEW placements AS
+  SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.replication_factor,
+         f.id AS fileserver_id, f.name AS fileserver, k.name AS rack
+    FROM repositories p
+    JOIN replicas r ON r.repository_id = p.id
+    JOIN fileservers f ON f.id = r.fileserver_id
+    JOIN racks k ON k.id = f.rack_id
+   WHERE p.removed_at IS NULL AND r.state = 'live' AND f.counts_for_replication;
+
+-- Every combination of repository and fileserver. The planner evaluates placement rules against
+-- this view, for a few repositories at a time, to find the destinations that they forbid. Removed
+-- repositories are included, because evacuations move their replicas.
+CREATE VIEW possible_placements AS
+  SELECT p.id AS repository_id, COALESCE(p.removed_name, p.name) AS repository, p.bytes,
+         p.replication_factor, f.id AS fileserver_id, f.name AS fileserver, k.name AS rack
+    FROM repositories p
+   CROSS JOIN fileservers f
+    JOIN racks k ON k.id = f.rack_id;
+
+-- Goals that have findings, with their repair. ready_since reads all of a goal's findings.
+CREATE VIEW goal_backlogs AS
+  SELECT s.goal, s.findings,
+         (SELECT n.repair FROM findings n
+           WHERE n.goal = s.goal
+           ORDER BY n.goal, n.subject
+           LIMIT 1) AS repair,
+         (SELECT min(n.next_at + 0) FROM findings n
+           WHERE n.goal = s.goal AND n.state || '' = 'ready') AS ready_since
+    FROM goal_states s
+   WHERE s.findings > 0;
+
+-- == Views for dashboards ==
+
+-- These views are a stable interface (docs/reference/views.md). Append new columns, and increment
+-- the version in dashboard_views for any other change.
+
+CREATE VIEW repair_backlog AS
+  SELECT n.id AS finding_id, n.goal, n.repair, n.state, n.priority, n.subject, n.repository_id, p.name AS repository,
+         n.fileserver_id, f.name AS fileserver, k.name AS rack, n.reason, n.deferral ->> 'why' AS wait_reason,
+         COALESCE(n.deferral ->> 'fileserver', n.deferral ->> 'rack', n.deferral ->> 'name') AS waiting_on,
+         n.opened_at, n.next_at, n.tries, n.ineffective
+    FROM findings n
+    LEFT JOIN repositories p ON p.id = n.repository_id
+    LEFT JOIN fileservers f ON f.id = n.fileserver_id
+    LEFT JOIN racks k ON k.id = f.rack_id
+   WHERE n.repair IS NOT NULL;
+
+CREATE VIEW goal_status AS
+  SELECT g.goal, g.state, g.findings, g.is_lower_bound, g.evaluated_at, g.finished_at, g.duration_ms,
+         g.failures, g.error, g.file_error,
+         EXISTS (SELECT 1 FROM pauses p WHERE p.name = 'goal:' || g.goal
+                    AND (p.until IS NULL OR p.until > (SELECT now FROM clock))) AS paused,
+         EXISTS (SELECT 1 FROM circuit_breakers b WHERE b.name = 'goal:' || g.goal AND b.tripped) AS breaker_tripped
+    FROM goal_states g;
+
+CREATE VIEW fileserver_status AS
+  SELECT f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, f.intent, f.health, f.health_since,
+         f.counts_for_replication, f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads,
+         f.seen_at, f.self_test_error,
+         f.drain_since, f.drain_replicas, f.drain_left, f.lost_at, f.agent_version, f.git_version,
+         f.disk_state
+    FROM fileservers f
+    JOIN racks k ON k.id = f.rack_id;
+
+CREATE VIEW repair_history AS
+  SELECT h.id AS attempt_id, h.finding_id, h.goal, h.repair, h.step, h.number, h.outcome, h.subject, h.repository_id,
+         p.name AS repository, s.name AS source, d.name AS destination, h.worker, h.bytes, h.queued_at, h.started_at,
+         h.finished_at, h.finished_at - h.started_at AS duration_ms, h.message
+    FROM attempt_history h
+    LEFT JOIN repositories p ON p.id = h.repository_id
+    LEFT JOIN fileservers s ON s.id = h.source_id
+    LEFT JOIN fileservers d ON d.id = h.destination_id;
+
+-- Defines a repository's availability for the CLI, the web UI and the metrics. A replica that is
+-- ahead of the database serves reads but rejects pushes.
+CREATE VIEW repository_health AS
+  SELECT p.id AS repository_id, p.name AS repository, p.replication_factor, p.voter_count, p.version, p.bytes,
+         p.replica_count AS replicas, p.rack_count AS racks,
+         (SELECT count(*) FROM healthy_replicas r WHERE r.repository_id = p.id) AS healthy,
+         (SELECT count(*) FROM findings n WHERE n.repository_id = p.id) AS findings,
+         p.miscounted, p.shares_rack,
+         (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
+                      WHEN count(*) - count(l.version) <= p.voter_count / 2 THEN 'read-only'
+                      WHEN count(*) < p.replication_factor THEN 'degraded'
+                      ELSE 'healthy' END
+            FROM healthy_replicas r
+            LEFT JOIN replicas_ahead l
+              ON l.repository_id = r.repository_id AND l.fileserver_id = r.fileserver_id
+           WHERE r.repository_id = p.id) AS availability
+    FROM repositories p
+   WHERE p.removed_at IS NULL;
+
+-- The rows of repository_health that are not healthy, found through indexes. A single-fault
+-- candidate keeps its write quorum, so its rows are not read: it is degraded if it has no spare
+-- replica and the fault is an offline or empty fileserver or an out-of-sync replica.
+-- Repositories with a replica ahead of the database need not be candidates, and are always read.
+CREATE VIEW impaired_repositories AS
+  SELECT a.repository_id,
+         (SELECT p.name FROM repositories p WHERE p.id = a.repository_id) AS repository,
+         a.availability
+    FROM (SELECT c.repository_id,
+                 CASE WHEN NOT c.single_fault
+                      THEN (SELECT h.availability FROM repository_health h
+                             WHERE h.repository_id = c.repository_id)
+                      WHEN c.replica_count = c.replication_factor
+                       AND c.faulty_fileserver_id IN (
+                             SELECT id FROM fileservers
+                              WHERE health = 'offline' OR empty_since IS NOT NULL
+                                 OR (counts_for_replication AND health = 'online'))
+                      THEN 'degraded' END AS availability
+            FROM live_candidates c
+           WHERE NOT EXISTS (SELECT 1 FROM replicas_ahead l WHERE l.repository_id = c.repository_id)
+          UNION ALL
+          SELECT d.repository_id, (SELECT h.availability FROM repository_health h
+                                    WHERE h.repository_id = d.repository_id)
+            FROM (SELECT DISTINCT repository_id FROM replicas_ahead) AS d) AS a
+   WHERE a.availability <> 'healthy';
+
+-- Goals can read this view too.
+CREATE VIEW traffic AS
+  SELECT minute, fileserver_id, dimension, name, repository_id, requests, cpu_ms, bytes, wait_ms,
+         cache_hits, queued, shed
+    FROM traffic_minutes;
+
+CREATE VIEW dashboard_views AS
+  SELECT 'fileserver_status' AS name, 1 AS version
+  UNION ALL SELECT 'goal_status', 1
+  UNION ALL SELECT 'impaired_repositories', 1
+  UNION ALL SELECT 'repair_backlog', 1
+  UNION ALL SELECT 'repair_history', 1
+  UNION ALL SELECT 'repository_health', 1
+  UNION ALL SELECT 'traffic', 1;

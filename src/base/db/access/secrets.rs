@@ -1,0 +1,63 @@
+//! Random keys that all routers of a fleet share. Goals and dashboards cannot read them.
+
+use crate::{Database, DatabaseError, Result, SqlContext};
+
+/// The purpose of a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Secret {
+    /// Seed of the SSH host keys.
+    SshHostKey,
+    /// Authenticates entries in Redis.
+    RouteMap,
+    /// Signs routing overrides.
+    RouteOverride,
+    /// Signs Git LFS tokens.
+    LfsToken,
+}
+
+impl Secret {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::SshHostKey => "ssh-host-key",
+            Self::RouteMap => "route-map",
+            Self::RouteOverride => "route-override",
+            Self::LfsToken => "lfs-token",
+        }
+    }
+}
+
+/// Returns the key, storing `new` if the fleet has none. `new` must be cryptographically random.
+pub async fn ensure(db: &Database, secret: Secret, new: [u8; 32]) -> Result<[u8; 32]> {
+    if let Some(key) = find(db, secret).await? {
+        return Ok(key);
+    }
+    db.write(
+        r"/* secrets::ensure */
+          INSERT INTO secrets (name, value)
+          VALUES ($1, $2)
+              ON CONFLICT (name) DO NOTHING",
+    )
+    .bind(secret.name())
+    .bind(new.to_vec())
+    .execute()
+    .await
+    .sql_context("storing a shared key")?;
+    let missing = || DatabaseError::InvalidData(format!("the key {} is missing", secret.name()));
+    find(db, secret).await?.ok_or_else(missing)
+}
+
+pub async fn find(db: &Database, secret: Secret) -> Result<Option<[u8; 32]>> {
+    let value: Option<Vec<u8>> = db
+        .read(
+            r"/* secrets::find */
+              SELECT value
+                FROM secrets
+               WHERE name = $1",
+        )
+        .bind(secret.name())
+        .optional_scalar()
+        .await
+        .sql_context("reading a shared key")?;
+    let invalid = |_| DatabaseError::InvalidData(format!("{} is not 32 bytes long", secret.name()));
+    value.map(|value| value.try_into().map_err(invalid)).transpose()
+}

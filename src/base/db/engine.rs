@@ -1,0 +1,16 @@
+//! The two database engines: connections, health, migrations, transactions and statements.
+//!
+//! Other modules reach an engine through [`query`] and [`transaction`], and do not depend on which
+//! one is in use except to choose between variants of a statement.
+
+pub mod address;
+pub(crate) mod batcher;
+pub mod health;
+pub(crate) mod pool_monitor;
+pub(crate) mod postgres;
+pub mod query;
+pub(crate) mod schema;
+pub(crate) mod sqlite;
+pub(crate) mod timeouts;
+pub(crate) mod transaction;
+pub(crate) mod values;

@@ -1,0 +1,238 @@
+//! Database health as seen by this process: availability, latency and durability.
+//!
+//! These are plain values. The monitor updates them, and readers get the latest probe result
+//! without blocking.
+
+use std::time::Duration;
+
+use trued_model::Timestamp;
+
+/// Result of the latest database health probe.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DatabaseHealth {
+    pub state: DatabaseState,
+    /// Query round-trip time, if measured.
+    pub round_trip: Option<Duration>,
+    /// Replication lag of the slowest standby.
+    pub replication_lag: Duration,
+    /// Warnings about settings that endanger acknowledged writes or prevent monitoring.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DatabaseState {
+    /// Reachable and writable.
+    Available,
+    /// Reachable but read-only.
+    ReadOnly {
+        /// Start time, by the local clock.
+        since: Timestamp,
+        /// The server's address.
+        server: String,
+    },
+    /// Reachable, but writes are blocked on a synchronous standby.
+    WaitingForStandby {
+        /// Start time, by the local clock.
+        since: Timestamp,
+    },
+    /// The SQLite file is readable but not writable.
+    Unwritable {
+        /// Start time, by the local clock.
+        since: Timestamp,
+        /// SQLite's error message.
+        reason: String,
+    },
+    Down {
+        /// Start time, by the local clock.
+        since: Timestamp,
+        /// The server or network error.
+        reason: String,
+    },
+}
+
+impl Default for DatabaseHealth {
+    fn default() -> Self {
+        Self {
+            state: DatabaseState::Available,
+            round_trip: None,
+            replication_lag: Duration::ZERO,
+            warnings: Vec::new(),
+        }
+    }
+}
+
+impl DatabaseHealth {
+    pub fn problem(&self) -> Option<String> {
+        match &self.state {
+            DatabaseState::Available => None,
+            DatabaseState::ReadOnly { server, .. } => Some(format!(
+                "the database at {server} is read-only and no other configured address is writable"
+            )),
+            DatabaseState::WaitingForStandby { .. } => Some(
+                "the database cannot commit writes: no synchronous standby is responding"
+                    .to_owned(),
+            ),
+            DatabaseState::Unwritable { reason, .. } => {
+                Some(format!("the database file is not writable: {reason}"))
+            }
+            DatabaseState::Down { reason, .. } => {
+                Some(format!("the database is unreachable: {reason}"))
+            }
+        }
+    }
+
+    pub const fn is_down(&self) -> bool {
+        matches!(self.state, DatabaseState::Down { .. })
+    }
+}
+
+/// PostgreSQL settings and replication state that affect durability.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct DurabilitySettings {
+    /// Whether the server flushes writes to disk.
+    pub fsync: bool,
+    /// Whether the server can recover from torn pages.
+    pub full_page_writes: bool,
+    /// What a commit waits for: `on`, `remote_apply`, `remote_write`, `local`, `off`.
+    pub synchronous_commit: String,
+    /// The value of `synchronous_standby_names`.
+    pub synchronous_standbys: String,
+    /// Number of connected standbys.
+    pub standbys: i64,
+    /// Whether this role may read replication lag.
+    pub can_read_lag: bool,
+}
+
+/// Returns warnings about settings that endanger acknowledged writes. `servers` is the number of
+/// failover addresses in the URL.
+pub fn durability_warnings(settings: &DurabilitySettings, servers: usize) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if settings.standbys > 0 && !settings.can_read_lag {
+        warnings.push(
+            "cannot read PostgreSQL replication lag, so backpressure.max_replication_lag has no \
+             effect: GRANT pg_read_all_stats TO the role of database.url"
+                .to_owned(),
+        );
+    }
+    if !settings.fsync || !settings.full_page_writes {
+        let name = if settings.fsync { "full_page_writes" } else { "fsync" };
+        warnings.push(format!(
+            "AN ACKNOWLEDGED PUSH CAN BE LOST, and the database corrupted, by a crash of the \
+             PostgreSQL host: {name} is off"
+        ));
+    }
+    let commit = settings.synchronous_commit.as_str();
+    if commit == "off" {
+        warnings.push(
+            "AN ACKNOWLEDGED PUSH CAN BE LOST by a crash of PostgreSQL: synchronous_commit is off"
+                .to_owned(),
+        );
+    }
+    let can_fail_over =
+        settings.standbys > 0 || servers > 1 || !settings.synchronous_standbys.trim().is_empty();
+    let reason = match commit {
+        _ if settings.synchronous_standbys.trim().is_empty() => {
+            "synchronous_standby_names is empty".to_owned()
+        }
+        "local" | "off" => {
+            format!("synchronous_commit is {commit}, so no commit waits for a standby")
+        }
+        "remote_write" => {
+            "synchronous_commit is remote_write, so a standby has commits in memory but not on \
+             disk"
+                .to_owned()
+        }
+        _ => return warnings,
+    };
+    if can_fail_over {
+        warnings.push(format!(
+            "AN ACKNOWLEDGED PUSH CAN BE LOST by a failover of PostgreSQL: {reason}"
+        ));
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn safe() -> DurabilitySettings {
+        DurabilitySettings {
+            fsync: true,
+            full_page_writes: true,
+            synchronous_commit: "on".into(),
+            synchronous_standbys: "ANY 1 (a, b)".into(),
+            standbys: 2,
+            can_read_lag: true,
+        }
+    }
+
+    #[test]
+    fn safe_configurations_have_no_warnings() {
+        assert!(durability_warnings(&safe(), 2).is_empty());
+        assert!(
+            durability_warnings(
+                &DurabilitySettings { synchronous_commit: "remote_apply".into(), ..safe() },
+                2
+            )
+            .is_empty()
+        );
+        let standalone =
+            DurabilitySettings { synchronous_standbys: String::new(), standbys: 0, ..safe() };
+        assert!(durability_warnings(&standalone, 1).is_empty(), "a single server cannot fail over");
+    }
+
+    #[test]
+    fn warns_about_failover_data_loss() {
+        let asynchronous = DurabilitySettings { synchronous_standbys: String::new(), ..safe() };
+        for (settings, servers, expected) in [
+            (asynchronous.clone(), 1, "synchronous_standby_names is empty"),
+            (
+                DurabilitySettings { standbys: 0, ..asynchronous },
+                2,
+                "synchronous_standby_names is empty",
+            ),
+            (
+                DurabilitySettings { synchronous_commit: "local".into(), ..safe() },
+                1,
+                "no commit waits",
+            ),
+            (
+                DurabilitySettings { synchronous_commit: "remote_write".into(), ..safe() },
+                1,
+                "in memory",
+            ),
+        ] {
+            let warnings = durability_warnings(&settings, servers).join("; ");
+            assert!(
+                warnings.contains("CAN BE LOST by a failover") && warnings.contains(expected),
+                "{warnings}"
+            );
+        }
+    }
+
+    #[test]
+    fn warns_when_replication_lag_is_unreadable() {
+        let unprivileged = DurabilitySettings { can_read_lag: false, ..safe() };
+        let warnings = durability_warnings(&unprivileged, 2);
+        assert!(
+            warnings.len() == 1 && warnings[0].contains("GRANT pg_read_all_stats"),
+            "{warnings:?}"
+        );
+        assert!(
+            durability_warnings(&DurabilitySettings { standbys: 0, ..unprivileged }, 1).is_empty(),
+            "there is no lag without standbys"
+        );
+    }
+
+    #[test]
+    fn warns_about_crash_data_loss() {
+        let warnings = durability_warnings(&DurabilitySettings { fsync: false, ..safe() }, 1);
+        assert!(warnings[0].contains("fsync is off"), "{warnings:?}");
+        let warnings = durability_warnings(
+            &DurabilitySettings { synchronous_commit: "off".into(), ..safe() },
+            1,
+        );
+        assert_eq!(warnings.len(), 2, "expected crash and failover warnings: {warnings:?}");
+    }
+}

@@ -1,0 +1,502 @@
+//! PostgreSQL backend: server addresses, the current pool and health state.
+//!
+//! A pool can become unusable without its connections noticing, for example when the server hangs
+//! or becomes read-only after a failover. The whole pool is then replaced and its running
+//! statements fail, so no statement keeps waiting once the database is known to be down.
+
+use std::io::ErrorKind;
+use std::mem::discriminant;
+use std::path::PathBuf;
+use std::str::FromStr as _;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
+use sqlx::{ConnectOptions, Connection as _, PgConnection, Postgres, Transaction};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::task::TaskTracker;
+use trued_model::Timestamp;
+use trued_runtime::clock;
+
+use crate::attempts::SucceededAttempt;
+use crate::engine::batcher::Batcher;
+use crate::health::{DatabaseHealth, DatabaseState};
+use crate::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext, address};
+
+/// Maximum number of pooled connections per process.
+const MAX_CONNECTIONS: u32 = 20;
+
+/// Connections idle for less than this are not pinged before use, unless another connection was
+/// lost meanwhile.
+const PING_AFTER_IDLE: Duration = Duration::from_secs(2);
+
+/// When a connection was last lost during a statement.
+type LastDisconnect = Arc<Mutex<Option<Instant>>>;
+
+/// Handle to a PostgreSQL database. Clones share one pool.
+#[derive(Clone)]
+pub(crate) struct PostgresBackend {
+    inner: Arc<Inner>,
+}
+
+/// State shared by the clones of a [`PostgresBackend`].
+struct Inner {
+    addresses: RwLock<Vec<PgConnectOptions>>,
+    password_file: OnceLock<PathBuf>,
+    /// Set when a statement could not connect because authentication failed.
+    auth_failed: AtomicBool,
+    last_disconnect: LastDisconnect,
+    current: RwLock<CurrentPool>,
+    generation: watch::Sender<u64>,
+    health: watch::Sender<DatabaseHealth>,
+    success_batcher: Batcher<SucceededAttempt, bool>,
+    /// Tasks that are executing `BEGIN`.
+    begin_tasks: TaskTracker,
+}
+
+/// The pool in use and the index of the address that it connects to.
+struct CurrentPool {
+    pool: PgPool,
+    address_index: usize,
+}
+
+/// Omits credentials.
+impl std::fmt::Debug for PostgresBackend {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PostgresBackend")
+            .field("address", &self.display_address(self.address_index()))
+            .finish_non_exhaustive()
+    }
+}
+
+impl PostgresBackend {
+    /// Connects to the first writable server in the URL, or else to the first reachable one.
+    pub(crate) async fn open(url: &str) -> Result<Self> {
+        let mut addresses = Vec::new();
+        for url in address::split_hosts(url) {
+            let mut options =
+                PgConnectOptions::from_str(&url).sql_context("parsing the database URL")?;
+            if !url.contains("application_name=") {
+                options = options.application_name("trued");
+            }
+            addresses.push(options.disable_statement_logging());
+        }
+        let address_index = select_address(&addresses).await?;
+        let last_disconnect = LastDisconnect::default();
+        let current = CurrentPool {
+            pool: create_pool(&addresses[address_index], &last_disconnect),
+            address_index,
+        };
+        reject_transaction_pooler(&addresses[address_index]).await?;
+        Ok(Self {
+            inner: Arc::new(Inner {
+                addresses: RwLock::new(addresses),
+                password_file: OnceLock::new(),
+                auth_failed: AtomicBool::new(false),
+                last_disconnect,
+                current: RwLock::new(current),
+                generation: watch::Sender::new(0),
+                health: watch::Sender::default(),
+                success_batcher: Batcher::default(),
+                begin_tasks: TaskTracker::new(),
+            }),
+        })
+    }
+
+    /// Sets the file from which a rotated password is reloaded.
+    pub(crate) fn set_password_file(&self, file: PathBuf) {
+        self.inner.password_file.get_or_init(|| file);
+    }
+
+    /// Returns the role and the current password from the password file, or `None` if there is no
+    /// such file.
+    pub(crate) async fn current_credentials(&self) -> Option<(String, String)> {
+        let path = self.inner.password_file.get()?;
+        match tokio::fs::read_to_string(path).await {
+            Ok(text) => {
+                // An empty file means that the URL's password applies.
+                let password = text.trim_end_matches(['\r', '\n']);
+                let role = || self.address(0).get_username().to_owned();
+                (!password.is_empty()).then(|| (role(), password.to_owned()))
+            }
+            Err(error) => {
+                let path = path.display();
+                tracing::warn!(%path, %error, "failed to read the database password file");
+                None
+            }
+        }
+    }
+
+    /// Reloads the password for new connections. Returns `false` if there is no password file.
+    pub(crate) async fn reload_password(&self) -> bool {
+        let Some((_, password)) = self.current_credentials().await else { return false };
+        {
+            let mut addresses = self.inner.addresses.write();
+            for options in addresses.iter_mut() {
+                *options = options.clone().password(&password);
+            }
+        }
+        self.pool().set_connect_options(self.address(self.address_index()));
+        true
+    }
+
+    /// Returns and clears the flag that authentication has failed.
+    pub(crate) fn take_auth_failure(&self) -> bool {
+        self.inner.auth_failed.swap(false, Ordering::Relaxed)
+    }
+
+    pub(crate) fn pool_handle(&self) -> PoolHandle {
+        // Subscribe first, so that a concurrent replacement is not missed.
+        let generation = self.inner.generation.subscribe();
+        PoolHandle { pool: self.pool(), server: self.clone(), generation }
+    }
+
+    pub(crate) fn pool(&self) -> PgPool {
+        self.inner.current.read().pool.clone()
+    }
+
+    /// Runs a statement outside the pool and its statement timeout. For `VACUUM` in benchmarks.
+    #[cfg(any(test, feature = "test-util"))]
+    pub(crate) async fn execute_unbounded(&self, sql: &'static str) -> sqlx::Result<()> {
+        let options = self.address(self.address_index());
+        let mut connection = Box::pin(options.connect()).await?;
+        sqlx::query(sql).execute(&mut connection).await?;
+        connection.close().await
+    }
+
+    pub(crate) async fn close(&self) {
+        self.pool().close().await;
+    }
+
+    pub(crate) fn success_batcher(&self) -> &Batcher<SucceededAttempt, bool> {
+        &self.inner.success_batcher
+    }
+
+    pub(crate) fn health(&self) -> DatabaseHealth {
+        self.inner.health.borrow().clone()
+    }
+
+    /// Returns the reason if the database is known to be down. Borrows the health state only once:
+    /// a nested borrow would deadlock with a monitor that is waiting to update it.
+    fn outage_reason(&self) -> Option<String> {
+        let health = self.inner.health.borrow();
+        health.is_down().then(|| health.problem()).flatten()
+    }
+
+    pub(crate) fn address_index(&self) -> usize {
+        self.inner.current.read().address_index
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<PgConnectOptions> {
+        self.inner.addresses.read().clone()
+    }
+
+    pub(crate) fn address(&self, index: usize) -> PgConnectOptions {
+        self.inner.addresses.read()[index].clone()
+    }
+
+    pub(crate) fn display_address(&self, index: usize) -> String {
+        let options = self.address(index);
+        match options.get_socket() {
+            Some(path) => path.display().to_string(),
+            None => format!("{}:{}", options.get_host(), options.get_port()),
+        }
+    }
+
+    /// Replaces the pool with one for the given address and aborts statements on the old pool.
+    pub(crate) fn replace_pool(&self, address_index: usize) {
+        let pool = create_pool(&self.address(address_index), &self.inner.last_disconnect);
+        *self.inner.current.write() = CurrentPool { pool, address_index };
+        self.inner.generation.send_modify(|count| *count += 1);
+    }
+
+    /// Records a probe result. Returns whether the kind of state changed.
+    pub(crate) fn record_probe(
+        &self,
+        outcome: &ProbeOutcome,
+        update: impl FnOnce(&mut DatabaseHealth),
+    ) -> bool {
+        let mut changed = false;
+        self.inner.health.send_modify(|health| {
+            changed =
+                discriminant(&health.state) != discriminant(&outcome.to_state(Timestamp::EPOCH));
+            let since = match &health.state {
+                DatabaseState::ReadOnly { since, .. }
+                | DatabaseState::WaitingForStandby { since }
+                | DatabaseState::Down { since, .. } => Some(*since),
+                DatabaseState::Available | DatabaseState::Unwritable { .. } => None,
+            };
+            health.state = outcome.to_state(since.filter(|_| !changed).unwrap_or_else(clock::now));
+            update(health);
+        });
+        changed
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum ProbeOutcome {
+    Available,
+    /// Writes are blocked on a synchronous standby.
+    WaitingForStandby,
+    ReadOnly(String),
+    Down(String),
+}
+
+impl ProbeOutcome {
+    fn to_state(&self, since: Timestamp) -> DatabaseState {
+        match self {
+            Self::Available => DatabaseState::Available,
+            Self::WaitingForStandby => DatabaseState::WaitingForStandby { since },
+            Self::ReadOnly(server) => DatabaseState::ReadOnly { since, server: server.clone() },
+            Self::Down(reason) => DatabaseState::Down { since, reason: reason.clone() },
+        }
+    }
+}
+
+/// Handle to the current pool. Running queries fail when the pool is replaced, for example after a
+/// failover.
+#[derive(Clone)]
+pub(crate) struct PoolHandle {
+    pool: PgPool,
+    server: PostgresBackend,
+    generation: watch::Receiver<u64>,
+}
+
+impl std::fmt::Debug for PoolHandle {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PoolHandle").field("server", &self.server).finish_non_exhaustive()
+    }
+}
+
+impl PoolHandle {
+    pub(crate) const fn pool(&self) -> &PgPool {
+        &self.pool
+    }
+
+    /// Runs a statement, failing it if the database is down or the pool is replaced.
+    pub(crate) async fn run<T>(
+        &self,
+        statement: impl Future<Output = std::result::Result<T, sqlx::Error>>,
+    ) -> std::result::Result<T, sqlx::Error> {
+        if let Some(reason) = self.server.outage_reason() {
+            return Err(io_error(ErrorKind::NotConnected, &reason));
+        }
+        let mut generation = self.generation.clone();
+        let result = tokio::select! {
+            biased;
+            result = statement => result,
+            _ = generation.changed() => {
+                Err(io_error(ErrorKind::ConnectionAborted, "the connection pool was replaced"))
+            }
+        };
+        if result.as_ref().is_err_and(is_auth_failure) {
+            self.server.inner.auth_failed.store(true, Ordering::Relaxed);
+        }
+        if result.as_ref().is_err_and(is_connection_lost) {
+            // Connections usually fail together, so make later callers ping theirs first.
+            let mut last = self.server.inner.last_disconnect.lock();
+            *last = Some(Instant::now());
+        }
+        result
+    }
+
+    /// Begins a transaction in a separate task, for cancellation safety. If the future were dropped
+    /// after sending `BEGIN`, the connection would return to the pool inside a transaction, and the
+    /// next user's writes would be rolled back a minute later.
+    pub(crate) async fn begin(
+        &self,
+        sql: &'static str,
+    ) -> std::result::Result<Transaction<'static, Postgres>, sqlx::Error> {
+        let started = async {
+            let pool = self.pool.clone();
+            let task =
+                self.server.inner.begin_tasks.spawn(async move { pool.begin_with(sql).await });
+            task.await.unwrap_or_else(|join_error| Err(sqlx::Error::Io(join_error.into())))
+        };
+        self.run(started).await
+    }
+}
+
+fn io_error(kind: ErrorKind, reason: &str) -> sqlx::Error {
+    sqlx::Error::Io(std::io::Error::new(kind, reason))
+}
+
+/// Whether the server rejected the role or its password.
+pub(crate) fn is_auth_failure(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
+    code.is_some_and(|code| code.starts_with("28"))
+}
+
+/// Whether the connection was lost during a statement; another connection may still work. Excludes
+/// statements that were never sent because the database is known to be down.
+pub(crate) fn is_connection_lost(error: &sqlx::Error) -> bool {
+    match error {
+        sqlx::Error::Io(error) => error.kind() != ErrorKind::NotConnected,
+        // A server that is shutting down closes new connections, and sqlx reports the end of the
+        // stream as a 0x00 response. A server that cannot fork a backend sends an error at the same
+        // point.
+        sqlx::Error::Protocol(message) => message.contains("response from SSLRequest"),
+        // An administrator terminated the session, or the server went down.
+        sqlx::Error::Database(error) => matches!(error.code().as_deref(), Some("57P01" | "57P02")),
+        _ => false,
+    }
+}
+
+/// Creates a pool that connects lazily.
+fn create_pool(options: &PgConnectOptions, last_disconnect: &LastDisconnect) -> PgPool {
+    let last_disconnect = Arc::clone(last_disconnect);
+    PgPoolOptions::new()
+        .max_connections(MAX_CONNECTIONS)
+        .acquire_timeout(CONNECTION_TIMEOUT)
+        .idle_timeout(Duration::from_mins(5))
+        .test_before_acquire(false)
+        // Disable JIT. These statements take milliseconds, but high row estimates would add half a
+        // second of compilation.
+        .after_connect(|connection, _| {
+            Box::pin(async move {
+                let sql =
+                    "/* postgres::session, postgres */ SELECT set_config('jit', 'off', false)";
+                sqlx::query(sql).execute(&mut *connection).await?;
+                crate::engine::timeouts::limit_postgres(connection).await
+            })
+        })
+        .before_acquire(move |connection, meta| {
+            let last = *last_disconnect.lock();
+            let max_idle = last.map_or(PING_AFTER_IDLE, |at| PING_AFTER_IDLE.min(at.elapsed()));
+            Box::pin(async move {
+                if meta.idle_for > max_idle {
+                    connection.ping().await?;
+                }
+                Ok(true)
+            })
+        })
+        .connect_lazy_with(options.clone())
+}
+
+/// Returns the index of the first writable server, or else of the first reachable one.
+async fn select_address(addresses: &[PgConnectOptions]) -> Result<usize> {
+    let mut first_reachable = None;
+    let mut last_error = sqlx::Error::PoolTimedOut;
+    for (index, options) in addresses.iter().enumerate() {
+        let probe = async {
+            let mut connection = options.connect().await?;
+            let read_only = crate::engine::pool_monitor::is_read_only(&mut connection).await?;
+            connection.close().await?;
+            Ok(read_only)
+        };
+        match tokio::time::timeout(CONNECTION_TIMEOUT, probe)
+            .await
+            .unwrap_or(Err(sqlx::Error::PoolTimedOut))
+        {
+            Ok(false) => return Ok(index),
+            Ok(true) => first_reachable = first_reachable.or(Some(index)),
+            Err(error) => last_error = error,
+        }
+    }
+    first_reachable.ok_or(last_error).sql_context("connecting to PostgreSQL")
+}
+
+const SET_MARKER: &str = "/* pooler::set, postgres */ SET trued.probe = 'on'";
+const READ_MARKER: &str = r"/* pooler::read, postgres */
+    SELECT COALESCE(current_setting('trued.probe', true), '')";
+const MARKER: &str = "on";
+const PIN_SESSION: &str = "/* pooler::begin, postgres */ BEGIN";
+const UNPIN_SESSION: &str = "/* pooler::end, postgres */ ROLLBACK";
+
+/// Fails if the connection goes through a pooler in transaction mode.
+///
+/// Such a pooler breaks prepared statements intermittently, so it is rejected at startup. The check
+/// works with any pooler: one client sets a session variable, and both it and a second client,
+/// which pins a server session, read it back.
+pub(crate) async fn reject_transaction_pooler(options: &PgConnectOptions) -> Result<()> {
+    let shared = shares_sessions(options).await.sql_context("checking for a connection pooler")?;
+    if shared {
+        return Err(DatabaseError::Rejected(
+            "the database URL points to a pooler in transaction mode (pgbouncer's pool_mode = \
+             transaction); use session mode or connect directly to PostgreSQL (each process uses \
+             at most 20 connections)"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// Uses only simple queries, because prepared statements may not work. After the first client sets
+/// the marker, the second pins a server session with a transaction. If sessions are shared, either
+/// the second client sees the marker or the first no longer does.
+async fn shares_sessions(options: &PgConnectOptions) -> std::result::Result<bool, sqlx::Error> {
+    let mut first = options.connect().await?;
+    let mut second = options.connect().await?;
+    sqlx::raw_sql(SET_MARKER).execute(&mut first).await?;
+    sqlx::raw_sql(PIN_SESSION).execute(&mut second).await?;
+    let seen_by_second = has_marker(&mut second).await?;
+    let seen_by_first = has_marker(&mut first).await?;
+    sqlx::raw_sql(UNPIN_SESSION).execute(&mut second).await?;
+    let _ = first.close().await;
+    let _ = second.close().await;
+    Ok(seen_by_second || !seen_by_first)
+}
+
+async fn has_marker(connection: &mut PgConnection) -> std::result::Result<bool, sqlx::Error> {
+    use sqlx::{Executor as _, Row as _};
+    let row = connection.fetch_one(sqlx::raw_sql(READ_MARKER)).await?;
+    Ok(row.try_get::<&str, _>(0)? == MARKER)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{postgres, terminate_sessions};
+    use futures::FutureExt as _;
+
+    // Simulates an administrator terminating all sessions before the monitor's next probe.
+    #[tokio::test]
+    async fn one_lost_connection_triggers_ping_of_others() {
+        let Some(scratch) = postgres().await else { return };
+        terminate_sessions(&scratch).await;
+        if let Err(error) = scratch.database().now().await {
+            assert!(error.is_connection_lost(), "{error:?}");
+        }
+        scratch.database().now().await.unwrap();
+        scratch.close().await;
+    }
+
+    // During an outage, the monitor updates the health state every second while all other tasks
+    // read it.
+    #[tokio::test]
+    async fn health_readers_and_writer_do_not_deadlock() {
+        const ITERATIONS: usize = 20_000;
+        let Some(scratch) = postgres().await else { return };
+        let server = PostgresBackend::open(scratch.url()).await.unwrap();
+        let down = ProbeOutcome::Down("connection refused".to_owned());
+        server.record_probe(&down, |_| ());
+        let pool_handle = server.pool_handle();
+        let monitor = server.clone();
+        let writer = std::thread::spawn(move || {
+            for _ in 0..ITERATIONS {
+                monitor.record_probe(&down, |_| ());
+            }
+        });
+        let reader = std::thread::spawn(move || {
+            for _ in 0..ITERATIONS {
+                let result = pool_handle.run(async { Ok(()) }).now_or_never();
+                assert!(
+                    result.is_some_and(|result| result.is_err()),
+                    "statements should fail fast while the database is down"
+                );
+            }
+        });
+        let until = Instant::now() + Duration::from_secs(20);
+        while !writer.is_finished() || !reader.is_finished() {
+            assert!(Instant::now() < until, "health reader and writer deadlocked");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        writer.join().unwrap();
+        reader.join().unwrap();
+        server.close().await;
+        scratch.close().await;
+    }
+}

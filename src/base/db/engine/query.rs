@@ -1,0 +1,252 @@
+//! Runs one statement on either engine.
+//!
+//! [`Database::read`], [`Database::write`] and [`Tx::query`] choose the engine and the connection.
+//! Only binding and decoding are generic. The drivers' large futures are compiled once, here.
+
+use futures::future::BoxFuture;
+use sqlx::postgres::PgRow;
+use sqlx::sqlite::SqliteRow;
+use sqlx::{Encode, Executor, FromRow, IntoArguments, Pool, Postgres, SqlSafeStr, Sqlite, Type};
+
+use crate::engine::postgres::PoolHandle;
+use crate::engine::transaction::Tx;
+use crate::{Database, Pools};
+
+/// A value that both engines accept as a parameter.
+pub trait Parameter<'v>:
+    Encode<'v, Sqlite> + Type<Sqlite> + Encode<'v, Postgres> + Type<Postgres>
+{
+}
+
+impl<'v, T> Parameter<'v> for T where
+    T: Encode<'v, Sqlite> + Type<Sqlite> + Encode<'v, Postgres> + Type<Postgres>
+{
+}
+
+/// A struct or tuple that can be decoded from a row of either engine.
+pub trait Row: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, PgRow> {}
+
+impl<T> Row for T where T: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, PgRow> {}
+
+/// A statement with its parameters and the connection that will run it.
+#[must_use = "a query does nothing until it is executed or fetched"]
+pub struct Query<'c>(Target<'c>);
+
+enum Target<'c> {
+    Sqlite(Statement<'c, Sqlite>),
+    /// The handle fails the statement if the server is down or the pool is replaced.
+    Postgres(Statement<'c, Postgres>, PoolHandle),
+}
+
+impl Database {
+    /// Starts a read-only statement. On SQLite, it does not wait for the writer.
+    pub(crate) fn read(&self, sql: impl SqlSafeStr) -> Query<'static> {
+        match self.pools() {
+            Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.read.clone())),
+            Pools::Postgres(_) => self.write(sql),
+        }
+    }
+
+    /// Starts a write that commits on its own. It does not write the handle's audit entries.
+    pub(crate) fn write(&self, sql: impl SqlSafeStr) -> Query<'static> {
+        match self.pools() {
+            Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.write.clone())),
+            Pools::Postgres(server) => {
+                let handle = server.pool_handle();
+                Query::postgres(sql, Connection::Pooled(handle.pool().clone()), handle)
+            }
+        }
+    }
+}
+
+impl Tx {
+    /// Starts a statement in this transaction.
+    pub(crate) fn query(&mut self, sql: impl SqlSafeStr) -> Query<'_> {
+        match self {
+            Self::Sqlite(transaction) => Query::sqlite(sql, Connection::Held(&mut **transaction)),
+            Self::Dedicated(connection) => Query::sqlite(sql, Connection::Held(connection)),
+            Self::Postgres(transaction, handle) => {
+                Query::postgres(sql, Connection::Held(&mut **transaction), handle.clone())
+            }
+        }
+    }
+}
+
+impl<'c> Query<'c> {
+    fn sqlite(sql: impl SqlSafeStr, connection: Connection<'c, Sqlite>) -> Self {
+        Self(Target::Sqlite(Statement { query: sqlx::query(sql), connection }))
+    }
+
+    fn postgres(
+        sql: impl SqlSafeStr,
+        connection: Connection<'c, Postgres>,
+        handle: PoolHandle,
+    ) -> Self {
+        Self(Target::Postgres(Statement { query: sqlx::query(sql), connection }, handle))
+    }
+
+    /// Binds the next parameter, starting with `$1`.
+    pub fn bind<'v>(self, value: impl Parameter<'v>) -> Self {
+        Self(match self.0 {
+            Target::Sqlite(statement) => Target::Sqlite(statement.bind(value)),
+            Target::Postgres(statement, handle) => Target::Postgres(statement.bind(value), handle),
+        })
+    }
+
+    /// Plans the statement on every run instead of keeping it prepared on the connection. A kept
+    /// plan would be wrong for a temporary table whose size varies.
+    pub fn uncached(self) -> Self {
+        Self(match self.0 {
+            Target::Sqlite(statement) => Target::Sqlite(statement.uncached()),
+            Target::Postgres(statement, handle) => Target::Postgres(statement.uncached(), handle),
+        })
+    }
+
+    /// Runs the statement and returns the number of rows that it changed.
+    pub fn execute(self) -> BoxFuture<'c, sqlx::Result<u64>> {
+        Box::pin(async move {
+            Ok(match self.0 {
+                Target::Sqlite(statement) => statement.execute().await?.rows_affected(),
+                Target::Postgres(statement, handle) => {
+                    handle.run(statement.execute()).await?.rows_affected()
+                }
+            })
+        })
+    }
+
+    /// Returns all rows. The statement must bound their number.
+    pub fn fetch_all<T: Row>(self) -> impl Future<Output = sqlx::Result<Vec<T>>> + Send {
+        let rows = self.fetch(Fetch::All);
+        async move { rows.await?.decode() }
+    }
+
+    /// Returns the first row, if there is one.
+    pub fn fetch_optional<T: Row>(self) -> impl Future<Output = sqlx::Result<Option<T>>> + Send {
+        let rows = self.fetch(Fetch::First);
+        async move { Ok(rows.await?.decode()?.pop()) }
+    }
+
+    /// Returns the first row, or [`sqlx::Error::RowNotFound`].
+    pub fn fetch_one<T: Row>(self) -> impl Future<Output = sqlx::Result<T>> + Send {
+        let row = self.fetch_optional();
+        async move { row.await?.ok_or(sqlx::Error::RowNotFound) }
+    }
+
+    /// Returns the first column of all rows.
+    pub fn scalars<T>(self) -> impl Future<Output = sqlx::Result<Vec<T>>> + Send
+    where
+        (T,): Row,
+    {
+        let rows = self.fetch_all::<(T,)>();
+        async move { Ok(rows.await?.into_iter().map(|(value,)| value).collect()) }
+    }
+
+    /// Returns the first column of the first row, if there is a row.
+    pub fn optional_scalar<T>(self) -> impl Future<Output = sqlx::Result<Option<T>>> + Send
+    where
+        (T,): Row,
+    {
+        let row = self.fetch_optional::<(T,)>();
+        async move { Ok(row.await?.map(|(value,)| value)) }
+    }
+
+    /// Returns the first column of the first row, or [`sqlx::Error::RowNotFound`].
+    pub fn scalar<T>(self) -> impl Future<Output = sqlx::Result<T>> + Send
+    where
+        (T,): Row,
+    {
+        let row = self.fetch_one::<(T,)>();
+        async move { Ok(row.await?.0) }
+    }
+
+    fn fetch(self, fetch: Fetch) -> BoxFuture<'c, sqlx::Result<Rows>> {
+        Box::pin(async move {
+            match self.0 {
+                Target::Sqlite(statement) => statement.fetch(fetch).await.map(Rows::Sqlite),
+                Target::Postgres(statement, handle) => {
+                    handle.run(Box::pin(statement.fetch(fetch))).await.map(Rows::Postgres)
+                }
+            }
+        })
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Fetch {
+    First,
+    All,
+}
+
+enum Rows {
+    Sqlite(Vec<SqliteRow>),
+    Postgres(Vec<PgRow>),
+}
+
+impl Rows {
+    /// Frees each row as it is decoded, so that a large result is not held twice.
+    fn decode<T: Row>(self) -> sqlx::Result<Vec<T>> {
+        let mut decoded = Vec::new();
+        match self {
+            Self::Sqlite(rows) => {
+                for row in rows {
+                    decoded.push(T::from_row(&row)?);
+                }
+            }
+            Self::Postgres(rows) => {
+                for row in rows {
+                    decoded.push(T::from_row(&row)?);
+                }
+            }
+        }
+        Ok(decoded)
+    }
+}
+
+enum Connection<'c, DB: sqlx::Database> {
+    /// Any connection of this pool.
+    Pooled(Pool<DB>),
+    /// The connection of an open transaction.
+    Held(&'c mut DB::Connection),
+}
+
+struct Statement<'c, DB: sqlx::Database> {
+    query: sqlx::query::Query<'static, DB, DB::Arguments>,
+    connection: Connection<'c, DB>,
+}
+
+impl<DB> Statement<'_, DB>
+where
+    DB: sqlx::Database + sqlx::database::HasStatementCache,
+    DB::Arguments: IntoArguments<DB>,
+    for<'e> &'e mut DB::Connection: Executor<'e, Database = DB>,
+{
+    fn bind<'v>(self, value: impl Encode<'v, DB> + Type<DB>) -> Self {
+        Self { query: self.query.bind(value), ..self }
+    }
+
+    fn uncached(self) -> Self {
+        Self { query: self.query.persistent(false), ..self }
+    }
+
+    async fn execute(self) -> sqlx::Result<DB::QueryResult> {
+        match self.connection {
+            Connection::Pooled(pool) => self.query.execute(&pool).await,
+            Connection::Held(connection) => self.query.execute(connection).await,
+        }
+    }
+
+    async fn fetch(self, fetch: Fetch) -> sqlx::Result<Vec<DB::Row>> {
+        let mut pooled;
+        let connection = match self.connection {
+            Connection::Pooled(pool) => {
+                pooled = pool.acquire().await?;
+                &mut *pooled
+            }
+            Connection::Held(connection) => connection,
+        };
+        match fetch {
+            Fetch::First => Ok(Vec::from_iter(self.query.fetch_optional(connection).await?)),
+            Fetch::All => self.query.fetch_all(connection).await,
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! Schema version checks and migrations.
+//!
+//! Both engines use the same migration numbers. Migrations are embedded in the binary, so they
+//! always match it.
+
+use sqlx::migrate::{MigrateError, Migrator};
+
+use crate::engine::timeouts;
+use crate::{Database, DatabaseError, Engine, Pools, Result, SchemaState, SqlContext};
+
+mod migrations;
+mod online;
+
+pub(crate) use migrations::migrator;
+
+/// Version of the baseline migration. Lower versions belong to the pre-release schema, which has no
+/// upgrade path.
+const BASELINE_VERSION: i64 = 100;
+
+/// Compares the schema with this binary's migrations. Fails on a pre-release schema.
+pub(crate) async fn state(db: &Database) -> Result<SchemaState> {
+    Ok(compare(migrator(db.engine()), &applied_migrations(db).await?))
+}
+
+/// Returns whether any migration was applied.
+pub(crate) async fn exists(db: &Database) -> Result<bool> {
+    Ok(!applied_migrations(db).await?.is_empty())
+}
+
+/// Applies pending migrations and returns their number.
+pub(crate) async fn migrate(db: &Database) -> Result<usize> {
+    migrate_with(db, migrator(db.engine())).await
+}
+
+/// Applies the pending migrations of `migrator` and returns their number.
+pub(crate) async fn migrate_with(db: &Database, migrator: &Migrator) -> Result<usize> {
+    let missing = match compare(migrator, &applied_migrations(db).await?) {
+        SchemaState::Current => 0,
+        SchemaState::Incompatible { found, known } | SchemaState::Ahead { found, known } => {
+            return Err(newer_schema_error(found, known));
+        }
+        SchemaState::Behind(missing) => missing,
+    };
+    match db.pools() {
+        Pools::Sqlite(_) if missing == 0 => {}
+        // sqlx takes no migration lock on SQLite, so one enclosing transaction serves as the lock.
+        Pools::Sqlite(pools) => {
+            let context = "migrating the database file";
+            let mut transaction =
+                pools.write.begin_with("BEGIN IMMEDIATE").await.sql_context(context)?;
+            timeouts::limit_sqlite(&mut transaction, timeouts::BULK).await.sql_context(context)?;
+            migrator.run_direct(None, &mut *transaction, false).await.map_err(map_migrate_error)?;
+            transaction.commit().await.sql_context(context)?;
+        }
+        Pools::Postgres(server) => online::migrate(server, migrator, missing > 0).await?,
+    }
+    Ok(missing)
+}
+
+/// Name prefix of migrations that remove something older versions need. All other migrations are
+/// additive. Expand, migrate and contract steps ship in separate releases.
+const CONTRACT_PREFIX: &str = "contract";
+
+/// Returns the version and name of each applied migration. Empty if the migrations table does not
+/// exist. Fails on a pre-release schema, so that no caller reads or migrates one.
+async fn applied_migrations(db: &Database) -> Result<Vec<(i64, String)>> {
+    let sql = db.engine().sql(
+        r"/* schema::exists, sqlite */
+          SELECT count(*)
+            FROM sqlite_master
+           WHERE name = '_sqlx_migrations'",
+        r"/* schema::exists, postgres */
+          SELECT count(*)
+            FROM pg_catalog.pg_class
+           WHERE oid = to_regclass('_sqlx_migrations')",
+    );
+    let context = "reading applied migrations";
+    let exists: i64 = db.read(sql).scalar().await.sql_context(context)?;
+    if exists == 0 {
+        return Ok(Vec::new());
+    }
+    let applied: Vec<(i64, String)> = db
+        .read(
+            r"/* schema::applied */
+              SELECT version, description
+                FROM _sqlx_migrations
+               ORDER BY version",
+        )
+        .fetch_all()
+        .await
+        .sql_context(context)?;
+    if applied.iter().any(|(version, _)| *version < BASELINE_VERSION) {
+        return Err(DatabaseError::SchemaVersion(
+            "the database has a pre-release schema that cannot be upgraded; rebuild it from the \
+             fileservers' disks: run `trued migrate` on a new database, then `trued inventory \
+             import`"
+                .to_owned(),
+        ));
+    }
+    Ok(applied)
+}
+
+fn compare(migrator: &Migrator, applied: &[(i64, String)]) -> SchemaState {
+    let ours: Vec<i64> = migrator.iter().map(|migration| migration.version).collect();
+    let known = ours.iter().copied().max().unwrap_or_default();
+    let newer: Vec<_> = applied.iter().filter(|(version, _)| !ours.contains(version)).collect();
+    let found = newer.iter().map(|(version, _)| *version).max();
+    let is_contracted = newer.iter().any(|(_, name)| name.starts_with(CONTRACT_PREFIX));
+    let is_applied = |wanted: i64| applied.iter().any(|(version, _)| *version == wanted);
+    let missing = ours.iter().filter(|version| !is_applied(**version)).count();
+    match found {
+        Some(found) if is_contracted => SchemaState::Incompatible { found, known },
+        _ if missing > 0 => SchemaState::Behind(missing),
+        Some(found) => SchemaState::Ahead { found, known },
+        None => SchemaState::Current,
+    }
+}
+
+fn newer_schema_error(found: i64, known: i64) -> DatabaseError {
+    DatabaseError::SchemaVersion(format!(
+        "the database was migrated by a newer trued (migration {found}; this version supports \
+         {known}); upgrade trued"
+    ))
+}
+
+fn map_migrate_error(error: MigrateError) -> DatabaseError {
+    match error {
+        MigrateError::VersionMissing(found) => newer_schema_error(
+            found,
+            migrator(Engine::Sqlite).iter().map(|known| known.version).max().unwrap_or_default(),
+        ),
+        MigrateError::VersionMismatch(version) => DatabaseError::SchemaVersion(format!(
+            "migration {version} in the database differs from the one in this binary; they come \
+             from different builds"
+        )),
+        MigrateError::Execute(source) | MigrateError::ExecuteMigration(source, _) => {
+            DatabaseError::Sql { context: "migrating the database", source }
+        }
+        other => DatabaseError::SchemaVersion(format!("migrating the database: {other}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn newer_schema_is_compatible_until_contract_migration() {
+        let known = migrator(Engine::Sqlite);
+        assert_eq!(compare(known, &[]), SchemaState::Behind(known.iter().count()));
+        let mut applied: Vec<_> = known
+            .iter()
+            .map(|migration| (migration.version, migration.description.to_string()))
+            .collect();
+        assert_eq!(compare(known, &applied), SchemaState::Current);
+        applied.push((9000, "expand limits".into()));
+        assert!(matches!(compare(known, &applied), SchemaState::Ahead { found: 9000, .. }));
+        applied.push((9001, "contract limits".into()));
+        assert!(matches!(compare(known, &applied), SchemaState::Incompatible { found: 9001, .. }));
+    }
+}

@@ -1,0 +1,189 @@
+//! Transactions on either engine.
+//!
+//! On SQLite, a transaction takes the write lock up front (`BEGIN IMMEDIATE`), so it cannot fail
+//! midway because another process wrote first. On PostgreSQL, it runs at read committed with a lock
+//! timeout, and the server aborts it if the client stalls.
+
+use std::time::Duration;
+
+use sqlx::sqlite::SqliteConnection;
+use sqlx::{Connection, Postgres, Sqlite, Transaction};
+
+use crate::engine::postgres::{PoolHandle, PostgresBackend};
+use crate::engine::sqlite::SqliteBackend;
+use crate::engine::timeouts;
+use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext};
+
+/// Maximum number of attempts for a transaction that conflicts with another.
+const MAX_ATTEMPTS: u32 = 5;
+
+/// Begins a PostgreSQL transaction and sets its lock and idle timeouts in one round trip.
+const BEGIN: &str = r"BEGIN /* transaction::begin */;
+    SET LOCAL lock_timeout = '10s';
+    SET LOCAL idle_in_transaction_session_timeout = '60s'";
+const BEGIN_NON_DURABLE: &str = r"BEGIN /* transaction::begin_non_durable */;
+    SET LOCAL lock_timeout = '10s';
+    SET LOCAL idle_in_transaction_session_timeout = '60s';
+    SET LOCAL synchronous_commit = off";
+/// Uses a long idle timeout, because rows arrive as slowly as the goal produces them. The
+/// transaction blocks no other until [`Tx::start_writing`].
+const BEGIN_STAGING: &str = r"BEGIN /* transaction::begin_staging */;
+    SET LOCAL lock_timeout = '10s';
+    SET LOCAL idle_in_transaction_session_timeout = '15min'";
+/// Commits and chains a new transaction with the same timeouts as after [`Tx::start_writing`].
+const COMMIT_AND_CHAIN: &str = r"COMMIT /* transaction::commit_and_chain */ AND CHAIN;
+    SET LOCAL lock_timeout = '10s';
+    SET LOCAL idle_in_transaction_session_timeout = '15s'";
+
+/// A read-write transaction. Rolls back when dropped.
+#[derive(Debug)]
+pub(crate) enum Tx {
+    Sqlite(Transaction<'static, Sqlite>),
+    /// A dedicated SQLite connection outside the pools; see [`Tx::begin_staging`].
+    Dedicated(SqliteConnection),
+    Postgres(Transaction<'static, Postgres>, PoolHandle),
+}
+
+/// Runs `transaction` again, a few times, if it was rolled back because of a conflict.
+pub(crate) async fn retry_conflicts<T, F>(mut transaction: impl FnMut() -> F) -> Result<T>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut attempts = 0;
+    loop {
+        match transaction().await {
+            Err(error) if should_retry(&error, &mut attempts).await => {}
+            result => return result,
+        }
+    }
+}
+
+/// Returns whether to retry, after sleeping for the backoff.
+async fn should_retry(error: &DatabaseError, attempts: &mut u32) -> bool {
+    *attempts += 1;
+    if !error.is_conflict() || *attempts >= MAX_ATTEMPTS {
+        return false;
+    }
+    tokio::time::sleep(Duration::from_millis(10 << *attempts)).await;
+    true
+}
+
+impl Tx {
+    /// Begins a transaction and writes the handle's pending audit entries in it, so that they
+    /// commit atomically with the change.
+    pub(crate) async fn begin(db: &Database) -> Result<Self> {
+        let mut tx = match db.pools() {
+            Pools::Sqlite(pools) => Self::begin_sqlite(pools, "BEGIN IMMEDIATE").await?,
+            Pools::Postgres(server) => Self::begin_postgres(server, BEGIN).await?,
+        };
+        for entry in db.audit_entries() {
+            // Boxed to keep the future small; most transactions have no audit entry.
+            Box::pin(entry.insert(&mut tx)).await?;
+        }
+        Ok(tx)
+    }
+
+    /// Begins a transaction whose commit does not wait for the disk. A crash of the database host
+    /// within about a second may lose it and all later transactions. Use it only for data that can
+    /// be recomputed and has no effects outside the database.
+    pub(crate) async fn begin_non_durable(db: &Database) -> Result<Self> {
+        match db.pools() {
+            // The pool restores `synchronous = FULL` for the next user; see
+            // [`SqliteBackend::open`].
+            Pools::Sqlite(pools) => {
+                Self::begin_sqlite(pools, "PRAGMA synchronous = NORMAL; BEGIN IMMEDIATE").await
+            }
+            Pools::Postgres(server) => Self::begin_postgres(server, BEGIN_NON_DURABLE).await,
+        }
+    }
+
+    /// Begins a transaction that collects rows in a temporary table and writes shared tables only
+    /// after [`Tx::start_writing`]. On SQLite it uses a dedicated connection and takes no lock
+    /// until then.
+    pub(crate) async fn begin_staging(db: &Database) -> Result<Self> {
+        match db.pools() {
+            Pools::Sqlite(pools) => pools
+                .connect()
+                .await
+                .sql_context("opening a dedicated database connection")
+                .map(Self::Dedicated),
+            Pools::Postgres(server) => Self::begin_postgres(server, BEGIN_STAGING).await,
+        }
+    }
+
+    async fn begin_sqlite(file: &SqliteBackend, begin: &'static str) -> Result<Self> {
+        let try_begin =
+            || async { file.write.begin_with(begin).await.sql_context("beginning a transaction") };
+        retry_conflicts(try_begin).await.map(Self::Sqlite)
+    }
+
+    async fn begin_postgres(server: &PostgresBackend, begin: &'static str) -> Result<Self> {
+        let handle = server.pool_handle();
+        let transaction = handle.begin(begin).await.sql_context("beginning a transaction")?;
+        Ok(Self::Postgres(transaction, handle))
+    }
+
+    /// Starts the write phase, whose locks block other writers. Takes the write lock on a dedicated
+    /// SQLite connection, or shortens the idle timeout on PostgreSQL.
+    pub(crate) async fn start_writing(&mut self) -> Result<()> {
+        let context = "starting a transaction's write phase";
+        match self {
+            Self::Sqlite(_) => Ok(()),
+            Self::Dedicated(connection) => {
+                timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.sql_context(context)?;
+                let mut attempts = 0;
+                loop {
+                    match self.query("BEGIN IMMEDIATE").execute().await.sql_context(context) {
+                        Err(error) if should_retry(&error, &mut attempts).await => {}
+                        result => return result.map(drop),
+                    }
+                }
+            }
+            Self::Postgres(..) => {
+                let sql = r"/* transaction::start_writing, postgres */
+                    SELECT set_config('idle_in_transaction_session_timeout', '15s', true)";
+                self.query(sql).execute().await.sql_context(context)?;
+                Ok(())
+            }
+        }
+    }
+
+    pub(crate) const fn engine(&self) -> Engine {
+        match self {
+            Self::Sqlite(_) | Self::Dedicated(_) => Engine::Sqlite,
+            Self::Postgres(..) => Engine::Postgres,
+        }
+    }
+
+    /// Runs a `SAVEPOINT` or `ROLLBACK TO SAVEPOINT` statement. Does nothing on SQLite, where the
+    /// write lock rules out conflicts.
+    pub(crate) async fn savepoint(&mut self, sql: &'static str) -> Result<()> {
+        if self.engine() == Engine::Postgres {
+            self.query(sql).execute().await.sql_context("executing a savepoint statement")?;
+        }
+        Ok(())
+    }
+
+    /// On PostgreSQL, commits and starts a new transaction that keeps the temporary tables. Does
+    /// nothing on SQLite, where no other writer could run meanwhile.
+    pub(crate) async fn commit_and_chain(&mut self) -> Result<()> {
+        let Self::Postgres(transaction, handle) = self else { return Ok(()) };
+        let commit = sqlx::Executor::execute(&mut **transaction, COMMIT_AND_CHAIN);
+        handle.run(commit).await.sql_context("committing a transaction")?;
+        Ok(())
+    }
+
+    pub(crate) async fn commit(self) -> Result<()> {
+        let context = "committing a transaction";
+        match self {
+            Self::Sqlite(transaction) => transaction.commit().await.sql_context(context),
+            Self::Dedicated(mut connection) => {
+                sqlx::query("COMMIT").execute(&mut connection).await.sql_context(context)?;
+                connection.close().await.sql_context(context)
+            }
+            Self::Postgres(transaction, handle) => {
+                handle.run(transaction.commit()).await.sql_context(context)
+            }
+        }
+    }
+}

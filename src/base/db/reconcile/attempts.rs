@@ -1,0 +1,680 @@
+//! Attempt lifecycle: enqueue, claim, renew and finish. Every transition is a compare-and-set on
+//! state and epoch.
+//!
+//! This file contains the dispatcher's and workers' operations on live attempts. See `completion`
+//! for how attempts end and how that affects their findings.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use sqlx::types::Json;
+use trued_model::attempt::{Attempt, AttemptState, Plan};
+use trued_model::finding::{Deferral, Finding};
+use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
+use trued_model::step::Step;
+use trued_model::{ByteSize, Millis, Timestamp};
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::values::{Ids, Strings};
+use crate::findings::{ActionContext, audit_and_commit};
+use crate::{Database, Result, SqlContext};
+use completion::{Ending, FindingTransition, archive, now};
+
+pub use completion::{
+    CleanupNeeded, cancel_obsolete, finish, has_lost_or_obsolete, preempt, reap_lost,
+};
+pub use write_lock::renew_write_lock;
+
+pub(crate) use completion::SucceededAttempt;
+
+mod completion;
+mod write_lock;
+
+/// Returns all queued and running attempts, including those with expired leases. The concurrency
+/// limits bound the result. Attempts with unknown steps are left to the newer version that created
+/// them.
+pub async fn live(db: &Database) -> Result<Vec<Attempt>> {
+    let sql = db.engine().sql(
+        r"/* attempts::live, sqlite */
+          SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                 plan, epoch, worker, lease_until, queued_at, started_at, progress
+            FROM attempts
+           WHERE step IN (SELECT value FROM json_each($1))
+           ORDER BY id",
+        r"/* attempts::live, postgres */
+          SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                 plan, epoch, worker, lease_until, queued_at, started_at, progress
+            FROM attempts
+           WHERE step = ANY($1)
+           ORDER BY id",
+    );
+    db.read(sql).bind(known_steps()).fetch_all().await.sql_context("reading live attempts")
+}
+
+/// Returns the repositories that live attempts are modifying on a fileserver, including attempts
+/// with unknown steps. Avoids reading plans, because every inventory comparison calls it (about 30
+/// times per second in a large fleet).
+pub async fn repositories_under_repair(
+    db: &Database,
+    fileserver: FileserverId,
+) -> Result<Vec<RepositoryId>> {
+    db.read(
+        r"/* attempts::repositories_under_repair */
+          SELECT repository_id
+            FROM attempts
+           WHERE destination_id = $1 AND repository_id IS NOT NULL",
+    )
+    .bind(fileserver)
+    .scalars()
+    .await
+    .sql_context("reading repositories under repair on a fileserver")
+}
+
+/// Names of the steps that this binary supports.
+fn known_steps() -> Strings {
+    Strings(Step::ALL.iter().map(|step| step.as_str().to_owned()).collect())
+}
+
+/// The attempts of one repair that were queued in one second.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct StartCount {
+    /// Seconds since the epoch.
+    pub second: i64,
+    pub repair: String,
+    pub count: i64,
+}
+
+/// Counts attempts queued since `since`, by second and repair, for the per-minute rate limit.
+pub async fn started_since(db: &Database, since: Timestamp) -> Result<Vec<StartCount>> {
+    db.read(
+        r"/* attempts::started_since */
+              SELECT queued_at / 1000 AS second, repair, count(*) AS count
+                FROM (SELECT queued_at, repair
+                        FROM attempts
+                       WHERE queued_at >= $1
+                       UNION ALL
+                      SELECT queued_at, repair
+                        FROM attempt_history
+                       WHERE queued_at >= $1) AS started
+               GROUP BY queued_at / 1000, repair
+               ORDER BY queued_at / 1000, repair",
+    )
+    .bind(since)
+    .fetch_all()
+    .await
+    .sql_context("counting started attempts")
+}
+
+/// JSON form of a plan, for the bulk insert.
+#[derive(serde::Serialize)]
+struct PlanRow<'a> {
+    finding_id: FindingId,
+    repository_id: Option<RepositoryId>,
+    step: &'static str,
+    plan: &'a Plan,
+    source_id: Option<FileserverId>,
+    destination_id: Option<FileserverId>,
+    bytes: ByteSize,
+    optional: bool,
+}
+
+impl<'a> From<&'a (Finding, Plan)> for PlanRow<'a> {
+    fn from((finding, plan): &'a (Finding, Plan)) -> Self {
+        Self {
+            finding_id: finding.id,
+            repository_id: plan.repository_id,
+            step: plan.step.as_str(),
+            plan,
+            source_id: plan.source_id,
+            destination_id: plan.destination_id,
+            bytes: plan.bytes,
+            optional: plan.step.is_optional(finding.priority),
+        }
+    }
+}
+
+/// Queues an attempt for each plan and marks its finding as running, in one transaction. Skips
+/// findings that are no longer ready and subjects that already have an attempt. Returns the new
+/// attempts with their findings.
+pub async fn enqueue(
+    db: &Database,
+    planned: &[(Finding, Plan)],
+) -> Result<Vec<(AttemptId, FindingId)>> {
+    if planned.is_empty() {
+        return Ok(Vec::new());
+    }
+    let rows: Vec<PlanRow<'_>> = planned.iter().map(PlanRow::from).collect();
+    retry_conflicts(|| try_enqueue(db, &rows)).await
+}
+
+async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(AttemptId, FindingId)>> {
+    let context = "admitting attempts";
+    // An asynchronous commit is safe: an attempt has no external effect until it is claimed, and
+    // the claim's commit also flushes this one.
+    let mut tx = Tx::begin_non_durable(db).await?;
+    let findings = Ids(rows.iter().map(|row| row.finding_id.0).collect());
+    let ready = lock_ready(&mut tx, &findings).await?;
+    let sql = tx.engine().sql(
+        r"/* attempts::enqueue, sqlite */
+          INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
+                                state, priority_class, priority, optional, plan, source_id,
+                                destination_id, bytes, queued_at)
+          SELECT f.id, f.goal, f.subject, a.value->>'repository_id', f.repair, a.value->>'step',
+                 1 + COALESCE((SELECT max(h.number)
+                                 FROM attempt_history h
+                                WHERE h.finding_id = f.id),
+                              0),
+                 'queued', f.priority_class, f.priority, a.value->>'optional', a.value->'plan',
+                 a.value->>'source_id', a.value->>'destination_id', a.value->>'bytes',
+                 (SELECT now FROM clock)
+            FROM json_each($1) AS a
+            JOIN findings f ON f.id = a.value->>'finding_id'
+           WHERE f.repair IS NOT NULL AND f.id IN (SELECT value FROM json_each($2))
+           ORDER BY a.key
+              ON CONFLICT DO NOTHING
+          RETURNING id, finding_id",
+        r"/* attempts::enqueue, postgres */
+          INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
+                                state, priority_class, priority, optional, plan, source_id,
+                                destination_id, bytes, queued_at)
+          SELECT f.id, f.goal, f.subject, a.repository_id, f.repair, a.step,
+                 1 + COALESCE((SELECT max(h.number)
+                                 FROM attempt_history h
+                                WHERE h.finding_id = f.id),
+                              0),
+                 'queued', f.priority_class, f.priority, a.optional, a.plan, a.source_id,
+                 a.destination_id, a.bytes, (SELECT now FROM clock)
+            FROM ROWS FROM (jsonb_to_recordset($1) AS (
+                     finding_id BIGINT, repository_id BIGINT, step TEXT, optional BOOLEAN,
+                     plan JSONB, source_id BIGINT, destination_id BIGINT, bytes BIGINT))
+                 WITH ORDINALITY AS a (finding_id, repository_id, step, optional, plan, source_id,
+                                       destination_id, bytes, place)
+            JOIN findings f ON f.id = a.finding_id
+           WHERE f.repair IS NOT NULL AND f.id = ANY($2)
+           ORDER BY a.place
+              ON CONFLICT DO NOTHING
+          RETURNING id, finding_id",
+    );
+    let created: Vec<(AttemptId, FindingId)> =
+        tx.query(sql).bind(Json(rows)).bind(&ready).fetch_all().await.sql_context(context)?;
+    let running = Ids(created.iter().map(|(_, finding)| finding.0).collect());
+    let sql = tx.engine().sql(
+        r"/* attempts::start_findings, sqlite */
+          UPDATE findings
+             SET state = 'running', deferral = NULL
+           WHERE id IN (SELECT value FROM json_each($1))",
+        r"/* attempts::start_findings, postgres */
+          UPDATE findings
+             SET state = 'running', deferral = NULL
+           WHERE id = ANY($1)",
+    );
+    tx.query(sql).bind(&running).execute().await.sql_context(context)?;
+    tx.commit().await?;
+    Ok(created)
+}
+
+/// Locks and returns those of the given findings that are ready.
+async fn lock_ready(tx: &mut Tx, ids: &Ids) -> Result<Ids> {
+    let sql = tx.engine().sql(
+        r"/* attempts::lock_ready, sqlite */
+          SELECT id
+            FROM findings
+           WHERE id IN (SELECT value FROM json_each($1)) AND state = 'ready'",
+        // Forces a lookup by ID: the index of ready findings may be very large.
+        r"/* attempts::lock_ready, postgres */
+          SELECT id
+            FROM findings
+           WHERE id = ANY($1) AND state || '' = 'ready'
+           ORDER BY id
+             FOR UPDATE",
+    );
+    let ready = tx.query(sql).bind(ids).scalars().await.sql_context("locking ready findings")?;
+    Ok(Ids(ready))
+}
+
+/// Claims up to `limit` queued attempts whose step is in `steps`: due work before optional work,
+/// and then by priority. In one transaction, each gets a lease and its repository's incremented
+/// repair epoch. An attempt without a repository has its own epoch, incremented on each claim. An
+/// attempt whose repository no longer exists ends as stale instead.
+pub async fn claim(
+    db: &Database,
+    worker: &str,
+    limit: i64,
+    lease: Duration,
+    steps: &[&str],
+) -> Result<Vec<Attempt>> {
+    let steps = Strings(steps.iter().map(|&step| step.to_owned()).collect());
+    if !has_queued(db, &steps).await? {
+        return Ok(Vec::new());
+    }
+    retry_conflicts(|| try_claim(db, worker, limit, lease, &steps)).await
+}
+
+/// Read-only check that avoids a transaction and a write lock. Workers poll every few seconds, and
+/// the queue is usually empty.
+async fn has_queued(db: &Database, steps: &Strings) -> Result<bool> {
+    let sql = db.engine().sql(
+        r"/* attempts::has_queued, sqlite */
+          SELECT EXISTS (SELECT 1
+                           FROM attempts
+                          WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1)))",
+        // Fetches the first row by index. With `EXISTS`, a query planner that expects many matches
+        // scans past all finished attempts.
+        r"/* attempts::has_queued, postgres */
+          SELECT (SELECT id
+                    FROM attempts
+                   WHERE state = 'queued' AND step = ANY($1)
+                   ORDER BY optional, priority DESC, id
+                   LIMIT 1) IS NOT NULL",
+    );
+    db.read(sql).bind(steps).scalar().await.sql_context("checking for queued attempts")
+}
+
+async fn try_claim(
+    db: &Database,
+    worker: &str,
+    limit: i64,
+    lease: Duration,
+    steps: &Strings,
+) -> Result<Vec<Attempt>> {
+    let context = "claiming attempts";
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* attempts::choose, sqlite */
+          SELECT id, step
+            FROM attempts
+           WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1))
+           ORDER BY optional, priority DESC, id
+           LIMIT $2",
+        r"/* attempts::choose, postgres */
+          SELECT id, step
+            FROM attempts
+           WHERE state = 'queued' AND step = ANY($1)
+           ORDER BY optional, priority DESC, id
+           LIMIT $2
+             FOR UPDATE SKIP LOCKED",
+    );
+    let selected: Vec<(i64, String)> =
+        tx.query(sql).bind(steps).bind(limit).fetch_all().await.sql_context(context)?;
+    if selected.is_empty() {
+        return Ok(Vec::new());
+    }
+    let outliving = selected.iter().filter(|(_, step)| outlives_repository(step));
+    let outliving = Ids(outliving.map(|(id, _)| *id).collect());
+    let selected = Ids(selected.into_iter().map(|(id, _)| id).collect());
+    increment_epochs(&mut tx, &selected, &outliving).await?;
+    increment_tombstone_epochs(&mut tx, &outliving).await?;
+    let mut claimed = assign_to_worker(&mut tx, &selected, &outliving, worker, lease).await?;
+    let locking =
+        claimed.iter().filter(|attempt| attempt.plan.write_lock).map(|attempt| attempt.id.0);
+    write_lock::acquire(&mut tx, &Ids(locking.collect()), lease).await?;
+    let mut vanished = selected;
+    vanished.0.retain(|id| claimed.iter().all(|attempt| attempt.id.0 != *id));
+    completion::finish_vanished(&mut tx, &vanished).await?;
+    tx.commit().await?;
+    claimed.sort_by_key(|attempt| (attempt.is_optional(), Reverse(attempt.priority), attempt.id));
+    Ok(claimed)
+}
+
+fn outlives_repository(step: &str) -> bool {
+    step.parse().is_ok_and(|step: Step| step.properties().outlives_repository)
+}
+
+/// Increments the repair epoch of each attempt's repository. A repository has at most one live
+/// attempt. `outliving` lists the attempts that also run on a removed repository.
+async fn increment_epochs(tx: &mut Tx, attempts: &Ids, outliving: &Ids) -> Result<()> {
+    let sql = tx.engine().sql(
+        r"/* attempts::increment_epochs, sqlite */
+          UPDATE repositories
+             SET repair_epoch = repair_epoch + 1
+           WHERE id IN (SELECT a.repository_id
+                          FROM attempts a
+                          JOIN repositories p ON p.id = a.repository_id
+                         WHERE a.id IN (SELECT value FROM json_each($1))
+                           AND (p.removed_at IS NULL
+                                OR a.id IN (SELECT value FROM json_each($2))))",
+        r"/* attempts::increment_epochs, postgres */
+          UPDATE repositories
+             SET repair_epoch = repair_epoch + 1
+           WHERE id = ANY (ARRAY(SELECT a.repository_id
+                                   FROM attempts a
+                                   JOIN repositories p ON p.id = a.repository_id
+                                  WHERE a.id = ANY($1)
+                                    AND (p.removed_at IS NULL OR a.id = ANY($2))))",
+    );
+    tx.query(sql)
+        .bind(attempts)
+        .bind(outliving)
+        .execute()
+        .await
+        .sql_context("incrementing repair epochs")?;
+    Ok(())
+}
+
+/// Increments the repair epoch in tombstones, so that attempts on deleted repositories are also
+/// fenced. `outliving` is usually empty.
+async fn increment_tombstone_epochs(tx: &mut Tx, outliving: &Ids) -> Result<()> {
+    if outliving.0.is_empty() {
+        return Ok(());
+    }
+    let sql = tx.engine().sql(
+        r"/* attempts::increment_tombstone_epochs, sqlite */
+          UPDATE tombstones
+             SET repair_epoch = repair_epoch + 1
+           WHERE repository_id IN (SELECT repository_id
+                                     FROM attempts
+                                    WHERE id IN (SELECT value FROM json_each($1)))",
+        r"/* attempts::increment_tombstone_epochs, postgres */
+          UPDATE tombstones
+             SET repair_epoch = repair_epoch + 1
+           WHERE repository_id = ANY (ARRAY(SELECT repository_id
+                                              FROM attempts
+                                             WHERE id = ANY($1)))",
+    );
+    tx.query(sql)
+        .bind(outliving)
+        .execute()
+        .await
+        .sql_context("incrementing tombstone repair epochs")?;
+    Ok(())
+}
+
+/// Assigns the attempts to `worker`, except those whose repository no longer exists.
+async fn assign_to_worker(
+    tx: &mut Tx,
+    selected: &Ids,
+    outliving: &Ids,
+    worker: &str,
+    lease: Duration,
+) -> Result<Vec<Attempt>> {
+    let sql = tx.engine().sql(
+        r"/* attempts::claim, sqlite */
+          UPDATE attempts
+             SET state = 'running',
+                 worker = $2,
+                 progress = NULL,
+                 lease_until = (SELECT now FROM clock) + $3,
+                 started_at = (SELECT now FROM clock),
+                 epoch = COALESCE((SELECT p.repair_epoch
+                                     FROM repositories p
+                                    WHERE p.id = attempts.repository_id),
+                                  (SELECT t.repair_epoch
+                                     FROM tombstones t
+                                    WHERE t.repository_id = attempts.repository_id),
+                                  epoch + 1)
+           WHERE id IN (SELECT value FROM json_each($1)) AND state || '' = 'queued'
+             AND (repository_id IS NULL
+                  OR EXISTS (SELECT 1
+                               FROM repositories p
+                              WHERE p.id = attempts.repository_id
+                                AND (p.removed_at IS NULL
+                                     OR attempts.id IN (SELECT value FROM json_each($4))))
+                  OR (id IN (SELECT value FROM json_each($4))
+                      AND EXISTS (SELECT 1
+                                    FROM tombstones t
+                                   WHERE t.repository_id = attempts.repository_id)))
+          RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                    plan, epoch, worker, lease_until, queued_at, started_at, progress",
+        // Forces a lookup by ID: the index of queued attempts also contains every dead entry since
+        // the last vacuum.
+        r"/* attempts::claim, postgres */
+          UPDATE attempts
+             SET state = 'running',
+                 worker = $2,
+                 progress = NULL,
+                 lease_until = (SELECT now FROM clock) + $3,
+                 started_at = (SELECT now FROM clock),
+                 epoch = COALESCE((SELECT p.repair_epoch
+                                     FROM repositories p
+                                    WHERE p.id = attempts.repository_id),
+                                  (SELECT t.repair_epoch
+                                     FROM tombstones t
+                                    WHERE t.repository_id = attempts.repository_id),
+                                  epoch + 1)
+           WHERE id = ANY($1) AND state || '' = 'queued'
+             AND (repository_id IS NULL
+                  OR EXISTS (SELECT 1
+                               FROM repositories p
+                              WHERE p.id = attempts.repository_id
+                                AND (p.removed_at IS NULL OR attempts.id = ANY($4)))
+                  OR (id = ANY($4)
+                      AND EXISTS (SELECT 1
+                                    FROM tombstones t
+                                   WHERE t.repository_id = attempts.repository_id)))
+          RETURNING id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                    plan, epoch, worker, lease_until, queued_at, started_at, progress",
+    );
+    tx.query(sql)
+        .bind(selected)
+        .bind(worker)
+        .bind(Millis::from(lease))
+        .bind(outliving)
+        .fetch_all()
+        .await
+        .sql_context("claiming attempts")
+}
+
+/// Renews the lease and records progress. Returns `false` if the worker no longer owns the attempt.
+/// An expired lease is never renewed, even if it has not been reaped yet.
+pub async fn renew(
+    db: &Database,
+    id: AttemptId,
+    epoch: i64,
+    lease: Duration,
+    progress: Option<&str>,
+) -> Result<bool> {
+    let renewed = db
+        .write(
+            r"/* attempts::renew */
+              UPDATE attempts
+                 SET lease_until = (SELECT now FROM clock) + $3, progress = COALESCE($4, progress)
+               WHERE id = $1
+                 AND epoch = $2
+                 AND state = 'running'
+                 AND lease_until >= (SELECT now FROM clock)",
+        )
+        .bind(id)
+        .bind(epoch)
+        .bind(Millis::from(lease))
+        .bind(progress)
+        .execute()
+        .await
+        .sql_context("renewing an attempt's lease")?;
+    Ok(renewed == 1)
+}
+
+/// Returns whether the attempt is running under `epoch` with an unexpired lease.
+pub async fn is_lease_valid(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+    db.read(
+        r"/* attempts::is_lease_valid */
+          SELECT EXISTS (SELECT 1
+                           FROM attempts
+                          WHERE id = $1
+                            AND epoch = $2
+                            AND state = 'running'
+                            AND lease_until >= (SELECT now FROM clock))",
+    )
+    .bind(id)
+    .bind(epoch)
+    .scalar()
+    .await
+    .sql_context("checking an attempt's lease")
+}
+
+/// Requeues a running attempt under the same attempt number and releases its write lock.
+pub async fn requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+    retry_conflicts(|| try_requeue(db, id, epoch)).await
+}
+
+async fn try_requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let requeued = tx
+        .query(
+            r"/* attempts::requeue */
+              UPDATE attempts
+                 SET state = 'queued',
+                     worker = NULL,
+                     epoch = CASE WHEN repository_id IS NULL THEN epoch ELSE 0 END,
+                     lease_until = NULL,
+                     started_at = NULL,
+                     progress = NULL
+               WHERE id = $1
+                 AND epoch = $2
+                 AND state = 'running'",
+        )
+        .bind(id)
+        .bind(epoch)
+        .execute()
+        .await
+        .sql_context("requeueing an attempt")?;
+    if requeued != 1 {
+        return Ok(false);
+    }
+    write_lock::release(&mut tx, &Ids::of(&[id])).await?;
+    tx.commit().await?;
+    Ok(true)
+}
+
+/// Cancels the live attempts of these findings and postpones the findings for `wait`. Workers
+/// notice at their next lease renewal. Skips findings that are stuck, held or awaiting
+/// re-evaluation. Returns the number of findings affected.
+pub async fn cancel_and_postpone(
+    db: &Database,
+    findings: &[FindingId],
+    wait: Duration,
+    actor: ActionContext<'_>,
+) -> Result<u64> {
+    let ids = Ids::of(findings);
+    retry_conflicts(|| try_cancel_and_postpone(db, &ids, wait, actor)).await
+}
+
+async fn try_cancel_and_postpone(
+    db: &Database,
+    ids: &Ids,
+    wait: Duration,
+    actor: ActionContext<'_>,
+) -> Result<u64> {
+    let mut tx = Tx::begin(db).await?;
+    let (attempts, mut affected): (Vec<i64>, Vec<i64>) =
+        lock_by_findings(&mut tx, ids).await?.into_iter().unzip();
+    let now = now(&mut tx).await?;
+    let until = now + wait;
+    let paused = paused_by(actor, until);
+    let ending = cancelled_by(actor, FindingTransition::waiting(paused.clone(), wait));
+    archive(&mut tx, &Ids(attempts), &ending, now).await?;
+    affected.extend(postpone_findings(&mut tx, ids, &paused, until, &affected).await?);
+    audit_and_commit(tx, actor, "backlog.cancel", &affected).await
+}
+
+fn paused_by(actor: ActionContext<'_>, until: Timestamp) -> Deferral {
+    Deferral::Paused {
+        by: actor.name.to_owned(),
+        until: Some(until),
+        reason: actor.reason.to_owned(),
+    }
+}
+
+fn cancelled_by(actor: ActionContext<'_>, transition: FindingTransition) -> Ending {
+    let message = format!("cancelled by {}: {}", actor.name, actor.reason);
+    Ending::new(AttemptState::Cancelled, &message, transition)
+}
+
+/// Locks the live attempts of these findings and returns `(attempt ID, finding ID)` pairs.
+async fn lock_by_findings(tx: &mut Tx, ids: &Ids) -> Result<Vec<(i64, i64)>> {
+    let sql = tx.engine().sql(
+        r"/* attempts::lock_by_findings, sqlite */
+          SELECT id, finding_id
+            FROM attempts
+           WHERE finding_id IN (SELECT value FROM json_each($1))",
+        r"/* attempts::lock_by_findings, postgres */
+          SELECT id, finding_id
+            FROM attempts
+           WHERE finding_id = ANY($1)
+           ORDER BY id
+             FOR UPDATE",
+    );
+    tx.query(sql).bind(ids).fetch_all().await.sql_context("locking the attempts of findings")
+}
+
+/// Defers the ready or waiting findings in `ids`, except `excluded`. Returns the IDs changed.
+async fn postpone_findings(
+    tx: &mut Tx,
+    ids: &Ids,
+    paused: &Deferral,
+    until: Timestamp,
+    excluded: &[i64],
+) -> Result<Vec<i64>> {
+    let sql = tx.engine().sql(
+        r"/* attempts::defer_findings, sqlite */
+          UPDATE findings
+             SET state = 'waiting',
+                 deferral = $2,
+                 next_at = $3
+           WHERE id IN (SELECT value FROM json_each($1))
+             AND id NOT IN (SELECT value FROM json_each($4))
+             AND state IN ('ready', 'waiting')
+             AND repair IS NOT NULL
+             AND repaired_at IS NULL
+             AND eligible_evaluation IS NULL
+          RETURNING id",
+        r"/* attempts::defer_findings, postgres */
+          UPDATE findings
+             SET state = 'waiting',
+                 deferral = $2,
+                 next_at = $3
+           WHERE id = ANY($1)
+             AND id <> ALL($4)
+             AND state IN ('ready', 'waiting')
+             AND repair IS NOT NULL
+             AND repaired_at IS NULL
+             AND eligible_evaluation IS NULL
+          RETURNING id",
+    );
+    tx.query(sql)
+        .bind(ids)
+        .bind(Json(paused))
+        .bind(until)
+        .bind(Ids(excluded.to_vec()))
+        .scalars()
+        .await
+        .sql_context("postponing findings")
+}
+
+/// Cancels one live attempt and postpones its finding for `wait`. Returns `false` if the attempt
+/// had already ended.
+pub async fn cancel_one(
+    db: &Database,
+    id: AttemptId,
+    wait: Duration,
+    actor: ActionContext<'_>,
+) -> Result<bool> {
+    retry_conflicts(|| try_cancel_one(db, id, wait, actor)).await
+}
+
+async fn try_cancel_one(
+    db: &Database,
+    id: AttemptId,
+    wait: Duration,
+    actor: ActionContext<'_>,
+) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* attempts::lock_one, sqlite */
+          SELECT finding_id
+            FROM attempts
+           WHERE id = $1",
+        r"/* attempts::lock_one, postgres */
+          SELECT finding_id
+            FROM attempts
+           WHERE id = $1
+             FOR UPDATE",
+    );
+    let finding: Option<i64> =
+        tx.query(sql).bind(id).optional_scalar().await.sql_context("cancelling an attempt")?;
+    let Some(finding) = finding else { return Ok(false) };
+    let now = now(&mut tx).await?;
+    let transition = FindingTransition::waiting(paused_by(actor, now + wait), wait);
+    archive(&mut tx, &Ids::of(&[id]), &cancelled_by(actor, transition), now).await?;
+    let audited = audit_and_commit(tx, actor, "attempt.cancel", &[finding]).await?;
+    Ok(audited > 0)
+}

@@ -1,0 +1,678 @@
+//! Completion of attempts. One transaction moves the attempt to history and updates its finding. An
+//! attempt can still complete after an evaluation has closed its finding.
+//!
+//! On PostgreSQL, successful attempts are batched: one statement completes all that finished during
+//! the previous commit. Other outcomes are rarer and take the general path, which needs six
+//! statements and eight round trips per attempt.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use sqlx::types::Json;
+use trued_model::attempt::{Attempt, AttemptOutcome, AttemptState};
+use trued_model::finding::{Deferral, FindingState};
+use trued_model::humanize::truncate;
+use trued_model::id::AttemptId;
+use trued_model::{ByteSize, MAX_LEASE_DURATION, Millis, Timestamp};
+
+use super::write_lock;
+use crate::engine::postgres::PostgresBackend;
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::values::{Ids, Strings};
+use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext};
+
+/// Delay for a finding whose optional attempt was preempted or whose repository no longer exists.
+/// Long enough for the cause to pass or for an evaluation to close the finding.
+const PREEMPTION_DELAY: Duration = Duration::from_mins(1);
+
+/// Delay for a finding whose due attempt was preempted. The more urgent repair starts meanwhile.
+const DUE_PREEMPTION_DELAY: Duration = Duration::from_secs(5);
+
+/// The most that one attempt adds to its finding's waiting time. An attempt may have worked for
+/// hours before it had to wait, and one interruption is not a stall.
+const MAX_WAIT_PER_ATTEMPT: Duration = Duration::from_mins(2);
+
+/// Maximum length of the reason for a wait, in characters.
+const MAX_WAIT_REASON_LEN: usize = 300;
+
+/// How long an attempt may keep running after its finding closed. An evaluation often sees a
+/// successful repair before the worker reports it, and such an attempt should not be recorded as
+/// cancelled.
+const CLOSED_GRACE: Duration = Duration::from_secs(30);
+
+/// The update applied to a finding when its attempt ends.
+pub(super) struct FindingTransition {
+    state: FindingState,
+    deferral: Option<Deferral>,
+    wait: Duration,
+    failed: bool,
+    repaired: bool,
+}
+
+impl FindingTransition {
+    /// Ready immediately or after `wait`. Does not count as a failed attempt.
+    fn retry(wait: Duration, now: Timestamp) -> Self {
+        if wait.is_zero() {
+            Self {
+                state: FindingState::Ready,
+                deferral: None,
+                wait,
+                failed: false,
+                repaired: false,
+            }
+        } else {
+            Self::waiting(Deferral::CoolingDown { until: Some(now + wait) }, wait)
+        }
+    }
+
+    /// Deferred for `wait`. Does not count as a failed attempt.
+    pub(super) const fn waiting(deferral: Deferral, wait: Duration) -> Self {
+        Self {
+            state: FindingState::Waiting,
+            deferral: Some(deferral),
+            wait,
+            failed: false,
+            repaired: false,
+        }
+    }
+
+    /// Returns the finding's new waiting time, or `None` if it is unchanged. Only an attempt that
+    /// ran to its end shows that the wait is over.
+    const fn waited_ms(&self) -> Option<Millis> {
+        match &self.deferral {
+            Some(Deferral::Waiting { waited_ms, .. }) => Some(*waited_ms),
+            _ if self.failed || self.repaired => Some(Millis::ZERO),
+            _ => None,
+        }
+    }
+
+    fn for_outcome(state: AttemptState, backoff: Duration, now: Timestamp) -> Self {
+        match state {
+            AttemptState::Succeeded => Self {
+                state: FindingState::Waiting,
+                deferral: Some(Deferral::CoolingDown { until: None }),
+                wait: Duration::ZERO,
+                failed: false,
+                repaired: true,
+            },
+            // A failure waits even with zero backoff: only the promotion of due findings makes it
+            // ready again.
+            AttemptState::Failed => Self {
+                state: FindingState::Waiting,
+                deferral: Some(Deferral::CoolingDown { until: Some(now + backoff) }),
+                wait: backoff,
+                failed: true,
+                repaired: false,
+            },
+            _ => Self::retry(backoff, now),
+        }
+    }
+}
+
+/// How attempts ended: what their history records, and what happens to their findings.
+pub(super) struct Ending {
+    outcome: AttemptState,
+    message: String,
+    bytes: ByteSize,
+    transition: FindingTransition,
+}
+
+impl Ending {
+    /// An ending that no worker reported, so no transfer is known.
+    pub(super) fn new(outcome: AttemptState, message: &str, transition: FindingTransition) -> Self {
+        Self { outcome, message: message.to_owned(), bytes: ByteSize::ZERO, transition }
+    }
+}
+
+/// Moves an attempt to history and updates its finding, in one transaction. After success, the
+/// finding waits for the next evaluation. After failure, its failure count increases and it waits
+/// for `backoff`. After a stale attempt, it is ready immediately or after `backoff`. A cancelled
+/// attempt had to wait for something, which adds to the finding's waiting time.
+///
+/// Returns `false` without writing if the attempt is not running under `epoch`.
+///
+/// # Errors
+/// Fails if the event is not terminal for a running attempt.
+pub async fn finish(
+    db: &Database,
+    id: AttemptId,
+    epoch: i64,
+    report: &AttemptOutcome,
+    backoff: Duration,
+) -> Result<bool> {
+    let outcome = AttemptState::Running.transition(report.event).filter(|state| state.is_final());
+    let Some(outcome) = outcome else {
+        let message = format!("event {} cannot finish a running attempt", report.event);
+        return Err(DatabaseError::Rejected(message));
+    };
+    match db.pools() {
+        Pools::Postgres(server) if outcome == AttemptState::Succeeded => {
+            let succeeded = SucceededAttempt {
+                id,
+                epoch,
+                message: report.message.clone(),
+                bytes: report.bytes,
+            };
+            retry_conflicts(|| record_success(server, &succeeded)).await
+        }
+        _ => retry_conflicts(|| try_finish(db, id, epoch, outcome, report, backoff)).await,
+    }
+}
+
+async fn try_finish(
+    db: &Database,
+    id: AttemptId,
+    epoch: i64,
+    outcome: AttemptState,
+    report: &AttemptOutcome,
+    backoff: Duration,
+) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* attempts::lock_running, sqlite */
+          SELECT a.started_at, (SELECT f.waited_ms FROM findings f WHERE f.id = a.finding_id)
+            FROM attempts a
+           WHERE a.id = $1 AND a.epoch = $2 AND a.state = 'running'",
+        r"/* attempts::lock_running, postgres */
+          SELECT a.started_at, (SELECT f.waited_ms FROM findings f WHERE f.id = a.finding_id)
+            FROM attempts a
+           WHERE a.id = $1 AND a.epoch = $2 AND a.state = 'running'
+             FOR UPDATE OF a",
+    );
+    let found: Option<(Option<Timestamp>, Option<Millis>)> = tx
+        .query(sql)
+        .bind(id)
+        .bind(epoch)
+        .fetch_optional()
+        .await
+        .sql_context("finishing an attempt")?;
+    let Some((started_at, waited_ms)) = found else { return Ok(false) };
+    let now = now(&mut tx).await?;
+    let transition = if outcome == AttemptState::Cancelled {
+        let added = (now + backoff).since(started_at.unwrap_or(now)).min(MAX_WAIT_PER_ATTEMPT);
+        let reason = truncate(&report.message, MAX_WAIT_REASON_LEN);
+        let waited_ms = Millis::from(waited_ms.unwrap_or_default().to_duration() + added);
+        FindingTransition::waiting(Deferral::Waiting { reason, waited_ms }, backoff)
+    } else {
+        FindingTransition::for_outcome(outcome, backoff, now)
+    };
+    let ending =
+        Ending { outcome, message: report.message.clone(), bytes: report.bytes, transition };
+    archive(&mut tx, &Ids::of(&[id]), &ending, now).await?;
+    tx.commit().await?;
+    Ok(true)
+}
+
+/// Returns the current time by the database clock.
+pub(super) async fn now(tx: &mut Tx) -> Result<Timestamp> {
+    tx.query(
+        r"/* attempts::now */
+          SELECT now
+            FROM clock",
+    )
+    .scalar()
+    .await
+    .sql_context("reading the database clock")
+}
+
+/// Moves attempts to history and updates their findings. The transaction must have locked the
+/// attempts.
+pub(super) async fn archive(tx: &mut Tx, ids: &Ids, ending: &Ending, now: Timestamp) -> Result<()> {
+    let context = "finishing attempts";
+    if ids.0.is_empty() {
+        return Ok(());
+    }
+    update_findings(tx, ids, &ending.transition, now).await?;
+    write_lock::release(tx, ids).await?;
+    let sql = tx.engine().sql(
+        r"/* attempts::insert_history, sqlite */
+          INSERT INTO attempt_history
+                 (id, finding_id, goal, subject, repository_id, repair, step, number, outcome,
+                  plan, source_id, destination_id, bytes, epoch, worker, queued_at, started_at,
+                  finished_at, message)
+          SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan,
+                 source_id, destination_id, $3, epoch, worker, queued_at, started_at, $4, $5
+            FROM attempts
+           WHERE id IN (SELECT value FROM json_each($1))",
+        r"/* attempts::insert_history, postgres */
+          INSERT INTO attempt_history
+                 (id, finding_id, goal, subject, repository_id, repair, step, number, outcome,
+                  plan, source_id, destination_id, bytes, epoch, worker, queued_at, started_at,
+                  finished_at, message)
+          SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan,
+                 source_id, destination_id, $3, epoch, worker, queued_at, started_at, $4, $5
+            FROM attempts
+           WHERE id = ANY($1)",
+    );
+    tx.query(sql)
+        .bind(ids)
+        .bind(ending.outcome)
+        .bind(ending.bytes)
+        .bind(now)
+        .bind(&ending.message)
+        .execute()
+        .await
+        .sql_context(context)?;
+    let sql = tx.engine().sql(
+        r"/* attempts::delete_finished, sqlite */
+          DELETE FROM attempts
+           WHERE id IN (SELECT value FROM json_each($1))",
+        r"/* attempts::delete_finished, postgres */
+          DELETE FROM attempts
+           WHERE id = ANY($1)",
+    );
+    tx.query(sql).bind(ids).execute().await.sql_context(context)?;
+    Ok(())
+}
+
+async fn update_findings(
+    tx: &mut Tx,
+    attempts: &Ids,
+    transition: &FindingTransition,
+    now: Timestamp,
+) -> Result<()> {
+    // If the goal has since become report-only, the finding has no repair and must not become
+    // ready.
+    let sql = tx.engine().sql(
+        r"/* attempts::update_findings, sqlite */
+          UPDATE findings
+             SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END,
+                 deferral = $3,
+                 next_at = $4,
+                 tries = tries + $5,
+                 repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END,
+                 waited_ms = COALESCE($8, waited_ms)
+           WHERE state = 'running'
+             AND id IN (SELECT finding_id
+                          FROM attempts
+                         WHERE id IN (SELECT value FROM json_each($1)))",
+        r"/* attempts::update_findings, postgres */
+          UPDATE findings
+             SET state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END,
+                 deferral = $3,
+                 next_at = $4,
+                 tries = tries + $5,
+                 repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END,
+                 waited_ms = COALESCE($8, waited_ms)
+           WHERE state = 'running'
+             AND id = ANY (ARRAY(SELECT finding_id FROM attempts WHERE id = ANY($1)))",
+    );
+    tx.query(sql)
+        .bind(attempts)
+        .bind(transition.state)
+        .bind(transition.deferral.as_ref().map(Json))
+        .bind(now + transition.wait)
+        .bind(i32::from(transition.failed))
+        .bind(transition.repaired)
+        .bind(now)
+        .bind(transition.waited_ms())
+        .execute()
+        .await
+        .sql_context("updating the findings of finished attempts")?;
+    Ok(())
+}
+
+/// Ends as stale the selected attempts whose repository was removed or no longer exists.
+pub(super) async fn finish_vanished(tx: &mut Tx, ids: &Ids) -> Result<()> {
+    if ids.0.is_empty() {
+        return Ok(());
+    }
+    let now = now(tx).await?;
+    let transition = FindingTransition::retry(PREEMPTION_DELAY, now);
+    let ending = Ending::new(AttemptState::Stale, "the repository no longer exists", transition);
+    archive(tx, ids, &ending, now).await
+}
+
+/// Which of the dispatcher's cleanups have work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CleanupNeeded {
+    /// A lease has expired or is implausibly long. Call [`reap_lost`].
+    pub lost: bool,
+    /// An attempt is no longer useful. Call [`cancel_obsolete`].
+    pub obsolete: bool,
+}
+
+/// Needs no transaction, because every dispatch round calls it and usually finds nothing.
+pub async fn has_lost_or_obsolete(db: &Database) -> Result<CleanupNeeded> {
+    let (lost, obsolete) = db
+        .read(
+            r"/* attempts::has_lost_or_obsolete */
+              SELECT EXISTS (SELECT 1
+                               FROM attempts
+                              WHERE state = 'running' AND lease_until < (SELECT now FROM clock))
+                     OR EXISTS (SELECT 1
+                                  FROM attempts
+                                 WHERE state = 'running'
+                                   AND lease_until > (SELECT now FROM clock) + $2),
+                     EXISTS (SELECT 1
+                               FROM attempts a
+                              WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL
+                                AND (a.state = 'queued'
+                                     OR NOT EXISTS (SELECT 1
+                                                      FROM finding_history h
+                                                     WHERE h.id = a.finding_id
+                                                       AND h.closed_at
+                                                           > (SELECT now FROM clock) - $1)))
+                     OR EXISTS (SELECT 1
+                                  FROM attempts a
+                                  JOIN fileservers d ON d.id IN (a.source_id, a.destination_id)
+                                 WHERE d.health = 'offline' AND a.step <> 'exec')",
+        )
+        .bind(Millis::from(CLOSED_GRACE))
+        .bind(Millis::from(MAX_LEASE_DURATION))
+        .fetch_one()
+        .await
+        .sql_context("checking for lost or obsolete attempts")?;
+    Ok(CleanupNeeded { lost, obsolete })
+}
+
+/// Ends up to `limit` attempts with expired leases as lost, makes their findings ready, and returns
+/// the attempts in their previous state. First shortens leases that predate a backward clock step;
+/// a live worker will renew its lease. Locked rows are left for the next call.
+pub async fn reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
+    db.write(
+        r"/* attempts::shorten_leases */
+          UPDATE attempts
+             SET lease_until = (SELECT now FROM clock) + $1
+           WHERE state = 'running' AND lease_until > (SELECT now FROM clock) + $1",
+    )
+    .bind(Millis::from(MAX_LEASE_DURATION))
+    .execute()
+    .await
+    .sql_context("shortening leases after a backward clock step")?;
+    retry_conflicts(|| try_reap_lost(db, limit)).await
+}
+
+async fn try_reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* attempts::lost, sqlite */
+          SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                 plan, epoch, worker, lease_until, queued_at, started_at, progress
+            FROM attempts
+           WHERE state = 'running'
+             AND lease_until < (SELECT now FROM clock)
+             AND step IN (SELECT value FROM json_each($2))
+           ORDER BY lease_until
+           LIMIT $1",
+        r"/* attempts::lost, postgres */
+          SELECT id, finding_id, goal, subject, repair, number, state, priority_class, priority,
+                 plan, epoch, worker, lease_until, queued_at, started_at, progress
+            FROM attempts
+           WHERE state = 'running'
+             AND lease_until < (SELECT now FROM clock)
+             AND step = ANY($2)
+           ORDER BY lease_until
+           LIMIT $1
+             FOR UPDATE SKIP LOCKED",
+    );
+    let lost: Vec<Attempt> = tx
+        .query(sql)
+        .bind(limit)
+        .bind(super::known_steps())
+        .fetch_all()
+        .await
+        .sql_context("selecting lost attempts")?;
+    if lost.is_empty() {
+        return Ok(Vec::new());
+    }
+    let now = now(&mut tx).await?;
+    let ids = Ids(lost.iter().map(|attempt| attempt.id.0).collect());
+    let transition = FindingTransition::retry(Duration::ZERO, now);
+    let ending = Ending::new(AttemptState::Lost, "the worker's lease expired", transition);
+    archive(&mut tx, &ids, &ending, now).await?;
+    tx.commit().await?;
+    Ok(lost)
+}
+
+/// Cancels attempts whose finding is closed or whose source or destination is offline, and returns
+/// their number. Workers notice at their next lease renewal.
+///
+/// A running attempt may continue for 30 s after its finding closed, because it probably caused the
+/// closure. An `exec` step may have an offline destination, since that may be what it repairs.
+/// Locked rows, for example during a renewal, are left for the next call.
+pub async fn cancel_obsolete(db: &Database, limit: i64) -> Result<u64> {
+    let mut cancelled = 0;
+    for reason in [
+        ObsoleteReason::FindingClosed,
+        ObsoleteReason::DestinationOffline,
+        ObsoleteReason::SourceOffline,
+    ] {
+        cancelled += retry_conflicts(|| cancel_for_reason(db, limit, reason)).await?;
+    }
+    Ok(cancelled)
+}
+
+/// Why a live attempt is no longer useful.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ObsoleteReason {
+    FindingClosed,
+    DestinationOffline,
+    /// The worker cannot distinguish an offline source from a slow checksum and would wait for
+    /// minutes.
+    SourceOffline,
+}
+
+impl ObsoleteReason {
+    const fn sql(self, engine: Engine) -> &'static str {
+        match self {
+            Self::FindingClosed => engine.sql(
+                r"/* attempts::finding_closed, sqlite */
+                  SELECT a.id
+                    FROM attempts a
+                   WHERE NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = a.finding_id)
+                     AND (a.state = 'queued'
+                          OR NOT EXISTS (SELECT 1
+                                           FROM finding_history h
+                                          WHERE h.id = a.finding_id
+                                            AND h.closed_at > (SELECT now FROM clock) - $2))
+                   ORDER BY a.id
+                   LIMIT $1",
+                // A subquery per attempt is cheap because attempts are few. An anti-join would scan
+                // all findings.
+                r"/* attempts::finding_closed, postgres */
+                  SELECT a.id
+                    FROM attempts a
+                   WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL
+                     AND (a.state = 'queued'
+                          OR NOT EXISTS (SELECT 1
+                                           FROM finding_history h
+                                          WHERE h.id = a.finding_id
+                                            AND h.closed_at > (SELECT now FROM clock) - $2))
+                   ORDER BY a.id
+                   LIMIT $1
+                     FOR UPDATE OF a SKIP LOCKED",
+            ),
+            Self::DestinationOffline => engine.sql(
+                r"/* attempts::destination_offline, sqlite */
+                  SELECT a.id
+                    FROM attempts a
+                    JOIN fileservers d ON d.id = a.destination_id
+                   WHERE d.health = 'offline' AND a.step <> 'exec'
+                   ORDER BY a.id
+                   LIMIT $1",
+                r"/* attempts::destination_offline, postgres */
+                  SELECT a.id
+                    FROM attempts a
+                    JOIN fileservers d ON d.id = a.destination_id
+                   WHERE d.health = 'offline' AND a.step <> 'exec'
+                   ORDER BY a.id
+                   LIMIT $1
+                     FOR UPDATE OF a SKIP LOCKED",
+            ),
+            Self::SourceOffline => engine.sql(
+                r"/* attempts::source_offline, sqlite */
+                  SELECT a.id
+                    FROM attempts a
+                    JOIN fileservers s ON s.id = a.source_id
+                   WHERE s.health = 'offline'
+                   ORDER BY a.id
+                   LIMIT $1",
+                r"/* attempts::source_offline, postgres */
+                  SELECT a.id
+                    FROM attempts a
+                    JOIN fileservers s ON s.id = a.source_id
+                   WHERE s.health = 'offline'
+                   ORDER BY a.id
+                   LIMIT $1
+                     FOR UPDATE OF a SKIP LOCKED",
+            ),
+        }
+    }
+
+    const fn message(self) -> &'static str {
+        match self {
+            Self::FindingClosed => "its finding was closed by an evaluation",
+            Self::DestinationOffline => "its destination is offline",
+            Self::SourceOffline => "its source is offline",
+        }
+    }
+}
+
+async fn cancel_for_reason(db: &Database, limit: i64, reason: ObsoleteReason) -> Result<u64> {
+    let context = "cancelling obsolete attempts";
+    let mut tx = Tx::begin(db).await?;
+    let sql = reason.sql(tx.engine());
+    let mut query = tx.query(sql).bind(limit);
+    if reason == ObsoleteReason::FindingClosed {
+        query = query.bind(Millis::from(CLOSED_GRACE));
+    }
+    let ids = Ids(query.scalars().await.sql_context(context)?);
+    if ids.0.is_empty() {
+        return Ok(0);
+    }
+    let now = now(&mut tx).await?;
+    let transition = FindingTransition::retry(Duration::ZERO, now);
+    let ending = Ending::new(AttemptState::Cancelled, reason.message(), transition);
+    archive(&mut tx, &ids, &ending, now).await?;
+    tx.commit().await?;
+    Ok(ids.0.len() as u64)
+}
+
+/// Cancels a live attempt in favour of a more urgent repair. Returns `false` if it had already
+/// ended. Its finding waits briefly so that the other repair can start, and counts no failure.
+pub async fn preempt(db: &Database, id: AttemptId) -> Result<bool> {
+    retry_conflicts(|| try_preempt(db, id)).await
+}
+
+async fn try_preempt(db: &Database, id: AttemptId) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* attempts::lock_preempted, sqlite */
+          SELECT optional
+            FROM attempts
+           WHERE id = $1",
+        r"/* attempts::lock_preempted, postgres */
+          SELECT optional
+            FROM attempts
+           WHERE id = $1
+             FOR UPDATE",
+    );
+    let found: Option<bool> =
+        tx.query(sql).bind(id).optional_scalar().await.sql_context("preempting an attempt")?;
+    let Some(is_optional) = found else { return Ok(false) };
+    let now = now(&mut tx).await?;
+    let delay = if is_optional { PREEMPTION_DELAY } else { DUE_PREEMPTION_DELAY };
+    let transition = FindingTransition::retry(delay, now);
+    let ending =
+        Ending::new(AttemptState::Cancelled, "preempted by a more urgent repair", transition);
+    archive(&mut tx, &Ids::of(&[id]), &ending, now).await?;
+    tx.commit().await?;
+    Ok(true)
+}
+
+/// A successful attempt that has yet to be recorded.
+#[derive(Debug, Clone)]
+pub(crate) struct SucceededAttempt {
+    id: AttemptId,
+    epoch: i64,
+    message: String,
+    bytes: ByteSize,
+}
+
+/// Records an attempt as succeeded; its finding then waits for the next evaluation. Returns `false`
+/// if the attempt is not running under this epoch.
+async fn record_success(server: &PostgresBackend, attempt: &SucceededAttempt) -> Result<bool> {
+    let write_batch = |batch: Vec<SucceededAttempt>| async move {
+        // An attempt that was requeued and claimed again may appear under both epochs. Fall back to
+        // individual writes.
+        if batch.iter().map(|attempt| attempt.id).collect::<BTreeSet<_>>().len() < batch.len() {
+            return None;
+        }
+        let recorded = record_batch(server, &batch).await.ok()?;
+        Some(batch.iter().map(|attempt| recorded.contains(&(attempt.id, attempt.epoch))).collect())
+    };
+    if let Some(recorded) = server.success_batcher().write(attempt.clone(), write_batch).await {
+        return Ok(recorded);
+    }
+    // The batch may have failed because of another entry, or may have committed without reporting a
+    // result.
+    let recorded = record_batch(server, std::slice::from_ref(attempt)).await?;
+    Ok(recorded.contains(&(attempt.id, attempt.epoch)))
+}
+
+/// Completes the attempts that are still running under their epochs and returns them. Attempt IDs
+/// must be unique.
+async fn record_batch(
+    server: &PostgresBackend,
+    batch: &[SucceededAttempt],
+) -> Result<BTreeSet<(AttemptId, i64)>> {
+    let ids = Ids(batch.iter().map(|attempt| attempt.id.0).collect());
+    let epochs = Ids(batch.iter().map(|attempt| attempt.epoch).collect());
+    let bytes = Ids(batch.iter().map(|attempt| attempt.bytes.as_i64()).collect());
+    let messages = Strings(batch.iter().map(|attempt| attempt.message.clone()).collect());
+    let handle = server.pool_handle();
+    // Forces lookups by ID regardless of planner estimates. Reads only the repositories whose
+    // attempts requested a write lock.
+    let query = sqlx::query_as(
+        r"/* attempts::succeed, postgres */
+          WITH at AS MATERIALIZED (SELECT now FROM clock),
+          ended AS (
+            DELETE FROM attempts a
+             WHERE a.id = ANY($1)
+               AND a.state || '' = 'running'
+               AND a.epoch = ($2::BIGINT[])[array_position($1, a.id)]
+            RETURNING *, array_position($1, a.id) AS place
+          ),
+          moved AS (
+            UPDATE findings f
+               SET state = $5,
+                   deferral = $6,
+                   next_at = at.now,
+                   repaired_at = at.now,
+                   waited_ms = 0
+              FROM at
+             WHERE f.id = ANY (ARRAY(SELECT finding_id FROM ended)) AND f.state = 'running'
+          ),
+          unlocked AS (
+            UPDATE repositories p
+               SET write_lock_until = NULL,
+                   write_lock_reason = NULL,
+                   write_lock_attempt = NULL
+             WHERE p.id = ANY (ARRAY(SELECT repository_id
+                                       FROM ended
+                                      WHERE plan->>'write_lock' = 'true'))
+               AND p.write_lock_attempt = ANY (ARRAY(SELECT id FROM ended))
+          )
+          INSERT INTO attempt_history
+                 (id, finding_id, goal, subject, repository_id, repair, step, number,
+                  outcome, plan, source_id, destination_id, bytes, epoch, worker, queued_at,
+                  started_at, finished_at, message)
+          SELECT e.id, e.finding_id, e.goal, e.subject, e.repository_id, e.repair, e.step,
+                 e.number, 'succeeded', e.plan, e.source_id, e.destination_id,
+                 ($3::BIGINT[])[e.place],
+                 e.epoch, e.worker, e.queued_at, e.started_at, at.now,
+                 ($4::TEXT[])[e.place]
+            FROM at, ended e
+          RETURNING id, epoch",
+    )
+    .bind(&ids)
+    .bind(&epochs)
+    .bind(&bytes)
+    .bind(&messages)
+    .bind(FindingState::Waiting)
+    .bind(Json(Deferral::CoolingDown { until: None }));
+    let recorded =
+        handle.run(query.fetch_all(handle.pool())).await.sql_context("finishing attempts")?;
+    Ok(recorded.into_iter().collect())
+}

@@ -1,0 +1,792 @@
+//! Findings: merging evaluation results, promoting due findings, recording deferrals, and bulk
+//! operator actions.
+//!
+//! No query here reads the whole backlog. A dispatch round reads the head of each priority class by
+//! index, and unchanged rows are not written.
+//!
+//! An operator action (retry or change of priority) affects only the given findings, not any that
+//! opened since. It is audited in the same transaction, with the count and the filter that selected
+//! them.
+
+use sqlx::types::Json;
+use trued_model::Timestamp;
+use trued_model::attempt::FactorChange;
+use trued_model::finding::{Deferral, Finding, PriorityClass};
+use trued_model::id::{FindingId, RepositoryId};
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::values::{Ids, Strings};
+use crate::{Database, Result, SqlContext};
+
+pub use merge::{BreakerCheck, FLOOD_THRESHOLD, FindingMerge, MergeParams, MergeSummary};
+
+mod merge;
+
+/// Makes due findings ready: up to `limit` last-replica findings first, then up to `limit` others.
+/// Returns their number.
+pub async fn promote_due(db: &Database, limit: i64) -> Result<u64> {
+    // Usually nothing is due, so check without a write lock. Fetch the first row instead of using
+    // `EXISTS`: a query planner that expects many matches would scan the whole table.
+    let due: Option<Timestamp> = db
+        .read(
+            r"/* findings::first_due */
+              SELECT first.next_at
+                FROM (SELECT next_at
+                        FROM findings
+                       WHERE state = 'waiting'
+                         AND repair IS NOT NULL
+                         AND repaired_at IS NULL
+                       ORDER BY next_at
+                       LIMIT 1) AS first
+               WHERE first.next_at <= (SELECT now FROM clock)",
+        )
+        .optional_scalar()
+        .await
+        .sql_context("checking for due findings")?;
+    if due.is_some() { retry_conflicts(|| try_promote(db, limit)).await } else { Ok(0) }
+}
+
+async fn try_promote(db: &Database, limit: i64) -> Result<u64> {
+    let mut tx = Tx::begin_non_durable(db).await?;
+    let last_replicas = promote_last_replicas(&mut tx, limit).await?;
+    let sql = tx.engine().sql(
+        r"/* findings::promote_due, sqlite */
+          UPDATE findings
+             SET state = 'ready', deferral = NULL
+           WHERE id IN (SELECT id
+                          FROM findings
+                         WHERE state = 'waiting'
+                           AND repair IS NOT NULL
+                           AND repaired_at IS NULL
+                           AND next_at <= (SELECT now FROM clock)
+                         ORDER BY next_at
+                         LIMIT $1)",
+        r"/* findings::promote_due, postgres */
+          UPDATE findings
+             SET state = 'ready', deferral = NULL
+           WHERE id = ANY (ARRAY(SELECT id
+                                   FROM findings
+                                  WHERE state = 'waiting'
+                                    AND repair IS NOT NULL
+                                    AND repaired_at IS NULL
+                                    AND next_at <= (SELECT now FROM clock)
+                                  ORDER BY next_at
+                                  LIMIT $1
+                                    FOR UPDATE SKIP LOCKED))",
+    );
+    let promoted =
+        tx.query(sql).bind(limit).execute().await.sql_context("promoting due findings")?;
+    tx.commit().await?;
+    Ok(last_replicas + promoted)
+}
+
+/// Promotes last-replica findings separately, so that other due findings never delay them.
+async fn promote_last_replicas(tx: &mut Tx, limit: i64) -> Result<u64> {
+    let sql = tx.engine().sql(
+        r"/* findings::promote_last_replicas, sqlite */
+          UPDATE findings
+             SET state = 'ready', deferral = NULL
+           WHERE id IN (SELECT id
+                          FROM findings
+                         WHERE state = 'waiting'
+                           AND repair IS NOT NULL
+                           AND repaired_at IS NULL
+                           AND priority_class = -1
+                           AND next_at <= (SELECT now FROM clock)
+                         ORDER BY next_at
+                         LIMIT $1)",
+        r"/* findings::promote_last_replicas, postgres */
+          UPDATE findings
+             SET state = 'ready', deferral = NULL
+           WHERE id = ANY (ARRAY(SELECT id
+                                   FROM findings
+                                  WHERE state = 'waiting'
+                                    AND repair IS NOT NULL
+                                    AND repaired_at IS NULL
+                                    AND priority_class = -1
+                                    AND next_at <= (SELECT now FROM clock)
+                                  ORDER BY next_at
+                                  LIMIT $1
+                                    FOR UPDATE SKIP LOCKED))",
+    );
+    tx.query(sql).bind(limit).execute().await.sql_context("promoting due last-replica findings")
+}
+
+/// Returns each `(priority class, repair)` pair that has ready findings, ordered by class ID and
+/// then repair name.
+pub async fn ready_classes(db: &Database) -> Result<Vec<(PriorityClass, String)>> {
+    // Skip scan: one or two index lookups per pair, regardless of the number of findings.
+    let sql = db.engine().sql(
+        r"/* findings::ready_classes, sqlite */
+          WITH RECURSIVE firsts (id) AS (
+            SELECT (SELECT id
+                      FROM findings
+                     WHERE state = 'ready' AND repair IS NOT NULL
+                     ORDER BY priority_class, repair
+                     LIMIT 1)
+             UNION ALL
+            SELECT COALESCE((SELECT n.id
+                               FROM findings n
+                              WHERE n.state = 'ready'
+                                AND n.priority_class = f.priority_class
+                                AND n.repair > f.repair
+                              ORDER BY n.repair
+                              LIMIT 1),
+                            (SELECT n.id
+                               FROM findings n
+                              WHERE n.state = 'ready'
+                                AND n.priority_class > f.priority_class
+                                AND n.repair IS NOT NULL
+                              ORDER BY n.priority_class, n.repair
+                              LIMIT 1))
+              FROM firsts
+             CROSS JOIN findings f
+             WHERE f.id = firsts.id
+          )
+          SELECT f.priority_class, f.repair
+            FROM firsts
+           CROSS JOIN findings f
+           WHERE f.id = firsts.id",
+        r"/* findings::ready_classes, postgres */
+          WITH RECURSIVE firsts (priority_class, repair) AS (
+            (SELECT priority_class, repair
+               FROM findings
+              WHERE state = 'ready' AND repair IS NOT NULL
+              ORDER BY priority_class, repair
+              LIMIT 1)
+             UNION ALL
+            SELECT n.priority_class, n.repair
+              FROM firsts l
+             CROSS JOIN LATERAL (SELECT f.priority_class, f.repair
+                                   FROM findings f
+                                  WHERE f.state = 'ready'
+                                    AND f.repair IS NOT NULL
+                                    AND (f.priority_class, f.repair) > (l.priority_class, l.repair)
+                                  ORDER BY f.priority_class, f.repair
+                                  LIMIT 1) n
+          )
+          SELECT priority_class, repair
+            FROM firsts",
+    );
+    db.read(sql).fetch_all().await.sql_context("listing priority classes with ready findings")
+}
+
+/// Returns the union of the `by_priority` most urgent and the `oldest` oldest ready findings of one
+/// priority class, across repairs. Sorts all ready findings in the class, so do not call it from a
+/// control loop.
+pub async fn class_head(
+    db: &Database,
+    class: PriorityClass,
+    by_priority: i64,
+    oldest: i64,
+) -> Result<Vec<Finding>> {
+    db.read(
+        r"/* findings::class_head */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE id IN (SELECT id
+                          FROM (SELECT id
+                                  FROM findings
+                                 WHERE state = 'ready' AND priority_class = $1
+                                 ORDER BY priority DESC, id
+                                 LIMIT $2) AS urgent
+                         UNION
+                        SELECT id
+                          FROM (SELECT id
+                                  FROM findings
+                                 WHERE state = 'ready' AND priority_class = $1
+                                 ORDER BY id
+                                 LIMIT $3) AS old)
+           ORDER BY priority DESC, id",
+    )
+    .bind(class)
+    .bind(by_priority)
+    .bind(oldest)
+    .fetch_all()
+    .await
+    .sql_context("reading the head of a priority class")
+}
+
+/// JSON form of a `(priority class, repair)` pair.
+#[derive(serde::Serialize)]
+struct ClassRow<'a> {
+    priority_class: i64,
+    repair: &'a str,
+}
+
+/// Returns the `by_priority` most urgent and the `oldest` oldest ready findings of each `(priority
+/// class, repair)` pair, in no particular order. Uses one statement, because there is a class per
+/// fileserver.
+pub async fn class_heads(
+    db: &Database,
+    classes: &[(PriorityClass, String)],
+    by_priority: i64,
+    oldest: i64,
+) -> Result<Vec<Finding>> {
+    // CROSS JOIN fixes the join order, so each pair reads only as many index entries as it returns.
+    let sql = db.engine().sql(
+        r"/* findings::class_heads, sqlite */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE id IN (SELECT f.id
+                          FROM json_each($1) l
+                         CROSS JOIN findings f
+                         WHERE f.id IN (SELECT u.id
+                                          FROM findings u
+                                         WHERE u.state = 'ready'
+                                           AND u.priority_class = l.value->>'priority_class'
+                                           AND u.repair = l.value->>'repair'
+                                         ORDER BY u.priority DESC, u.id
+                                         LIMIT $2)
+                         UNION
+                        SELECT f.id
+                          FROM json_each($1) l
+                         CROSS JOIN findings f
+                         WHERE f.id IN (SELECT o.id
+                                          FROM findings o
+                                         WHERE o.state = 'ready'
+                                           AND o.priority_class = l.value->>'priority_class'
+                                           AND o.repair = l.value->>'repair'
+                                         ORDER BY o.id
+                                         LIMIT $3))",
+        r"/* findings::class_heads, postgres */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE id = ANY (ARRAY(SELECT f.id
+                                   FROM jsonb_to_recordset($1) AS l (priority_class BIGINT,
+                                                                     repair TEXT)
+                                  CROSS JOIN LATERAL (SELECT u.id
+                                                        FROM findings u
+                                                       WHERE u.state = 'ready'
+                                                         AND u.priority_class = l.priority_class
+                                                         AND u.repair = l.repair
+                                                       ORDER BY u.priority DESC, u.id
+                                                       LIMIT $2) f
+                                  UNION
+                                 SELECT f.id
+                                   FROM jsonb_to_recordset($1) AS l (priority_class BIGINT,
+                                                                     repair TEXT)
+                                  CROSS JOIN LATERAL (SELECT o.id
+                                                        FROM findings o
+                                                       WHERE o.state = 'ready'
+                                                         AND o.priority_class = l.priority_class
+                                                         AND o.repair = l.repair
+                                                       ORDER BY o.id
+                                                       LIMIT $3) f))",
+    );
+    let classes: Vec<ClassRow<'_>> = classes
+        .iter()
+        .map(|(class, repair)| ClassRow { priority_class: class.to_sql(), repair })
+        .collect();
+    db.read(sql)
+        .bind(Json(&classes))
+        .bind(by_priority)
+        .bind(oldest)
+        .fetch_all()
+        .await
+        .sql_context("reading the heads of priority classes")
+}
+
+/// JSON form of a cursor. `past` is the last finding already read for the pair.
+#[derive(serde::Serialize)]
+struct CursorRow<'a> {
+    priority_class: i64,
+    repair: &'a str,
+    past: FindingId,
+}
+
+/// Returns up to `limit` ready findings after the cursor of each `(priority class, repair)` pair,
+/// in no particular order.
+pub async fn ready_after(
+    db: &Database,
+    cursors: &[((PriorityClass, String), FindingId)],
+    limit: i64,
+) -> Result<Vec<Finding>> {
+    let sql = db.engine().sql(
+        r"/* findings::ready_after, sqlite */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE id IN (SELECT f.id
+                          FROM json_each($1) l
+                         CROSS JOIN findings f
+                         WHERE f.id IN (SELECT o.id
+                                          FROM findings o
+                                         WHERE o.state = 'ready'
+                                           AND o.priority_class = l.value->>'priority_class'
+                                           AND o.repair = l.value->>'repair'
+                                           AND o.id > l.value->>'past'
+                                         ORDER BY o.id
+                                         LIMIT $2))",
+        r"/* findings::ready_after, postgres */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE id = ANY (ARRAY(SELECT f.id
+                                   FROM jsonb_to_recordset($1) AS l (priority_class BIGINT,
+                                                                     repair TEXT,
+                                                                     past BIGINT)
+                                  CROSS JOIN LATERAL (SELECT o.id
+                                                        FROM findings o
+                                                       WHERE o.state = 'ready'
+                                                         AND o.priority_class = l.priority_class
+                                                         AND o.repair = l.repair
+                                                         AND o.id > l.past
+                                                       ORDER BY o.id
+                                                       LIMIT $2) f))",
+    );
+    let cursors: Vec<CursorRow<'_>> = cursors
+        .iter()
+        .map(|((class, repair), last_id)| CursorRow {
+            priority_class: class.to_sql(),
+            repair,
+            past: *last_id,
+        })
+        .collect();
+    db.read(sql)
+        .bind(Json(&cursors))
+        .bind(limit)
+        .fetch_all()
+        .await
+        .sql_context("reading further ready findings")
+}
+
+/// Why a ready finding's repair cannot start. Its JSON form is bound to the statement.
+#[derive(Debug, Clone, PartialEq, serde::Serialize)]
+pub struct DeferredFinding {
+    pub id: FindingId,
+    pub deferral: Deferral,
+    /// The finding waits until this time. With `None`, it stays ready.
+    pub until: Option<Timestamp>,
+}
+
+/// Records why findings are deferred, skipping unchanged reasons. Ignores findings that are no
+/// longer ready.
+pub async fn defer(db: &Database, deferred: &[DeferredFinding]) -> Result<u64> {
+    if deferred.is_empty() {
+        return Ok(0);
+    }
+    retry_conflicts(|| try_defer(db, deferred)).await
+}
+
+async fn try_defer(db: &Database, deferred: &[DeferredFinding]) -> Result<u64> {
+    let mut tx = Tx::begin_non_durable(db).await?;
+    // Forces a lookup by ID: the index of ready findings may be very large.
+    let sql = tx.engine().sql(
+        r"/* findings::defer, sqlite */
+          UPDATE findings
+             SET deferral = d.deferral,
+                 state = CASE WHEN d.until IS NULL THEN findings.state ELSE 'waiting' END,
+                 next_at = COALESCE(d.until, findings.next_at)
+            FROM (SELECT value->>'id' AS id,
+                         value->'deferral' AS deferral,
+                         value->>'until' AS until
+                    FROM json_each($1)) AS d
+           WHERE findings.id = d.id
+             AND findings.state = 'ready'
+             AND (findings.deferral IS DISTINCT FROM d.deferral OR d.until IS NOT NULL)",
+        r"/* findings::defer, postgres */
+          UPDATE findings
+             SET deferral = d.deferral,
+                 state = CASE WHEN d.until IS NULL THEN findings.state ELSE 'waiting' END,
+                 next_at = COALESCE(d.until, findings.next_at)
+            FROM jsonb_to_recordset($1) AS d (id BIGINT, deferral JSONB, until BIGINT)
+           WHERE findings.id = d.id
+             AND findings.state || '' = 'ready'
+             AND (findings.deferral IS DISTINCT FROM d.deferral OR d.until IS NOT NULL)",
+    );
+    let written =
+        tx.query(sql).bind(Json(deferred)).execute().await.sql_context("recording deferrals")?;
+    tx.commit().await?;
+    Ok(written)
+}
+
+/// Returns up to `limit` ready findings for these repositories. They may take precedence over a
+/// finding whose attempts were unsuccessful.
+pub async fn ready_for_repositories(
+    db: &Database,
+    ids: &[RepositoryId],
+    limit: i64,
+) -> Result<Vec<Finding>> {
+    let sql = db.engine().sql(
+        r"/* findings::ready_for_repositories, sqlite */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE repository_id IN (SELECT value FROM json_each($1)) AND state = 'ready'
+           ORDER BY id
+           LIMIT $2",
+        r"/* findings::ready_for_repositories, postgres */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE repository_id = ANY($1) AND state = 'ready'
+           ORDER BY id
+           LIMIT $2",
+    );
+    let ids = Ids::of(ids);
+    db.read(sql)
+        .bind(&ids)
+        .bind(limit)
+        .fetch_all()
+        .await
+        .sql_context("reading ready findings of repositories")
+}
+
+/// Returns an open finding by ID.
+pub async fn by_id(db: &Database, id: FindingId) -> Result<Option<Finding>> {
+    db.read(
+        r"/* findings::by_id */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE id = $1",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("reading a finding")
+}
+
+/// Returns the open findings for a repository and its replicas.
+pub async fn for_repository(db: &Database, id: RepositoryId) -> Result<Vec<Finding>> {
+    db.read(
+        r"/* findings::for_repository */
+          SELECT id, goal, subject, repair, priority_class, priority, reason, hints, evidence,
+                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at
+            FROM findings
+           WHERE repository_id = $1
+           ORDER BY id",
+    )
+    .bind(id)
+    .fetch_all()
+    .await
+    .sql_context("reading a repository's findings")
+}
+
+/// Holds up to `limit` ready findings of a goal, and updates the deferral of findings held by an
+/// earlier pause. Returns the number changed.
+pub async fn hold_goal(db: &Database, goal: &str, deferral: &Deferral, limit: i64) -> Result<u64> {
+    retry_conflicts(|| try_hold(db, goal, deferral, limit)).await
+}
+
+async fn try_hold(db: &Database, goal: &str, deferral: &Deferral, limit: i64) -> Result<u64> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* findings::hold_paused, sqlite */
+          UPDATE findings
+             SET state = 'held', deferral = $2
+           WHERE id IN (SELECT id
+                          FROM findings
+                         WHERE goal = $1
+                           AND (state = 'ready'
+                                OR (state = 'held'
+                                    AND deferral->>'why' = 'paused'
+                                    AND deferral <> $2))
+                         LIMIT $3)",
+        r"/* findings::hold_paused, postgres */
+          UPDATE findings
+             SET state = 'held', deferral = $2
+           WHERE id = ANY (ARRAY(SELECT id
+                                   FROM findings
+                                  WHERE goal = $1
+                                    AND (state = 'ready'
+                                         OR (state = 'held'
+                                             AND deferral->>'why' = 'paused'
+                                             AND deferral <> $2))
+                                  LIMIT $3
+                                    FOR UPDATE SKIP LOCKED))",
+    );
+    let held = tx
+        .query(sql)
+        .bind(goal)
+        .bind(Json(deferral))
+        .bind(limit)
+        .execute()
+        .await
+        .sql_context("holding the findings of a paused goal")?;
+    tx.commit().await?;
+    Ok(held)
+}
+
+/// Makes up to `limit` paused findings ready, except those of `goals`. Returns their number.
+pub async fn release_except(db: &Database, goals: &[String], limit: i64) -> Result<u64> {
+    retry_conflicts(|| try_release(db, goals, limit)).await
+}
+
+async fn try_release(db: &Database, goals: &[String], limit: i64) -> Result<u64> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* findings::release_except, sqlite */
+          UPDATE findings
+             SET state = 'ready', deferral = NULL
+           WHERE id IN (SELECT id
+                          FROM findings
+                         WHERE state = 'held'
+                           AND deferral->>'why' = 'paused'
+                           AND goal NOT IN (SELECT value FROM json_each($1))
+                         LIMIT $2)",
+        r"/* findings::release_except, postgres */
+          UPDATE findings
+             SET state = 'ready', deferral = NULL
+           WHERE id = ANY (ARRAY(SELECT id
+                                   FROM findings
+                                  WHERE state = 'held'
+                                    AND deferral->>'why' = 'paused'
+                                    AND goal <> ALL($1)
+                                  LIMIT $2
+                                    FOR UPDATE SKIP LOCKED))",
+    );
+    let released = tx
+        .query(sql)
+        .bind(Strings(goals.to_vec()))
+        .bind(limit)
+        .execute()
+        .await
+        .sql_context("releasing paused findings")?;
+    tx.commit().await?;
+    Ok(released)
+}
+
+/// A successful attempt that added, removed or moved a replica, or changed the replication factor.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct ReplicaChange {
+    pub repository: RepositoryId,
+    pub goal: String,
+    pub step: String,
+    #[sqlx(json(nullable))]
+    pub factor_change: Option<FactorChange>,
+}
+
+/// Returns the changes to these repositories after `since` and after the last operator retry,
+/// oldest first.
+pub async fn recent_replica_changes(
+    db: &Database,
+    repositories: &[RepositoryId],
+    since: Timestamp,
+) -> Result<Vec<ReplicaChange>> {
+    let ids = Ids::of(repositories);
+    let sql = db.engine().sql(
+        r"/* findings::recent_replica_changes, sqlite */
+          SELECT h.repository_id AS repository, h.goal, h.step,
+                 h.plan->'factor_change' AS factor_change
+            FROM attempt_history h
+           WHERE h.repository_id IN (SELECT value FROM json_each($1))
+             AND h.finished_at > $2
+             AND h.outcome = 'succeeded'
+             AND h.step IN ('replicate', 'remove', 'move', 'set-replication')
+             AND h.finished_at > COALESCE((SELECT max(f.retried_at)
+                                             FROM findings f
+                                            WHERE f.repository_id = h.repository_id),
+                                          0)
+           ORDER BY h.finished_at, h.id",
+        // Forces a lookup per repository regardless of statistics: one day of history may have
+        // millions of rows.
+        r"/* findings::recent_replica_changes, postgres */
+          SELECT h.repository_id AS repository, h.goal, h.step,
+                 h.plan->'factor_change' AS factor_change
+            FROM (SELECT DISTINCT unnest($1::BIGINT[])) AS r (id),
+                 LATERAL (SELECT h.id, h.repository_id, h.goal, h.step, h.plan, h.finished_at
+                            FROM attempt_history h
+                           WHERE h.repository_id = r.id
+                             AND h.finished_at > $2
+                             AND h.outcome = 'succeeded'
+                             AND h.step IN ('replicate', 'remove', 'move', 'set-replication')
+                             AND h.finished_at > COALESCE((SELECT max(f.retried_at)
+                                                             FROM findings f
+                                                            WHERE f.repository_id = r.id),
+                                                          0)
+                          OFFSET 0) h
+           ORDER BY h.finished_at, h.id",
+    );
+    db.read(sql)
+        .bind(&ids)
+        .bind(since)
+        .fetch_all()
+        .await
+        .sql_context("reading recent replica changes")
+}
+
+/// Marks a goal's findings for a repository as stuck, naming the goal `by` that undoes its repair.
+/// Running attempts continue.
+pub async fn hold_oscillating(
+    db: &Database,
+    repository: RepositoryId,
+    goal: &str,
+    by: &str,
+) -> Result<u64> {
+    let deferral = Deferral::Undone { by: by.to_owned() };
+    retry_conflicts(|| try_hold_oscillating(db, repository, goal, &deferral)).await
+}
+
+async fn try_hold_oscillating(
+    db: &Database,
+    repository: RepositoryId,
+    goal: &str,
+    deferral: &Deferral,
+) -> Result<u64> {
+    let mut tx = Tx::begin(db).await?;
+    let held = tx
+        .query(
+            r"/* findings::hold_oscillating */
+              UPDATE findings
+                 SET state = 'stuck',
+                     held_by = NULL,
+                     deferral = $3
+               WHERE repository_id = $1
+                 AND goal = $2
+                 AND state IN ('ready', 'waiting', 'held')
+                 AND repair IS NOT NULL",
+        )
+        .bind(repository)
+        .bind(goal)
+        .bind(Json(deferral))
+        .execute()
+        .await
+        .sql_context("holding oscillating findings")?;
+    tx.commit().await?;
+    Ok(held)
+}
+
+/// Maximum number of finding IDs listed in an audit entry.
+const MAX_AUDITED_IDS: usize = 100;
+
+/// Audit information for a bulk action.
+#[derive(Debug, Clone, Copy)]
+pub struct ActionContext<'a> {
+    /// The operator.
+    pub name: &'a str,
+    pub reason: &'a str,
+    /// Description of the filter that selected the findings.
+    pub filter: &'a str,
+}
+
+/// Resets the attempt counts of findings that are stuck or backing off. Skips findings that are
+/// running, held, awaiting re-evaluation or not waiting. Returns the number reset.
+pub async fn retry(db: &Database, ids: &[FindingId], actor: ActionContext<'_>) -> Result<u64> {
+    let ids = Ids::of(ids);
+    retry_conflicts(|| try_retry(db, &ids, actor)).await
+}
+
+async fn try_retry(db: &Database, ids: &Ids, actor: ActionContext<'_>) -> Result<u64> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* findings::retry, sqlite */
+          UPDATE findings
+             SET state = 'waiting',
+                 deferral = NULL,
+                 tries = 0,
+                 ineffective = 0,
+                 retried_at = (SELECT now FROM clock),
+                 next_at = (SELECT now FROM clock)
+           WHERE id IN (SELECT value FROM json_each($1))
+             AND (state = 'stuck'
+                  OR (state = 'waiting'
+                      AND repair IS NOT NULL
+                      AND repaired_at IS NULL
+                      AND eligible_evaluation IS NULL))
+          RETURNING id",
+        r"/* findings::retry, postgres */
+          UPDATE findings
+             SET state = 'waiting',
+                 deferral = NULL,
+                 tries = 0,
+                 ineffective = 0,
+                 retried_at = (SELECT now FROM clock),
+                 next_at = (SELECT now FROM clock)
+           WHERE id = ANY($1)
+             AND (state = 'stuck'
+                  OR (state = 'waiting'
+                      AND repair IS NOT NULL
+                      AND repaired_at IS NULL
+                      AND eligible_evaluation IS NULL))
+          RETURNING id",
+    );
+    let reset: Vec<i64> =
+        tx.query(sql).bind(ids).scalars().await.sql_context("retrying findings")?;
+    audit_and_commit(tx, actor, "backlog.retry", &reset).await
+}
+
+/// Overrides the priority of findings and their queued attempts. Returns the number of findings
+/// changed.
+pub async fn bump(
+    db: &Database,
+    ids: &[FindingId],
+    priority: i32,
+    actor: ActionContext<'_>,
+) -> Result<u64> {
+    let ids = Ids::of(ids);
+    retry_conflicts(|| try_bump(db, &ids, priority, actor)).await
+}
+
+async fn try_bump(
+    db: &Database,
+    ids: &Ids,
+    priority: i32,
+    actor: ActionContext<'_>,
+) -> Result<u64> {
+    let context = "changing the priority of findings";
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        r"/* findings::bump, sqlite */
+          UPDATE findings
+             SET priority = $2, bumped = $2
+           WHERE id IN (SELECT value FROM json_each($1)) AND repair IS NOT NULL
+          RETURNING id",
+        r"/* findings::bump, postgres */
+          UPDATE findings
+             SET priority = $2, bumped = $2
+           WHERE id = ANY($1) AND repair IS NOT NULL
+          RETURNING id",
+    );
+    let bumped: Vec<i64> =
+        tx.query(sql).bind(ids).bind(priority).scalars().await.sql_context(context)?;
+    let sql = tx.engine().sql(
+        r"/* findings::bump_attempts, sqlite */
+          UPDATE attempts
+             SET priority = $2
+           WHERE state = 'queued' AND finding_id IN (SELECT value FROM json_each($1))",
+        r"/* findings::bump_attempts, postgres */
+          UPDATE attempts
+             SET priority = $2
+           WHERE state = 'queued' AND finding_id = ANY($1)",
+    );
+    tx.query(sql).bind(ids).bind(priority).execute().await.sql_context(context)?;
+    audit_and_commit(tx, actor, "backlog.bump", &bumped).await
+}
+
+/// Writes the audit entry and commits the transaction.
+pub(crate) async fn audit_and_commit(
+    mut tx: Tx,
+    actor: ActionContext<'_>,
+    action: &str,
+    ids: &[i64],
+) -> Result<u64> {
+    let count = ids.len() as u64;
+    if count == 0 {
+        return Ok(0);
+    }
+    let listed = &ids[..ids.len().min(MAX_AUDITED_IDS)];
+    let detail = serde_json::json!({ "findings": listed, "count": count, "filter": actor.filter });
+    let subject =
+        if let [id] = ids { format!("finding {id}") } else { format!("{count} findings") };
+    tx.query(
+        r"/* findings::audit */
+          INSERT INTO audit_log (at, actor, action, subject, reason, detail)
+          SELECT now, $1, $2, $3, $4, $5
+            FROM clock",
+    )
+    .bind(actor.name)
+    .bind(action)
+    .bind(&subject)
+    .bind(actor.reason)
+    .bind(Json(&detail))
+    .execute()
+    .await
+    .sql_context("auditing a backlog change")?;
+    tx.commit().await?;
+    Ok(count)
+}

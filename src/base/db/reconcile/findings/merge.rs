@@ -1,0 +1,472 @@
+//! Merges the rows of one evaluation into the open findings.
+//!
+//! Rows are collected in a temporary table without locking shared data, then merged atomically in
+//! one transaction. Unchanged findings are not written. A very large set of new findings is opened
+//! in two steps. A goal that stays met needs no temporary table.
+//!
+//! After a fileserver is lost, inserting its findings takes longer than computing them. If a flood
+//! of findings could start immediately, the merge opens only the most urgent, and repairs begin
+//! while a second transaction opens the rest (decision 0010). Circuit breakers and the goal's count
+//! already reflect all rows, so the effect is that of a small `max-rows` for a few seconds.
+
+use std::time::Duration;
+
+use sqlx::types::Json;
+use tokio::sync::OwnedSemaphorePermit;
+use trued_model::Timestamp;
+use trued_model::circuit_breaker::BreakerThreshold;
+use trued_model::finding::{Deferral, FindingState, Violation};
+use trued_model::goal::SubjectKind;
+use trued_model::id::EvaluationId;
+use trued_model::step::Step;
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext, circuit_breakers, goals};
+
+mod apply;
+mod breakers;
+mod incoming;
+
+/// Goal settings and evaluation metadata needed for a merge.
+#[derive(Debug, Clone, PartialEq)]
+pub struct MergeParams {
+    pub goal: String,
+    /// Digest of the evaluated definition, followed by `+` and a digest of its overrides if there
+    /// are any.
+    pub digest: String,
+    pub subject: SubjectKind,
+    /// The goal's repair, or `None` if it only reports, as in observe mode.
+    pub repair: Option<String>,
+    /// Whether findings go to the last-replica priority class.
+    pub last_replicas: bool,
+    /// Start time of the evaluation, by the database clock.
+    pub started_at: Timestamp,
+    /// How much older than `started_at` the rows may be. Rows derived from the candidates table are
+    /// as old as its last refresh.
+    pub lag: Duration,
+    /// Backoff after the first, second and later ineffective attempts.
+    pub backoff: Vec<Duration>,
+    /// Ineffective attempts after which a finding is stuck.
+    pub stuck_after: i32,
+    /// Maximum number of findings (`max-rows`). Rows beyond it are kept only if they are already
+    /// findings, so that the set is stable regardless of row order.
+    pub max_findings: i64,
+    /// Number of consecutive evaluations that must return a subject before its repair may start.
+    pub required_evaluations: u32,
+    /// The goal's circuit breaker. With `None`, repairs start regardless of the number of findings.
+    pub breaker: Option<BreakerCheck>,
+    /// The repair's step, which determines the findings that each circuit breaker counts.
+    pub step: Option<Step>,
+}
+
+/// Threshold at which a goal's circuit breaker trips.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct BreakerCheck {
+    /// Maximum number of unexplained findings.
+    pub bound: BreakerThreshold,
+    /// Number of subjects examined. `None` uses the counter for the subject kind.
+    pub population: Option<i64>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct MergeSummary {
+    pub evaluation: EvaluationId,
+    /// Number of rows returned, including discarded ones.
+    pub returned: i64,
+    /// Whether `returned` is only a lower bound.
+    pub truncated: bool,
+    pub opened: i64,
+    /// Findings closed and moved to history.
+    pub closed: i64,
+    /// Findings whose priority, reason, hints or evidence changed.
+    pub changed: i64,
+}
+
+/// Collects an evaluation's rows without locking findings, then merges them in one transaction.
+/// Dropping it before completion changes nothing.
+#[derive(Debug)]
+pub struct FindingMerge {
+    db: Database,
+    params: MergeParams,
+    count: RowCounts,
+    /// Opened on the first row, so that no connection is held while the goal query runs.
+    tx: Option<Tx>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+/// Counts of the rows received so far.
+#[derive(Debug, Clone, Copy, Default)]
+struct RowCounts {
+    returned: i64,
+    stored: i64,
+    /// Whether the result may be truncated, in which case a missing subject is not known to be
+    /// resolved.
+    truncated: bool,
+}
+
+/// Which rows of a batch are stored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Keep {
+    All,
+    ExistingFindings,
+}
+
+impl FindingMerge {
+    pub fn new(db: &Database, params: MergeParams) -> Self {
+        Self { db: db.clone(), params, count: RowCounts::default(), tx: None, permit: None }
+    }
+
+    /// Adds a batch of rows. The batch size bounds memory use; 1,000 works well. Rows beyond the
+    /// limit are counted, but kept only if they are already findings.
+    ///
+    /// # Errors
+    /// Returns [`DatabaseError::Rejected`] if a subject is of the wrong kind for the goal.
+    pub async fn add(&mut self, rows: &[Violation]) -> Result<()> {
+        let remaining =
+            usize::try_from(self.params.max_findings - self.count.returned).unwrap_or(0);
+        let (within, beyond) = rows.split_at(remaining.min(rows.len()));
+        self.collect_rows(within, Keep::All).await?;
+        self.collect_rows(beyond, Keep::ExistingFindings).await
+    }
+
+    async fn collect_rows(&mut self, rows: &[Violation], keep: Keep) -> Result<()> {
+        if let Some(row) = rows.iter().find(|row| row.subject.kind() != self.params.subject) {
+            return Err(DatabaseError::Rejected(format!(
+                "goal {} has subject kind {} but returned {}",
+                self.params.goal, self.params.subject, row.subject
+            )));
+        }
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let goal = self.params.goal.clone();
+        let last_replicas = self.params.last_replicas;
+        let existing_in_goal = (keep == Keep::ExistingFindings).then_some(goal.as_str());
+        let added =
+            incoming::add(self.open().await?, rows, last_replicas, existing_in_goal).await?;
+        self.count.returned += i64::try_from(rows.len()).unwrap_or(i64::MAX);
+        self.count.stored += i64::try_from(added).unwrap_or(i64::MAX);
+        Ok(())
+    }
+
+    /// Returns the transaction that owns the temporary table, creating both on first use.
+    async fn open(&mut self) -> Result<&mut Tx> {
+        if let Some(ref mut tx) = self.tx {
+            return Ok(tx);
+        }
+        self.permit = self.db.merge_permit().await;
+        let mut tx = Tx::begin_staging(&self.db).await?;
+        incoming::create(&mut tx).await?;
+        Ok(self.tx.insert(tx))
+    }
+
+    /// Sets the number of subjects examined, which is the base for a percentage breaker threshold.
+    pub const fn set_population(&mut self, population: Option<i64>) {
+        if let Some(breaker) = &mut self.params.breaker
+            && population.is_some()
+        {
+            breaker.population = population;
+        }
+    }
+
+    /// Marks the result as possibly truncated. The count becomes a lower bound and missing findings
+    /// stay open, except repaired ones that block new findings.
+    pub const fn mark_truncated(&mut self) {
+        self.count.truncated = true;
+    }
+
+    /// Merges the collected rows in one transaction. Opens new subjects up to the limit, closes
+    /// missing ones, updates changed ones, and records the evaluation and the goal state.
+    ///
+    /// A finding that is returned again although an attempt succeeded before the evaluation began
+    /// counts one ineffective attempt and backs off or becomes stuck, unless it has gained
+    /// replicas. On PostgreSQL, a flood of new subjects is split: this transaction opens the most
+    /// urgent and a second one opens the rest.
+    ///
+    /// # Errors
+    /// Returns [`DatabaseError::Rejected`] if a subject was returned twice or a later evaluation
+    /// was already merged. A failed merge changes nothing.
+    pub async fn finish(mut self, duration: Duration) -> Result<MergeSummary> {
+        if self.tx.is_none()
+            && !self.count.truncated
+            && let Some(merged) =
+                retry_conflicts(|| apply::merge_empty(&self.db, &self.params, duration)).await?
+        {
+            return Ok(merged);
+        }
+        self.open().await?;
+        let Self { params, count, tx, permit, .. } = self;
+        let Some(mut tx) = tx else {
+            return Err(DatabaseError::Rejected(
+                "the evaluation has no temporary table".to_owned(),
+            ));
+        };
+        incoming::index(&mut tx, count.stored).await?;
+        tx.start_writing().await?;
+        let (mut merged, deferred) =
+            apply::merge_with_retries(&mut tx, &params, count, duration).await?;
+        if let Some(deferred) = deferred {
+            tx.commit_and_chain().await?;
+            // Boxed to keep the future small; this path is rare.
+            merged.opened += Box::pin(open_remaining(tx, &params, &deferred)).await;
+        } else {
+            incoming::discard(&mut tx).await?;
+            tx.commit().await?;
+        }
+        drop(permit);
+        Ok(merged)
+    }
+}
+
+/// The end of the year 9999. Used as `next_at` for findings that only an evaluation can make ready.
+const FAR_FUTURE: Timestamp = Timestamp::from_secs(253_402_300_799);
+/// More new findings than this are a flood. Inserting this many takes about a second.
+pub const FLOOD_THRESHOLD: i64 = 50_000;
+/// Number of findings of a flood that are opened first. Their repairs compete for CPU with the
+/// insert of the rest: on two cores it took 40 s alongside 5,000 of them and 8 s alone. Start
+/// limits are per minute, so the rest catch up.
+const FIRST_BATCH_SIZE: i64 = 100;
+/// Number of new findings that makes existing query plans unsuitable.
+const ANALYZE_THRESHOLD: i64 = 5_000;
+
+/// Values shared by all findings that one merge opens.
+struct OpenContext {
+    evaluation: EvaluationId,
+    now: Timestamp,
+    /// Sequence number among the goal's completed evaluations.
+    sequence: i64,
+    /// The tripped circuit breaker that holds the new findings.
+    breaker: Option<String>,
+}
+
+/// The columns that decide when the repair of a new finding may start.
+struct InitialState {
+    state: FindingState,
+    deferral: Option<Deferral>,
+    eligible_evaluation: Option<i64>,
+    next_at: Timestamp,
+}
+
+impl OpenContext {
+    fn initial_state(&self, params: &MergeParams) -> InitialState {
+        let waiting = InitialState {
+            state: FindingState::Waiting,
+            deferral: None,
+            eligible_evaluation: None,
+            next_at: self.now,
+        };
+        if params.repair.is_none() {
+            return waiting;
+        }
+        if params.required_evaluations > 1 {
+            let evaluations = i64::from(params.required_evaluations);
+            let until = self.sequence + evaluations - 1;
+            return InitialState {
+                deferral: Some(Deferral::AwaitingConfirmation { evaluations, until }),
+                eligible_evaluation: Some(until),
+                next_at: FAR_FUTURE,
+                ..waiting
+            };
+        }
+        match &self.breaker {
+            Some(name) => InitialState {
+                state: FindingState::Blocked,
+                deferral: Some(circuit_breakers::deferral_for(name)),
+                ..waiting
+            },
+            None => InitialState { state: FindingState::Ready, ..waiting },
+        }
+    }
+}
+
+/// Opens the findings that belong in the merge transaction. Returns their number and whether all
+/// that fit were opened. Existing findings take precedence over new ones.
+async fn open_first_batch(
+    tx: &mut Tx,
+    params: &MergeParams,
+    count: RowCounts,
+    open_context: &OpenContext,
+) -> Result<(i64, bool)> {
+    let open = count_open(tx, params).await?;
+    // Missing subjects are already closed, so equal counts imply equal sets.
+    if !count.truncated && open == count.stored {
+        return Ok((0, true));
+    }
+    let remaining = params.max_findings - open;
+
+    let flood = remaining.min(count.stored - open) > FLOOD_THRESHOLD
+        && open_context.initial_state(params).state == FindingState::Ready
+        && tx.engine() == Engine::Postgres;
+    let opened = if flood {
+        insert(tx, params, open_context, INSERT_MOST_URGENT, FIRST_BATCH_SIZE).await?
+    } else {
+        insert(tx, params, open_context, INSERT_ANY, remaining).await?
+    };
+    if flood || opened >= ANALYZE_THRESHOLD {
+        analyze_if_stale(tx, opened).await?;
+    }
+    Ok((opened, !flood))
+}
+
+/// Analyzes the findings table if its statistics are far too low. Statements prepared for a small
+/// table keep using full scans, some once per attempt, which made a dispatch round take ten seconds
+/// early in a flood.
+async fn analyze_if_stale(tx: &mut Tx, opened: i64) -> Result<()> {
+    if tx.engine() == Engine::Sqlite {
+        return Ok(());
+    }
+    let context = "analyzing findings";
+    let sql = r"/* findings::statistics_are_stale, postgres */
+        SELECT reltuples < $1
+          FROM pg_class
+         WHERE oid = CAST('findings' AS regclass)";
+    let stale: bool = tx.query(sql).bind(opened).scalar().await.sql_context(context)?;
+    if stale {
+        let sql = "/* findings::analyze_open, postgres */ ANALYZE (SKIP_LOCKED) findings";
+        tx.query(sql).execute().await.sql_context(context)?;
+    }
+    Ok(())
+}
+
+/// Opens the rest of a flood and returns the number opened. The merge is already committed, so
+/// after a failure the next evaluation opens them.
+async fn open_remaining(mut tx: Tx, params: &MergeParams, open_context: &OpenContext) -> i64 {
+    let opened = match try_open_remaining(&mut tx, params, open_context).await {
+        Ok(opened) => opened,
+        Err(error) => {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "opened only the most urgent findings; the next evaluation will open the rest"
+            );
+            return 0;
+        }
+    };
+    if let Err(error) = clean_up(tx, opened).await {
+        tracing::warn!(
+            error = &error as &dyn std::error::Error,
+            "failed to analyze findings after a bulk insert"
+        );
+    }
+    opened
+}
+
+/// Cleanup that runs after the new findings are committed.
+async fn clean_up(mut tx: Tx, opened: i64) -> Result<()> {
+    analyze_if_stale(&mut tx, opened).await?;
+    incoming::discard(&mut tx).await?;
+    tx.commit().await
+}
+
+async fn try_open_remaining(
+    tx: &mut Tx,
+    params: &MergeParams,
+    open_context: &OpenContext,
+) -> Result<i64> {
+    incoming::configure_planner(tx).await?;
+    let goal = goals::lock(tx, &params.goal, params.started_at).await?;
+    // If a later evaluation was merged between the two transactions, its rows take precedence.
+    let remaining = if goal.finished_count == open_context.sequence {
+        params.max_findings - count_open(tx, params).await?
+    } else {
+        0
+    };
+    let opened = insert(tx, params, open_context, INSERT_ANY, remaining).await?;
+    tx.query(
+        r"/* findings::add_opened */
+          UPDATE evaluations
+             SET opened = opened + $2
+           WHERE id = $1",
+    )
+    .bind(open_context.evaluation)
+    .bind(opened)
+    .execute()
+    .await
+    .sql_context("recording an evaluation")?;
+    tx.commit_and_chain().await?;
+    Ok(opened)
+}
+
+async fn count_open(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
+    tx.query(
+        r"/* findings::count_open */
+          SELECT count(*)
+            FROM findings
+           WHERE goal = $1",
+    )
+    .bind(&params.goal)
+    .scalar()
+    .await
+    .sql_context("counting a goal's open findings")
+}
+
+/// Opens findings for new subjects in no particular order.
+const INSERT_ANY: &str = r"/* findings::open */
+    INSERT INTO findings
+           (goal, subject, repository_id, fileserver_id, repair, priority_class, priority,
+            reason, hints, evidence, opened_at, opened_evaluation, state, held_by, deferral,
+            eligible_evaluation, next_at)
+    SELECT $1, i.subject, i.repository_id, i.fileserver_id,
+           CAST($2 AS TEXT),
+           i.priority_class, i.priority, i.reason, i.hints, i.evidence, $3, $4, $5,
+           CAST($6 AS TEXT),
+           $7,
+           CAST($8 AS BIGINT),
+           $9
+      FROM incoming i
+     WHERE NOT EXISTS (SELECT 1
+                         FROM findings f
+                        WHERE f.goal = $1 AND f.subject = i.subject)
+     LIMIT $10";
+
+/// Opens findings for the new subjects with the highest priority.
+const INSERT_MOST_URGENT: &str = r"/* findings::open_urgent, postgres */
+    INSERT INTO findings
+           (goal, subject, repository_id, fileserver_id, repair, priority_class, priority,
+            reason, hints, evidence, opened_at, opened_evaluation, state, held_by, deferral,
+            eligible_evaluation, next_at)
+    SELECT $1, i.subject, i.repository_id, i.fileserver_id,
+           CAST($2 AS TEXT),
+           i.priority_class, i.priority, i.reason, i.hints, i.evidence, $3, $4, $5,
+           CAST($6 AS TEXT),
+           $7,
+           CAST($8 AS BIGINT),
+           $9
+      FROM (SELECT *
+              FROM incoming n
+             WHERE NOT EXISTS (SELECT 1
+                                 FROM findings f
+                                WHERE f.goal = $1 AND f.subject = n.subject)
+             ORDER BY n.priority DESC
+             LIMIT $10) AS i";
+
+async fn insert(
+    tx: &mut Tx,
+    params: &MergeParams,
+    open_context: &OpenContext,
+    sql: &'static str,
+    limit: i64,
+) -> Result<i64> {
+    if limit <= 0 {
+        return Ok(0);
+    }
+    let InitialState { state, deferral, eligible_evaluation, next_at } =
+        open_context.initial_state(params);
+    let held_by = open_context.breaker.as_ref().filter(|_| state == FindingState::Blocked);
+    let opened = tx
+        .query(sql)
+        .bind(&params.goal)
+        .bind(&params.repair)
+        .bind(open_context.now)
+        .bind(open_context.evaluation)
+        .bind(state)
+        .bind(held_by)
+        .bind(deferral.as_ref().map(Json))
+        .bind(eligible_evaluation)
+        .bind(next_at)
+        .bind(limit)
+        .uncached()
+        .execute()
+        .await
+        .sql_context("opening findings")?;
+    Ok(i64::try_from(opened).unwrap_or(i64::MAX))
+}

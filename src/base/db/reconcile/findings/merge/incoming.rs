@@ -1,0 +1,287 @@
+//! The temporary table that holds one evaluation's rows.
+//!
+//! The table is indexed only after all rows have arrived. An index maintained during the load would
+//! outgrow the engine's small cache of temporary pages and slow down every further insert.
+
+use sqlx::PgConnection;
+use sqlx::types::Json;
+use trued_model::finding::{DUPLICATE_SUBJECT_HINT, PlanHints, PriorityClass, Violation};
+
+use crate::engine::transaction::Tx;
+use crate::{DatabaseError, Engine, Result, SqlContext};
+
+/// Row count from which the query planner needs statistics for the table.
+const ANALYZE_THRESHOLD: i64 = 1_000;
+
+/// A violation as stored in the temporary table.
+#[derive(serde::Serialize)]
+struct IncomingRow<'a> {
+    subject: String,
+    repository_id: Option<i64>,
+    fileserver_id: Option<i64>,
+    priority_class: i64,
+    priority: i32,
+    reason: Option<&'a str>,
+    hints: &'a PlanHints,
+    evidence: &'a serde_json::Map<String, serde_json::Value>,
+}
+
+impl<'a> IncomingRow<'a> {
+    fn new(row: &'a Violation, last_replicas: bool) -> Self {
+        let fileserver = row.subject.fileserver();
+        let class = match fileserver {
+            _ if last_replicas => PriorityClass::LastReplica,
+            Some(id) => PriorityClass::Fileserver(id),
+            None => PriorityClass::Common,
+        };
+        Self {
+            subject: row.subject.to_string(),
+            repository_id: row.subject.repository().map(|id| id.0),
+            fileserver_id: fileserver.map(|id| id.0),
+            priority_class: class.to_sql(),
+            priority: row.priority,
+            reason: row.reason.as_deref(),
+            hints: &row.hints,
+            evidence: &row.evidence,
+        }
+    }
+}
+
+pub(super) async fn create(tx: &mut Tx) -> Result<()> {
+    // A merge that was interrupted between its two commits leaves the table on its connection.
+    discard(tx).await?;
+    let sql = tx.engine().sql(
+        r"/* findings::collect, sqlite */
+          CREATE TEMP TABLE incoming (
+              arrival INTEGER PRIMARY KEY,
+              subject TEXT NOT NULL,
+              repository_id BIGINT,
+              fileserver_id BIGINT,
+              priority_class BIGINT NOT NULL,
+              priority INTEGER NOT NULL,
+              reason TEXT,
+              hints TEXT NOT NULL,
+              evidence TEXT NOT NULL
+          )",
+        r"/* findings::collect, postgres */
+          CREATE TEMP TABLE incoming (
+              subject TEXT NOT NULL,
+              repository_id BIGINT,
+              fileserver_id BIGINT,
+              priority_class BIGINT NOT NULL,
+              priority INTEGER NOT NULL,
+              reason TEXT,
+              hints JSONB NOT NULL,
+              evidence JSONB NOT NULL
+          )",
+    );
+    tx.query(sql)
+        .uncached()
+        .execute()
+        .await
+        .sql_context("creating a temporary table for evaluation rows")?;
+    Ok(())
+}
+
+/// Drops the table before the connection returns to the pool. The SQLite connection is closed
+/// instead.
+pub(super) async fn discard(tx: &mut Tx) -> Result<()> {
+    if tx.engine() == Engine::Sqlite {
+        return Ok(());
+    }
+    let sql = "/* findings::discard_incoming, postgres */ DISCARD TEMP";
+    tx.query(sql).execute().await.sql_context("discarding evaluation rows")?;
+    Ok(())
+}
+
+/// Inserts rows and returns their number. With `existing_in_goal`, inserts only rows that are
+/// already findings of that goal.
+pub(super) async fn add(
+    tx: &mut Tx,
+    rows: &[Violation],
+    last_replicas: bool,
+    existing_in_goal: Option<&str>,
+) -> Result<u64> {
+    let rows: Vec<_> = rows.iter().map(|row| IncomingRow::new(row, last_replicas)).collect();
+    let added = match tx {
+        Tx::Postgres(transaction, handle) => {
+            handle.run(add_as_arrays(transaction, &rows, existing_in_goal)).await
+        }
+        _ => add_as_json(tx, &rows, existing_in_goal).await,
+    };
+    added.sql_context("collecting an evaluation's rows")
+}
+
+async fn add_as_json(
+    tx: &mut Tx,
+    rows: &[IncomingRow<'_>],
+    existing_in_goal: Option<&str>,
+) -> sqlx::Result<u64> {
+    tx.query(
+        r"/* findings::add, sqlite */
+          INSERT INTO incoming
+                 (subject, repository_id, fileserver_id, priority_class, priority, reason,
+                  hints, evidence)
+          SELECT value->>'subject',
+                 value->>'repository_id',
+                 value->>'fileserver_id',
+                 value->>'priority_class',
+                 value->>'priority',
+                 value->>'reason',
+                 value->'hints',
+                 value->'evidence'
+            FROM json_each($1)
+           WHERE $2 IS NULL
+              OR EXISTS (SELECT 1
+                           FROM findings f
+                          WHERE f.goal = $2 AND f.subject = value->>'subject')",
+    )
+    .bind(Json(rows))
+    .bind(existing_in_goal)
+    .execute()
+    .await
+}
+
+/// Binds one array per column. With a single JSON document, PostgreSQL would convert each value to
+/// text and back.
+async fn add_as_arrays(
+    connection: &mut PgConnection,
+    rows: &[IncomingRow<'_>],
+    existing_in_goal: Option<&str>,
+) -> sqlx::Result<u64> {
+    let (hints, hints_at) = dedup_consecutive(rows.iter().map(|row| Json(row.hints)));
+    let (evidence, evidence_at) = dedup_consecutive(rows.iter().map(|row| Json(row.evidence)));
+    let added = sqlx::query(
+        r"/* findings::add, postgres */
+          INSERT INTO incoming
+                 (subject, repository_id, fileserver_id, priority_class, priority, reason,
+                  hints, evidence)
+          SELECT subject, repository_id, fileserver_id, priority_class, priority, reason,
+                 (CAST($10 AS JSONB[]))[hints_at],
+                 (CAST($11 AS JSONB[]))[evidence_at]
+            FROM (SELECT unnest(CAST($1 AS TEXT[])),
+                         unnest(CAST($2 AS BIGINT[])),
+                         unnest(CAST($3 AS BIGINT[])),
+                         unnest(CAST($4 AS BIGINT[])),
+                         unnest(CAST($5 AS INTEGER[])),
+                         unnest(CAST($6 AS TEXT[])),
+                         unnest(CAST($7 AS INTEGER[])),
+                         unnest(CAST($8 AS INTEGER[]))) AS i (
+                     subject, repository_id, fileserver_id, priority_class, priority, reason,
+                     hints_at, evidence_at)
+           WHERE CAST($9 AS TEXT) IS NULL
+              OR EXISTS (SELECT 1
+                           FROM findings f
+                          WHERE f.goal = $9 AND f.subject = i.subject)",
+    )
+    .bind(collect_column(rows, |row| row.subject.as_str()))
+    .bind(collect_column(rows, |row| row.repository_id))
+    .bind(collect_column(rows, |row| row.fileserver_id))
+    .bind(collect_column(rows, |row| row.priority_class))
+    .bind(collect_column(rows, |row| row.priority))
+    .bind(collect_column(rows, |row| row.reason))
+    .bind(hints_at)
+    .bind(evidence_at)
+    .bind(existing_in_goal)
+    .bind(hints)
+    .bind(evidence)
+    .execute(connection)
+    .await?;
+    Ok(added.rows_affected())
+}
+
+fn collect_column<'a, T>(
+    rows: &'a [IncomingRow<'a>],
+    extract: impl Fn(&'a IncomingRow<'a>) -> T,
+) -> Vec<T> {
+    rows.iter().map(extract).collect()
+}
+
+/// Collapses consecutive duplicates. Returns the remaining values and each input's 1-based index
+/// into them. Rows in a flood share their JSON documents, so the server parses each only once per
+/// batch.
+fn dedup_consecutive<T: PartialEq>(values: impl Iterator<Item = T>) -> (Vec<T>, Vec<i32>) {
+    let mut unique = Vec::new();
+    let mut indexes = Vec::new();
+    let mut position = 0;
+    for value in values {
+        if unique.last() != Some(&value) {
+            unique.push(value);
+            position += 1;
+        }
+        indexes.push(position);
+    }
+    (unique, indexes)
+}
+
+/// Creates the unique index, which detects duplicate subjects, and analyzes the table if it is
+/// large.
+pub(super) async fn index(tx: &mut Tx, row_count: i64) -> Result<()> {
+    tx.savepoint("SAVEPOINT indexing").await?;
+    let indexed = tx
+        .query(
+            r"/* findings::index */
+              CREATE UNIQUE INDEX incoming_by_subject ON incoming (subject)",
+        )
+        .uncached()
+        .execute()
+        .await;
+    if indexed.as_ref().is_err_and(is_unique_violation) {
+        return Err(duplicate_error(tx).await?);
+    }
+    indexed.sql_context("indexing an evaluation's rows")?;
+    let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
+    if row_count < ANALYZE_THRESHOLD {
+        return Ok(());
+    }
+    sqlx::query("/* findings::analyze, postgres */ ANALYZE incoming")
+        .persistent(false)
+        .execute(&mut **transaction)
+        .await
+        .sql_context("analyzing an evaluation's rows")?;
+    Ok(())
+}
+
+/// Disables nested loops, because joins with this table always involve whole sets. PostgreSQL's
+/// estimate of a goal's findings lags, and once caused three lookups for each of 380,000 rows.
+pub(super) async fn configure_planner(tx: &mut Tx) -> Result<()> {
+    let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
+    sqlx::query(
+        r"/* findings::configure_planner, postgres */
+          SELECT set_config('enable_nestloop', 'off', true),
+                 set_config('work_mem', '64MB', true),
+                 set_config('jit', 'off', true)",
+    )
+    .execute(&mut **transaction)
+    .await
+    .sql_context("configuring the planner for a merge")?;
+    Ok(())
+}
+
+/// Whether the error is a unique violation on PostgreSQL or SQLite.
+fn is_unique_violation(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
+    matches!(code.as_deref(), Some("23505" | "2067"))
+}
+
+/// Builds an error that names a duplicate subject.
+async fn duplicate_error(tx: &mut Tx) -> Result<DatabaseError> {
+    tx.savepoint("ROLLBACK TO SAVEPOINT indexing").await?;
+    let duplicate: Option<String> = tx
+        .query(
+            r"/* findings::duplicate_error */
+              SELECT subject
+                FROM incoming
+               GROUP BY subject
+              HAVING count(*) > 1
+               LIMIT 1",
+        )
+        .uncached()
+        .optional_scalar()
+        .await
+        .sql_context("finding a duplicate subject")?;
+    let subject = duplicate.as_deref().unwrap_or("a subject");
+    Ok(DatabaseError::Rejected(format!(
+        "{subject} was returned twice in one evaluation: {DUPLICATE_SUBJECT_HINT}"
+    )))
+}

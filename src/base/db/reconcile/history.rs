@@ -1,0 +1,357 @@
+//! Expires history and outdated rows by age, oldest first, in bounded transactions.
+
+use std::time::Duration;
+
+use trued_model::Timestamp;
+
+use crate::{Database, Result, SqlContext};
+
+/// The resolution of stored times.
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+/// Tables that grow over time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HistoryTable {
+    Findings,
+    Attempts,
+    Evaluations,
+    Pushes,
+    Audit,
+    /// Reports from observers that have stopped reporting.
+    Observations,
+    /// Per-minute traffic totals.
+    Traffic,
+    /// API tokens that have expired or were revoked, once no audit entry names them as its actor.
+    ApiTokens,
+    /// Git tokens that have expired or were revoked.
+    GitTokens,
+    /// Join tokens that have expired or were revoked.
+    JoinTokens,
+    SshKeys,
+    Sessions,
+    /// Expired pauses and mutes.
+    Pauses,
+    QuotaOverrides,
+    DebugRules,
+}
+
+impl HistoryTable {
+    pub const ALL: [Self; 15] = [
+        Self::Findings,
+        Self::Attempts,
+        Self::Evaluations,
+        Self::Pushes,
+        Self::Audit,
+        Self::Observations,
+        Self::Traffic,
+        Self::ApiTokens,
+        Self::GitTokens,
+        Self::JoinTokens,
+        Self::SshKeys,
+        Self::Sessions,
+        Self::Pauses,
+        Self::QuotaOverrides,
+        Self::DebugRules,
+    ];
+
+    /// Returns a human-readable name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Findings => "closed findings",
+            Self::Attempts => "finished attempts",
+            Self::Evaluations => "evaluations",
+            Self::Pushes => "closed pushes",
+            Self::Audit => "audit log entries",
+            Self::Observations => "observations",
+            Self::Traffic => "traffic totals",
+            Self::ApiTokens => "API tokens",
+            Self::GitTokens => "Git tokens",
+            Self::JoinTokens => "join tokens",
+            Self::SshKeys => "SSH keys",
+            Self::Sessions => "sessions",
+            Self::Pauses => "pauses and mutes",
+            Self::QuotaOverrides => "quota overrides",
+            Self::DebugRules => "debug rules",
+        }
+    }
+}
+
+/// Deletes up to `limit` of the oldest rows before `before` and returns their number. Age is
+/// measured from the end or expiry, from the start for evaluations, or else from the write time.
+pub async fn expire(
+    db: &Database,
+    history: HistoryTable,
+    before: Timestamp,
+    limit: i64,
+) -> Result<u64> {
+    let sql = expiry_statement(history);
+    db.write(sql).bind(before).bind(limit).execute().await.sql_context("pruning history")
+}
+
+/// Returns a statement that deletes up to `$2` rows that are older than `$1`.
+const fn expiry_statement(history: HistoryTable) -> &'static str {
+    match history {
+        HistoryTable::Findings => EXPIRE_FINDINGS,
+        HistoryTable::Attempts => EXPIRE_ATTEMPTS,
+        HistoryTable::Evaluations => EXPIRE_EVALUATIONS,
+        HistoryTable::Pushes => EXPIRE_PUSHES,
+        HistoryTable::Audit => EXPIRE_AUDIT,
+        HistoryTable::Observations => EXPIRE_OBSERVATIONS,
+        HistoryTable::Traffic => EXPIRE_TRAFFIC,
+        HistoryTable::ApiTokens => EXPIRE_API_TOKENS,
+        HistoryTable::GitTokens => EXPIRE_GIT_TOKENS,
+        HistoryTable::JoinTokens => EXPIRE_JOIN_TOKENS,
+        HistoryTable::SshKeys => EXPIRE_SSH_KEYS,
+        HistoryTable::Sessions => EXPIRE_SESSIONS,
+        HistoryTable::Pauses => EXPIRE_PAUSES,
+        HistoryTable::QuotaOverrides => EXPIRE_QUOTA_OVERRIDES,
+        HistoryTable::DebugRules => EXPIRE_DEBUG_RULES,
+    }
+}
+
+const EXPIRE_FINDINGS: &str = r"/* history::findings */
+    DELETE FROM finding_history
+     WHERE id IN (SELECT id
+                    FROM finding_history
+                   WHERE closed_at < $1
+                   ORDER BY closed_at
+                   LIMIT $2)";
+
+/// A stuck finding keeps its attempt history until an operator resolves it.
+const EXPIRE_ATTEMPTS: &str = r"/* history::attempts */
+    DELETE FROM attempt_history
+     WHERE id IN (SELECT h.id
+                    FROM attempt_history h
+                   WHERE h.finished_at < $1
+                     AND NOT EXISTS (SELECT 1
+                                       FROM findings f
+                                      WHERE f.id = h.finding_id AND f.state = 'stuck')
+                   ORDER BY h.finished_at
+                   LIMIT $2)";
+
+const EXPIRE_EVALUATIONS: &str = r"/* history::evaluations */
+    DELETE FROM evaluations
+     WHERE id IN (SELECT id
+                    FROM evaluations
+                   WHERE started_at < $1
+                   ORDER BY started_at
+                   LIMIT $2)";
+
+/// A pending adoption is checked against later pushes, however long its fileserver is
+/// offline.
+const EXPIRE_PUSHES: &str = r"/* history::pushes */
+    DELETE FROM pushes
+     WHERE id IN (SELECT u.id
+                    FROM pushes u
+                   WHERE u.closed_at < $1
+                     AND NOT EXISTS (SELECT 1
+                                       FROM adoptions a
+                                      WHERE a.repository_id = u.repository_id)
+                   ORDER BY u.closed_at
+                   LIMIT $2)";
+
+/// IDs are in time order, so only the first rows need to be examined.
+const EXPIRE_AUDIT: &str = r"/* history::audit */
+    DELETE FROM audit_log
+     WHERE at < $1
+       AND id IN (SELECT id
+                    FROM audit_log
+                   ORDER BY id
+                   LIMIT $2)";
+
+/// The table is small: one row per observer and fileserver.
+const EXPIRE_OBSERVATIONS: &str = r"/* history::observations */
+    DELETE FROM observations
+     WHERE (observer, fileserver_id) IN (
+             SELECT observer, fileserver_id
+               FROM observations
+              WHERE at < $1
+              LIMIT $2)";
+
+const EXPIRE_TRAFFIC: &str = r"/* history::traffic */
+    DELETE FROM traffic_minutes
+     WHERE minute < $1
+       AND (minute, fileserver_id, dimension, name, bucket) IN (
+             SELECT minute, fileserver_id, dimension, name, bucket
+               FROM traffic_minutes
+              WHERE minute < $1
+              ORDER BY minute
+              LIMIT $2)";
+
+// Limits keep the remaining tables small. Where a row can be renewed under its key, the
+// outer condition spares one that is renewed during the statement.
+
+const EXPIRE_API_TOKENS: &str = r"/* history::tokens */
+    DELETE FROM tokens
+     WHERE name IN (SELECT t.name
+                      FROM tokens t
+                     WHERE (t.expires_at < $1 OR t.revoked_at < $1)
+                       AND NOT EXISTS (SELECT 1 FROM audit_log a WHERE a.actor = t.name)
+                     LIMIT $2)";
+
+const EXPIRE_GIT_TOKENS: &str = r"/* history::git_tokens */
+    DELETE FROM git_tokens
+     WHERE name IN (SELECT name
+                      FROM git_tokens
+                     WHERE expires_at < $1 OR revoked_at < $1
+                     LIMIT $2)";
+
+const EXPIRE_JOIN_TOKENS: &str = r"/* history::join_tokens */
+    DELETE FROM join_tokens
+     WHERE name IN (SELECT name
+                      FROM join_tokens
+                     WHERE expires_at < $1 OR revoked_at < $1
+                     LIMIT $2)";
+
+const EXPIRE_SSH_KEYS: &str = r"/* history::ssh_keys */
+    DELETE FROM ssh_keys
+     WHERE fingerprint IN (SELECT fingerprint
+                             FROM ssh_keys
+                            WHERE expires_at < $1
+                            LIMIT $2)
+       AND expires_at < $1";
+
+const EXPIRE_SESSIONS: &str = r"/* history::sessions */
+    DELETE FROM sessions
+     WHERE hash IN (SELECT hash
+                      FROM sessions
+                     WHERE expires_at < $1
+                     LIMIT $2)";
+
+const EXPIRE_PAUSES: &str = r"/* history::pauses */
+    DELETE FROM pauses
+     WHERE name IN (SELECT name
+                      FROM pauses
+                     WHERE until < $1
+                     LIMIT $2)
+       AND until < $1";
+
+const EXPIRE_QUOTA_OVERRIDES: &str = r"/* history::quota_overrides */
+    DELETE FROM quota_overrides
+     WHERE (dimension, name) IN (SELECT dimension, name
+                                   FROM quota_overrides
+                                  WHERE expires_at < $1
+                                  LIMIT $2)
+       AND expires_at < $1";
+
+const EXPIRE_DEBUG_RULES: &str = r"/* history::debug_rules */
+    DELETE FROM debug_rules
+     WHERE id IN (SELECT id
+                    FROM debug_rules
+                   WHERE expires_at < $1
+                   LIMIT $2)";
+
+/// Routine history with a shorter retention period. In a large fleet, nearly all rows come from
+/// verification and maintenance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RoutineHistory {
+    /// Successful attempts whose finding is closed.
+    Attempts,
+    /// Findings that closed without a failed or ineffective attempt.
+    Findings,
+}
+
+impl RoutineHistory {
+    pub const ALL: [Self; 2] = [Self::Attempts, Self::Findings];
+
+    /// Returns a human-readable name.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Attempts => "routine verification and maintenance attempts",
+            Self::Findings => "closed verification and maintenance findings",
+        }
+    }
+
+    /// Selects the time at which the row at offset `$3` in `$1..$2` ended.
+    const fn batch_end_statement(self) -> &'static str {
+        match self {
+            Self::Attempts => {
+                r"/* history::attempts_batch */
+                  SELECT finished_at
+                    FROM attempt_history
+                   WHERE finished_at >= $1 AND finished_at < $2
+                   ORDER BY finished_at
+                   LIMIT 1
+                  OFFSET $3"
+            }
+            Self::Findings => {
+                r"/* history::findings_batch */
+                  SELECT closed_at
+                    FROM finding_history
+                   WHERE closed_at >= $1 AND closed_at < $2
+                   ORDER BY closed_at
+                   LIMIT 1
+                  OFFSET $3"
+            }
+        }
+    }
+
+    /// Deletes up to `$3` routine rows that ended in `$1..$2`.
+    const fn expiry_statement(self) -> &'static str {
+        match self {
+            Self::Attempts => {
+                r"/* history::routine_attempts */
+                  DELETE FROM attempt_history
+                   WHERE id IN (SELECT h.id
+                                  FROM attempt_history h
+                                 WHERE h.finished_at >= $1
+                                   AND h.finished_at < $2
+                                   AND h.outcome = 'succeeded'
+                                   AND h.step IN ('verify', 'scrub', 'repack', 'back-up',
+                                                  'verify-backup', 'reconcile-lfs', 'scrub-lfs')
+                                   AND NOT EXISTS (SELECT 1
+                                                     FROM findings f
+                                                    WHERE f.id = h.finding_id)
+                                 ORDER BY h.finished_at
+                                 LIMIT $3)"
+            }
+            Self::Findings => {
+                r"/* history::routine_findings */
+                  DELETE FROM finding_history
+                   WHERE id IN (SELECT h.id
+                                  FROM finding_history h
+                                 WHERE h.closed_at >= $1
+                                   AND h.closed_at < $2
+                                   AND h.repair IN ('verify', 'scrub', 'repack', 'back-up',
+                                                    'verify-backup', 'reconcile-lfs', 'scrub-lfs')
+                                   AND h.tries = 0
+                                   AND h.ineffective = 0
+                                 ORDER BY h.closed_at
+                                 LIMIT $3)"
+            }
+        }
+    }
+}
+
+/// Examines the next `limit` rows that ended in `from..before` and deletes the routine ones.
+/// Returns the number deleted and the timestamp to resume from. The cursor avoids rescanning the
+/// other rows, which are retained for months.
+pub async fn expire_routine(
+    db: &Database,
+    routine: RoutineHistory,
+    from: Timestamp,
+    before: Timestamp,
+    limit: i64,
+) -> Result<(u64, Timestamp)> {
+    let last: Option<Timestamp> = db
+        .read(routine.batch_end_statement())
+        .bind(from)
+        .bind(before)
+        .bind(limit - 1)
+        .optional_scalar()
+        .await
+        .sql_context("finding the end of a history batch")?;
+    let next = last.map_or(before, |last| last + MILLISECOND);
+    let deleted = db
+        .write(routine.expiry_statement())
+        .bind(from)
+        .bind(next)
+        .bind(limit)
+        .execute()
+        .await
+        .sql_context("pruning history")?;
+    // An evaluation can close thousands of findings at one timestamp, so a full batch may have left
+    // some behind.
+    let is_full = deleted >= limit.unsigned_abs();
+    Ok((deleted, if is_full { next - MILLISECOND } else { next }))
+}

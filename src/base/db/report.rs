@@ -1,0 +1,18 @@
+//! Queries behind the `status`, `backlog`, `why` and `top` reports. Each is bounded and reads an
+//! index or a table that is small in a healthy fleet. None scans the replicas.
+
+pub mod activity;
+pub mod availability;
+pub mod backlog;
+pub mod keyed;
+pub mod lag;
+pub mod replicas;
+pub(super) mod selective;
+pub mod tally;
+pub mod timeline;
+pub mod traffic;
+pub mod trend;
+
+pub use backlog::{BacklogCounts, BacklogFilter, GoalBacklog, ReadyBacklog};
+pub use tally::{AttemptTally, EvaluationTally};
+pub use timeline::TimelineSubject;

@@ -1,0 +1,231 @@
+//! Reads the availability of repositories from the views `repository_health` and
+//! `impaired_repositories`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trued_model::Timestamp;
+use trued_model::fleet::Availability;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::report::{RepositoryCounts, RepositoryGroup};
+
+use crate::engine::values::Ids;
+use crate::{Database, Result, SqlContext};
+
+/// Returns whether [`count`] reads fewer than `limit` index entries. Reads at most `limit` entries
+/// of each index itself.
+pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
+    // One term for each source of `impaired_repositories`.
+    let entries: i64 = db
+        .read(
+            r"/* report::availability::is_cheap_to_count */
+              SELECT (SELECT count(*)
+                        FROM (SELECT id
+                                FROM repositories
+                               WHERE miscounted
+                               LIMIT $1) AS s)
+                       + (SELECT count(*)
+                            FROM (SELECT id
+                                    FROM repositories
+                                   WHERE shares_rack
+                                   LIMIT $1) AS s)
+                       + (SELECT count(*)
+                            FROM (SELECT 1 AS n
+                                    FROM replicas
+                                   WHERE NOT in_sync
+                                   LIMIT $1) AS s)
+                       + (SELECT count(*)
+                            FROM (SELECT 1 AS n
+                                    FROM replicas
+                                   WHERE state <> 'live'
+                                   LIMIT $1) AS s)
+                       + (SELECT count(*)
+                            FROM (SELECT 1 AS n FROM replicas_ahead LIMIT $1) AS s)
+                       + (SELECT CAST(COALESCE(sum(c.value), 0) AS BIGINT)
+                            FROM fileservers f
+                            JOIN counters c ON c.name = 'replicas@' || f.id
+                           WHERE NOT f.counts_for_replication OR f.health <> 'online')",
+        )
+        .bind(limit)
+        .scalar()
+        .await
+        .sql_context("estimating the number of impaired repositories")?;
+    Ok(entries < limit)
+}
+
+/// The repositories with one availability. `first` and `last` name the lowest and the highest ID.
+#[derive(sqlx_macros::FromRow)]
+struct ImpairedRow {
+    availability: Availability,
+    count: i64,
+    first: String,
+    last: String,
+}
+
+/// Counts repositories by availability. The cost grows with the number of unhealthy replicas, and
+/// is about a second for each dead fileserver in a large fleet.
+pub async fn count(db: &Database) -> Result<RepositoryCounts> {
+    let context = "counting repositories by availability";
+    let (counted_at, total): (Timestamp, i64) = db
+        .read(
+            r"/* report::availability::total */
+              SELECT (SELECT now FROM clock),
+                     value - (SELECT count(*) FROM repositories WHERE removed_at IS NOT NULL)
+                FROM counters
+               WHERE name = 'repositories'",
+        )
+        .fetch_one()
+        .await
+        .sql_context(context)?;
+    let rows: Vec<ImpairedRow> = db
+        .read(
+            r"/* report::availability::count */
+              SELECT g.availability, g.total AS count,
+                     (SELECT name FROM repositories WHERE id = g.first_id) AS first,
+                     (SELECT name FROM repositories WHERE id = g.last_id) AS last
+                FROM (SELECT availability,
+                             count(*) AS total,
+                             min(repository_id) AS first_id,
+                             max(repository_id) AS last_id
+                        FROM impaired_repositories
+                       GROUP BY availability) AS g",
+        )
+        .fetch_all()
+        .await
+        .sql_context(context)?;
+    let mut counts = RepositoryCounts { counted_at, ..RepositoryCounts::default() };
+    for ImpairedRow { availability, count, first, last } in rows {
+        let mut examples = vec![first, last];
+        examples.dedup();
+        let group = RepositoryGroup { count, examples };
+        match availability {
+            Availability::Healthy => {}
+            Availability::Degraded => counts.degraded = group,
+            Availability::ReadOnly => counts.read_only = group,
+            Availability::Unavailable => counts.unavailable = group,
+        }
+    }
+    counts.healthy = (total - counts.total()).max(0);
+    Ok(counts)
+}
+
+/// Returns the availability of these repositories. Omits removed ones.
+pub async fn of(
+    db: &Database,
+    ids: &[RepositoryId],
+) -> Result<BTreeMap<RepositoryId, Availability>> {
+    let ids = Ids::of(ids);
+    let sql = db.engine().sql(
+        r"/* report::availability::of, sqlite */
+          SELECT repository_id, availability
+            FROM repository_health
+           WHERE repository_id IN (SELECT value FROM json_each($1))",
+        r"/* report::availability::of, postgres */
+          SELECT repository_id, availability
+            FROM repository_health
+           WHERE repository_id = ANY($1)",
+    );
+    let rows: Vec<(RepositoryId, Availability)> = db
+        .read(sql)
+        .bind(&ids)
+        .fetch_all()
+        .await
+        .sql_context("reading the availability of repositories")?;
+    Ok(rows.into_iter().collect())
+}
+
+/// Returns the repositories that are not healthy among the first `window` suspects with an ID above
+/// `after`, in ascending order. A suspect is in one of the sources of `impaired_repositories`. Also
+/// returns the last suspect if more may follow.
+///
+/// Unlike a query on `impaired_repositories`, the cost does not grow with the size of an outage.
+pub async fn impaired_after(
+    db: &Database,
+    after: RepositoryId,
+    window: u16,
+) -> Result<(Vec<RepositoryId>, Option<RepositoryId>)> {
+    let context = "listing under-replicated repositories";
+    let size = usize::from(window);
+    let limit = i64::from(window);
+    let found: Vec<RepositoryId> = db
+        .read(
+            r"/* report::availability::suspects */
+              SELECT id
+                FROM (SELECT id
+                        FROM repositories
+                       WHERE miscounted AND id > $1
+                       ORDER BY id
+                       LIMIT $2) AS a
+               UNION
+              SELECT id
+                FROM (SELECT DISTINCT repository_id AS id
+                        FROM replicas
+                       WHERE NOT in_sync AND repository_id > $1
+                       ORDER BY 1
+                       LIMIT $2) AS b
+               UNION
+              SELECT id
+                FROM (SELECT DISTINCT repository_id AS id
+                        FROM replicas
+                       WHERE state <> 'live' AND repository_id > $1
+                       ORDER BY 1
+                       LIMIT $2) AS c
+               UNION
+              SELECT id
+                FROM (SELECT DISTINCT repository_id AS id
+                        FROM replicas_ahead
+                       WHERE repository_id > $1
+                       ORDER BY 1
+                       LIMIT $2) AS d
+               ORDER BY 1
+               LIMIT $2",
+        )
+        .bind(after)
+        .bind(limit)
+        .scalars()
+        .await
+        .sql_context(context)?;
+    let mut suspects: BTreeSet<_> = found.into_iter().collect();
+    let window_end =
+        |ids: &BTreeSet<RepositoryId>| ids.last().copied().filter(|_| ids.len() >= size);
+    let down: Vec<FileserverId> = db
+        .read(
+            r"/* report::availability::down */
+              SELECT id
+                FROM fileservers
+               WHERE health = 'offline' OR empty_since IS NOT NULL",
+        )
+        .scalars()
+        .await
+        .sql_context(context)?;
+    for fileserver in down {
+        // Each fileserver narrows the range for the next one.
+        let until = window_end(&suspects).map_or(i64::MAX, |id| id.0);
+        let found: Vec<RepositoryId> = db
+            .read(
+                r"/* report::availability::suspects_on */
+                  SELECT repository_id
+                    FROM replicas
+                   WHERE fileserver_id = $1
+                     AND repository_id > $2
+                     AND repository_id <= $3
+                   ORDER BY repository_id
+                   LIMIT $4",
+            )
+            .bind(fileserver)
+            .bind(after)
+            .bind(until)
+            .bind(limit)
+            .scalars()
+            .await
+            .sql_context(context)?;
+        suspects.extend(found);
+        while suspects.len() > size {
+            suspects.pop_last();
+        }
+    }
+    let next = window_end(&suspects);
+    let ids: Vec<_> = suspects.into_iter().collect();
+    let mut impaired = of(db, &ids).await?;
+    impaired.retain(|_, availability| *availability != Availability::Healthy);
+    Ok((impaired.into_keys().collect(), next))
+}

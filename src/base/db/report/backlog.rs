@@ -1,0 +1,385 @@
+//! Counts and lists the backlog: the open findings that have a repair.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use trued_model::finding::{Deferral, FindingState, STALLED_AFTER};
+use trued_model::report::BacklogRow;
+use trued_model::{Millis, Timestamp};
+
+use super::selective;
+use crate::{Database, Result, SqlContext};
+
+/// A finding is failing once this many attempts have failed since it last made progress.
+pub const FAILING_AFTER: i32 = 3;
+
+/// The findings of one goal that are in one state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GoalBacklog {
+    pub goal: String,
+    pub repair: String,
+    pub state: FindingState,
+    pub count: i64,
+    /// Number of those that are failing; see [`FAILING_AFTER`].
+    pub failing: i64,
+}
+
+/// The ready findings of one repair.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadyBacklog {
+    pub repair: String,
+    pub count: i64,
+    /// The earliest time at which one of them became ready.
+    pub since: Timestamp,
+}
+
+/// Backlog size by state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BacklogCounts {
+    /// Findings by state.
+    pub states: Vec<(FindingState, i64)>,
+    /// Findings by goal and state.
+    pub goals: Vec<GoalBacklog>,
+    /// Time at which the oldest finding was opened.
+    pub oldest: Option<Timestamp>,
+    pub ready: Vec<ReadyBacklog>,
+    /// By goal, the findings whose attempts have been unable to proceed for [`STALLED_AFTER`].
+    pub long_waits: BTreeMap<String, i64>,
+}
+
+impl BacklogCounts {
+    /// Number of findings in `state`.
+    pub fn of(&self, state: FindingState) -> i64 {
+        self.states.iter().find(|(entry, _)| *entry == state).map_or(0, |(_, count)| *count)
+    }
+
+    pub fn total(&self) -> i64 {
+        self.states.iter().map(|(_, count)| count).sum()
+    }
+}
+
+/// Selects findings from the backlog. Unset fields match everything.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BacklogFilter {
+    pub goal: Option<String>,
+    pub fileserver: Option<String>,
+    pub state: Option<FindingState>,
+}
+
+/// A [`BacklogFilter`] as parameters. An empty string matches everything.
+pub(super) struct FilterValues<'a> {
+    pub(super) goal: &'a str,
+    pub(super) fileserver: &'a str,
+    pub(super) state: &'a str,
+}
+
+impl BacklogFilter {
+    pub(super) fn bind_values(&self) -> FilterValues<'_> {
+        FilterValues {
+            goal: self.goal.as_deref().unwrap_or_default(),
+            fileserver: self.fileserver.as_deref().unwrap_or_default(),
+            state: self.state.map_or("", FindingState::as_str),
+        }
+    }
+}
+
+/// Counts open findings per fileserver.
+pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
+    db.read(
+        r"/* report::backlog::by_fileserver */
+          SELECT fileserver_id, count(*)
+            FROM findings
+           WHERE fileserver_id IS NOT NULL
+           GROUP BY fileserver_id
+           ORDER BY fileserver_id",
+    )
+    .fetch_all()
+    .await
+    .sql_context("counting findings by fileserver")
+}
+
+#[derive(sqlx_macros::FromRow)]
+struct CountRow {
+    state: FindingState,
+    repair: String,
+    goal: String,
+    count: i64,
+    failing: i64,
+    oldest: Timestamp,
+    since: Timestamp,
+    long_waits: i64,
+}
+
+/// Counts the backlog by state and finds its oldest finding.
+pub async fn counts(db: &Database) -> Result<BacklogCounts> {
+    let rows: Vec<CountRow> = db
+        .read(
+            r"/* report::backlog::counts */
+              SELECT state, repair, goal,
+                     count(*) AS count,
+                     count(CASE WHEN tries >= $1 AND repaired_at IS NULL THEN 1 END) AS failing,
+                     min(opened_at) AS oldest,
+                     min(next_at) AS since,
+                     count(CASE WHEN waited_ms >= $2 THEN 1 END) AS long_waits
+                FROM findings
+               WHERE repair IS NOT NULL
+               GROUP BY state, repair, goal
+               ORDER BY state, repair, goal",
+        )
+        .bind(FAILING_AFTER)
+        .bind(Millis::from(STALLED_AFTER))
+        .fetch_all()
+        .await
+        .sql_context("counting the backlog")?;
+    let mut counts = BacklogCounts::default();
+    for CountRow { state, repair, goal, count, failing, oldest, since, long_waits } in rows {
+        counts.oldest = Some(counts.oldest.unwrap_or(oldest).min(oldest));
+        match counts.states.iter_mut().find(|(entry, _)| *entry == state) {
+            Some((_, total)) => *total += count,
+            None => counts.states.push((state, count)),
+        }
+        if state == FindingState::Ready {
+            match counts.ready.iter_mut().find(|ready| ready.repair == repair) {
+                Some(ready) => {
+                    ready.count += count;
+                    ready.since = ready.since.min(since);
+                }
+                None => counts.ready.push(ReadyBacklog { repair: repair.clone(), count, since }),
+            }
+        }
+        if long_waits > 0 && state != FindingState::Blocked {
+            *counts.long_waits.entry(goal.clone()).or_default() += long_waits;
+        }
+        counts.goals.push(GoalBacklog { goal, repair, state, count, failing });
+    }
+    Ok(counts)
+}
+
+/// Returns up to `limit` IDs of matching open findings, ascending from `after`, for bulk actions.
+pub async fn ids(
+    db: &Database,
+    filter: &BacklogFilter,
+    after: i64,
+    limit: i64,
+) -> Result<Vec<i64>> {
+    if let Some(shortlist) = selective::shortlist(db, filter).await? {
+        return selective::matching_ids(db, filter, &shortlist, after, limit).await;
+    }
+    let FilterValues { goal, fileserver, state } = filter.bind_values();
+    db.read(
+        r"/* report::backlog::ids */
+          SELECT n.id
+            FROM findings n
+           WHERE n.id > $5
+             AND n.repair IS NOT NULL
+             AND ($1 = '' OR n.goal = $1)
+             AND ($2 = '' OR n.fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
+             AND ($3 = '' OR n.state = $3)
+           ORDER BY n.id
+           LIMIT $4",
+    )
+    .bind(goal)
+    .bind(fileserver)
+    .bind(state)
+    .bind(limit)
+    .bind(after)
+    .scalars()
+    .await
+    .sql_context("selecting findings")
+}
+
+/// Returns the most common deferral reason among up to 1,000 ready findings of a repair, or `None`
+/// if none is deferred.
+pub async fn top_deferral(db: &Database, repair: &str) -> Result<Option<String>> {
+    let top: Option<(Option<String>, i64)> = db
+        .read(
+            // Order by the index of deferred findings. Otherwise SQLite scans the whole backlog.
+            r"/* report::backlog::common_deferral */
+              SELECT s.why, count(*) AS many
+                FROM (SELECT CAST(deferral AS TEXT) AS why
+                        FROM findings
+                       WHERE state = 'ready'
+                         AND repair || '' = $1
+                         AND deferral IS NOT NULL
+                       ORDER BY goal, id
+                       LIMIT 1000) s
+               GROUP BY s.why
+               ORDER BY many DESC
+               LIMIT 1",
+        )
+        .bind(repair)
+        .fetch_optional()
+        .await
+        .sql_context("reading the backlog's deferral reasons")?;
+    Ok(top.and_then(|(reason, _)| reason).map(|text| describe_deferral(&text)))
+}
+
+/// Pagination cursor for the backlog, which is ordered by priority and then age. Formatted as
+/// `PRIORITY.ID`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BacklogCursor {
+    /// Priority. Higher values come first.
+    pub priority: i32,
+    pub id: i64,
+}
+
+impl std::fmt::Display for BacklogCursor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}.{}", self.priority, self.id)
+    }
+}
+
+/// A string that is not a valid [`BacklogCursor`].
+#[derive(Debug, thiserror::Error)]
+#[error("invalid backlog cursor {0:?}: expected PRIORITY.ID, such as 500.17")]
+pub struct ParseCursorError(String);
+
+impl std::str::FromStr for BacklogCursor {
+    type Err = ParseCursorError;
+
+    fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
+        let parse_parts = |(priority, id): (&str, &str)| {
+            Some(Self { priority: priority.parse().ok()?, id: id.parse().ok()? })
+        };
+        text.split_once('.').and_then(parse_parts).ok_or_else(|| ParseCursorError(text.to_owned()))
+    }
+}
+
+/// Lists up to `limit` backlog findings after the cursor, most urgent first.
+pub async fn list(
+    db: &Database,
+    filter: &BacklogFilter,
+    after: Option<BacklogCursor>,
+    limit: i64,
+) -> Result<Vec<BacklogRow>> {
+    let after = after.unwrap_or(BacklogCursor { priority: i32::MAX, id: 0 });
+    if let Some(shortlist) = selective::shortlist(db, filter).await? {
+        let rows = selective::list(db, filter, &shortlist, after, limit).await?;
+        return Ok(rows.into_iter().map(RawBacklogRow::decode).collect());
+    }
+    let FilterValues { goal, fileserver, state } = filter.bind_values();
+    let rows: Vec<RawBacklogRow> = db
+        .read(
+            r"/* report::backlog::list */
+              SELECT n.id, n.goal, n.subject,
+                     r.name AS repository,
+                     f.name AS fileserver,
+                     n.repair, n.state, n.priority,
+                     CAST(n.evidence AS TEXT) AS evidence,
+                     n.reason,
+                     CAST(n.deferral AS TEXT) AS deferral,
+                     n.opened_at, n.tries, n.ineffective, n.next_at, a.progress
+                FROM findings n
+                LEFT JOIN repositories r ON r.id = n.repository_id
+                LEFT JOIN fileservers f ON f.id = n.fileserver_id
+                LEFT JOIN attempts a ON a.finding_id = n.id
+               WHERE n.repair IS NOT NULL
+                 AND ($1 = '' OR n.goal = $1)
+                 AND ($2 = '' OR n.fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
+                 AND ($3 = '' OR n.state = $3)
+                 AND n.priority <= $5
+                 AND (n.priority < $5 OR n.id > $6)
+               ORDER BY n.priority DESC, n.id
+               LIMIT $4",
+        )
+        .bind(goal)
+        .bind(fileserver)
+        .bind(state)
+        .bind(limit)
+        .bind(after.priority)
+        .bind(after.id)
+        .fetch_all()
+        .await
+        .sql_context("listing the backlog")?;
+    Ok(rows.into_iter().map(RawBacklogRow::decode).collect())
+}
+
+/// Returns up to `limit` open findings of a goal in subject order, each with its evidence columns.
+/// Includes report-only findings.
+pub async fn of_goal(
+    db: &Database,
+    goal: &str,
+    limit: i64,
+) -> Result<Vec<(BacklogRow, serde_json::Value)>> {
+    let rows: Vec<RawBacklogRow> = db
+        .read(
+            r"/* report::backlog::of_goal */
+              SELECT n.id, n.goal, n.subject, n.repair, n.state, n.priority, n.reason,
+                     (SELECT r.name FROM repositories r WHERE r.id = n.repository_id) AS repository,
+                     (SELECT f.name FROM fileservers f WHERE f.id = n.fileserver_id) AS fileserver,
+                     (SELECT a.progress FROM attempts a WHERE a.finding_id = n.id) AS progress,
+                     CAST(n.evidence AS TEXT) AS evidence,
+                     CAST(n.deferral AS TEXT) AS deferral,
+                     n.opened_at, n.tries, n.ineffective, n.next_at
+                FROM findings n
+               WHERE n.goal = $1
+               ORDER BY n.subject
+               LIMIT $2",
+        )
+        .bind(goal)
+        .bind(limit)
+        .fetch_all()
+        .await
+        .sql_context("listing the findings of a goal")?;
+    let with_evidence = |row: RawBacklogRow| {
+        let evidence = serde_json::from_str(&row.evidence).unwrap_or_default();
+        (row.decode(), evidence)
+    };
+    Ok(rows.into_iter().map(with_evidence).collect())
+}
+
+/// A [`BacklogRow`] whose deferral and evidence are not decoded yet.
+#[derive(sqlx_macros::FromRow)]
+pub(super) struct RawBacklogRow {
+    id: i64,
+    goal: String,
+    subject: String,
+    repository: Option<String>,
+    fileserver: Option<String>,
+    repair: Option<String>,
+    state: FindingState,
+    priority: i32,
+    reason: Option<String>,
+    evidence: String,
+    deferral: Option<String>,
+    opened_at: Timestamp,
+    tries: i32,
+    ineffective: i32,
+    next_at: Timestamp,
+    progress: Option<String>,
+}
+
+impl RawBacklogRow {
+    pub(super) fn decode(self) -> BacklogRow {
+        let evidence: serde_json::Value = serde_json::from_str(&self.evidence).unwrap_or_default();
+        let count = |column: &str| u32::try_from(evidence.get(column)?.as_u64()?).ok();
+        BacklogRow {
+            countable: count("countable"),
+            replication_factor: count("replication_factor"),
+            id: self.id,
+            state: self.state,
+            occupied_fileservers: self.deferral.as_deref().and_then(|text| {
+                serde_json::from_str::<Deferral>(text).ok()?.occupied_fileservers()
+            }),
+            wait_reason: self.deferral.map(|text| describe_deferral(&text)),
+            goal: self.goal,
+            subject: self.subject,
+            repository: self.repository,
+            fileserver: self.fileserver,
+            repair: self.repair,
+            priority: self.priority,
+            reason: self.reason,
+            opened_at: self.opened_at,
+            tries: self.tries,
+            ineffective: self.ineffective,
+            next_at: self.next_at,
+            progress: self.progress,
+        }
+    }
+}
+
+/// Formats a stored deferral. One written by a newer version is returned verbatim.
+fn describe_deferral(text: &str) -> String {
+    serde_json::from_str::<Deferral>(text)
+        .map_or_else(|_| text.to_owned(), |deferral| deferral.to_string())
+}

@@ -1,0 +1,142 @@
+//! Ranks the rows of the `traffic` view.
+
+use trued_model::id::FileserverId;
+use trued_model::report::{TrafficEntry, TrafficGroup, TrafficSort};
+use trued_model::traffic::TrafficTotals;
+use trued_model::{ByteSize, Millis, Timestamp};
+
+use crate::{Database, Result, SqlContext};
+
+/// Selects and orders traffic.
+#[derive(Debug, Clone, Copy)]
+pub struct TrafficFilter {
+    /// Start of the first minute to include.
+    pub since: Timestamp,
+    /// Include only this fileserver.
+    pub fileserver: Option<FileserverId>,
+    pub sort: TrafficSort,
+}
+
+#[derive(sqlx_macros::FromRow)]
+struct NamedTotals {
+    name: String,
+    #[sqlx(flatten)]
+    sums: Sums,
+}
+
+#[derive(sqlx_macros::FromRow)]
+struct MinuteTotals {
+    minute: Timestamp,
+    #[sqlx(flatten)]
+    sums: Sums,
+}
+
+#[derive(sqlx_macros::FromRow)]
+struct Sums {
+    requests: i64,
+    cpu_ms: Millis,
+    bytes: ByteSize,
+    wait_ms: Millis,
+    cache_hits: i64,
+    queued: i64,
+    shed: i64,
+}
+
+impl From<Sums> for TrafficTotals {
+    fn from(sums: Sums) -> Self {
+        let Sums { requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed } = sums;
+        Self { requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed }
+    }
+}
+
+/// Returns the `limit` heaviest entries of a dimension, heaviest first. The name of a repository is
+/// its ID in decimal.
+pub async fn heaviest(
+    db: &Database,
+    dimension: TrafficGroup,
+    filter: TrafficFilter,
+    limit: i64,
+) -> Result<Vec<TrafficEntry>> {
+    let rows: Vec<NamedTotals> = db
+        .read(
+            r"/* report::traffic::heaviest */
+              SELECT t.name,
+                     CAST(sum(t.requests) AS BIGINT) AS requests,
+                     CAST(sum(t.cpu_ms) AS BIGINT) AS cpu_ms,
+                     CAST(sum(t.bytes) AS BIGINT) AS bytes,
+                     CAST(sum(t.wait_ms) AS BIGINT) AS wait_ms,
+                     CAST(sum(t.cache_hits) AS BIGINT) AS cache_hits,
+                     CAST(sum(t.queued) AS BIGINT) AS queued,
+                     CAST(sum(t.shed) AS BIGINT) AS shed
+                FROM traffic t
+               WHERE t.dimension = $1
+                 AND t.minute >= $2
+                 AND t.fileserver_id = coalesce($3, t.fileserver_id)
+               GROUP BY t.name
+               ORDER BY sum(CASE CAST($4 AS TEXT)
+                              WHEN 'cpu' THEN t.cpu_ms
+                              WHEN 'bytes' THEN t.bytes
+                              WHEN 'wait' THEN t.wait_ms
+                              ELSE t.requests
+                            END) DESC,
+                        sum(t.requests) DESC,
+                        t.name
+               LIMIT $5",
+        )
+        .bind(dimension)
+        .bind(filter.since)
+        .bind(filter.fileserver)
+        .bind(filter.sort)
+        .bind(limit)
+        .fetch_all()
+        .await
+        .sql_context("ranking traffic")?;
+    let entry =
+        |row: NamedTotals| TrafficEntry { dimension, name: row.name, totals: row.sums.into() };
+    Ok(rows.into_iter().map(entry).collect())
+}
+
+/// Returns the fleet's totals for each minute with traffic from `since` on, oldest first.
+pub async fn by_minute(db: &Database, since: Timestamp) -> Result<Vec<(Timestamp, TrafficTotals)>> {
+    let rows: Vec<MinuteTotals> = db
+        .read(
+            r"/* report::traffic::by_minute */
+              SELECT t.minute,
+                     CAST(sum(t.requests) AS BIGINT) AS requests,
+                     CAST(sum(t.cpu_ms) AS BIGINT) AS cpu_ms,
+                     CAST(sum(t.bytes) AS BIGINT) AS bytes,
+                     CAST(sum(t.wait_ms) AS BIGINT) AS wait_ms,
+                     CAST(sum(t.cache_hits) AS BIGINT) AS cache_hits,
+                     CAST(sum(t.queued) AS BIGINT) AS queued,
+                     CAST(sum(t.shed) AS BIGINT) AS shed
+                FROM traffic t
+               WHERE t.dimension = 'operation' AND t.minute >= $1
+               GROUP BY t.minute
+               ORDER BY t.minute",
+        )
+        .bind(since)
+        .fetch_all()
+        .await
+        .sql_context("summing traffic by minute")?;
+    Ok(rows.into_iter().map(|row| (row.minute, row.sums.into())).collect())
+}
+
+/// Returns whether fewer than `limit` rows are stored from `since` on. Reads at most `limit` rows.
+pub async fn is_cheap_to_rank(db: &Database, since: Timestamp, limit: i64) -> Result<bool> {
+    let rows: i64 = db
+        .read(
+            r"/* report::traffic::is_cheap_to_rank */
+              SELECT count(*)
+                FROM (SELECT minute
+                        FROM traffic_minutes
+                       WHERE minute >= $1
+                       ORDER BY minute
+                       LIMIT $2) AS s",
+        )
+        .bind(since)
+        .bind(limit)
+        .scalar()
+        .await
+        .sql_context("counting traffic rows")?;
+    Ok(rows < limit)
+}

@@ -1,0 +1,191 @@
+//! Private, migrated databases on either engine, for goal fixtures, benchmarks and tests.
+//!
+//! A scratch database is deleted on drop, also during a panic. Its repository IDs count from 1
+//! instead of following the clock, so that fixtures can name them.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use sqlx::{Connection as _, PgConnection};
+use tempfile::TempDir;
+use trued_runtime::clock;
+
+use crate::{Database, Result, SqlContext as _};
+
+/// A private, migrated database.
+#[derive(Debug)]
+pub struct ScratchDatabase {
+    database: Database,
+    _location: Location,
+}
+
+impl ScratchDatabase {
+    /// Creates and migrates a database on a PostgreSQL server, or else in a temporary file.
+    /// `server` must name an existing database and a role that can create others.
+    pub async fn create(server: Option<&str>) -> Result<Self> {
+        let location = match server {
+            None => Location::temporary_file()?,
+            Some(url) => {
+                let mut connection = connect(url).await?;
+                Location::on_server(url, &mut connection, "TEMPLATE template0").await?
+            }
+        };
+        let scratch = Self::open(location).await?;
+        prepare(&scratch.database).await?;
+        Ok(scratch)
+    }
+
+    pub(crate) async fn open(location: Location) -> Result<Self> {
+        let database = Database::open(&location.url()).await?;
+        Ok(Self { database, _location: location })
+    }
+
+    pub const fn database(&self) -> &Database {
+        &self.database
+    }
+
+    /// Connection URL, for child processes.
+    pub fn url(&self) -> &str {
+        self.database.url()
+    }
+
+    /// Closes the connections and deletes the database. Dropping it also deletes it, terminating
+    /// its connections.
+    pub async fn close(self) {
+        self.database.close().await;
+    }
+}
+
+/// Turns an empty database into a scratch database.
+pub(crate) async fn prepare(db: &Database) -> Result<()> {
+    db.migrate().await?;
+    db.write(
+        r"/* scratch::consecutive_ids */
+          DELETE FROM counters
+           WHERE name = 'repository_id_origin'",
+    )
+    .execute()
+    .await
+    .sql_context("preparing a test database")?;
+    Ok(())
+}
+
+/// Location of a database that is deleted on drop. Holds no connections.
+#[derive(Debug)]
+pub(crate) enum Location {
+    /// A file in a temporary directory.
+    File(TempDir),
+    /// A named database on the server at this URL.
+    Server { url: String, name: String },
+}
+
+impl Location {
+    pub(crate) fn temporary_file() -> Result<Self> {
+        let directory = tempfile::tempdir().map_err(sqlx::Error::Io);
+        directory.map(Self::File).sql_context("creating a test directory")
+    }
+
+    /// Runs `CREATE DATABASE` with a new name and `options` on a connection to `url`.
+    pub(crate) async fn on_server(
+        url: &str,
+        connection: &mut PgConnection,
+        options: &str,
+    ) -> Result<Self> {
+        static NEXT_ID: AtomicU64 = AtomicU64::new(0);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        let created_at = clock::now().as_millis();
+        let name = format!("trued_scratch_{}_{created_at}_{number}", std::process::id());
+        run(connection, format!("CREATE DATABASE {name} {options}")).await?;
+        Ok(Self::Server { url: url.to_owned(), name })
+    }
+
+    pub(crate) fn file_in(directory: &TempDir) -> PathBuf {
+        directory.path().join("trued.db")
+    }
+
+    fn url(&self) -> String {
+        match self {
+            Self::File(directory) => format!("sqlite:{}", Self::file_in(directory).display()),
+            Self::Server { url, name } => with_database_name(url, name),
+        }
+    }
+}
+
+impl Drop for Location {
+    /// Uses a separate thread, because the drop happens inside a runtime that may be shutting down.
+    fn drop(&mut self) {
+        let Self::Server { url, name } = &*self else { return };
+        let removal = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.is_ok_and(|runtime| runtime.block_on(remove(url, name)).is_ok())
+        };
+        if !std::thread::scope(|scope| scope.spawn(removal).join().unwrap_or_default()) {
+            tracing::warn!(database.name = name, "failed to drop a scratch database");
+        }
+    }
+}
+
+/// Drops the database and the roles created for it, which are server-wide.
+async fn remove(url: &str, name: &str) -> Result<()> {
+    let context = "dropping a test database";
+    let mut connection = connect(url).await?;
+    let roles: Vec<String> = sqlx::query_scalar(
+        r"/* scratch::roles, postgres */
+          SELECT kind || oid
+            FROM pg_database, (VALUES ('trued_goals_'), ('trued_dashboards_')) AS k (kind)
+           WHERE datname = $1",
+    )
+    .bind(name)
+    .fetch_all(&mut connection)
+    .await
+    .sql_context(context)?;
+    run(&mut connection, format!("DROP DATABASE IF EXISTS {name} WITH (FORCE)")).await?;
+    if !roles.is_empty() {
+        run(&mut connection, format!("DROP ROLE IF EXISTS {}", roles.join(", "))).await?;
+    }
+    connection.close().await.sql_context(context)
+}
+
+pub(crate) async fn connect(url: &str) -> Result<PgConnection> {
+    PgConnection::connect(url).await.sql_context("creating or dropping a test database")
+}
+
+#[allow(
+    clippy::disallowed_types,
+    reason = "CREATE and DROP DATABASE take no parameters; the name is ours"
+)]
+pub(crate) async fn run(connection: &mut PgConnection, statement: String) -> Result<()> {
+    sqlx::query(sqlx::AssertSqlSafe(statement))
+        .execute(connection)
+        .await
+        .sql_context("creating or dropping a test database")?;
+    Ok(())
+}
+
+/// Replaces the database name in a URL.
+pub fn with_database_name(url: &str, name: &str) -> String {
+    let (base, query) = url.split_at(url.find('?').unwrap_or(url.len()));
+    let host = base.find("://").map_or(0, |at| at + 3);
+    let end = base[host..].find('/').map_or(base.len(), |at| host + at);
+
+    format!("{}/{name}{query}", &base[..end])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::with_database_name;
+
+    #[test]
+    fn replaces_only_database_name() {
+        for (url, expected) in [
+            (
+                "postgres://me:pw@host:5433/old?sslmode=disable",
+                "postgres://me:pw@host:5433/new?sslmode=disable",
+            ),
+            ("postgres://host", "postgres://host/new"),
+            ("postgres:///old?host=/run/pg", "postgres:///new?host=/run/pg"),
+        ] {
+            assert_eq!(with_database_name(url, "new"), expected);
+        }
+    }
+}

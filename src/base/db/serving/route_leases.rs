@@ -1,0 +1,123 @@
+//! Records which replicas the routing map may list, and until when.
+//!
+//! A router records a lease, then reads the route that it caches. A writer commits, then reads the
+//! leases. Either the router sees the change, or the writer sees the lease and waits for it to
+//! expire. Writers need no configuration: while no router uses the map, the table is empty.
+
+use std::time::Duration;
+
+use trued_model::Millis;
+use trued_model::id::{FileserverId, RepositoryId};
+
+use crate::{Database, Result, SqlContext};
+
+/// How long a route in the map is valid. All components must agree, so it is not configurable.
+pub const LEASE: Duration = Duration::from_secs(3);
+/// Largest tolerated step of the database's clock.
+const CLOCK_MARGIN: Duration = Duration::from_millis(500);
+/// Time after which every lease that predates a change has expired.
+const MAX_WAIT: Duration = LEASE.saturating_add(CLOCK_MARGIN);
+/// Interval between attempts to read the leases.
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Leases the readable replicas of the repository `name`, or else `fallback`, and returns them.
+/// Only a route that is read afterwards and lists no other replica may be cached.
+pub async fn record(
+    db: &Database,
+    name: &str,
+    fallback: &str,
+) -> Result<Vec<(RepositoryId, FileserverId)>> {
+    // A concurrent statement with a later time may have finished first, so keep its expiry. One
+    // that is much later predates a backward clock step.
+    db.write(
+        r"/* route_leases::record */
+          INSERT INTO route_leases (repository_id, name, fileserver_id, expires_at)
+          SELECT p.repository_id, $1, p.fileserver_id, (SELECT now FROM clock) + $3
+            FROM replicas p
+           WHERE p.repository_id = COALESCE((SELECT id FROM repositories WHERE name = $1),
+                                            (SELECT id FROM repositories WHERE name = $2))
+             AND p.in_sync
+             AND p.state IN ('live', 'leaving')
+           ORDER BY p.fileserver_id
+              ON CONFLICT (repository_id, name, fileserver_id) DO UPDATE
+             SET expires_at = CASE
+                                WHEN route_leases.expires_at - excluded.expires_at BETWEEN 0 AND $3
+                                THEN route_leases.expires_at
+                                ELSE excluded.expires_at
+                              END
+          RETURNING repository_id, fileserver_id",
+    )
+    .bind(name)
+    .bind(fallback)
+    .bind(Millis::from(LEASE))
+    .fetch_all()
+    .await
+    .sql_context("recording a route lease")
+}
+
+/// Returns the time until no router can use an outdated route to the repository or for its name. A
+/// lease is outdated if its replica is unreadable or its name no longer means its repository.
+pub async fn outdated_for(db: &Database, repository: RepositoryId) -> Result<Duration> {
+    let remaining: Option<Millis> = db
+        .read(
+            r"/* route_leases::outdated_for */
+              SELECT max(l.expires_at) - (SELECT now FROM clock)
+                FROM route_leases l
+               WHERE (l.repository_id = $1
+                      OR l.name = (SELECT name FROM repositories WHERE id = $1)
+                      OR l.name = (SELECT name || '.git' FROM repositories WHERE id = $1))
+                 AND (SELECT r.id
+                        FROM repositories r
+                        JOIN replicas p ON p.repository_id = r.id
+                       WHERE r.id = l.repository_id
+                         AND p.fileserver_id = l.fileserver_id
+                         AND p.in_sync
+                         AND p.state IN ('live', 'leaving')
+                         AND (r.name = l.name
+                              OR (r.name || '.git' = l.name
+                                  AND (SELECT x.id
+                                         FROM repositories x
+                                        WHERE x.name = l.name) IS NULL))) IS NULL",
+        )
+        .bind(repository)
+        .scalar()
+        .await
+        .sql_context("reading route leases")?;
+    let Some(Millis(remaining)) = remaining else { return Ok(Duration::ZERO) };
+    // `remaining` is negative for a lease that has expired, which may still be within the margin.
+    Ok(Millis(remaining + Millis::from(CLOCK_MARGIN).0).to_duration())
+}
+
+/// Waits until routers can only use routes that reflect every committed change to the repository.
+/// Call it after a commit and before acknowledging it, while holding no lock.
+///
+/// Usually returns after one indexed query. If the database is down, waits for the longest possible
+/// lease instead.
+pub async fn wait_for_outdated(db: &Database, repository: RepositoryId) {
+    let wait = async {
+        loop {
+            match outdated_for(db, repository).await {
+                Ok(remaining) if remaining.is_zero() => return,
+                Ok(remaining) => {
+                    tracing::debug!(?remaining, "waiting for outdated route leases to expire");
+                    return tokio::time::sleep(remaining).await;
+                }
+                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+            }
+        }
+    };
+    let _ = tokio::time::timeout(MAX_WAIT, Box::pin(wait)).await;
+}
+
+/// Deletes leases that expired over a minute ago, or that predate a backward clock step.
+pub async fn expire(db: &Database) -> Result<()> {
+    db.write(
+        r"/* route_leases::expire */
+          DELETE FROM route_leases
+           WHERE abs(expires_at - (SELECT now FROM clock)) > 60000",
+    )
+    .execute()
+    .await
+    .sql_context("deleting expired route leases")?;
+    Ok(())
+}

@@ -1,0 +1,290 @@
+//! Router queries: resolving names to readable replicas, and storing observations of fileserver
+//! health.
+
+use std::time::Duration;
+
+use sqlx::types::Json;
+use trued_model::fleet::{Health, Intent, ReplicaState};
+use trued_model::grant::Endpoint;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::sql::{AgentKeys, EngineRow};
+use trued_model::wire::read::RefState;
+use trued_model::{Millis, Timestamp};
+
+use crate::{Database, Result, SqlContext};
+
+/// A repository and its readable replicas.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Route {
+    pub id: RepositoryId,
+    pub name: String,
+    /// In-sync replicas that are live or leaving.
+    pub replicas: Vec<ReadReplica>,
+    /// The other live or leaving replicas. They can catch up and vote after the route was read.
+    pub out_of_sync: Vec<ReadReplica>,
+    /// The authoritative refs. `None` until the repository has been created.
+    pub refs: Option<RefState>,
+    /// The voter count, from which the write quorum is computed.
+    pub voter_count: u32,
+    /// Whether the route comes from a router's cache because the database is down. Its replicas
+    /// may then have missed pushes.
+    pub is_fallback: bool,
+}
+
+impl Route {
+    pub const fn empty(id: RepositoryId, name: String) -> Self {
+        Self {
+            id,
+            name,
+            replicas: Vec::new(),
+            out_of_sync: Vec::new(),
+            refs: None,
+            voter_count: 0,
+            is_fallback: false,
+        }
+    }
+}
+
+/// A readable replica and its fileserver's state at query time.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct ReadReplica {
+    pub fileserver: FileserverId,
+    /// The fileserver's name and agent URL.
+    pub endpoint: Endpoint,
+    pub rack: String,
+    /// The fileserver's desired state.
+    pub intent: Intent,
+    /// The fileserver's health, as last observed by the controllers.
+    pub health: Health,
+    /// Whether the storage root differs from the one that stored its replicas.
+    pub root_replaced: bool,
+    /// Load average over one minute, in thousandths.
+    pub load: i64,
+    pub state: ReplicaState,
+}
+
+/// A repository joined with one of its replicas. The replica columns are null if it has none.
+struct RouteRow {
+    id: RepositoryId,
+    name: String,
+    refs: Option<RefState>,
+    voter_count: u32,
+    in_sync: bool,
+    /// `None` if the repository has no readable replica.
+    replica: Option<ReadReplica>,
+}
+
+impl<R: EngineRow> sqlx::FromRow<'_, R> for RouteRow {
+    fn from_row(row: &R) -> sqlx::Result<Self> {
+        let version = row.read("version")?;
+        let in_sync: Option<bool> = row.read("in_sync")?;
+        Ok(Self {
+            id: row.read("id")?,
+            name: row.read("name")?,
+            refs: row.read_checksum("checksum")?.map(|checksum| RefState { version, checksum }),
+            voter_count: row.read_u32("voter_count")?,
+            in_sync: in_sync == Some(true),
+            replica: replica_from_row(row)?,
+        })
+    }
+}
+
+/// Returns the route for `name`, or for `fallback` if no repository has that name.
+pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
+    let rows: Vec<RouteRow> = db
+        .read(
+            r"/* routing::by_name */
+              SELECT r.id, r.name, r.version, r.checksum, r.checksum_key, r.voter_count,
+                     p.fileserver_id, p.in_sync, p.state,
+                     f.name AS fileserver, f.url, k.name AS rack, f.intent, f.health, f.empty_since,
+                     f.load, c.public_key, c.next_public_key
+                FROM repositories r
+                LEFT JOIN replicas p ON p.repository_id = r.id AND p.state IN ('live', 'leaving')
+                LEFT JOIN fileservers f ON f.id = p.fileserver_id
+                LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
+                LEFT JOIN racks k ON k.id = f.rack_id
+               WHERE r.name IN ($1, $2) AND r.removed_at IS NULL
+               ORDER BY r.id, p.fileserver_id",
+        )
+        .bind(name)
+        .bind(fallback)
+        .fetch_all()
+        .await
+        .sql_context("looking up a repository's route")?;
+    let exact = rows.iter().any(|row| row.name == name);
+    let mut rows = rows.into_iter().filter(|row| !exact || row.name == name).peekable();
+    let Some(first) = rows.peek() else { return Ok(None) };
+    let mut route = Route {
+        refs: first.refs,
+        voter_count: first.voter_count,
+        ..Route::empty(first.id, first.name.clone())
+    };
+    for row in rows {
+        let list = if row.in_sync { &mut route.replicas } else { &mut route.out_of_sync };
+        list.extend(row.replica);
+    }
+    Ok(Some(route))
+}
+
+/// Like [`by_name`], but falls back to former names. The route always has the repository's current
+/// name.
+///
+/// A former name belongs to the last repository that had it, and resolves to `None` if that one was
+/// removed.
+pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
+    if let Some(route) = by_name(db, name, fallback).await? {
+        return Ok(Some(route));
+    }
+    let renamed: Option<(RepositoryId, String)> = db
+        .read(
+            r"/* routing::resolve */
+              SELECT id, name
+                FROM repositories
+               WHERE removed_at IS NULL
+                 AND id = COALESCE((SELECT repository_id
+                                      FROM former_names
+                                     WHERE name = $1
+                                     ORDER BY generation DESC, repository_id DESC
+                                     LIMIT 1),
+                                   (SELECT repository_id
+                                      FROM former_names
+                                     WHERE name = $2
+                                     ORDER BY generation DESC, repository_id DESC
+                                     LIMIT 1))",
+        )
+        .bind(name)
+        .bind(fallback)
+        .fetch_optional()
+        .await
+        .sql_context("looking up a former repository name")?;
+    let Some((id, name)) = renamed else { return Ok(None) };
+    // A second rename between the queries must not look like a free name, which a push could claim.
+    let route = by_name(db, &name, &name).await?.filter(|route| route.id == id);
+    Ok(Some(route.unwrap_or(Route::empty(id, name))))
+}
+
+fn replica_from_row(row: &impl EngineRow) -> sqlx::Result<Option<ReadReplica>> {
+    // The columns come from outer joins. Without a fileserver, all of them are NULL.
+    let Some(name) = row.read::<Option<String>>("fileserver")? else { return Ok(None) };
+    let AgentKeys(keys) = sqlx::FromRow::from_row(row)?;
+    Ok(Some(ReadReplica {
+        fileserver: row.read("fileserver_id")?,
+        endpoint: Endpoint { name, url: row.read("url")?, keys },
+        rack: row.read::<Option<String>>("rack")?.unwrap_or_default(),
+        intent: row.read("intent")?,
+        health: row.read("health")?,
+        root_replaced: row.read::<Option<Timestamp>>("empty_since")?.is_some(),
+        load: row.read("load")?,
+        state: row.read("state")?,
+    }))
+}
+
+/// One observation of a fileserver's reachability.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileserverObservation {
+    pub fileserver: FileserverId,
+    /// Whether the fileserver responded.
+    pub online: bool,
+}
+
+/// JSON form of a [`FileserverObservation`]. `verdict` is `online` or `offline`.
+#[derive(serde::Serialize)]
+struct ObservationRow {
+    id: i64,
+    verdict: Health,
+}
+
+/// Stores an observer's results in one statement, timestamped by the database clock. Observers
+/// without a known rack share rack 0 and count as a single vote.
+pub async fn record_observations(
+    db: &Database,
+    observer: &str,
+    rack: &str,
+    observations: &[FileserverObservation],
+) -> Result<u64> {
+    let rows: Vec<_> = observations
+        .iter()
+        .map(|observation| ObservationRow {
+            id: observation.fileserver.0,
+            verdict: if observation.online { Health::Online } else { Health::Offline },
+        })
+        .collect();
+    let sql = db.engine().sql(
+        r"/* routing::record_observations, sqlite */
+          INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at)
+          SELECT $1,
+                 COALESCE((SELECT id FROM racks WHERE name = $2), 0),
+                 f.id,
+                 v.value->>'verdict',
+                 (SELECT now FROM clock)
+            FROM json_each($3) AS v
+            JOIN fileservers f ON f.id = v.value->>'id'
+           WHERE true
+              ON CONFLICT (observer, fileserver_id) DO UPDATE
+             SET rack_id = excluded.rack_id,
+                 verdict = excluded.verdict,
+                 at = excluded.at",
+        r"/* routing::record_observations, postgres */
+          INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at)
+          SELECT $1,
+                 COALESCE((SELECT id FROM racks WHERE name = $2), 0),
+                 f.id, v.verdict,
+                 (SELECT now FROM clock)
+            FROM jsonb_to_recordset($3) AS v (id BIGINT, verdict TEXT)
+            JOIN fileservers f ON f.id = v.id
+              ON CONFLICT (observer, fileserver_id) DO UPDATE
+             SET rack_id = excluded.rack_id,
+                 verdict = excluded.verdict,
+                 at = excluded.at",
+    );
+    db.write(sql)
+        .bind(observer)
+        .bind(rack)
+        .bind(Json(&rows))
+        .execute()
+        .await
+        .sql_context("recording fileserver observations")
+}
+
+/// A stored observation of a fileserver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerReport {
+    pub observer: String,
+    /// The observer's rack ID, or 0 if unknown.
+    pub rack: i64,
+    pub fileserver: FileserverId,
+    /// Whether the fileserver responded.
+    pub online: bool,
+}
+
+/// A row of `observations`. `verdict` is `online` or `offline`.
+#[derive(sqlx_macros::FromRow)]
+struct PeerReportRow {
+    observer: String,
+    rack_id: i64,
+    fileserver_id: FileserverId,
+    verdict: Health,
+}
+
+/// Returns observations newer than `max_age` by the database clock.
+pub async fn peer_reports(db: &Database, max_age: Duration) -> Result<Vec<PeerReport>> {
+    let rows: Vec<PeerReportRow> = db
+        .read(
+            r"/* routing::peer_reports */
+              SELECT observer, rack_id, fileserver_id, verdict
+                FROM observations
+               WHERE at > (SELECT now FROM clock) - $1
+               ORDER BY observer, fileserver_id",
+        )
+        .bind(Millis::from(max_age))
+        .fetch_all()
+        .await
+        .sql_context("reading fileserver observations")?;
+    let to_report = |row: PeerReportRow| PeerReport {
+        observer: row.observer,
+        rack: row.rack_id,
+        fileserver: row.fileserver_id,
+        online: row.verdict == Health::Online,
+    };
+    Ok(rows.into_iter().map(to_report).collect())
+}

@@ -1,0 +1,120 @@
+//! Stores the per-minute traffic totals that controllers collect from agents.
+
+use serde::Serialize;
+use sqlx::types::Json;
+use trued_model::Timestamp;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::traffic::{Account, TrafficMinute, TrafficTotals};
+
+use crate::{Database, Result, SqlContext};
+
+/// A row of `traffic_minutes`, without its fileserver.
+#[derive(Serialize)]
+struct TrafficRow {
+    minute: Timestamp,
+    dimension: &'static str,
+    name: String,
+    bucket: i64,
+    repository_id: Option<RepositoryId>,
+    #[serde(flatten)]
+    totals: TrafficTotals,
+}
+
+fn rows(report: &TrafficMinute) -> impl Iterator<Item = TrafficRow> {
+    let row = move |dimension, name, totals| TrafficRow {
+        minute: report.minute,
+        dimension,
+        name,
+        bucket: report.bucket,
+        repository_id: None,
+        totals,
+    };
+    let accounts = report.accounts.iter().map(move |(account, totals)| {
+        let dimension = account.dimension().as_str();
+        match account {
+            Account::Repository(id) => {
+                TrafficRow { repository_id: Some(*id), ..row(dimension, id.to_string(), *totals) }
+            }
+            Account::User(user) => row(dimension, user.clone(), *totals),
+            Account::Address(address) => row(dimension, address.to_string(), *totals),
+        }
+    });
+    let operations = report
+        .operations
+        .iter()
+        .map(move |(operation, totals)| row("operation", operation.to_string(), *totals));
+    accounts.chain(operations)
+}
+
+/// Stores a fileserver's totals in one statement and returns the number of rows written. A repeated
+/// or outdated report changes nothing.
+pub async fn record(
+    db: &Database,
+    fileserver: FileserverId,
+    minutes: &[TrafficMinute],
+) -> Result<u64> {
+    let rows: Vec<_> = minutes.iter().flat_map(rows).collect();
+    let sql = db.engine().sql(
+        r"/* traffic_minutes::record, sqlite */
+          INSERT INTO traffic_minutes
+                 (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
+                  cpu_ms, bytes, wait_ms, cache_hits, queued, shed)
+          SELECT value->>'minute',
+                 $1,
+                 value->>'dimension',
+                 value->>'name',
+                 value->>'bucket',
+                 value->>'repository_id',
+                 value->>'requests',
+                 value->>'cpu_ms',
+                 value->>'bytes',
+                 value->>'wait_ms',
+                 value->>'cache_hits',
+                 value->>'queued',
+                 value->>'shed'
+            FROM json_each($2)
+           WHERE true
+              ON CONFLICT (minute, fileserver_id, dimension, name, bucket) DO UPDATE
+             SET requests = excluded.requests,
+                 cpu_ms = excluded.cpu_ms,
+                 bytes = excluded.bytes,
+                 wait_ms = excluded.wait_ms,
+                 cache_hits = excluded.cache_hits,
+                 queued = excluded.queued,
+                 shed = excluded.shed
+           WHERE excluded.requests > traffic_minutes.requests",
+        r"/* traffic_minutes::record, postgres */
+          INSERT INTO traffic_minutes
+                 (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
+                  cpu_ms, bytes, wait_ms, cache_hits, queued, shed)
+          SELECT v.minute, $1, v.dimension, v.name, v.bucket, v.repository_id, v.requests,
+                 v.cpu_ms, v.bytes, v.wait_ms, v.cache_hits, v.queued, v.shed
+            FROM jsonb_to_recordset($2) AS v (minute BIGINT,
+                                              dimension TEXT,
+                                              name TEXT,
+                                              bucket BIGINT,
+                                              repository_id BIGINT,
+                                              requests BIGINT,
+                                              cpu_ms BIGINT,
+                                              bytes BIGINT,
+                                              wait_ms BIGINT,
+                                              cache_hits BIGINT,
+                                              queued BIGINT,
+                                              shed BIGINT)
+              ON CONFLICT (minute, fileserver_id, dimension, name, bucket) DO UPDATE
+             SET requests = excluded.requests,
+                 cpu_ms = excluded.cpu_ms,
+                 bytes = excluded.bytes,
+                 wait_ms = excluded.wait_ms,
+                 cache_hits = excluded.cache_hits,
+                 queued = excluded.queued,
+                 shed = excluded.shed
+           WHERE excluded.requests > traffic_minutes.requests",
+    );
+    db.write(sql)
+        .bind(fileserver)
+        .bind(Json(&rows))
+        .execute()
+        .await
+        .sql_context("recording traffic")
+}

@@ -1,0 +1,448 @@
+//! Records which repositories are due for a backup, and the chains in the backup store.
+//!
+//! Every change increments `repositories.backup_changes` and sets `backup_due_since` if it is NULL.
+//! A backup reads the counter before the repository, and clears `backup_due_since` only if the
+//! counter is unchanged. A concurrent change is therefore never missed.
+
+use trued_model::attempt::Attempt;
+use trued_model::checksum::Checksum;
+use trued_model::id::RepositoryId;
+use trued_model::{ByteSize, Timestamp};
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::repositories::lock;
+use crate::{Database, DatabaseError, Result, SqlContext};
+
+const RECORDING: &str = "recording a backup";
+
+/// A due backup, as read before the repository's content.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct PendingBackup {
+    pub repository_id: RepositoryId,
+    /// The number of changes that the backup will include.
+    pub changes: i64,
+    /// A chain with a lower [`Chain::base_changes`] must not be extended.
+    pub full_from: i64,
+    due_since: Timestamp,
+    pub read_at: Timestamp,
+    /// Set this to make [`finish`] record the point but leave the backup due.
+    #[sqlx(skip)]
+    pub stays_due: bool,
+}
+
+/// A chain in the backup store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, sqlx_macros::FromRow)]
+#[expect(clippy::struct_field_names, reason = "the fields are named after the columns")]
+pub struct Chain {
+    /// ID in the store.
+    pub chain: Timestamp,
+    /// [`PendingBackup::changes`] of its full backup.
+    pub base_changes: i64,
+    /// Number of backup points, or 0 if the chain was found in the store.
+    pub points: i64,
+    /// Repository version at the last point.
+    pub version: i64,
+    /// Time of the last point.
+    pub backed_up_at: Timestamp,
+    /// Time of the last trial restore, or 0 if none has run or it failed.
+    pub verified_at: Timestamp,
+    /// Why the last trial restore failed.
+    pub error: Option<String>,
+    /// Start of the retention, or `None` for the current chain.
+    pub superseded_at: Option<Timestamp>,
+}
+
+/// A chain after a point was added.
+#[derive(Debug, Clone, Copy)]
+pub struct WrittenPoint {
+    /// The chain's ID in the store.
+    pub chain: Timestamp,
+    pub points: i64,
+    pub bytes: ByteSize,
+    /// Repository version at the new point.
+    pub version: i64,
+}
+
+/// Publishes `backup.url` to goals, which return nothing while it is `None`.
+pub async fn publish_store(db: &Database, url: Option<&str>) -> Result<()> {
+    db.write(
+        r"/* backups::publish_store */
+          UPDATE fleet_settings
+             SET backup_store = $1, backup_store_since = (SELECT now FROM clock)
+           WHERE backup_store IS DISTINCT FROM CAST($1 AS TEXT)",
+    )
+    .bind(url)
+    .execute()
+    .await
+    .sql_context("publishing the backup store")?;
+    Ok(())
+}
+
+/// Returns the published `backup.url`, or `None` if backups are disabled.
+pub async fn store_url(db: &Database) -> Result<Option<String>> {
+    db.read(
+        r"/* backups::store_url */
+          SELECT backup_store
+            FROM fleet_settings
+           WHERE id = 1",
+    )
+    .scalar()
+    .await
+    .sql_context("reading the backup store")
+}
+
+/// Makes a backup due although the version is unchanged, for example after an LFS upload.
+pub(crate) async fn mark_changed(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    let sql = r"/* backups::mark_changed */
+        UPDATE repositories
+           SET backup_changes = backup_changes + 1,
+               backup_due_since = COALESCE(backup_due_since, (SELECT now FROM clock))
+         WHERE id = $1";
+    tx.query(sql).bind(id).execute().await.sql_context("marking a backup as due")?;
+    Ok(())
+}
+
+/// What a requested backup writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackupKind {
+    /// Extends the current chain if it can.
+    Incremental,
+    /// Starts a new chain.
+    Full,
+}
+
+/// Requests a backup without the usual delay.
+pub async fn request(db: &Database, id: RepositoryId, kind: BackupKind) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    request_in_tx(&mut tx, id, kind).await?;
+    tx.commit().await
+}
+
+/// Like [`request`], in a transaction. Each request lowers `backup_due_since`, which lets a running
+/// backup distinguish it from a push.
+pub(crate) async fn request_in_tx(tx: &mut Tx, id: RepositoryId, kind: BackupKind) -> Result<()> {
+    tx.query(
+        r"/* backups::request */
+          UPDATE repositories
+             SET backup_changes = backup_changes + 1,
+                 backup_due_since = CASE
+                                      WHEN backup_due_since < 0 THEN backup_due_since - 1
+                                      ELSE -1
+                                    END,
+                 full_backup_from = CASE WHEN $2 THEN backup_changes + 1 ELSE full_backup_from END
+           WHERE id = $1",
+    )
+    .bind(id)
+    .bind(kind == BackupKind::Full)
+    .execute()
+    .await
+    .sql_context("requesting a backup")?;
+    Ok(())
+}
+
+/// Returns the repository's due backup, if any. The repository may be removed or purged.
+pub async fn pending(db: &Database, id: RepositoryId) -> Result<Option<PendingBackup>> {
+    db.read(
+        r"/* backups::pending */
+          SELECT d.repository_id, d.due_since,
+                 COALESCE(p.backup_changes, 0) AS changes,
+                 COALESCE(p.full_backup_from, 0) AS full_from,
+                 (SELECT now FROM clock) AS read_at
+            FROM due_backups d
+            LEFT JOIN repositories p ON p.id = $1
+           WHERE d.repository_id = $1",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("checking whether a backup is due")
+}
+
+/// Returns the repository's chains, oldest first.
+pub async fn chains(db: &Database, id: RepositoryId) -> Result<Vec<Chain>> {
+    db.read(
+        r"/* backups::chains */
+          SELECT chain, base_changes, points, version, backed_up_at, verified_at, error,
+                 superseded_at
+            FROM backup_chains
+           WHERE repository_id = $1
+           ORDER BY id + 0",
+    )
+    .bind(id)
+    .fetch_all()
+    .await
+    .sql_context("reading backup chains")
+}
+
+/// Returns a version after `after` at which `checksum` was authoritative, if there is one.
+pub async fn later_version(
+    db: &Database,
+    id: RepositoryId,
+    after: i64,
+    checksum: &Checksum,
+) -> Result<Option<i64>> {
+    db.read(
+        r"/* backups::later_version */
+          SELECT max(base_version) + 1
+            FROM pushes
+           WHERE repository_id = $1
+             AND base_version >= $2
+             AND new_checksum = $3
+             AND state = 'committed'",
+    )
+    .bind(id)
+    .bind(after)
+    .bind(checksum.sum.to_vec())
+    .scalar()
+    .await
+    .sql_context("looking up the version of a checksum")
+}
+
+/// Begins a transaction under the repository's lock. Rejects an attempt that is no longer running.
+async fn begin(db: &Database, attempt: &Attempt, id: RepositoryId) -> Result<Tx> {
+    let mut tx = Tx::begin(db).await?;
+    lock(&mut tx, id).await?;
+    let running: bool = tx
+        .query(
+            r"/* backups::is_running */
+              SELECT EXISTS (SELECT 1
+                               FROM attempts
+                              WHERE id = $1
+                                AND epoch = $2
+                                AND state = 'running')",
+        )
+        .bind(attempt.id)
+        .bind(attempt.epoch)
+        .scalar()
+        .await
+        .sql_context("checking an attempt's lease")?;
+    if !running {
+        return Err(DatabaseError::Rejected("the attempt has lost its lease".to_owned()));
+    }
+    Ok(tx)
+}
+
+/// Records a new point or, for `None`, that the store has the removal marker. `untracked` lists the
+/// chains in the store that have no row, for example after a database rebuild. Their retention
+/// starts now.
+///
+/// # Errors
+/// Fails if the attempt has lost its lease.
+pub async fn finish(
+    db: &Database,
+    attempt: &Attempt,
+    pending: PendingBackup,
+    point: Option<WrittenPoint>,
+    untracked: &[Timestamp],
+) -> Result<()> {
+    retry_conflicts(|| try_finish(db, attempt, pending, point, untracked)).await
+}
+
+async fn try_finish(
+    db: &Database,
+    attempt: &Attempt,
+    pending: PendingBackup,
+    point: Option<WrittenPoint>,
+    untracked: &[Timestamp],
+) -> Result<()> {
+    let mut tx = begin(db, attempt, pending.repository_id).await?;
+    for chain in untracked {
+        track_chain(&mut tx, pending, *chain).await?;
+    }
+    supersede_chains(&mut tx, pending, point.map(|point| point.chain)).await?;
+    match point {
+        Some(point) => record_point(&mut tx, pending, point).await?,
+        None => clear_tombstone(&mut tx, pending.repository_id).await?,
+    }
+    if !pending.stays_due {
+        clear_due(&mut tx, pending).await?;
+    }
+    tx.commit().await
+}
+
+async fn track_chain(tx: &mut Tx, pending: PendingBackup, chain: Timestamp) -> Result<()> {
+    tx.query(
+        r"/* backups::track */
+          INSERT INTO backup_chains (repository_id, chain, superseded_at)
+          VALUES ($1, $2, $3)
+              ON CONFLICT DO NOTHING",
+    )
+    .bind(pending.repository_id)
+    .bind(chain)
+    .bind(pending.read_at)
+    .execute()
+    .await
+    .sql_context(RECORDING)?;
+    Ok(())
+}
+
+/// Starts the retention of the chains other than `current`. A removal has no current chain, and
+/// also restarts the retention of the chains that only the live repository protected.
+async fn supersede_chains(
+    tx: &mut Tx,
+    pending: PendingBackup,
+    current: Option<Timestamp>,
+) -> Result<()> {
+    tx.query(
+        r"/* backups::supersede */
+          UPDATE backup_chains
+             SET superseded_at = $3
+           WHERE repository_id = $1
+             AND CASE
+                   WHEN CAST($2 AS BIGINT) IS NOT NULL THEN superseded_at IS NULL AND chain <> $2
+                   ELSE id >= (SELECT COALESCE(max(v.id + 0), 0)
+                                 FROM backup_chains v
+                                WHERE v.repository_id = $1 AND v.verified_at + 0 > 0)
+                 END",
+    )
+    .bind(pending.repository_id)
+    .bind(current)
+    .bind(pending.read_at)
+    .execute()
+    .await
+    .sql_context(RECORDING)?;
+    Ok(())
+}
+
+async fn record_point(tx: &mut Tx, pending: PendingBackup, point: WrittenPoint) -> Result<()> {
+    tx.query(
+        r"/* backups::record_point */
+          INSERT INTO backup_chains
+                 (repository_id, chain, base_changes, points, bytes, version, backed_up_at)
+          VALUES ($1, $2, $3, $4, $5, $6, $7)
+              ON CONFLICT (repository_id, chain) DO UPDATE
+             SET points = $4,
+                 bytes = $5,
+                 version = $6,
+                 backed_up_at = $7,
+                 superseded_at = NULL",
+    )
+    .bind(pending.repository_id)
+    .bind(point.chain)
+    .bind(pending.changes)
+    .bind(point.points)
+    .bind(point.bytes)
+    .bind(point.version)
+    .bind(pending.read_at)
+    .execute()
+    .await
+    .sql_context(RECORDING)?;
+    Ok(())
+}
+
+async fn clear_tombstone(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    tx.query(
+        r"/* backups::clear_tombstone */
+          UPDATE tombstones
+             SET backup_due_since = NULL
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context(RECORDING)?;
+    Ok(())
+}
+
+/// A concurrent push is due from the start of this backup. A concurrent request stays urgent.
+async fn clear_due(tx: &mut Tx, pending: PendingBackup) -> Result<()> {
+    tx.query(
+        r"/* backups::clear_due */
+          UPDATE repositories
+             SET backup_due_since = CASE
+                                      WHEN backup_changes = $2 THEN NULL
+                                      WHEN backup_due_since = $3 THEN $4
+                                      ELSE backup_due_since
+                                    END
+           WHERE id = $1",
+    )
+    .bind(pending.repository_id)
+    .bind(pending.changes)
+    .bind(pending.due_since)
+    .bind(pending.read_at)
+    .execute()
+    .await
+    .sql_context(RECORDING)?;
+    Ok(())
+}
+
+/// Records a trial restore. An `error` requests a new chain. Success clears earlier errors.
+///
+/// # Errors
+/// Fails if the attempt has lost its lease.
+pub async fn record_verification(
+    db: &Database,
+    attempt: &Attempt,
+    id: RepositoryId,
+    chain: Timestamp,
+    error: Option<&str>,
+) -> Result<()> {
+    let mut tx = begin(db, attempt, id).await?;
+    tx.query(
+        r"/* backups::record_verification */
+          UPDATE backup_chains
+             SET error = CASE WHEN chain = $2 THEN CAST($3 AS TEXT) END,
+                 verified_at = CASE
+                                 WHEN chain <> $2 THEN verified_at
+                                 WHEN CAST($3 AS TEXT) IS NULL THEN (SELECT now FROM clock)
+                                 ELSE 0
+                               END
+           WHERE repository_id = $1 AND (chain = $2 OR error IS NOT NULL)",
+    )
+    .bind(id)
+    .bind(chain)
+    .bind(error)
+    .execute()
+    .await
+    .sql_context("recording a trial restore")?;
+    if error.is_some() {
+        request_in_tx(&mut tx, id, BackupKind::Full).await?;
+    }
+    tx.commit().await
+}
+
+/// Returns the repository's oldest chain that may be deleted, which no longer counts as verified.
+/// It is never a live repository's current chain or newest verified chain.
+///
+/// # Errors
+/// Fails if the attempt has lost its lease.
+pub async fn begin_expiry(
+    db: &Database,
+    attempt: &Attempt,
+    id: RepositoryId,
+) -> Result<Option<Timestamp>> {
+    let mut tx = begin(db, attempt, id).await?;
+    let chain = tx
+        .query(
+            r"/* backups::begin_expiry */
+              UPDATE backup_chains
+                 SET verified_at = 0
+               WHERE id = (SELECT e.id
+                             FROM expirable_backup_chains e
+                            WHERE e.repository_id = $1
+                            ORDER BY e.superseded_at + 0, e.id
+                            LIMIT 1)
+              RETURNING chain",
+        )
+        .bind(id)
+        .optional_scalar()
+        .await
+        .sql_context("selecting an expired backup chain")?;
+    tx.commit().await?;
+    Ok(chain)
+}
+
+/// Records that a chain was deleted from the store.
+pub async fn finish_expiry(db: &Database, id: RepositoryId, chain: Timestamp) -> Result<()> {
+    db.write(
+        r"/* backups::finish_expiry */
+          DELETE FROM backup_chains
+           WHERE repository_id = $1 AND chain = $2",
+    )
+    .bind(id)
+    .bind(chain)
+    .execute()
+    .await
+    .sql_context("deleting the record of a backup chain")?;
+    Ok(())
+}

@@ -1,0 +1,306 @@
+//! Records the LFS objects that each repository should have, and their state in the LFS store.
+//!
+//! An object is stored before it is recorded. A process that reads an intact record and then finds
+//! no object has therefore found a loss. The record of a purged object is a tombstone, which no
+//! statement changes back.
+
+use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsState;
+use trued_model::{ByteSize, Timestamp};
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::values::Strings;
+use crate::repositories::lock;
+use crate::{Database, Result, SqlContext, backups};
+
+/// A row of `lfs_objects`.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct LfsRecord {
+    /// SHA-256 hash of the content, in hexadecimal.
+    pub oid: String,
+    #[sqlx(rename = "bytes")]
+    pub size: ByteSize,
+    /// The state at `checked_at`.
+    pub state: LfsState,
+    /// When the state was established, or the epoch while a scrub is requested.
+    pub checked_at: Timestamp,
+}
+
+impl LfsRecord {
+    /// Describes an object that was found in a store and has not been read.
+    pub const fn unchecked(oid: String, size: ByteSize) -> Self {
+        Self { oid, size, state: LfsState::Intact, checked_at: Timestamp::EPOCH }
+    }
+}
+
+/// Publishes `lfs.url` to goals, which return nothing while it is `None`. After a change, every
+/// repository is compared with the new store.
+pub async fn publish_store(db: &Database, url: Option<&str>) -> Result<()> {
+    let sql = r"/* lfs::publish_store */
+        UPDATE fleet_settings
+           SET lfs_store = $1, lfs_suspect_since = (SELECT now FROM clock)
+         WHERE lfs_store IS DISTINCT FROM CAST($1 AS TEXT)";
+    db.write(sql).bind(url).execute().await.sql_context("publishing the LFS store")?;
+    Ok(())
+}
+
+/// Returns the records of those `oids` that have one, in no particular order.
+pub async fn find(db: &Database, id: RepositoryId, oids: Vec<String>) -> Result<Vec<LfsRecord>> {
+    let sql = db.engine().sql(
+        r"/* lfs::find, sqlite */
+          SELECT oid, bytes, state, checked_at
+            FROM lfs_objects
+           WHERE repository_id = $1 AND oid IN (SELECT value FROM json_each($2))",
+        r"/* lfs::find, postgres */
+          SELECT oid, bytes, state, checked_at
+            FROM lfs_objects
+           WHERE repository_id = $1 AND oid = ANY($2)",
+    );
+    let oids = Strings(oids);
+    db.read(sql).bind(id).bind(&oids).fetch_all().await.sql_context("looking up LFS objects")
+}
+
+/// Returns up to `limit` of a repository's records, in the order of their IDs, starting behind
+/// `after`.
+pub async fn page(
+    db: &Database,
+    id: RepositoryId,
+    after: &str,
+    limit: i64,
+) -> Result<Vec<LfsRecord>> {
+    let sql = r"/* lfs::page */
+        SELECT oid, bytes, state, checked_at
+          FROM lfs_objects
+         WHERE repository_id = $1 AND oid > $2
+         ORDER BY oid
+         LIMIT $3";
+    db.read(sql)
+        .bind(id)
+        .bind(after)
+        .bind(limit)
+        .fetch_all()
+        .await
+        .sql_context("listing LFS objects")
+}
+
+/// Returns up to `limit` of a repository's records in `state`, least recently checked first.
+pub async fn oldest(
+    db: &Database,
+    id: RepositoryId,
+    state: LfsState,
+    limit: i64,
+) -> Result<Vec<LfsRecord>> {
+    let sql = r"/* lfs::oldest */
+        SELECT oid, bytes, state, checked_at
+          FROM lfs_objects
+         WHERE repository_id = $1 AND state = $2
+         ORDER BY checked_at
+         LIMIT $3";
+    db.read(sql)
+        .bind(id)
+        .bind(state)
+        .bind(limit)
+        .fetch_all()
+        .await
+        .sql_context("selecting LFS objects")
+}
+
+/// Records that the LFS store has an intact copy, and makes a backup due. Returns `false` if the
+/// object was purged meanwhile. The purge is then repeated, which deletes the new copy.
+pub async fn record_stored(
+    db: &Database,
+    id: RepositoryId,
+    oid: &str,
+    size: ByteSize,
+) -> Result<bool> {
+    retry_conflicts(|| try_record_stored(db, id, oid, size)).await
+}
+
+async fn try_record_stored(
+    db: &Database,
+    id: RepositoryId,
+    oid: &str,
+    size: ByteSize,
+) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    mark_changed(&mut tx, id).await?;
+    let sql = r"/* lfs::record_stored */
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+        VALUES ($1, $2, $3, 'intact', (SELECT now FROM clock))
+            ON CONFLICT (repository_id, oid) DO UPDATE
+           SET bytes = excluded.bytes,
+               checked_at = excluded.checked_at,
+               state = CASE
+                         WHEN lfs_objects.state IN ('purging', 'purged') THEN 'purging'
+                         ELSE 'intact'
+                       END
+        RETURNING state = 'intact'";
+    let is_intact = tx
+        .query(sql)
+        .bind(id)
+        .bind(oid)
+        .bind(size)
+        .scalar()
+        .await
+        .sql_context("recording an LFS object")?;
+    tx.commit().await?;
+    Ok(is_intact)
+}
+
+/// Makes a backup due and schedules comparisons. Also locks the repository, which orders the
+/// transactions that write several of its records.
+async fn mark_changed(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    backups::mark_changed(tx, id).await?;
+    let sql = r"/* lfs::schedule_comparisons */
+        UPDATE repositories
+           SET lfs_verified_at = (SELECT now FROM clock)
+         WHERE id = $1 AND lfs_verified_at IS NULL";
+    tx.query(sql)
+        .bind(id)
+        .execute()
+        .await
+        .sql_context("scheduling the comparison of LFS objects")?;
+    Ok(())
+}
+
+/// Requests a scrub of objects that a store has, and records those that have no record, for example
+/// after the database was restored. Does not change damaged or purged objects.
+pub async fn record_unchecked(
+    db: &Database,
+    id: RepositoryId,
+    records: &[LfsRecord],
+) -> Result<()> {
+    let sql = r"/* lfs::record_unchecked */
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+        VALUES ($1, $2, $3, 'intact', 0)
+            ON CONFLICT (repository_id, oid) DO UPDATE
+           SET checked_at = 0
+         WHERE lfs_objects.state = 'intact'";
+    let mut tx = Tx::begin(db).await?;
+    mark_changed(&mut tx, id).await?;
+    for LfsRecord { oid, size, .. } in records {
+        tx.query(sql)
+            .bind(id)
+            .bind(oid)
+            .bind(size)
+            .execute()
+            .await
+            .sql_context("recording an LFS object")?;
+    }
+    tx.commit().await
+}
+
+/// Gives each record a new state. A record that has changed since it was read keeps its state,
+/// because an upload or a purge is more recent than the caller's check.
+pub async fn record_states(
+    db: &Database,
+    id: RepositoryId,
+    changes: &[(&LfsRecord, LfsState)],
+) -> Result<()> {
+    let context = "recording the state of an LFS object";
+    let update = r"/* lfs::record_state */
+        UPDATE lfs_objects
+           SET state = $5, checked_at = (SELECT now FROM clock)
+         WHERE repository_id = $1
+           AND oid = $2
+           AND state || '' = $3
+           AND checked_at + 0 = $4";
+    // A store rarely loses only one object, so all repositories are compared with it. A loss that
+    // this comparison is going to find anyway does not start it again.
+    let suspect_store = r"/* lfs::suspect_store */
+        UPDATE fleet_settings
+           SET lfs_suspect_since = (SELECT now FROM clock)
+         WHERE EXISTS (
+                 SELECT 1
+                   FROM repositories
+                  WHERE id = $1
+                    AND (lfs_verified_at = 0 OR lfs_verified_at >= lfs_suspect_since))";
+    let mut tx = Tx::begin(db).await?;
+    lock(&mut tx, id).await?;
+    let mut found_loss = false;
+    for (record, state) in changes {
+        let written = tx
+            .query(update)
+            .bind(id)
+            .bind(&record.oid)
+            .bind(record.state)
+            .bind(record.checked_at)
+            .bind(state)
+            .execute()
+            .await
+            .sql_context(context)?;
+        found_loss |= written > 0 && *state == LfsState::Missing;
+    }
+    if found_loss {
+        tx.query(suspect_store).bind(id).execute().await.sql_context(context)?;
+    }
+    tx.commit().await
+}
+
+/// Writes tombstones. A repair then deletes the copies.
+pub async fn purge(db: &Database, id: RepositoryId, oids: &[String]) -> Result<()> {
+    let sql = r"/* lfs::purge */
+        INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+        VALUES ($1, $2, 0, 'purging', (SELECT now FROM clock))
+            ON CONFLICT (repository_id, oid) DO UPDATE
+           SET state = 'purging', checked_at = excluded.checked_at";
+    let mut tx = Tx::begin(db).await?;
+    mark_changed(&mut tx, id).await?;
+    for oid in oids {
+        tx.query(sql).bind(id).bind(oid).execute().await.sql_context("purging an LFS object")?;
+    }
+    tx.commit().await
+}
+
+/// Records that a repository's records were compared with the stores.
+pub async fn record_comparison(db: &Database, id: RepositoryId) -> Result<()> {
+    let sql = r"/* lfs::record_comparison */
+        UPDATE repositories
+           SET lfs_verified_at = (
+                 SELECT now
+                   FROM clock
+                  WHERE EXISTS (SELECT 1 FROM lfs_objects WHERE repository_id = $1))
+         WHERE id = $1";
+    let mut tx = Tx::begin(db).await?;
+    // Without the lock, the update could miss a repository's first object.
+    lock(&mut tx, id).await?;
+    tx.query(sql)
+        .bind(id)
+        .execute()
+        .await
+        .sql_context("recording the comparison of LFS objects")?;
+    tx.commit().await
+}
+
+/// Requests a scrub of all objects and a comparison, which also retries the lost ones.
+pub(crate) async fn request_scrub(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    for sql in [
+        r"/* lfs::request_comparison */
+          UPDATE repositories
+             SET lfs_verified_at = 0
+           WHERE id = $1 AND lfs_verified_at IS NOT NULL",
+        r"/* lfs::request_scrub */
+          UPDATE lfs_objects
+             SET checked_at = 0
+           WHERE repository_id = $1 AND state = 'intact'",
+    ] {
+        tx.query(sql).bind(id).execute().await.sql_context("requesting a scrub of LFS objects")?;
+    }
+    Ok(())
+}
+
+/// Returns the names of up to `limit` repositories that `goal` has findings for.
+pub async fn reported_repositories(db: &Database, goal: &str, limit: usize) -> Result<Vec<String>> {
+    let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+    let sql = r"/* lfs::reported_repositories */
+        SELECT p.name
+          FROM (SELECT repository_id FROM findings WHERE goal = $1 ORDER BY subject LIMIT $2) n
+          JOIN repositories p ON p.id = n.repository_id
+         ORDER BY p.name";
+    db.read(sql)
+        .bind(goal)
+        .bind(limit)
+        .scalars()
+        .await
+        .sql_context("reading the repositories with lost LFS objects")
+}

@@ -1,0 +1,241 @@
+//! Records maintenance results for replicas: object corruption, pack statistics and the source of
+//! an unfinished replica.
+//!
+//! Corruption applies at every version, so it is recorded regardless of concurrent pushes. A
+//! corrupt replica gets no checksum (see [`record`](crate::replicas::record)) until it is rebuilt.
+
+use trued_model::ByteSize;
+use trued_model::id::{FileserverId, RepositoryId};
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::replicas::{PackStats, WriteOutcome, lock_and_check};
+use crate::{Database, Result, SqlContext};
+
+/// Records that a scrub found no corruption.
+pub async fn record_scrub(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+) -> Result<WriteOutcome> {
+    let sql = r"/* maintenance::record_scrub */
+        UPDATE replicas
+           SET scrubbed_at = (SELECT now FROM clock)
+         WHERE repository_id = $1
+           AND fileserver_id = $2
+           AND state <> 'creating'";
+    retry_conflicts(|| update_replica(db, repository, fileserver, epoch, sql)).await
+}
+
+/// Clears the corruption of a replica that was rebuilt in place. It stays out of sync until its
+/// checksum is compared.
+pub async fn record_rebuild(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+) -> Result<WriteOutcome> {
+    let sql = r"/* maintenance::record_rebuild */
+        UPDATE replicas
+           SET corruption = NULL, scrubbed_at = (SELECT now FROM clock)
+         WHERE repository_id = $1
+           AND fileserver_id = $2
+           AND corruption IS NOT NULL";
+    retry_conflicts(|| update_replica(db, repository, fileserver, epoch, sql)).await
+}
+
+async fn update_replica(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    sql: &'static str,
+) -> Result<WriteOutcome> {
+    let mut tx = Tx::begin(db).await?;
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
+    }
+    tx.query(sql)
+        .bind(repository)
+        .bind(fileserver)
+        .execute()
+        .await
+        .sql_context("recording a maintenance result")?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+/// Marks a replica as corrupt and out of sync, clears its checksum and stores Git's error message.
+/// Clears inventory flags up to `generation`.
+pub async fn record_corruption(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    message: &str,
+    generation: i64,
+) -> Result<WriteOutcome> {
+    retry_conflicts(|| {
+        try_record_corruption(db, repository, fileserver, epoch, message, generation)
+    })
+    .await
+}
+
+async fn try_record_corruption(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    message: &str,
+    generation: i64,
+) -> Result<WriteOutcome> {
+    let context = "recording a corrupt replica";
+    let mut tx = Tx::begin(db).await?;
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
+    }
+    tx.query(
+        r"/* maintenance::record_corruption */
+          UPDATE replicas
+             SET corruption = $3,
+                 checksum = NULL,
+                 checksum_key = NULL,
+                 in_sync = FALSE,
+                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)),
+                 verified_at = (SELECT now FROM clock),
+                 scrubbed_at = (SELECT now FROM clock)
+           WHERE repository_id = $1
+             AND fileserver_id = $2
+             AND state <> 'creating'",
+    )
+    .bind(repository)
+    .bind(fileserver)
+    .bind(message)
+    .execute()
+    .await
+    .sql_context(context)?;
+    tx.query(
+        r"/* maintenance::clear_flags */
+          DELETE FROM inventory_drift
+           WHERE repository_id = $1
+             AND fileserver_id = $2
+             AND found IN ('changed', 'missing')
+             AND generation <= $3",
+    )
+    .bind(repository)
+    .bind(fileserver)
+    .bind(generation)
+    .execute()
+    .await
+    .sql_context(context)?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+/// Records a replica's pack statistics and size.
+pub async fn record_pack_stats(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    stats: &PackStats,
+    bytes: ByteSize,
+) -> Result<WriteOutcome> {
+    retry_conflicts(|| try_record_pack_stats(db, repository, fileserver, epoch, stats, bytes)).await
+}
+
+async fn try_record_pack_stats(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    stats: &PackStats,
+    bytes: ByteSize,
+) -> Result<WriteOutcome> {
+    let mut tx = Tx::begin(db).await?;
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
+    }
+    tx.query(
+        r"/* maintenance::record_pack_stats */
+          UPDATE replicas
+             SET packs = $3,
+                 loose = $4,
+                 indexed = $5,
+                 bytes = $6
+           WHERE repository_id = $1 AND fileserver_id = $2",
+    )
+    .bind(repository)
+    .bind(fileserver)
+    .bind(stats.packs)
+    .bind(stats.loose)
+    .bind(stats.indexed)
+    .bind(bytes)
+    .execute()
+    .await
+    .sql_context("recording pack statistics")?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+/// Records the source of a replica in state `creating`.
+pub async fn record_source(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    source: FileserverId,
+) -> Result<()> {
+    db.write(
+        r"/* maintenance::record_source */
+          UPDATE replicas
+             SET copied_from = $3
+           WHERE repository_id = $1
+             AND fileserver_id = $2
+             AND state = 'creating'
+             AND copied_from IS DISTINCT FROM $3",
+    )
+    .bind(repository)
+    .bind(fileserver)
+    .bind(source)
+    .execute()
+    .await
+    .sql_context("recording a replica's source")?;
+    Ok(())
+}
+
+/// Raises the repair epoch to a value reported by an agent, so that the next claim exceeds it.
+/// Needed after a database restore.
+pub async fn raise_epoch(
+    db: &Database,
+    repository: RepositoryId,
+    observed_epoch: i64,
+) -> Result<bool> {
+    let raised = db
+        .write(
+            r"/* maintenance::raise_epoch */
+              UPDATE repositories
+                 SET repair_epoch = $2
+               WHERE id = $1 AND repair_epoch < $2",
+        )
+        .bind(repository)
+        .bind(observed_epoch)
+        .execute()
+        .await
+        .sql_context("raising a repair epoch")?;
+    Ok(raised > 0)
+}
+
+/// Returns, by fileserver name, the number of stale Git lock files that its agent has removed since
+/// it started.
+pub async fn locks_removed(db: &Database) -> Result<Vec<(String, i64)>> {
+    db.read(
+        r"/* maintenance::locks_removed */
+          SELECT name, locks_removed
+            FROM fileservers
+           WHERE intent <> 'retire'
+           ORDER BY name",
+    )
+    .fetch_all()
+    .await
+    .sql_context("reading stale lock counts")
+}

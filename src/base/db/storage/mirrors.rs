@@ -1,0 +1,242 @@
+//! Pull mirrors: their upstreams, credentials, schedules and last results.
+
+use std::time::Duration;
+
+use trued_model::id::RepositoryId;
+use trued_model::{Millis, Timestamp};
+
+use crate::engine::transaction::Tx;
+use crate::{Database, Result, SqlContext};
+
+/// A mirror, without its credentials.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct Mirror {
+    pub repository_id: RepositoryId,
+    pub name: String,
+    pub url: String,
+    /// Patterns of the mirrored refs, separated by spaces.
+    pub refs: String,
+    pub interval_ms: Millis,
+    pub due_at: Timestamp,
+    /// Raised by each change and each requested pull.
+    pub generation: i64,
+    /// When the repository became a mirror.
+    pub created_at: Timestamp,
+    /// Start of the last successful pull.
+    pub pulled_at: Option<Timestamp>,
+    /// Why the last pull failed.
+    pub error: Option<String>,
+    /// Describes LFS objects that could not be copied.
+    pub lfs_warning: Option<String>,
+    /// When this row was read, by the database clock.
+    pub now: Timestamp,
+}
+
+/// The settings of a mirror. Not `Debug`, because it contains secrets.
+#[derive(Clone, Copy)]
+pub struct MirrorSettings<'a> {
+    /// Upstream URL, without credentials.
+    pub url: &'a str,
+    /// Patterns of the mirrored refs, separated by spaces.
+    pub refs: &'a str,
+    pub interval: Duration,
+    /// The serialized credentials, or `None` to keep the stored ones.
+    pub credentials: Option<&'a str>,
+}
+
+/// Returns a repository's mirror settings, or `None` if it is not a mirror or was removed.
+pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Mirror>> {
+    db.read(
+        r"/* mirrors::by_id */
+          SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
+                 m.created_at, m.pulled_at, m.error, m.lfs_warning,
+                 (SELECT now FROM clock) AS now
+            FROM mirrors m
+            JOIN repositories p ON p.id = m.repository_id
+           WHERE p.removed_at IS NULL AND m.repository_id = $1",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("reading a mirror")
+}
+
+/// Returns up to `limit` mirrors with repository IDs above `after`, ordered by ID.
+pub async fn page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<Mirror>> {
+    db.read(
+        r"/* mirrors::page */
+          SELECT m.repository_id, p.name, m.url, m.refs, m.interval_ms, m.due_at, m.generation,
+                 m.created_at, m.pulled_at, m.error, m.lfs_warning,
+                 (SELECT now FROM clock) AS now
+            FROM mirrors m
+            JOIN repositories p ON p.id = m.repository_id
+           WHERE p.removed_at IS NULL AND m.repository_id > $1
+           ORDER BY m.repository_id
+           LIMIT $2",
+    )
+    .bind(after)
+    .bind(limit)
+    .fetch_all()
+    .await
+    .sql_context("listing mirrors")
+}
+
+/// Returns the message with which client writes are refused, or `None` if the repository is not a
+/// mirror.
+pub async fn write_refusal(db: &Database, id: RepositoryId) -> Result<Option<String>> {
+    Ok(by_id(db, id).await?.map(|mirror| refusal_message(&mirror.url)))
+}
+
+/// Formats the error for a client that writes to a mirror of `url`.
+pub fn refusal_message(url: &str) -> String {
+    format!("this repository is a read-only mirror: push to {url}")
+}
+
+/// Returns a mirror's serialized credentials. Returns `None` if `mirror` is out of date, so that
+/// new credentials are never sent to a previous upstream.
+pub async fn credentials(db: &Database, mirror: &Mirror) -> Result<Option<String>> {
+    db.read(
+        r"/* mirrors::credentials */
+          SELECT c.credentials
+            FROM mirror_credentials c
+            JOIN mirrors m ON m.repository_id = c.repository_id
+           WHERE c.repository_id = $1 AND m.url = $2",
+    )
+    .bind(mirror.repository_id)
+    .bind(&mirror.url)
+    .optional_scalar()
+    .await
+    .sql_context("reading a mirror's credentials")
+}
+
+/// Makes a repository a mirror or changes its settings. A pull is due at once.
+pub async fn set(db: &Database, id: RepositoryId, settings: MirrorSettings<'_>) -> Result<()> {
+    let context = "saving a mirror";
+    let mut tx = Tx::begin(db).await?;
+    tx.query(
+        r"/* mirrors::set */
+          INSERT INTO mirrors (repository_id, url, refs, interval_ms, due_at, created_at)
+          VALUES ($1, $2, $3, $4, (SELECT now FROM clock), (SELECT now FROM clock))
+              ON CONFLICT (repository_id) DO UPDATE
+             SET url = excluded.url,
+                 refs = excluded.refs,
+                 interval_ms = excluded.interval_ms,
+                 generation = mirrors.generation + 1,
+                 due_at = CASE
+                            WHEN mirrors.due_at < excluded.due_at THEN mirrors.due_at
+                            ELSE excluded.due_at
+                          END",
+    )
+    .bind(id)
+    .bind(settings.url)
+    .bind(settings.refs)
+    .bind(Millis::from(settings.interval))
+    .execute()
+    .await
+    .sql_context(context)?;
+    if let Some(credentials) = settings.credentials {
+        tx.query(
+            r"/* mirrors::set_credentials */
+              INSERT INTO mirror_credentials (repository_id, credentials)
+              VALUES ($1, $2)
+                  ON CONFLICT (repository_id) DO UPDATE
+                 SET credentials = excluded.credentials",
+        )
+        .bind(id)
+        .bind(credentials)
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
+    tx.commit().await
+}
+
+/// Makes a pull due now. A pull that is already running does not satisfy the request.
+pub async fn request_pull(db: &Database, id: RepositoryId) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    tx.query(
+        r"/* mirrors::request_pull */
+          UPDATE mirrors
+             SET generation = generation + 1,
+                 due_at = (SELECT CASE WHEN mirrors.due_at < now THEN mirrors.due_at ELSE now END
+                             FROM clock)
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context("requesting a pull")?;
+    tx.commit().await
+}
+
+/// Stops mirroring and deletes the credentials.
+pub async fn remove(db: &Database, id: RepositoryId) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    tx.query(
+        r"/* mirrors::remove */
+          DELETE FROM mirrors
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context("removing a mirror")?;
+    tx.commit().await
+}
+
+/// Records a successful pull that began when `mirror` was read. The mirror stays due if it was
+/// changed or a pull was requested since then.
+pub async fn record_pull(db: &Database, mirror: &Mirror) -> Result<()> {
+    db.write(
+        r"/* mirrors::record_pull */
+          UPDATE mirrors
+             SET pulled_at = $2,
+                 error = NULL,
+                 due_at = CASE
+                            WHEN generation = $3 AND created_at = $4
+                            THEN (SELECT now FROM clock) + interval_ms
+                            ELSE $2
+                          END
+           WHERE repository_id = $1",
+    )
+    .bind(mirror.repository_id)
+    .bind(mirror.now)
+    .bind(mirror.generation)
+    .bind(mirror.created_at)
+    .execute()
+    .await
+    .sql_context("recording a pull")?;
+    Ok(())
+}
+
+/// Sets or clears the description of LFS objects that could not be copied.
+pub async fn set_lfs_warning(db: &Database, id: RepositoryId, text: Option<&str>) -> Result<()> {
+    db.write(
+        r"/* mirrors::set_lfs_warning */
+          UPDATE mirrors
+             SET lfs_warning = $2
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .bind(text)
+    .execute()
+    .await
+    .sql_context("recording missing LFS objects")?;
+    Ok(())
+}
+
+/// Records why a pull failed. The mirror stays due.
+pub async fn record_error(db: &Database, id: RepositoryId, error: &str) -> Result<()> {
+    db.write(
+        r"/* mirrors::record_error */
+          UPDATE mirrors
+             SET error = $2
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .bind(error)
+    .execute()
+    .await
+    .sql_context("recording a failed pull")?;
+    Ok(())
+}

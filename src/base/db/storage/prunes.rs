@@ -1,0 +1,261 @@
+//! Requests to delete a repository's unreachable objects, and the fileservers that have yet to.
+//!
+//! A request marks every fileserver as pending, because the database does not know every leftover
+//! copy. A transfer from a pending fileserver marks its destination again. Attempts on a repository
+//! run one at a time, so no copy is left once no fileserver is pending.
+
+use trued_model::Timestamp;
+use trued_model::id::{FileserverId, RepositoryId};
+
+use crate::backups::{self, BackupKind};
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::replicas::{WriteOutcome, lock_and_check};
+use crate::{Database, Result, SqlContext, repositories, scrubs};
+
+/// The latest request of a repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct LastPrune {
+    pub requested_at: Timestamp,
+    /// Repository version at that time. Objects that only a push with a lower `base_version` made
+    /// unreachable are deleted, or are about to be.
+    pub version: i64,
+}
+
+/// Records a request and starts a new backup chain. `goals` names the goals whose repair prunes.
+pub async fn request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<()> {
+    retry_conflicts(|| try_request(db, id, goals)).await
+}
+
+async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    repositories::lock(&mut tx, id).await?;
+    backups::request_in_tx(&mut tx, id, BackupKind::Full).await?;
+    for sql in [
+        r"/* prunes::request */
+          INSERT INTO prune_requests (repository_id, requested_at, version, backup_changes)
+          SELECT id, (SELECT now FROM clock), version, backup_changes
+            FROM repositories
+           WHERE id = $1
+              ON CONFLICT (repository_id) DO UPDATE
+             SET requested_at = excluded.requested_at,
+                 version = excluded.version,
+                 backup_changes = excluded.backup_changes",
+        r"/* prunes::mark_all */
+          INSERT INTO pending_prunes (repository_id, fileserver_id)
+          SELECT $1, id
+            FROM fileservers
+           WHERE intent <> 'retire'
+              ON CONFLICT DO NOTHING",
+    ] {
+        tx.query(sql)
+            .bind(id)
+            .execute()
+            .await
+            .sql_context("requesting a purge of unreachable objects")?;
+    }
+    scrubs::clear_backoff(&mut tx, id, goals).await?;
+    tx.commit().await
+}
+
+/// Returns the latest request, if there was one.
+pub async fn last(db: &Database, id: RepositoryId) -> Result<Option<LastPrune>> {
+    db.read(
+        r"/* prunes::last */
+          SELECT requested_at, version
+            FROM prune_requests
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("reading the last purge of unreachable objects")
+}
+
+/// Marks the destination of a transfer as pending if its source is. Without a source, any pending
+/// replica counts. Transfers copy whole packs, including their unreachable objects.
+pub async fn inherit(
+    db: &Database,
+    id: RepositoryId,
+    source: Option<FileserverId>,
+    destination: FileserverId,
+) -> Result<()> {
+    db.write(
+        r"/* prunes::inherit */
+          INSERT INTO pending_prunes (repository_id, fileserver_id)
+          SELECT $1, $3
+           WHERE EXISTS (SELECT 1
+                           FROM pending_prunes n
+                           JOIN replicas r
+                             ON r.repository_id = n.repository_id
+                            AND r.fileserver_id = n.fileserver_id
+                          WHERE n.repository_id = $1
+                            AND n.fileserver_id = COALESCE($2, n.fileserver_id))
+              ON CONFLICT DO NOTHING",
+    )
+    .bind(id)
+    .bind(source)
+    .bind(destination)
+    .execute()
+    .await
+    .sql_context("marking a transfer's destination for a purge")?;
+    Ok(())
+}
+
+/// Returns the last 50,000 object IDs that refs had before a push at `version` or later. Undoing
+/// those pushes needs their history.
+pub async fn replaced_tips(db: &Database, id: RepositoryId, version: i64) -> Result<Vec<String>> {
+    let sql = db.engine().sql(
+        r"/* prunes::replaced_tips, sqlite */
+          SELECT c.value ->> '$.old.oid'
+            FROM pushes u
+           CROSS JOIN json_each(u.commands) c
+           WHERE u.repository_id = $1
+             AND u.base_version >= $2
+             AND u.state <> 'aborted'
+             AND c.value ->> '$.old.oid' IS NOT NULL
+           ORDER BY u.id DESC
+           LIMIT 50000",
+        r"/* prunes::replaced_tips, postgres */
+          SELECT c.value -> 'old' ->> 'oid'
+            FROM pushes u
+           CROSS JOIN jsonb_array_elements(u.commands) c
+           WHERE u.repository_id = $1
+             AND u.base_version >= $2
+             AND u.state <> 'aborted'
+             AND c.value -> 'old' ->> 'oid' IS NOT NULL
+           ORDER BY u.id + 0 DESC
+           LIMIT 50000",
+    );
+    db.read(sql)
+        .bind(id)
+        .bind(version)
+        .scalars()
+        .await
+        .sql_context("reading the refs that later pushes replaced")
+}
+
+/// Records that a fileserver was pruned for `request` and has no quarantined replica left. It stays
+/// pending if there is a newer request.
+pub async fn finish(
+    db: &Database,
+    id: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    request: LastPrune,
+) -> Result<WriteOutcome> {
+    let context = "recording a purge of unreachable objects";
+    let mut tx = Tx::begin(db).await?;
+    if let Err(rejection) = lock_and_check(&mut tx, id, None, epoch).await? {
+        return Ok(rejection);
+    }
+    tx.query(
+        r"/* prunes::forget_quarantined */
+          DELETE FROM quarantine
+           WHERE repository_id = $1 AND fileserver_id = $2",
+    )
+    .bind(id)
+    .bind(fileserver)
+    .execute()
+    .await
+    .sql_context(context)?;
+    tx.query(
+        r"/* prunes::finish */
+          DELETE FROM pending_prunes
+           WHERE repository_id = $1
+             AND fileserver_id = $2
+             AND EXISTS (SELECT 1
+                           FROM prune_requests
+                          WHERE repository_id = $1
+                            AND requested_at = $3
+                            AND version = $4)",
+    )
+    .bind(id)
+    .bind(fileserver)
+    .bind(request.requested_at)
+    .bind(request.version)
+    .execute()
+    .await
+    .sql_context(context)?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+/// A fileserver that has yet to prune a repository.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct PendingPrune {
+    pub fileserver: String,
+    /// `unavailable`, `no healthy replica`, `waiting for repair`, `queued` or, for an orphan, `too
+    /// few replicas`.
+    pub state: String,
+    /// Whether the fileserver is known to store a copy.
+    pub has_copy: bool,
+}
+
+/// Returns the pending fileservers, ordered by name.
+pub async fn pending(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
+    db.read(
+        r"/* prunes::pending */
+              SELECT f.name AS fileserver,
+                     CASE
+                       WHEN f.health = 'offline' OR f.empty_since IS NOT NULL THEN 'unavailable'
+                       WHEN NOT EXISTS (SELECT 1 FROM healthy_replicas h WHERE h.repository_id = $1)
+                       THEN 'no healthy replica'
+                       WHEN NOT r.in_sync OR r.state IN ('creating', 'removing')
+                       THEN 'waiting for repair'
+                       WHEN i.found = 'untracked'
+                            AND (SELECT p.healthy_count < p.replication_factor
+                                   FROM repository_redundancy p
+                                  WHERE p.repository_id = $1)
+                       THEN 'too few replicas'
+                       ELSE 'queued'
+                     END AS state,
+                     r.state IS NOT NULL
+                     OR i.found IS NOT NULL
+                     OR EXISTS (SELECT 1
+                                  FROM quarantine q
+                                 WHERE q.repository_id = $1 AND q.fileserver_id = f.id) AS has_copy
+                FROM pending_prunes n
+                JOIN fileservers f ON f.id = n.fileserver_id
+                LEFT JOIN replicas r ON r.repository_id = $1 AND r.fileserver_id = f.id
+                LEFT JOIN inventory_drift i ON i.repository_id = $1 AND i.fileserver_id = f.id
+               WHERE n.repository_id = $1
+               ORDER BY f.name",
+    )
+    .bind(id)
+    .fetch_all()
+    .await
+    .sql_context("reading the progress of a purge")
+}
+
+/// Selects the backup chains that may contain a repository's unreachable objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Before {
+    LastRequest,
+    /// A request that has not been made yet, which every chain precedes.
+    NextRequest,
+}
+
+/// Returns the start times of the backup chains that began before a request, oldest first.
+pub async fn earlier_chains(
+    db: &Database,
+    id: RepositoryId,
+    before: Before,
+) -> Result<Vec<Timestamp>> {
+    db.read(
+        r"/* prunes::earlier_chains */
+          SELECT chain
+            FROM backup_chains
+           WHERE repository_id = $1
+             AND ($2
+                  OR base_changes < (
+                       SELECT r.backup_changes
+                         FROM prune_requests r
+                        WHERE r.repository_id = $1))
+           ORDER BY id + 0",
+    )
+    .bind(id)
+    .bind(before == Before::NextRequest)
+    .scalars()
+    .await
+    .sql_context("reading the backup chains before a purge")
+}

@@ -1,0 +1,389 @@
+//! Creates repository and replica rows from the data on disks, or rolls existing rows forward.
+
+use std::collections::BTreeSet;
+
+use sqlx::types::Json;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::{ObjectFormat, ReplicaState, quorum};
+use trued_model::id::{FileserverId, RepositoryId};
+
+use crate::engine::transaction::Tx;
+use crate::engine::values::{Ids, Strings};
+use crate::{Database, Result, SqlContext};
+
+mod roll_forward;
+
+pub use roll_forward::{RollForward, live_between, revived_since, roll_forward};
+
+/// A repository reconstructed from its replicas.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoredRepository {
+    pub id: RepositoryId,
+    pub name: String,
+    pub object_format: ObjectFormat,
+    pub replication_factor: u32,
+    /// The highest version committed on any replica.
+    pub version: i64,
+    /// The authoritative checksum, or `None` if it cannot be determined.
+    pub checksum: Option<Checksum>,
+    /// Size of the largest replica.
+    pub bytes: ByteSize,
+    /// The highest repair epoch that an agent has seen.
+    pub repair_epoch: i64,
+    /// The highest push epoch that an agent has seen.
+    pub push_epoch: i64,
+    /// Whether it had been removed. It is restored as removed, and its retention starts again.
+    pub removed: bool,
+    pub replicas: Vec<RestoredReplica>,
+}
+
+/// A replica found on disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoredReplica {
+    pub fileserver_id: FileserverId,
+    /// Its last committed version.
+    pub version: i64,
+    /// Its checksum, or `None` if it is corrupt.
+    pub checksum: Option<Checksum>,
+    /// Whether it has the authoritative checksum at the latest version.
+    pub in_sync: bool,
+    /// Bytes on disk.
+    pub bytes: ByteSize,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RestoreOutcome {
+    pub created: Vec<RepositoryId>,
+    /// Repositories whose name was taken, with the unique name assigned instead.
+    pub renamed: Vec<(RepositoryId, String)>,
+}
+
+/// Inserts rows for repositories that have none, in one transaction with a fixed number of
+/// statements. With `dry_run`, rolls back and returns what would be created.
+pub async fn restore(
+    db: &Database,
+    batch: &[RestoredRepository],
+    dry_run: bool,
+) -> Result<RestoreOutcome> {
+    let mut outcome = RestoreOutcome::default();
+    if batch.is_empty() {
+        return Ok(outcome);
+    }
+    let mut tx = Tx::begin(db).await?;
+    delete_finished_imports(&mut tx, batch).await?;
+    let mut known = known_ids(&mut tx, batch).await?;
+    let mut taken = taken_names(&mut tx, batch).await?;
+    let mut repositories = Vec::new();
+    let mut replicas = Vec::new();
+    for restored in batch {
+        if !known.insert(restored.id) {
+            continue;
+        }
+        let mut name =
+            if restored.removed { format!("@{}", restored.id) } else { restored.name.clone() };
+        if taken.contains(&name) {
+            // IDs are never reused, so this name is unique.
+            name = format!("{name}.{}", restored.id);
+            outcome.renamed.push((restored.id, name.clone()));
+        }
+        taken.insert(name.clone());
+        outcome.created.push(restored.id);
+        replicas.extend(restored.replicas.iter().map(|replica| ReplicaRow::new(restored, replica)));
+        repositories.push(RepositoryRow::new(restored, name));
+    }
+    if repositories.is_empty() {
+        return Ok(outcome);
+    }
+    insert_repositories(&mut tx, &repositories).await?;
+    insert_replicas(&mut tx, &replicas).await?;
+    clear_untracked_flags(&mut tx, &replicas).await?;
+    if !dry_run {
+        tx.commit().await?;
+    }
+    Ok(outcome)
+}
+
+/// JSON form of a [`RestoredRepository`], for the bulk insert.
+#[derive(serde::Serialize)]
+struct RepositoryRow {
+    id: i64,
+    name: String,
+    removed_name: Option<String>,
+    object_format: ObjectFormat,
+    bytes: ByteSize,
+    replication_factor: u32,
+    version: i64,
+    checksum: Option<String>,
+    checksum_key: Option<i64>,
+    push_epoch: i64,
+    repair_epoch: i64,
+}
+
+impl RepositoryRow {
+    fn new(restored: &RestoredRepository, name: String) -> Self {
+        Self {
+            id: restored.id.0,
+            name,
+            removed_name: restored.removed.then(|| restored.name.clone()),
+            object_format: restored.object_format,
+            bytes: restored.bytes,
+            replication_factor: restored.replication_factor,
+            version: restored.version,
+            checksum: restored.checksum.as_ref().map(|sum| hex::encode(sum.sum)),
+            checksum_key: restored.checksum.as_ref().map(|sum| sum.key),
+            push_epoch: restored.push_epoch,
+            repair_epoch: restored.repair_epoch,
+        }
+    }
+}
+
+/// JSON form of a [`RestoredReplica`], for the bulk insert.
+#[derive(serde::Serialize)]
+struct ReplicaRow {
+    repository_id: i64,
+    state: ReplicaState,
+    fileserver_id: i64,
+    version: i64,
+    checksum: Option<String>,
+    checksum_key: Option<i64>,
+    in_sync: bool,
+    bytes: ByteSize,
+}
+
+impl ReplicaRow {
+    fn new(repository: &RestoredRepository, replica: &RestoredReplica) -> Self {
+        Self {
+            repository_id: repository.id.0,
+            state: if repository.removed { ReplicaState::Removing } else { ReplicaState::Live },
+            fileserver_id: replica.fileserver_id.0,
+            version: replica.version,
+            checksum: replica.checksum.as_ref().map(|sum| hex::encode(sum.sum)),
+            checksum_key: replica.checksum.as_ref().map(|sum| sum.key),
+            in_sync: replica.in_sync,
+            bytes: replica.bytes,
+        }
+    }
+}
+
+/// Deletes the import rows of completed repositories. A restored database may still list them as in
+/// progress.
+async fn delete_finished_imports(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<()> {
+    let sql = tx.engine().sql(
+        r"/* rebuild::delete_finished_imports, sqlite */
+          DELETE FROM imports
+           WHERE id IN (SELECT value FROM json_each($1))",
+        r"/* rebuild::delete_finished_imports, postgres */
+          DELETE FROM imports
+           WHERE id = ANY($1)",
+    );
+    let finished = batch.iter().filter(|restored| is_finished(restored));
+    let ids = Ids(finished.map(|restored| restored.id.0).collect());
+    tx.query(sql).bind(&ids).execute().await.sql_context("deleting completed imports")?;
+    Ok(())
+}
+
+/// Whether this is a complete repository rather than an interrupted import.
+fn is_finished(restored: &RestoredRepository) -> bool {
+    let healthy = restored.replicas.iter().filter(|replica| replica.in_sync).count();
+    restored.version > 1 || healthy >= quorum(restored.replication_factor) as usize
+}
+
+/// Returns the IDs that already have a repository row, a tombstone or an import in progress. Disk
+/// contents are ignored for these.
+async fn known_ids(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<BTreeSet<RepositoryId>> {
+    let sql = tx.engine().sql(
+        r"/* rebuild::known_ids, sqlite */
+          SELECT id
+            FROM repositories
+           WHERE id IN (SELECT value FROM json_each($1))
+           UNION
+          SELECT repository_id
+            FROM tombstones
+           WHERE repository_id IN (SELECT value FROM json_each($1))
+           UNION
+          SELECT id
+            FROM imports
+           WHERE id IN (SELECT value FROM json_each($1))",
+        r"/* rebuild::known_ids, postgres */
+          SELECT id
+            FROM repositories
+           WHERE id = ANY($1)
+           UNION
+          SELECT repository_id
+            FROM tombstones
+           WHERE repository_id = ANY($1)
+           UNION
+          SELECT id
+            FROM imports
+           WHERE id = ANY($1)",
+    );
+    let ids = Ids(batch.iter().map(|restored| restored.id.0).collect());
+    let known: Vec<RepositoryId> = tx
+        .query(sql)
+        .bind(&ids)
+        .scalars()
+        .await
+        .sql_context("checking for existing repository IDs")?;
+    Ok(known.into_iter().collect())
+}
+
+/// Returns the names that are already in use.
+async fn taken_names(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<BTreeSet<String>> {
+    let sql = tx.engine().sql(
+        r"/* rebuild::taken_names, sqlite */
+          SELECT name
+            FROM repositories
+           WHERE name IN (SELECT value FROM json_each($1))
+           UNION
+          SELECT name
+            FROM imports
+           WHERE name IN (SELECT value FROM json_each($1))",
+        r"/* rebuild::taken_names, postgres */
+          SELECT name
+            FROM repositories
+           WHERE name = ANY($1)
+           UNION
+          SELECT name
+            FROM imports
+           WHERE name = ANY($1)",
+    );
+    let names = Strings(batch.iter().map(|restored| restored.name.clone()).collect());
+    let taken: Vec<String> =
+        tx.query(sql).bind(&names).scalars().await.sql_context("checking for names in use")?;
+    Ok(taken.into_iter().collect())
+}
+
+async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> {
+    let sql = tx.engine().sql(
+        r"/* rebuild::repositories, sqlite */
+          INSERT INTO repositories
+                 (id, name, object_format, bytes, replication_factor, voter_count, version,
+                  checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at,
+                  created_at, lfs_verified_at)
+          SELECT value->>'id',
+                 value->>'name',
+                 value->>'object_format',
+                 value->>'bytes',
+                 value->>'replication_factor',
+                 value->>'replication_factor',
+                 value->>'version',
+                 unhex(value->>'checksum'),
+                 value->>'checksum_key',
+                 value->>'push_epoch',
+                 value->>'repair_epoch',
+                 value->>'removed_name',
+                 (SELECT now FROM clock WHERE value->>'removed_name' IS NOT NULL),
+                 (SELECT now FROM clock),
+                 0
+            FROM json_each($1)",
+        r"/* rebuild::repositories, postgres */
+          INSERT INTO repositories
+                 (id, name, object_format, bytes, replication_factor, voter_count, version,
+                  checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at,
+                  created_at, lfs_verified_at)
+          SELECT n.id, n.name, n.object_format, n.bytes, n.replication_factor,
+                 n.replication_factor, n.version,
+                 decode(n.checksum, 'hex'),
+                 n.checksum_key, n.push_epoch, n.repair_epoch, n.removed_name,
+                 (SELECT now FROM clock WHERE n.removed_name IS NOT NULL),
+                 (SELECT now FROM clock),
+                 0
+            FROM jsonb_to_recordset($1) AS n (id BIGINT,
+                                              name TEXT,
+                                              object_format TEXT,
+                                              bytes BIGINT,
+                                              replication_factor BIGINT,
+                                              version BIGINT,
+                                              checksum TEXT,
+                                              checksum_key BIGINT,
+                                              push_epoch BIGINT,
+                                              repair_epoch BIGINT,
+                                              removed_name TEXT)",
+    );
+    tx.query(sql).bind(Json(rows)).execute().await.sql_context("restoring repository rows")?;
+    Ok(())
+}
+
+async fn insert_replicas(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
+    let sql = tx.engine().sql(
+        r"/* rebuild::replicas, sqlite */
+          INSERT INTO replicas
+                 (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+                  out_of_sync_since, bytes, state_since)
+          SELECT value->>'repository_id',
+                 value->>'fileserver_id',
+                 value->>'state',
+                 value->>'version',
+                 unhex(value->>'checksum'),
+                 value->>'checksum_key',
+                 value->>'in_sync',
+                 CASE WHEN value->>'in_sync' THEN NULL ELSE (SELECT now FROM clock) END,
+                 value->>'bytes',
+                 (SELECT now FROM clock)
+            FROM json_each($1)",
+        r"/* rebuild::replicas, postgres */
+          INSERT INTO replicas
+                 (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+                  out_of_sync_since, bytes, state_since)
+          SELECT n.repository_id, n.fileserver_id, n.state, n.version,
+                 decode(n.checksum, 'hex'),
+                 n.checksum_key, n.in_sync,
+                 CASE WHEN n.in_sync THEN NULL ELSE (SELECT now FROM clock) END,
+                 n.bytes,
+                 (SELECT now FROM clock)
+            FROM jsonb_to_recordset($1) AS n (repository_id BIGINT,
+                                              fileserver_id BIGINT,
+                                              version BIGINT,
+                                              checksum TEXT,
+                                              checksum_key BIGINT,
+                                              in_sync BOOLEAN,
+                                              bytes BIGINT,
+                                              state TEXT)",
+    );
+    tx.query(sql).bind(Json(rows)).execute().await.sql_context("restoring replica rows")?;
+    Ok(())
+}
+
+/// Clears the `untracked` flags of restored replicas.
+async fn clear_untracked_flags(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
+    let sql = tx.engine().sql(
+        r"/* rebuild::clear_untracked_flags, sqlite */
+          DELETE FROM inventory_drift
+           WHERE found = 'untracked'
+             AND (repository_id, fileserver_id) IN (
+                   SELECT value->>'repository_id', value->>'fileserver_id'
+                     FROM json_each($1))",
+        r"/* rebuild::clear_untracked_flags, postgres */
+          DELETE FROM inventory_drift i
+           USING jsonb_to_recordset($1) AS n (repository_id BIGINT, fileserver_id BIGINT)
+           WHERE i.repository_id = n.repository_id
+             AND i.fileserver_id = n.fileserver_id
+             AND i.found = 'untracked'",
+    );
+    tx.query(sql).bind(Json(rows)).execute().await.sql_context("clearing untracked flags")?;
+    Ok(())
+}
+
+/// Ensures that no repository ID up to `highest` is allocated again, even if the clock is wrong.
+///
+/// `highest` comes from an agent. An ID above the Unix time in milliseconds is corrupt and is
+/// ignored, because reserving it could exhaust the ID space.
+pub async fn reserve_ids_through(db: &Database, highest: RepositoryId) -> Result<()> {
+    if highest.0 < 1 {
+        return Ok(());
+    }
+    db.write(
+        r"/* rebuild::reserve_ids_through */
+          UPDATE counters
+             SET value = $1
+           WHERE name = 'repository_id'
+             AND value < $1
+             AND $1 < (SELECT now FROM clock)",
+    )
+    .bind(highest)
+    .execute()
+    .await
+    .sql_context("advancing the repository ID counter")?;
+    Ok(())
+}

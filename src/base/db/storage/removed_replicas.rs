@@ -1,0 +1,145 @@
+//! Moves the replicas of a removed repository, which an undelete needs.
+//!
+//! Every row of a removed repository is in state `removing`, and `in_sync` says whether an undelete
+//! can use it. An unfinished copy is therefore an ordinary row that is out of sync: a purge deletes
+//! it, and after an undelete a resync rebuilds it.
+
+use trued_model::ByteSize;
+use trued_model::id::{FileserverId, RepositoryId};
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::removal_markers::{self, MarkerKind};
+use crate::replicas::WriteOutcome;
+use crate::repositories::lock;
+use crate::{Database, Result, SqlContext, removals};
+
+/// A replica of a removed repository, and the epoch of the attempt that changes it.
+#[derive(Debug, Clone, Copy)]
+pub struct RemovedReplica {
+    pub repository: RepositoryId,
+    pub fileserver: FileserverId,
+    /// The attempt's epoch.
+    pub epoch: i64,
+}
+
+/// Locks the repository. Returns why nothing may be written, if it was undeleted or purged or the
+/// epoch is stale.
+async fn lock_removed(tx: &mut Tx, replica: RemovedReplica) -> Result<Option<WriteOutcome>> {
+    Ok(match lock(tx, replica.repository).await?.filter(|row| row.removed_at.is_some()) {
+        None => Some(WriteOutcome::RepositoryChanged),
+        Some(row) => (row.repair_epoch != replica.epoch).then_some(WriteOutcome::StaleEpoch),
+    })
+}
+
+/// Records that the replica cannot be used for an undelete, and inserts its row if there is none.
+/// Must precede every change to its files.
+pub async fn invalidate(db: &Database, replica: RemovedReplica) -> Result<WriteOutcome> {
+    retry_conflicts(|| try_invalidate(db, replica)).await
+}
+
+async fn try_invalidate(db: &Database, replica: RemovedReplica) -> Result<WriteOutcome> {
+    let mut tx = Tx::begin(db).await?;
+    if let Some(rejection) = lock_removed(&mut tx, replica).await? {
+        return Ok(rejection);
+    }
+    tx.query(
+        r"/* removed_replicas::insert */
+          INSERT INTO replicas (repository_id, fileserver_id, state, state_since)
+          SELECT $1, $2, 'removing', now
+            FROM clock
+           WHERE true
+              ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
+    )
+    .bind(replica.repository)
+    .bind(replica.fileserver)
+    .execute()
+    .await
+    .sql_context("adding a replica to a removed repository")?;
+    mark_out_of_sync(&mut tx, replica.repository, replica.fileserver).await?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+async fn mark_out_of_sync(tx: &mut Tx, id: RepositoryId, fileserver: FileserverId) -> Result<()> {
+    tx.query(
+        r"/* removed_replicas::mark_out_of_sync */
+          UPDATE replicas
+             SET in_sync = FALSE,
+                 checksum = NULL,
+                 checksum_key = NULL,
+                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
+           WHERE repository_id = $1 AND fileserver_id = $2",
+    )
+    .bind(id)
+    .bind(fileserver)
+    .execute()
+    .await
+    .sql_context("marking a removed repository's replica out of sync")?;
+    Ok(())
+}
+
+/// Records that `copy` has the authoritative checksum and occupies `bytes`, and that it takes the
+/// place of the replica on `replaces`. Queues the removal marker for the new replica.
+pub async fn finish_copy(
+    db: &Database,
+    copy: RemovedReplica,
+    bytes: ByteSize,
+    replaces: FileserverId,
+) -> Result<WriteOutcome> {
+    retry_conflicts(|| try_finish_copy(db, copy, bytes, replaces)).await
+}
+
+async fn try_finish_copy(
+    db: &Database,
+    copy: RemovedReplica,
+    bytes: ByteSize,
+    replaces: FileserverId,
+) -> Result<WriteOutcome> {
+    let mut tx = Tx::begin(db).await?;
+    if let Some(rejection) = lock_removed(&mut tx, copy).await? {
+        return Ok(rejection);
+    }
+    let updated = tx
+        .query(
+            r"/* removed_replicas::finish_copy */
+              UPDATE replicas
+                 SET in_sync = TRUE,
+                     out_of_sync_since = NULL,
+                     corruption = NULL,
+                     bytes = $3,
+                     version = p.version,
+                     checksum = p.checksum,
+                     checksum_key = p.checksum_key,
+                     verified_at = (SELECT now FROM clock)
+                FROM repositories p
+               WHERE p.id = $1 AND replicas.repository_id = $1 AND replicas.fileserver_id = $2",
+        )
+        .bind(copy.repository)
+        .bind(copy.fileserver)
+        .bind(bytes)
+        .execute()
+        .await
+        .sql_context("recording a removed repository's new replica")?;
+    if updated != 1 {
+        return Ok(WriteOutcome::RepositoryChanged);
+    }
+    mark_out_of_sync(&mut tx, copy.repository, replaces).await?;
+    removals::clear_inventory_flags(&mut tx, copy.repository, copy.fileserver).await?;
+    removal_markers::enqueue(&mut tx, copy.repository, MarkerKind::Removed).await?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+/// Returns the fileservers that have yet to store the repository's removal marker.
+pub async fn without_marker(db: &Database, id: RepositoryId) -> Result<Vec<FileserverId>> {
+    db.read(
+        r"/* removed_replicas::without_marker */
+          SELECT fileserver_id
+            FROM removal_markers
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .scalars()
+    .await
+    .sql_context("reading a repository's pending removal markers")
+}

@@ -1,0 +1,677 @@
+//! Repositories: lookup, locking, replication factor, rename, removal and undelete.
+//!
+//! Removal is one transaction and touches no disk. It frees the name immediately and takes the
+//! replicas out of service. The repository can be restored until a goal purges it at the end of its
+//! retention period.
+
+use std::time::Duration;
+
+use trued_model::attempt::{Attempt, FactorChange};
+use trued_model::fleet::{Replica, Repository};
+use trued_model::id::RepositoryId;
+use trued_model::{Millis, Timestamp};
+
+use crate::backups::{self, BackupKind};
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::values::Ids;
+use crate::purges::tombstone_if_empty;
+use crate::removal_markers::{self, MarkerKind};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext, replicas};
+use import::ensure_name_unused;
+
+pub use import::{Import, abandon_import, find_import, finish_import, plan_import, replan_import};
+pub use trued_model::fleet::MAX_REPLICATION_FACTOR;
+
+mod import;
+
+/// Maximum number of IDs per query.
+const MAX_IDS: usize = 10_000;
+
+pub async fn by_name(db: &Database, name: &str) -> Result<Option<Repository>> {
+    db.read(
+        r"/* repositories::by_name */
+          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE name = $1",
+    )
+    .bind(name)
+    .fetch_optional()
+    .await
+    .sql_context("looking up a repository")
+}
+
+/// Returns the repository with this ID, even if it is removed.
+pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Repository>> {
+    // Avoids [`by_ids`]: PostgreSQL replans a statement with a short array on every call, and every
+    // push and attempt calls this.
+    db.read(
+        r"/* repositories::by_id */
+          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE id = $1",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("looking up a repository")
+}
+
+/// Returns the repositories with these IDs in no particular order, omitting unknown IDs.
+///
+/// # Errors
+/// Fails if there are more than 10,000 IDs.
+pub async fn by_ids(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repository>> {
+    let ids = checked_ids(ids)?;
+    let sql = db.engine().sql(
+        r"/* repositories::by_ids, sqlite */
+          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE id IN (SELECT value FROM json_each($1))",
+        r"/* repositories::by_ids, postgres */
+          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE id = ANY($1)",
+    );
+    db.read(sql).bind(&ids).fetch_all().await.sql_context("looking up repositories")
+}
+
+/// Records that an operator chose the default branch, so that the first push does not move HEAD.
+pub async fn pin_head(db: &Database, id: RepositoryId) -> Result<()> {
+    db.write(
+        r"/* repositories::pin_head */
+          UPDATE repositories
+             SET head_pinned = TRUE
+           WHERE id = $1",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context("pinning the default branch")?;
+    Ok(())
+}
+
+/// Returns whether [`pin_head`] was called for the repository.
+pub async fn is_head_pinned(db: &Database, id: RepositoryId) -> Result<bool> {
+    db.read(
+        r"/* repositories::is_head_pinned */
+          SELECT EXISTS (SELECT 1 FROM repositories WHERE id = $1 AND head_pinned)",
+    )
+    .bind(id)
+    .scalar()
+    .await
+    .sql_context("checking whether the default branch is pinned")
+}
+
+pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Timestamp>> {
+    db.read(
+        r"/* repositories::created_at */
+          SELECT created_at
+            FROM repositories
+           WHERE id = $1",
+    )
+    .bind(id)
+    .optional_scalar()
+    .await
+    .sql_context("reading a repository's creation time")
+}
+
+/// Returns a page of repositories with names after `after`. Sorts by bytes, so that common prefixes
+/// stay together under any collation.
+pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<Repository>> {
+    let sql = db.engine().sql(
+        r"/* repositories::page, sqlite */
+          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE name > $1 AND removed_at IS NULL
+           ORDER BY name
+           LIMIT $2",
+        r#"/* repositories::page, postgres */
+           SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+                  checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+             FROM repositories
+            WHERE name COLLATE "C" > $1 AND removed_at IS NULL
+            ORDER BY name COLLATE "C"
+            LIMIT $2"#,
+    );
+    db.read(sql).bind(after).bind(limit).fetch_all().await.sql_context("listing repositories")
+}
+
+/// Returns all replicas of these repositories.
+///
+/// # Errors
+/// Fails if there are more than 10,000 IDs.
+pub async fn replicas_of(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Replica>> {
+    let ids = checked_ids(ids)?;
+    let sql = db.engine().sql(
+        r"/* repositories::replicas_of, sqlite */
+          SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+                 out_of_sync_since, bytes, verified_at, corruption, copied_from
+            FROM replicas
+           WHERE repository_id IN (SELECT value FROM json_each($1))
+           ORDER BY repository_id, fileserver_id",
+        r"/* repositories::replicas_of, postgres */
+          SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+                 out_of_sync_since, bytes, verified_at, corruption, copied_from
+            FROM replicas
+           WHERE repository_id = ANY($1)
+           ORDER BY repository_id, fileserver_id",
+    );
+    db.read(sql).bind(&ids).fetch_all().await.sql_context("reading replicas")
+}
+
+fn checked_ids(ids: &[RepositoryId]) -> Result<Ids> {
+    if ids.len() > MAX_IDS {
+        return Err(DatabaseError::Rejected(format!(
+            "cannot query more than {MAX_IDS} repositories at once"
+        )));
+    }
+    Ok(Ids::of(ids))
+}
+
+/// Sets the replication factor and returns the updated repository. Lowers the voter count if it
+/// exceeds the new factor, and raises it if enough replicas are already live and in sync.
+///
+/// # Errors
+/// Fails if the voter count would drop during a push, the factor is 0 or above
+/// [`MAX_REPLICATION_FACTOR`], or the repository does not exist.
+pub async fn set_replication_factor(
+    db: &Database,
+    id: RepositoryId,
+    replication_factor: u32,
+) -> Result<Repository> {
+    update_replication_factor(db, id, replication_factor, None).await
+}
+
+/// Applies the plan of a running `set-replication` attempt, under the rules of
+/// [`set_replication_factor`]. Returns the updated repository.
+///
+/// # Errors
+/// As [`set_replication_factor`]. Also returns [`DatabaseError::Rejected`] if the attempt has lost
+/// its lease, the factor has changed since planning, or the goal may no longer return that value.
+pub async fn apply_factor_change(db: &Database, attempt: &Attempt) -> Result<Repository> {
+    let (Some(id), Some(change)) = (attempt.plan.repository_id, attempt.plan.factor_change) else {
+        return Err(DatabaseError::Rejected("the plan has no replication factor".to_owned()));
+    };
+    update_replication_factor(db, id, change.to, Some((attempt, change))).await
+}
+
+async fn update_replication_factor(
+    db: &Database,
+    id: RepositoryId,
+    replication_factor: u32,
+    planned: Option<(&Attempt, FactorChange)>,
+) -> Result<Repository> {
+    check_replication_factor(replication_factor)?;
+    retry_conflicts(|| try_set_replication_factor(db, id, replication_factor, planned)).await
+}
+
+fn check_replication_factor(replication_factor: u32) -> Result<()> {
+    if replication_factor == 0 || replication_factor > MAX_REPLICATION_FACTOR {
+        return Err(DatabaseError::Rejected(format!(
+            "the replication factor must be between 1 and {MAX_REPLICATION_FACTOR}, not \
+             {replication_factor}"
+        )));
+    }
+    Ok(())
+}
+
+/// Rejects a planned change that is out of date. The caller must hold the repository's row lock,
+/// which also blocks the claim of a later attempt.
+async fn check_plan_is_current(
+    tx: &mut Tx,
+    repository: &Repository,
+    attempt: &Attempt,
+    change: FactorChange,
+) -> Result<()> {
+    let current: Option<(Option<i64>, bool)> = tx
+        .query(
+            r"/* repositories::check_plan_is_current */
+              SELECT CAST(f.evidence->>'desired_replicas' AS BIGINT),
+                     EXISTS (SELECT 1
+                               FROM goal_states g
+                              WHERE g.goal = a.goal
+                                AND substr(g.completed_digest, 1, length(g.digest)) <> g.digest)
+                FROM attempts a
+                LEFT JOIN findings f ON f.id = a.finding_id
+               WHERE a.id = $1
+                 AND a.epoch = $2
+                 AND a.state = 'running'
+                 AND a.lease_until >= (SELECT now FROM clock)",
+        )
+        .bind(attempt.id)
+        .bind(attempt.epoch)
+        .fetch_optional()
+        .await
+        .sql_context("checking a planned replication factor")?;
+    let reason = match current {
+        None => "the attempt has lost its lease".to_owned(),
+        Some((_, true)) => "the goal was edited and has not been evaluated since".to_owned(),
+        Some((desired, _)) if desired != Some(change.to.into()) => {
+            format!("the goal no longer returns replication factor {}", change.to)
+        }
+        Some(_) if repository.replication_factor != change.from => {
+            format!("the replication factor is no longer {}", change.from)
+        }
+        Some(_) => return Ok(()),
+    };
+    Err(DatabaseError::Rejected(reason))
+}
+
+async fn try_set_replication_factor(
+    db: &Database,
+    id: RepositoryId,
+    replication_factor: u32,
+    planned: Option<(&Attempt, FactorChange)>,
+) -> Result<Repository> {
+    let context = "setting the replication factor";
+    let mut tx = Tx::begin(db).await?;
+    let before = lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
+    if let Some((attempt, change)) = planned {
+        check_plan_is_current(&mut tx, &before, attempt, change).await?;
+    }
+    if replication_factor < before.voter_count && push_is_open(&mut tx, id).await? {
+        return Err(DatabaseError::Rejected(
+            "cannot lower the voter count while a push is in progress; try again".to_owned(),
+        ));
+    }
+    let voter_count = before.voter_count.min(replication_factor);
+    tx.query(
+        r"/* repositories::set_replication_factor */
+          UPDATE repositories
+             SET replication_factor = $2, voter_count = $3
+           WHERE id = $1 AND (replication_factor <> $2 OR voter_count <> $3)",
+    )
+    .bind(id)
+    .bind(i64::from(replication_factor))
+    .bind(i64::from(voter_count))
+    .execute()
+    .await
+    .sql_context(context)?;
+    if !push_is_open(&mut tx, id).await? {
+        replicas::raise_voter_count(&mut tx, id).await?;
+    }
+    let after = lock(&mut tx, id).await?;
+    tx.commit().await?;
+    Ok(after.unwrap_or(before))
+}
+
+/// Locks and returns a repository row. Must precede any write to its replicas, epochs, version or
+/// voter count.
+pub(crate) async fn lock(tx: &mut Tx, id: RepositoryId) -> Result<Option<Repository>> {
+    let sql = tx.engine().sql(
+        r"/* repositories::lock, sqlite */
+          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE id = $1",
+        r"/* repositories::lock, postgres */
+          SELECT id, name, object_format, bytes, replication_factor, voter_count, version,
+                 checksum, checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE id = $1
+             FOR NO KEY UPDATE",
+    );
+    tx.query(sql).bind(id).fetch_optional().await.sql_context("locking a repository")
+}
+
+/// Like [`lock`], but treats a removed repository as absent.
+pub(crate) async fn lock_live(tx: &mut Tx, id: RepositoryId) -> Result<Option<Repository>> {
+    Ok(lock(tx, id).await?.filter(|row| row.removed_at.is_none()))
+}
+
+fn not_found(id: RepositoryId) -> DatabaseError {
+    DatabaseError::Rejected(format!("repository {id} does not exist"))
+}
+
+/// Locks repository rows in ID order. Does nothing on SQLite, where the transaction already locks
+/// the file.
+pub(crate) async fn lock_all(tx: &mut Tx, ids: &Ids) -> Result<()> {
+    if tx.engine() == Engine::Sqlite {
+        return Ok(());
+    }
+    tx.query(
+        r"/* repositories::lock_all, postgres */
+          SELECT id
+            FROM repositories
+           WHERE id = ANY($1::bigint[])
+           ORDER BY id
+             FOR NO KEY UPDATE",
+    )
+    .bind(ids)
+    .execute()
+    .await
+    .sql_context("locking repositories")?;
+    Ok(())
+}
+
+/// Returns whether a push is open. The result stays valid until the transaction ends if the
+/// repository row is locked.
+pub(crate) async fn push_is_open(tx: &mut Tx, id: RepositoryId) -> Result<bool> {
+    let open: i64 = tx
+        .query(
+            r"/* repositories::push_is_open */
+              SELECT count(*)
+                FROM pushes
+               WHERE repository_id = $1 AND state = 'open'",
+        )
+        .bind(id)
+        .scalar()
+        .await
+        .sql_context("checking for an open push")?;
+    Ok(open > 0)
+}
+
+/// How long a lost purge attempt blocks an undelete. Its worker may still be running, and its
+/// grants are valid for a minute.
+const LOST_PURGE_GRACE: Duration = Duration::from_mins(2);
+
+/// Marks a repository and its replicas as removed, and deletes the rows of unfinished replicas. A
+/// repository without replicas becomes a tombstone immediately. Returns its previous state.
+///
+/// # Errors
+/// Fails if the repository does not exist.
+pub async fn remove(db: &Database, id: RepositoryId) -> Result<Repository> {
+    retry_conflicts(|| try_remove(db, id)).await
+}
+
+async fn try_remove(db: &Database, id: RepositoryId) -> Result<Repository> {
+    let context = "removing a repository";
+    let mut tx = Tx::begin(db).await?;
+    let before = lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
+    // Otherwise the name would redirect to an earlier, unrelated repository that had it.
+    record_former_name(&mut tx, id).await?;
+    for sql in [
+        r"/* repositories::remove */
+          UPDATE repositories
+             SET removed_at = (SELECT now FROM clock),
+                 removed_name = name,
+                 name = '@' || CAST(id AS TEXT)
+           WHERE id = $1",
+        r"/* repositories::delete_incomplete */
+          DELETE FROM replicas
+           WHERE repository_id = $1 AND state = 'creating'",
+        // A replica that was already being removed may be deleted, so an undelete cannot use it.
+        r"/* repositories::invalidate_removing */
+          UPDATE replicas
+             SET in_sync = FALSE,
+                 checksum = NULL,
+                 checksum_key = NULL
+           WHERE repository_id = $1 AND state = 'removing'",
+        r"/* repositories::remove_replicas */
+          UPDATE replicas
+             SET state = 'removing', state_since = (SELECT now FROM clock)
+           WHERE repository_id = $1 AND state <> 'removing'",
+    ] {
+        tx.query(sql).bind(id).execute().await.sql_context(context)?;
+    }
+    removal_markers::enqueue(&mut tx, id, MarkerKind::Removed).await?;
+    backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
+    tombstone_if_empty(&mut tx, id).await?;
+    tx.commit().await?;
+    Ok(before)
+}
+
+/// Restores a removed repository and all its replicas under `name`, and flags the replicas for
+/// verification. A replica that was being purged stays out of sync until it is rebuilt.
+///
+/// # Errors
+/// Fails if the repository is not removed, the name is used by a repository or an import, a purge
+/// may be running, or no healthy replica remains.
+pub async fn undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
+    retry_conflicts(|| try_undelete(db, id, name)).await
+}
+
+async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
+    let context = "restoring a repository";
+    let mut tx = Tx::begin(db).await?;
+    lock(&mut tx, id).await?.filter(|row| row.removed_at.is_some()).ok_or_else(|| {
+        DatabaseError::Rejected(format!("repository {id} is not removed or was already purged"))
+    })?;
+    ensure_name_available(&mut tx, name).await?;
+    ensure_restorable(&mut tx, id).await?;
+    removal_markers::enqueue(&mut tx, id, MarkerKind::Undeleted).await?;
+    backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
+    record_former_name(&mut tx, id).await?;
+    tx.query(
+        r"/* repositories::undelete */
+          UPDATE repositories
+             SET removed_at = NULL,
+                 removed_name = NULL,
+                 name = $2
+           WHERE id = $1",
+    )
+    .bind(id)
+    .bind(name)
+    .execute()
+    .await
+    .sql_context(context)?;
+    tx.query(
+        r"/* repositories::undelete_replicas */
+          UPDATE replicas
+             SET state = 'live',
+                 state_since = (SELECT now FROM clock),
+                 out_of_sync_since = CASE
+                                       WHEN in_sync THEN NULL
+                                       ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock))
+                                     END
+           WHERE repository_id = $1 AND state = 'removing'",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context(context)?;
+    // Inventory comparisons skipped these replicas while the repository was removed.
+    tx.query(
+        r"/* repositories::mark_all_unverified */
+          INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
+          SELECT r.repository_id, r.fileserver_id, 'changed', f.inventory_generation,
+                 (SELECT now FROM clock)
+            FROM replicas r
+            JOIN fileservers f ON f.id = r.fileserver_id
+           WHERE r.repository_id = $1
+              ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context(context)?;
+    let after = lock(&mut tx, id).await?;
+    tx.commit().await?;
+    after.ok_or_else(|| DatabaseError::Rejected(format!("repository {id} no longer exists")))
+}
+
+/// Fails if no healthy replica remains or a purge may be running.
+async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    let (healthy, purging, lost): (i64, i64, i64) = tx
+        .query(
+            r"/* repositories::ensure_restorable */
+              SELECT (SELECT count(*)
+                        FROM replicas
+                       WHERE repository_id = $1 AND in_sync),
+                     (SELECT count(*)
+                        FROM attempts
+                       WHERE repository_id = $1
+                         AND state = 'running'
+                         AND step <> 'move-removed'),
+                     (SELECT count(*)
+                        FROM attempt_history
+                       WHERE repository_id = $1
+                         AND step = 'purge'
+                         AND outcome = 'lost'
+                         AND finished_at > (SELECT now FROM clock) - $2)",
+        )
+        .bind(id)
+        .bind(Millis::from(LOST_PURGE_GRACE))
+        .fetch_one()
+        .await
+        .sql_context("checking a removed repository's replicas")?;
+    if healthy == 0 {
+        return Err(DatabaseError::Rejected(format!(
+            "repository {id} has no healthy replica left"
+        )));
+    }
+    if purging + lost > 0 {
+        return Err(DatabaseError::Rejected(format!(
+            "a replica of repository {id} is being purged; try again in two minutes"
+        )));
+    }
+    Ok(())
+}
+
+/// Renames a repository. Its former name redirects to it until another repository takes that name.
+///
+/// # Errors
+/// Fails if the repository does not exist or the name is used by a repository or an import.
+pub async fn rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
+    retry_conflicts(|| try_rename(db, id, name)).await
+}
+
+async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
+    let context = "renaming a repository";
+    let mut tx = Tx::begin(db).await?;
+    lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
+    ensure_name_available(&mut tx, name).await?;
+    record_former_name(&mut tx, id).await?;
+    tx.query(
+        r"/* repositories::rename */
+          UPDATE repositories
+             SET name = $2
+           WHERE id = $1",
+    )
+    .bind(id)
+    .bind(name)
+    .execute()
+    .await
+    .sql_context(context)?;
+    backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
+    // Verification rewrites the name in each replica's metadata, which a database rebuild depends
+    // on.
+    tx.query(
+        r"/* repositories::flag_renamed */
+          INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
+          SELECT r.repository_id, r.fileserver_id, 'changed', f.inventory_generation,
+                 (SELECT now FROM clock)
+            FROM replicas r
+            JOIN fileservers f ON f.id = r.fileserver_id
+           WHERE r.repository_id = $1 AND r.state IN ('live', 'leaving')
+              ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context(context)?;
+    tx.commit().await
+}
+
+/// Fails if a repository or an import in progress uses the name. Taking an import's name would
+/// prevent it from finishing.
+async fn ensure_name_available(tx: &mut Tx, name: &str) -> Result<()> {
+    ensure_name_unused(tx, name).await?;
+    let importing: i64 = tx
+        .query(
+            r"/* repositories::name_is_importing */
+              SELECT count(*)
+                FROM imports
+               WHERE name = $1",
+        )
+        .bind(name)
+        .scalar()
+        .await
+        .sql_context("checking for an import with the same name")?;
+    if importing > 0 {
+        return Err(DatabaseError::Rejected(format!("an import of {name} is in progress")));
+    }
+    Ok(())
+}
+
+/// Records the current name as a former name, for redirects and to recognize replicas that still
+/// store it. A removed repository released its name earlier, so it does not become the name's
+/// latest owner again.
+async fn record_former_name(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    tx.query(
+        r"/* repositories::record_former_name */
+          INSERT INTO former_names (repository_id, name, generation)
+          SELECT r.id,
+                 COALESCE(r.removed_name, r.name),
+                 COALESCE((SELECT max(n.generation) + 1
+                             FROM former_names n
+                            WHERE n.name = r.name),
+                          0)
+            FROM repositories r
+           WHERE r.id = $1
+              ON CONFLICT (repository_id, name) DO UPDATE
+             SET generation = excluded.generation
+           WHERE excluded.generation > former_names.generation",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context("recording a former repository name")?;
+    Ok(())
+}
+
+/// Returns whether the repository formerly had this name.
+pub async fn had_name(db: &Database, id: RepositoryId, name: &str) -> Result<bool> {
+    let known: i64 = db
+        .read(
+            r"/* repositories::had_name */
+              SELECT count(*)
+                FROM former_names
+               WHERE repository_id = $1 AND name = $2",
+        )
+        .bind(id)
+        .bind(name)
+        .scalar()
+        .await
+        .sql_context("reading former repository names")?;
+    Ok(known > 0)
+}
+
+/// Returns the removed repositories that had this name, most recently removed first, each under
+/// that name.
+pub async fn removed_by_name(db: &Database, name: &str) -> Result<Vec<Repository>> {
+    db.read(
+        r"/* repositories::removed_by_name */
+          SELECT id,
+                 removed_name AS name,
+                 object_format, bytes, replication_factor, voter_count, version, checksum,
+                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE removed_name = $1 AND removed_at IS NOT NULL
+           ORDER BY removed_at DESC
+           LIMIT 100",
+    )
+    .bind(name)
+    .fetch_all()
+    .await
+    .sql_context("looking up removed repositories")
+}
+
+/// Returns a page of removed repositories with IDs above `after`, each under its last name.
+pub async fn removed_page(
+    db: &Database,
+    after: RepositoryId,
+    limit: i64,
+) -> Result<Vec<Repository>> {
+    db.read(
+        r"/* repositories::removed_page */
+          SELECT id,
+                 COALESCE(removed_name, name) AS name,
+                 object_format, bytes, replication_factor, voter_count, version, checksum,
+                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at
+            FROM repositories
+           WHERE removed_at IS NOT NULL AND id > $1
+           ORDER BY id
+           LIMIT $2",
+    )
+    .bind(after)
+    .bind(limit)
+    .fetch_all()
+    .await
+    .sql_context("listing removed repositories")
+}

@@ -1,0 +1,368 @@
+//! Repository imports: allocate an ID and fileservers, create the replicas, then create the
+//! repository in one transaction.
+//!
+//! Goals do not see an import before that transaction. An interrupted import leaves a row and
+//! staged data on disks, and can be resumed.
+
+use std::collections::BTreeMap;
+
+use sqlx::types::Json;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::{ObjectFormat, Repository, quorum};
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::sql::EngineRow;
+
+use super::{check_replication_factor, lock};
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::{Database, DatabaseError, Result, SqlContext};
+
+/// An import in progress.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Import {
+    /// ID reserved for the repository.
+    pub id: RepositoryId,
+    pub name: String,
+    pub object_format: ObjectFormat,
+    pub replication_factor: u32,
+    /// Estimated size.
+    pub bytes: ByteSize,
+    /// Fileservers chosen for the replicas.
+    pub fileservers: Vec<FileserverId>,
+}
+
+impl<R: EngineRow> sqlx::FromRow<'_, R> for Import {
+    fn from_row(row: &R) -> sqlx::Result<Self> {
+        let Json(fileservers) = row.read("fileserver_ids")?;
+        Ok(Self {
+            id: row.read("id")?,
+            name: row.read("name")?,
+            object_format: row.read("object_format")?,
+            replication_factor: row.read_u32("replication_factor")?,
+            bytes: row.read("bytes")?,
+            fileservers,
+        })
+    }
+}
+
+/// Records and returns an import with a new ID. If an import of this name is in progress, returns
+/// it unchanged.
+///
+/// # Errors
+/// Fails if a repository has this name or the replication factor is out of range.
+pub async fn plan_import(
+    db: &Database,
+    name: &str,
+    format: ObjectFormat,
+    replication_factor: u32,
+    bytes: ByteSize,
+    fileservers: &[FileserverId],
+) -> Result<Import> {
+    check_replication_factor(replication_factor)?;
+    let context = "planning an import";
+    let mut tx = Tx::begin(db).await?;
+    // Comes first, because its row lock serializes concurrent imports of one name.
+    let id = allocate_id(&mut tx).await?;
+    let existing: Option<Import> = tx
+        .query(
+            r"/* repositories::import_of_name */
+              SELECT id, name, object_format, replication_factor, bytes, fileserver_ids
+                FROM imports
+               WHERE name = $1",
+        )
+        .bind(name)
+        .fetch_optional()
+        .await
+        .sql_context(context)?;
+    if let Some(import) = existing {
+        return Ok(import);
+    }
+    ensure_name_unused(&mut tx, name).await?;
+    tx.query(
+        r"/* repositories::plan_import */
+          INSERT INTO imports
+                 (id, name, object_format, replication_factor, bytes, fileserver_ids, created_at)
+          SELECT $1, $2, $3, $4, $5, $6, now
+            FROM clock",
+    )
+    .bind(id)
+    .bind(name)
+    .bind(format)
+    .bind(i64::from(replication_factor))
+    .bind(bytes)
+    .bind(Json(fileservers))
+    .execute()
+    .await
+    .sql_context(context)?;
+    tx.commit().await?;
+    let fileservers = fileservers.to_vec();
+    Ok(Import {
+        id,
+        name: name.to_owned(),
+        object_format: format,
+        replication_factor,
+        bytes,
+        fileservers,
+    })
+}
+
+/// Allocates a repository ID: the milliseconds since `repository_id_origin`.
+///
+/// A restored or failed-over database does not know the IDs that it forgot, but the clock has moved
+/// past them. See `docs/decisions/0017-repository-ids.md`.
+async fn allocate_id(tx: &mut Tx) -> Result<RepositoryId> {
+    let context = "allocating a repository ID";
+    // IDs also exceed every known one, because the clock can stall or step back.
+    let id: RepositoryId = tx
+        .query(
+            r"/* repositories::next_id */
+              UPDATE counters
+                 SET value = 1 + (
+                     SELECT max(taken.id)
+                       FROM (SELECT counters.value AS id
+                              UNION ALL
+                             SELECT (SELECT now FROM clock) - origin.value - 1
+                               FROM counters origin
+                              WHERE origin.name = 'repository_id_origin'
+                              UNION ALL
+                             SELECT max(id) FROM repositories
+                              UNION ALL
+                             SELECT max(repository_id) FROM tombstones
+                              UNION ALL
+                             SELECT max(repository_id) FROM quarantine
+                              UNION ALL
+                             SELECT max(repository_id) FROM inventory_drift) AS taken)
+               WHERE name = 'repository_id'
+              RETURNING value",
+        )
+        .scalar()
+        .await
+        .sql_context(context)?;
+    // If the ID is ahead of the clock, the origin follows it. Otherwise IDs would be consecutive
+    // until the clock caught up, and a restore in that time would repeat them.
+    tx.query(
+        r"/* repositories::move_id_origin */
+          UPDATE counters
+             SET value = (SELECT now FROM clock) - $1
+           WHERE name = 'repository_id_origin'
+             AND value > (SELECT now FROM clock) - $1",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context(context)?;
+    Ok(id)
+}
+
+pub(super) async fn ensure_name_unused(tx: &mut Tx, name: &str) -> Result<()> {
+    let taken: i64 = tx
+        .query(
+            r"/* repositories::name_is_taken */
+              SELECT count(*)
+                FROM repositories
+               WHERE name = $1",
+        )
+        .bind(name)
+        .scalar()
+        .await
+        .sql_context("checking whether a name is taken")?;
+    if taken > 0 {
+        Err(DatabaseError::Rejected(format!("repository {name} already exists")))
+    } else {
+        Ok(())
+    }
+}
+
+/// Replaces the fileservers of an import in progress.
+///
+/// # Errors
+/// Fails if the import does not exist.
+pub async fn replan_import(
+    db: &Database,
+    id: RepositoryId,
+    fileservers: &[FileserverId],
+) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    let changed = tx
+        .query(
+            r"/* repositories::replan_import */
+              UPDATE imports
+                 SET fileserver_ids = $2
+               WHERE id = $1",
+        )
+        .bind(id)
+        .bind(Json(fileservers))
+        .execute()
+        .await
+        .sql_context("updating an import's fileservers")?;
+    if changed == 1 { tx.commit().await } else { Err(import_not_found(id)) }
+}
+
+fn import_not_found(id: RepositoryId) -> DatabaseError {
+    DatabaseError::Rejected(format!("no import of repository {id} is in progress"))
+}
+
+/// Returns the import in progress with this repository ID.
+pub async fn find_import(db: &Database, id: RepositoryId) -> Result<Option<Import>> {
+    db.read(
+        r"/* repositories::import */
+          SELECT id, name, object_format, replication_factor, bytes, fileserver_ids
+            FROM imports
+           WHERE id = $1",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("reading an import")
+}
+
+/// Abandons an import and leaves a tombstone. The tombstone identifies published replicas as
+/// orphans of the import rather than of a repository that the database lost.
+pub async fn abandon_import(db: &Database, id: RepositoryId) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    if let Some(name) = delete_import(&mut tx, id).await? {
+        tx.query(
+            r"/* repositories::tombstone_import */
+              INSERT INTO tombstones (repository_id, name, removed_at)
+              SELECT $1, $2, now
+                FROM clock",
+        )
+        .bind(id)
+        .bind(&name)
+        .execute()
+        .await
+        .sql_context("abandoning an import")?;
+    }
+    tx.commit().await
+}
+
+/// Deletes an import row and returns its name.
+async fn delete_import(tx: &mut Tx, id: RepositoryId) -> Result<Option<String>> {
+    tx.query(
+        r"/* repositories::abandon_import */
+          DELETE FROM imports
+           WHERE id = $1
+          RETURNING name",
+    )
+    .bind(id)
+    .optional_scalar()
+    .await
+    .sql_context("deleting an import")
+}
+
+/// Completes an import in one transaction. Creates the repository at version 1 and a live, in-sync,
+/// verified replica for each `(fileserver, bytes)` in `replica_sizes`, and deletes the import row.
+/// The repository's size is that of the largest replica.
+///
+/// # Errors
+/// Fails if the import does not exist or fewer than a quorum of replicas are given.
+pub async fn finish_import(
+    db: &Database,
+    id: RepositoryId,
+    checksum: &Checksum,
+    replica_sizes: &[(FileserverId, ByteSize)],
+) -> Result<Repository> {
+    let replica_sizes: BTreeMap<FileserverId, ByteSize> = replica_sizes.iter().copied().collect();
+    retry_conflicts(|| try_finish(db, id, checksum, &replica_sizes)).await
+}
+
+async fn try_finish(
+    db: &Database,
+    id: RepositoryId,
+    checksum: &Checksum,
+    replica_sizes: &BTreeMap<FileserverId, ByteSize>,
+) -> Result<Repository> {
+    let context = "finishing an import";
+    let mut tx = Tx::begin(db).await?;
+    let row: Option<Import> = tx
+        .query(
+            r"/* repositories::end_import */
+              DELETE FROM imports
+               WHERE id = $1
+              RETURNING id, name, object_format, replication_factor, bytes, fileserver_ids",
+        )
+        .bind(id)
+        .fetch_optional()
+        .await
+        .sql_context(context)?;
+    let import = row.ok_or_else(|| import_not_found(id))?;
+    let needed = quorum(import.replication_factor);
+    if replica_sizes.len() < needed as usize {
+        return Err(DatabaseError::Rejected(format!(
+            "only {} of {} replicas are complete; {needed} are required to create {}",
+            replica_sizes.len(),
+            import.replication_factor,
+            import.name
+        )));
+    }
+    ensure_name_unused(&mut tx, &import.name).await?;
+    let bytes = replica_sizes.values().copied().max().unwrap_or_default();
+    tx.query(
+        r"/* repositories::create */
+          INSERT INTO repositories
+                 (id, name, object_format, bytes, replication_factor, voter_count, version,
+                  checksum, checksum_key, created_at)
+          SELECT $1, $2, $3, $4, $5, $5, 1, $6, $7, now
+            FROM clock",
+    )
+    .bind(id)
+    .bind(&import.name)
+    .bind(import.object_format)
+    .bind(bytes)
+    .bind(i64::from(import.replication_factor))
+    .bind(checksum.sum.to_vec())
+    .bind(checksum.key)
+    .execute()
+    .await
+    .sql_context(context)?;
+    insert_replicas(&mut tx, id, checksum, replica_sizes).await?;
+    let created = lock(&mut tx, id).await?.ok_or_else(|| import_not_found(id))?;
+    tx.commit().await?;
+    Ok(created)
+}
+
+/// Inserts the initial replicas and clears inventory flags raised before they were known.
+async fn insert_replicas(
+    tx: &mut Tx,
+    id: RepositoryId,
+    checksum: &Checksum,
+    replica_sizes: &BTreeMap<FileserverId, ByteSize>,
+) -> Result<()> {
+    let context = "finishing an import";
+    let replica_sizes: Vec<_> = replica_sizes
+        .iter()
+        .map(|(id, bytes)| serde_json::json!({ "id": id, "bytes": bytes }))
+        .collect();
+    let sql = tx.engine().sql(
+        r"/* repositories::initial_replicas, sqlite */
+          INSERT INTO replicas
+                 (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+                  bytes, verified_at, state_since)
+          SELECT $1, value->>'id', 'live', 1, $3, $4, TRUE, value->>'bytes', now, now
+            FROM json_each($2), clock",
+        r"/* repositories::initial_replicas, postgres */
+          INSERT INTO replicas
+                 (repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+                  bytes, verified_at, state_since)
+          SELECT $1, h.id, 'live', 1, $3, $4, TRUE, h.bytes, now, now
+            FROM jsonb_to_recordset($2) AS h (id BIGINT, bytes BIGINT), clock",
+    );
+    tx.query(sql)
+        .bind(id)
+        .bind(Json(&replica_sizes))
+        .bind(checksum.sum.to_vec())
+        .bind(checksum.key)
+        .execute()
+        .await
+        .sql_context(context)?;
+    tx.query(
+        r"/* repositories::clear_flags */
+          DELETE FROM inventory_drift
+           WHERE repository_id = $1",
+    )
+    .bind(id)
+    .execute()
+    .await
+    .sql_context(context)?;
+    Ok(())
+}

@@ -1,0 +1,71 @@
+//! Extracts the labelled SQL statements from the sources of this crate.
+
+use std::path::{Path, PathBuf};
+
+use crate::Engine;
+
+/// A statement and the label from its leading comment.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Statement {
+    pub label: String,
+    pub text: String,
+}
+
+impl Statement {
+    pub fn is_for(&self, engine: Engine) -> bool {
+        match engine {
+            Engine::Sqlite => !self.label.ends_with(", postgres"),
+            Engine::Postgres => !self.label.ends_with(", sqlite"),
+        }
+    }
+
+    /// Whether the statement creates a temporary table that other statements read.
+    pub fn creates_temp_table(&self) -> bool {
+        self.text.contains("CREATE TEMP TABLE")
+    }
+}
+
+fn collect_sources(directory: &Path, found: &mut Vec<PathBuf>) {
+    for entry in std::fs::read_dir(directory).expect("the database module's sources") {
+        let path = entry.expect("failed to read a directory entry").path();
+        if path.is_dir() {
+            if path.file_name().is_some_and(|name| name != "tests" && name != "testing") {
+                collect_sources(&path, found);
+            }
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            found.push(path);
+        }
+    }
+}
+
+/// Extracts the string literals that start with an SQL comment.
+fn literals(source: &str) -> Vec<String> {
+    let starts = source.match_indices("\"/* ").map(|(quote, _)| quote);
+    starts.map(|quote| literal_at(source, quote).to_owned()).collect()
+}
+
+fn literal_at(source: &str, quote: usize) -> &str {
+    let end = if source[..quote].ends_with("r#") { "\"#" } else { "\"" };
+    let (text, _) = source[quote + 1..].split_once(end).expect("a string literal is not closed");
+    assert!(!text.contains('\\'), "write this statement as a raw string: {text}");
+    text
+}
+
+pub fn statements() -> Vec<Statement> {
+    let mut files = Vec::new();
+    collect_sources(Path::new(env!("CARGO_MANIFEST_DIR")), &mut files);
+    let mut statements = Vec::new();
+    for file in files {
+        let source = std::fs::read_to_string(&file).expect("failed to read a source file");
+        let code = source.lines().filter(|line| !line.trim_start().starts_with("//"));
+        let source = code.collect::<Vec<_>>().join("\n");
+        for text in literals(&source) {
+            let label =
+                text.trim_start_matches("/* ").split(" */").next().unwrap_or_default().to_owned();
+            statements.push(Statement { label, text });
+        }
+    }
+    assert!(statements.len() > 80, "only {} statements were found", statements.len());
+    statements.sort_by_key(|statement| (!statement.creates_temp_table(), statement.label.clone()));
+    statements
+}

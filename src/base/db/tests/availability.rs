@@ -1,0 +1,108 @@
+//! Tests that repositories are counted by the availability that `repository_health` defines.
+
+use trued_model::fleet::Availability;
+use trued_model::id::RepositoryId;
+
+use super::{execute, fileservers, on_each_engine, repository};
+use crate::Database;
+use crate::report::availability;
+
+/// Returns the counts in the order of [`Availability::ALL`], after comparing the two views and the
+/// paged list.
+async fn counts(db: &Database) -> Vec<i64> {
+    let list = async |sql: &'static str| -> Vec<(String, String)> {
+        db.read(sql).fetch_all().await.unwrap()
+    };
+    let indexed = "SELECT repository, availability FROM impaired_repositories ORDER BY 1";
+    let defined = r"
+        SELECT repository, availability
+          FROM repository_health
+         WHERE availability <> 'healthy'
+         ORDER BY 1";
+    assert_eq!(list(indexed).await, list(defined).await);
+    let sql = "SELECT repository_id FROM impaired_repositories ORDER BY 1";
+    let impaired: Vec<RepositoryId> = db.read(sql).scalars().await.unwrap();
+    for window in [1, 2, 9] {
+        let mut paged = Vec::new();
+        let mut cursor = Some(RepositoryId(0));
+        while let Some(after) = cursor {
+            let (ids, next) = availability::impaired_after(db, after, window).await.unwrap();
+            assert!(ids.len() <= usize::from(window));
+            paged.extend(ids);
+            cursor = next;
+        }
+        assert_eq!(paged, impaired, "window of {window}");
+    }
+    let counts = availability::count(db).await.unwrap();
+    Availability::ALL.iter().map(|kind| counts.of(*kind)).collect()
+}
+
+on_each_engine! {
+    async fn repositories_are_counted_by_availability(db) {
+        let on = fileservers(db, 4).await;
+        let first = repository(db, "a", 3, &on[..3]).await;
+        repository(db, "b", 3, &on[1..]).await;
+        repository(db, "pair", 2, &on[..2]).await;
+        repository(db, "single", 1, &on[..1]).await;
+        assert_eq!(counts(db).await, [4, 0, 0, 0]);
+        assert!(availability::is_cheap_to_count(db, 1).await.unwrap());
+        for (change, expected) in [
+            ("UPDATE fileservers SET health = 'suspect' WHERE name = 'fs1'", [4, 0, 0, 0]),
+            (
+                r"UPDATE fileservers
+                     SET health = 'online',
+                         intent = 'evacuate',
+                         counts_for_replication = FALSE
+                   WHERE name = 'fs1'",
+                [4, 0, 0, 0],
+            ),
+            ("UPDATE fileservers SET health = 'offline' WHERE name = 'fs1'", [1, 1, 1, 1]),
+            (
+                r"UPDATE replicas
+                     SET in_sync = FALSE
+                   WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs3')",
+                [0, 1, 2, 1],
+            ),
+            ("UPDATE repositories SET removed_at = 1 WHERE name = 'single'", [0, 1, 2, 0]),
+            ("UPDATE replicas SET in_sync = TRUE", [1, 1, 1, 0]),
+            ("UPDATE repositories SET replication_factor = 4 WHERE name = 'b'", [0, 2, 1, 0]),
+            (
+                r"UPDATE replicas
+                     SET in_sync = FALSE
+                   WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs3')",
+                [0, 1, 2, 0],
+            ),
+        ] {
+            execute(db, change).await;
+            assert_eq!(counts(db).await, expected, "{change}");
+        }
+        assert_eq!(availability::count(db).await.unwrap().read_only.examples, ["a", "pair"]);
+        let found = availability::of(db, &[first.id]).await.unwrap();
+        assert_eq!(found[&first.id], Availability::ReadOnly);
+        assert!(!availability::is_cheap_to_count(db, 3).await.unwrap());
+    }
+
+    async fn replica_ahead_of_database_is_not_in_the_write_quorum(db) {
+        let on = fileservers(db, 3).await;
+        repository(db, "a", 3, &on).await;
+        for (change, expected) in [
+            (
+                r"INSERT INTO replicas_ahead
+                  SELECT p.id, f.id, 9, 1
+                    FROM repositories p, fileservers f
+                   WHERE f.name <> 'fs1'",
+                [0, 0, 1, 0],
+            ),
+            (
+                r"DELETE FROM replicas_ahead
+                   WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs2')",
+                [1, 0, 0, 0],
+            ),
+            ("UPDATE fileservers SET health = 'offline' WHERE name = 'fs1'", [0, 0, 1, 0]),
+            ("DELETE FROM replicas_ahead", [0, 1, 0, 0]),
+        ] {
+            execute(db, change).await;
+            assert_eq!(counts(db).await, expected, "{change}");
+        }
+    }
+}

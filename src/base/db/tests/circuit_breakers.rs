@@ -1,0 +1,388 @@
+//! Tests of circuit breakers during a merge, their release, and findings that must persist before a
+//! repair starts.
+
+use sqlx::{Connection as _, Executor as _, Row as _, SqliteConnection};
+use trued_model::Timestamp;
+use trued_model::circuit_breaker::{BreakerThreshold, RESET_AFTER_EVALUATIONS};
+use trued_model::finding::{DESIRED_REPLICAS, Subject, Violation};
+use trued_model::goal::SubjectKind;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::step::Step;
+
+use super::{
+    execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64, repository,
+    repository_rows, violation,
+};
+use crate::findings::{self, BreakerCheck, MergeParams};
+use crate::scratch::ScratchDatabase;
+use crate::testing::statements::{Statement, statements};
+use crate::{circuit_breakers, goals};
+
+fn with_breaker(started_at: Timestamp) -> MergeParams {
+    let bound = BreakerThreshold { count: Some(10), share: Some(0.2) };
+    MergeParams {
+        breaker: Some(BreakerCheck { bound, population: Some(20) }),
+        ..merge_target("a", started_at)
+    }
+}
+
+/// Violations for the replicas of twelve repositories on each of these fileservers.
+fn replicas_on(fileservers: &[FileserverId]) -> Vec<Violation> {
+    let replicas = fileservers.iter().flat_map(|fileserver| {
+        (1..=12).map(move |id| Subject::Replica(RepositoryId(id), *fileserver))
+    });
+    replicas.map(|replica| violation(replica, 100)).collect()
+}
+
+/// Violations that ask for a replication factor.
+fn factor_rows(ids: &[RepositoryId], factor: u32) -> Vec<Violation> {
+    let evidence = serde_json::Map::from_iter([(DESIRED_REPLICAS.to_owned(), factor.into())]);
+    let row = |id: &RepositoryId| Violation {
+        evidence: evidence.clone(),
+        ..violation(Subject::Repository(*id), 100)
+    };
+    ids.iter().map(row).collect()
+}
+
+/// Creates twelve repositories with three replicas each.
+async fn twelve_repositories(db: &crate::Database) -> Vec<RepositoryId> {
+    let on = fileservers(db, 3).await;
+    let mut ids = Vec::new();
+    for number in 0..12 {
+        ids.push(repository(db, &format!("r{number}"), 3, &on).await.id);
+    }
+    ids
+}
+
+on_each_engine! {
+    async fn lowering_many_replication_factors_is_held_without_goal_breaker(db) {
+        let ids = twelve_repositories(db).await;
+        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:a'";
+        let step = Some(Step::SetReplication);
+        let setting = |at| MergeParams { step, ..merge_target("a", at) };
+        let lowering =
+            |count| [factor_rows(&ids[..count], 1), factor_rows(&ids[count..], 4)].concat();
+        merge(db, setting(next_tick(db).await), &lowering(5)).await;
+        assert_eq!(query_i64(db, held).await, 0, "raised factors do not count");
+        merge(db, setting(next_tick(db).await), &lowering(6)).await;
+        assert_eq!(query_i64(db, held).await, 12);
+        let names = ["removals:a".to_owned()];
+        circuit_breakers::approve(db, &names, "ann", "intended").await.unwrap();
+        merge(db, setting(next_tick(db).await), &lowering(12)).await;
+        assert!(circuit_breakers::all(db).await.unwrap().iter().all(|breaker| !breaker.tripped));
+
+        let few = |at| MergeParams { goal: "b".to_owned(), max_findings: 2, ..setting(at) };
+        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:b'";
+        merge(db, few(next_tick(db).await), &lowering(0)).await;
+        assert_eq!(query_i64(db, held).await, 0);
+        merge(db, few(next_tick(db).await), &lowering(12)).await;
+        assert_eq!(query_i64(db, held).await, 2, "rows beyond max-rows count too");
+    }
+
+    async fn lowering_in_small_batches_is_held(db) {
+        let ids = twelve_repositories(db).await;
+        let lowered_recently = r#"
+            INSERT INTO attempt_history
+                   (id, finding_id, goal, subject, repair, step, number, outcome, plan, bytes,
+                    epoch, queued_at, finished_at, message)
+            SELECT p.id, 0, 'a', '', 'r', 'set-replication', 1, 'succeeded',
+                   '{"factor_change": {"from": 3, "to": 1}}', 0, 0, now, now, ''
+              FROM repositories p, clock
+             ORDER BY p.id
+             LIMIT 4"#;
+        execute(db, lowered_recently).await;
+        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:a'";
+        let step = Some(Step::SetReplication);
+        for (count, expected) in [(1, 0), (2, 2)] {
+            let params = MergeParams { step, ..merge_target("a", next_tick(db).await) };
+            merge(db, params, &factor_rows(&ids[..count], 1)).await;
+            assert_eq!(query_i64(db, held).await, expected);
+        }
+    }
+
+    async fn raised_replication_factor_explains_missing_replicas(db) {
+        let ids = twelve_repositories(db).await;
+        let rows = repository_rows(ids.iter().map(|id| id.0));
+        let held = async |goal: &str, step| {
+            let goal = goal.to_owned();
+            let step = Some(step);
+            let name = format!("goal:{goal}");
+            merge(db, MergeParams { goal, step, ..with_breaker(next_tick(db).await) }, &rows).await;
+            circuit_breakers::all(db).await.unwrap().iter().any(|breaker| breaker.name == name)
+        };
+        assert!(held("before", Step::Replicate).await);
+        for id in &ids {
+            crate::repositories::set_replication_factor(db, *id, 4).await.unwrap();
+        }
+        assert!(!held("after", Step::Replicate).await);
+        assert!(held("other", Step::Exec).await, "it explains only new replicas");
+    }
+
+    async fn flood_is_held_immediately_and_released_by_approval(db) {
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
+        assert_eq!(
+            query_i64(
+                db,
+                "SELECT count(*) FROM findings WHERE state = 'held' AND held_by = 'goal:a'"
+            )
+            .await,
+            11
+        );
+        assert_eq!(circuit_breakers::held_counts(db).await.unwrap(), [("goal:a".to_owned(), 11)]);
+        // New findings are also held, and none is released automatically.
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
+        findings::promote_due(db, 100).await.unwrap();
+        assert!(findings::ready_classes(db).await.unwrap().is_empty());
+        let names = ["goal:a".to_owned(), "removals:a".to_owned()];
+        assert_eq!(
+            circuit_breakers::approve(db, &names, "local", "a real flood").await.unwrap(),
+            ["goal:a"]
+        );
+        assert!(circuit_breakers::approve(db, &names, "local", "again").await.unwrap().is_empty());
+        let audited = r"
+            SELECT count(*)
+              FROM audit_log
+             WHERE action = 'breaker.approve' AND reason = 'a real flood'";
+        assert_eq!(query_i64(db, audited).await, 1);
+        assert_eq!(circuit_breakers::release(db, 5).await.unwrap(), 5, "in batches");
+        circuit_breakers::release(db, 100).await.unwrap();
+        assert_eq!(findings::promote_due(db, 100).await.unwrap(), 12);
+        // The approval lasts as long as the flood.
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=13)).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 13);
+    }
+
+    async fn trip_and_reset_are_audited_once(db) {
+        for found in [11, 12, 1, 1, 1, 1, 1] {
+            merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=found)).await;
+        }
+        let held = r"
+            SELECT count(*)
+              FROM audit_log
+             WHERE action = 'breaker.hold'
+               AND subject = 'goal:a'
+               AND reason LIKE '11 %'";
+        assert_eq!(query_i64(db, held).await, 1);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'breaker.clear'").await,
+            1
+        );
+        assert_eq!(query_i64(db, "SELECT count(*) FROM audit_log").await, 2);
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
+        crate::goals::register(db, &[]).await.unwrap();
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'breaker.clear'").await,
+            2
+        );
+    }
+
+    async fn approval_does_not_survive_goal_edit(db) {
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
+        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood")
+            .await
+            .unwrap();
+        circuit_breakers::release(db, 100).await.unwrap();
+        let edit = |at| MergeParams { digest: "an edit".to_owned(), ..with_breaker(at) };
+        merge(db, edit(next_tick(db).await), &repository_rows(1..=30)).await;
+        assert_eq!(
+            query_i64(
+                db,
+                "SELECT count(*) FROM findings WHERE state = 'held' AND held_by = 'goal:a'"
+            )
+            .await,
+            30
+        );
+        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "it is meant")
+            .await
+            .unwrap();
+        circuit_breakers::release(db, 100).await.unwrap();
+        merge(db, edit(next_tick(db).await), &repository_rows(1..=30)).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 0);
+    }
+
+    async fn approval_does_not_survive_parameter_change(db) {
+        let declared = goals::GoalRegistration {
+            goal: "a".to_owned(),
+            digest: Some("d".to_owned()),
+            definition: None,
+            file_error: None,
+            rolled_back_digest: None,
+        };
+        goals::register(db, &[declared]).await.unwrap();
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
+        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood")
+            .await
+            .unwrap();
+        let other = |at| MergeParams { digest: "d+values".to_owned(), ..with_breaker(at) };
+        merge(db, other(next_tick(db).await), &repository_rows(1..=30)).await;
+        assert!(circuit_breakers::all(db).await.unwrap().iter().all(|breaker| breaker.tripped));
+        let state = goals::states(db).await.unwrap().remove(0);
+        assert_eq!(
+            state.completed_digest.as_deref(),
+            Some("d"),
+            "completion is tracked by text, regardless of parameter values"
+        );
+    }
+
+    async fn breaker_resets_after_several_clear_evaluations(db) {
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
+        for _ in 1..RESET_AFTER_EVALUATIONS {
+            merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=10)).await;
+            circuit_breakers::release(db, 100).await.unwrap();
+            assert_eq!(
+                query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await,
+                10
+            );
+        }
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=10)).await;
+        assert_eq!(circuit_breakers::release(db, 100).await.unwrap(), 10);
+        circuit_breakers::release(db, 100).await.unwrap();
+        assert!(circuit_breakers::all(db).await.unwrap().is_empty());
+    }
+
+    async fn explained_and_last_replica_findings_are_not_counted(db) {
+        let ids = fileservers(db, 3).await;
+        for name in 1..=12 {
+            repository(db, &format!("r{name}"), 3, &ids).await;
+        }
+        execute(
+            db,
+            r"UPDATE fileservers
+                 SET counts_for_replication = FALSE, health = 'offline'
+               WHERE name = 'fs2'",
+        )
+        .await;
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 0);
+        // The same findings are held while too many fileservers are offline.
+        execute(
+            db,
+            "INSERT INTO circuit_breakers (name, since, reason) VALUES ('offline', 1, 'x')",
+        )
+        .await;
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 12);
+        let last = MergeParams {
+            goal: "last".to_owned(),
+            last_replicas: true,
+            ..with_breaker(next_tick(db).await)
+        };
+        merge(db, last, &repository_rows(1..=12)).await;
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings WHERE goal = 'last' AND state = 'ready'")
+                .await,
+            12
+        );
+    }
+
+    async fn empty_root_and_its_rebuild_are_not_a_flood(db) {
+        let ids = fileservers(db, 4).await;
+        for name in 1..=12 {
+            repository(db, &format!("r{name}"), 3, &ids[..3]).await;
+        }
+        let held = "SELECT count(*) FROM findings WHERE state = 'held'";
+        execute(
+            db,
+            r"UPDATE fileservers
+                 SET counts_for_replication = FALSE, empty_since = 1
+               WHERE name = 'fs2'",
+        )
+        .await;
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
+        assert_eq!(query_i64(db, held).await, 0, "the empty root explains the findings");
+        // The empty root is accepted, and all its replicas are rebuilt.
+        execute(
+            db,
+            r"UPDATE fileservers
+                 SET counts_for_replication = TRUE, empty_since = NULL
+               WHERE name = 'fs2'",
+        )
+        .await;
+        execute(
+            db,
+            r"UPDATE replicas
+                 SET in_sync = FALSE
+               WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs2')",
+        )
+        .await;
+        let replicas = |at| MergeParams {
+            goal: "b".to_owned(),
+            subject: SubjectKind::Replica,
+            ..with_breaker(at)
+        };
+        merge(db, replicas(next_tick(db).await), &replicas_on(&ids[1..2])).await;
+        merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=12)).await;
+        assert_eq!(query_i64(db, held).await, 0, "a slow rebuild is not held either");
+        merge(db, replicas(next_tick(db).await), &replicas_on(&ids[1..3])).await;
+        assert_eq!(query_i64(db, held).await, 24, "the other findings are unexplained");
+    }
+
+    async fn mass_removal_is_held_without_goal_breaker(db) {
+        let removing = |at| MergeParams { step: Some(Step::Remove), ..merge_target("a", at) };
+        merge(db, removing(next_tick(db).await), &repository_rows(1..=50)).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, 0);
+        merge(db, removing(next_tick(db).await), &repository_rows(1..=51)).await;
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings WHERE held_by = 'removals:a'").await,
+            51
+        );
+    }
+
+    async fn finding_waits_for_consecutive_evaluations(db) {
+        let persistent = |at| MergeParams { required_evaluations: 3, ..merge_target("a", at) };
+        for _ in 1..=2 {
+            merge(db, persistent(next_tick(db).await), &repository_rows(1..=2)).await;
+            findings::promote_due(db, 100).await.unwrap();
+            assert!(findings::ready_classes(db).await.unwrap().is_empty());
+        }
+        assert_eq!(
+            query_i64(
+                db,
+                r"
+                  SELECT count(*)
+                    FROM findings
+                   WHERE deferral IS NOT NULL AND eligible_evaluation = 3"
+            )
+            .await,
+            2
+        );
+        // A finding that closes and reopens restarts its count.
+        merge(db, persistent(next_tick(db).await), &repository_rows(1..=1)).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 1);
+        merge(db, persistent(next_tick(db).await), &repository_rows(1..=2)).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 1);
+        assert_eq!(
+            query_i64(db, "SELECT eligible_evaluation FROM findings WHERE repository_id = 2").await,
+            6
+        );
+    }
+}
+
+/// With 500,000 rows and 300 fileservers, one lookup per pair would hold the write lock for
+/// minutes.
+#[tokio::test]
+#[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
+async fn flood_replicas_are_looked_up_by_repository_on_sqlite() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let path = scratch.url().replace("sqlite:", "sqlite://");
+    let mut connection = SqliteConnection::connect(&path).await.unwrap();
+    for Statement { label, text } in statements() {
+        // Expected lookups by fileserver. The second statement has one, for a fixed fileserver.
+        let expected = match label.as_str() {
+            "findings::collect, sqlite" => {
+                connection.execute(sqlx::AssertSqlSafe(text)).await.unwrap();
+                continue;
+            }
+            "findings::recovering_fileserver" => 0,
+            "findings::count_unexplained, sqlite" => 1,
+            _ => continue,
+        };
+        let explain = sqlx::query(sqlx::AssertSqlSafe(format!("EXPLAIN QUERY PLAN {text}")));
+        let rows = explain.fetch_all(&mut connection).await.unwrap();
+        let steps: Vec<String> = rows.iter().map(|row| row.get(3)).collect();
+        let by_fileserver = steps.iter().filter(|step| step.contains("fileserver_id=?")).count();
+        assert_eq!(by_fileserver, expected, "{label}: {steps:#?}");
+    }
+    drop(connection);
+    scratch.close().await;
+}

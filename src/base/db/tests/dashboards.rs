@@ -1,0 +1,190 @@
+//! Tests that the dashboard views match their documentation and use indexes, and that the dashboard
+//! role cannot read tables.
+
+use std::str::FromStr as _;
+
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{ConnectOptions as _, Row as _};
+use trued_model::published::DASHBOARDS;
+
+use super::*;
+use crate::goals_role::RoleStatus;
+use crate::testing::backlog::SyntheticBacklog;
+use crate::{Engine, dashboards_role};
+
+const VIEWS_DOC: &str = include_str!("../../../../docs/reference/views.md");
+
+const GRAFANA_DASHBOARDS: [&str; 3] = [
+    include_str!("../../../../packaging/grafana/fleet.json"),
+    include_str!("../../../../packaging/grafana/backlog.json"),
+    include_str!("../../../../packaging/grafana/routers.json"),
+];
+
+/// All SQL queries of the bundled dashboards, with an unbounded time range.
+fn queries() -> Vec<String> {
+    let boards =
+        GRAFANA_DASHBOARDS.map(|board| serde_json::from_str::<serde_json::Value>(board).unwrap());
+    let panels = boards.iter().flat_map(|board| board["panels"].as_array().unwrap());
+    let targets = panels.flat_map(|panel| panel["targets"].as_array().unwrap());
+    let texts = targets.filter_map(|target| target["rawSql"].as_str());
+    texts.map(|text| text.replace("$__from", "0").replace("$__to", "9000000000000")).collect()
+}
+
+/// The view's documented columns, in order.
+fn documented(view: &str) -> Vec<String> {
+    let section = VIEWS_DOC.split(&format!("## `{view}`\n")).nth(1).unwrap_or_default();
+    let section = section.split("\n## ").next().unwrap_or_default();
+    let name = |line: &str| Some(line.strip_prefix("| `")?.split_once('`')?.0.to_owned());
+    section.lines().filter_map(name).collect()
+}
+
+async fn columns(db: &Database, view: &str) -> Vec<String> {
+    let text = db.engine().sql(
+        "SELECT name FROM pragma_table_info($1) ORDER BY cid",
+        r"SELECT column_name::text
+            FROM information_schema.columns
+           WHERE table_name = $1
+           ORDER BY ordinal_position",
+    );
+    db.read(text).bind(view).scalars().await.unwrap()
+}
+
+/// Typical dashboard queries, each with the table that it must not scan.
+const INDEXED_QUERIES: [(&str, &str); 6] = [
+    ("SELECT * FROM repair_backlog ORDER BY priority DESC, finding_id LIMIT 100", "findings"),
+    ("SELECT * FROM goal_status ORDER BY goal", "findings"),
+    ("SELECT * FROM fileserver_status ORDER BY fileserver", "replicas"),
+    (
+        r"SELECT *
+            FROM repair_history
+           WHERE finished_at >= 9000000000000
+           ORDER BY finished_at DESC
+           LIMIT 100",
+        "attempt_history",
+    ),
+    ("SELECT * FROM repository_health WHERE repository = 'a'", "repositories"),
+    (
+        "SELECT * FROM repository_health WHERE miscounted ORDER BY repository_id LIMIT 100",
+        "repositories",
+    ),
+];
+
+#[allow(clippy::disallowed_types, reason = "the queries come from the bundled dashboards")]
+async fn assert_runs(db: &Database, sql: &str) {
+    let text = sqlx::AssertSqlSafe(sql.to_owned());
+    db.read(text).execute().await.expect(sql);
+}
+
+#[allow(clippy::disallowed_types, reason = "the queries are test constants")]
+async fn plan(db: &Database, query: &str) -> Vec<String> {
+    let explain = if db.engine() == Engine::Sqlite { "EXPLAIN QUERY PLAN " } else { "EXPLAIN " };
+    let text = format!("{explain}{query}");
+    match db.pools() {
+        crate::Pools::Sqlite(pools) => {
+            let rows = sqlx::query(sqlx::AssertSqlSafe(text)).fetch_all(&pools.read).await.unwrap();
+            rows.iter().map(|row| row.get("detail")).collect()
+        }
+        crate::Pools::Postgres(server) => {
+            // A sequential scan is correct for small tables. Disable it to check that an index
+            // could be used.
+            let mut tx = server.pool().begin().await.unwrap();
+            sqlx::query("SET LOCAL enable_seqscan = off").execute(&mut *tx).await.unwrap();
+            sqlx::query_scalar(sqlx::AssertSqlSafe(text)).fetch_all(&mut *tx).await.unwrap()
+        }
+    }
+}
+
+on_each_engine! {
+    async fn view_columns_match_documentation(db) {
+        for view in DASHBOARDS {
+            let documented = documented(view);
+            assert!(!documented.is_empty(), "docs/reference/views.md does not document {view}");
+            assert_eq!(columns(db, view).await, documented, "{view}");
+        }
+        let listed: Vec<(String, i32)> = db
+            .read("SELECT name, version FROM dashboard_views ORDER BY name")
+            .fetch_all()
+            .await
+            .unwrap();
+        let names: Vec<_> = listed.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, DASHBOARDS[1..], "every view except the list itself has a version");
+        for (name, version) in listed {
+            assert!(
+                VIEWS_DOC.contains(&format!("| [`{name}`](#{name}) | {version} |")),
+                "{name} is not documented with version {version}"
+            );
+        }
+    }
+
+    async fn bundled_dashboard_queries_run(db) {
+        SyntheticBacklog { fileservers: 3, open: 50, due: 40 }.fill(db).await.unwrap();
+        let queries = queries();
+        assert!(queries.len() > 5, "only {queries:?}");
+        for sql in queries {
+            assert_runs(db, &sql).await;
+        }
+    }
+
+    async fn dashboard_queries_use_indexes(db) {
+        SyntheticBacklog { fileservers: 6, open: 20_000, due: 2_000 }.fill(db).await.unwrap();
+        for (query, table) in INDEXED_QUERIES {
+            let plan = plan(db, query).await;
+            let is_full_scan = |line: &&String| {
+                let line = line.trim_start();
+                // SQLite shows the alias. An index scan in the requested order stops at the limit.
+                line.contains(&format!("Seq Scan on {table}"))
+                    || (line.starts_with("SCAN ") && is_large(line))
+            };
+            assert!(!plan.iter().any(|line| is_full_scan(&line)), "{query}\n{}", plan.join("\n"));
+        }
+    }
+}
+
+/// Whether the step scans a large table without an index. `n`, `h` and `r` are their aliases in the
+/// views.
+fn is_large(line: &str) -> bool {
+    ["SCAN n", "SCAN h", "SCAN r"].contains(&line)
+}
+
+#[tokio::test]
+async fn dashboard_role_reads_only_views() {
+    let Some(scratch) = postgres().await else { return };
+    let db = scratch.database();
+    let RoleStatus::Ready { role, .. } = dashboards_role::ensure(db).await.unwrap() else {
+        panic!("creating the role was rejected")
+    };
+    assert_eq!(
+        dashboards_role::ensure(db).await.unwrap(),
+        RoleStatus::Ready { role: role.clone(), extra_privileges: vec![] },
+        "the second call changes nothing"
+    );
+    set_password(db, &role).await;
+    let options = PgConnectOptions::from_str(scratch.url()).unwrap().username(&role).password("p");
+    let mut session = options.connect().await.unwrap();
+    for view in DASHBOARDS {
+        run_query(&mut session, format!("SELECT count(*) FROM {view}")).await.expect(view);
+    }
+    for sql in queries() {
+        run_query(&mut session, sql.clone()).await.expect(&sql);
+    }
+    let tables = trued_model::published::PUBLISHED.iter().chain(&trued_model::published::PRIVATE);
+    for table in tables.filter(|table| !DASHBOARDS.contains(table)) {
+        assert!(
+            run_query(&mut session, format!("SELECT 1 FROM {table}")).await.is_err(),
+            "the role can read {table}"
+        );
+    }
+}
+
+/// Sets the role's password, as an operator would.
+#[allow(clippy::disallowed_types, reason = "ALTER ROLE takes no parameters")]
+async fn set_password(db: &Database, role: &str) {
+    let crate::Pools::Postgres(server) = db.pools() else { unreachable!() };
+    let text = sqlx::AssertSqlSafe(format!("ALTER ROLE {role} PASSWORD 'p'"));
+    sqlx::query(text).execute(&server.pool()).await.unwrap();
+}
+
+#[allow(clippy::disallowed_types, reason = "the names are test constants")]
+async fn run_query(session: &mut sqlx::PgConnection, text: String) -> Result<(), sqlx::Error> {
+    sqlx::query(sqlx::AssertSqlSafe(text)).execute(session).await.map(drop)
+}

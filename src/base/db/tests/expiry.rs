@@ -1,0 +1,173 @@
+//! Tests that expired and revoked rows do not count towards limits, and are deleted.
+
+use trued_model::operator::OperatorRole;
+use trued_model::permissions::Permissions;
+use trued_model::ssh_key::SshPublicKey;
+
+use super::*;
+use crate::history::{self, HistoryTable};
+use crate::{DatabaseError, git_tokens, join_tokens, ssh_keys, tokens};
+
+const NO_ACCESS: Permissions = Permissions { read: Vec::new(), write: Vec::new() };
+
+/// Runs `insert`, which selects from `numbered (name, hash)`, with `count` distinct rows.
+#[allow(clippy::disallowed_types, reason = "the statement differs only by table")]
+async fn fill(db: &Database, count: i64, insert: &str) {
+    let bytes = db.engine().sql("BLOB", "BYTEA");
+    let text = format!(
+        r"WITH RECURSIVE n (i) AS (
+            SELECT 1
+             UNION ALL
+            SELECT i + 1
+              FROM n
+             WHERE i < {count}
+          ),
+          numbered (name, hash) AS (SELECT 'n' || i, CAST('n' || i AS {bytes}) FROM n) {insert}"
+    );
+    db.write(sqlx::AssertSqlSafe(text)).execute().await.unwrap();
+}
+
+async fn expire(db: &Database, table: HistoryTable) -> u64 {
+    history::expire(db, table, db.now().await.unwrap(), 1_000_000).await.unwrap()
+}
+
+#[track_caller]
+fn assert_rejected<T: std::fmt::Debug>(result: &crate::Result<T>, text: &str) {
+    assert!(
+        matches!(result, Err(DatabaseError::Rejected(why)) if why.contains(text)),
+        "{result:?}"
+    );
+}
+
+async fn create_token(db: &Database, name: &str, byte: u8) -> crate::Result<Option<Timestamp>> {
+    let role = OperatorRole::Viewer;
+    let new = tokens::NewToken { name, role, hash: &[byte; 32], created_by: "me", ttl: None };
+    tokens::create(db, &new).await
+}
+
+on_each_engine! {
+    async fn only_valid_api_tokens_count_and_remain(db) {
+        let insert = r"
+            INSERT INTO tokens (name, hash, role, created_at, created_by)
+            SELECT name, hash, 'viewer', 1, 'me'
+              FROM numbered";
+        fill(db, 10_000, insert).await;
+        assert_rejected(&create_token(db, "a", 1).await, "limit");
+        tokens::create_session(db, "n1", &[9; 32], Duration::from_mins(1)).await.unwrap();
+        execute(db, "UPDATE tokens SET expires_at = 2 WHERE name = 'n1'").await;
+        execute(db, "UPDATE tokens SET revoked_at = 2 WHERE name = 'n2'").await;
+        create_token(db, "a", 1).await.unwrap();
+        create_token(db, "b", 2).await.unwrap();
+        assert_eq!(expire(db, HistoryTable::ApiTokens).await, 2);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM sessions").await, 0);
+    }
+
+    async fn revoked_api_token_keeps_its_name_while_the_audit_log_has_its_changes(db) {
+        create_token(db, "ann", 1).await.unwrap();
+        execute(db, "UPDATE tokens SET revoked_at = 2").await;
+        let change = r"
+            INSERT INTO audit_log (at, actor, action, subject)
+            VALUES (1, 'ann', 'a', 's')";
+        execute(db, change).await;
+        assert_eq!(expire(db, HistoryTable::ApiTokens).await, 0);
+        assert_rejected(&create_token(db, "ann", 2).await, "already used");
+        expire(db, HistoryTable::Audit).await;
+        assert_eq!(expire(db, HistoryTable::ApiTokens).await, 1);
+    }
+
+    async fn only_valid_git_tokens_count_and_remain(db) {
+        let insert = r"
+            INSERT INTO git_tokens (name, hash, user_name, permissions, created_at, created_by)
+            SELECT name, hash, 'ann', '{}', 1, 'me'
+              FROM numbered";
+        fill(db, 100_000, insert).await;
+        let create = async |name: &str, byte: u8| {
+            let new = git_tokens::NewGitToken {
+                name,
+                user: "ann",
+                permissions: &NO_ACCESS,
+                hash: &[byte; 32],
+                created_by: "me",
+                ttl: Some(Duration::from_hours(1)),
+            };
+            git_tokens::create(db, &new).await
+        };
+        assert_rejected(&create("a", 1).await, "limit");
+        execute(db, "UPDATE git_tokens SET expires_at = 2 WHERE name = 'n1'").await;
+        execute(db, "UPDATE git_tokens SET revoked_at = 2 WHERE name = 'n2'").await;
+        create("a", 1).await.unwrap();
+        create("b", 2).await.unwrap();
+        assert_eq!(expire(db, HistoryTable::GitTokens).await, 2);
+    }
+
+    async fn only_valid_join_tokens_count_and_remain(db) {
+        let insert = r"
+            INSERT INTO join_tokens
+                   (name, hash, role, max_uses, created_at, created_by, expires_at)
+            SELECT name, hash, 'agent', 1, 1, 'me', 2
+              FROM numbered";
+        fill(db, 10_000, insert).await;
+        let new = join_tokens::NewJoinToken {
+            name: "a",
+            hash: &[1; 32],
+            role: Role::Agent,
+            max_uses: 1,
+            created_by: "me",
+            ttl: Duration::from_hours(1),
+        };
+        join_tokens::create(db, &new).await.unwrap();
+        assert_eq!(expire(db, HistoryTable::JoinTokens).await, 10_000);
+    }
+
+    async fn expired_ssh_keys_do_not_count_and_can_be_added_again(db) {
+        let insert = r"
+            INSERT INTO ssh_keys
+                   (fingerprint, algorithm, comment, user_name, permissions, created_at,
+                    created_by, expires_at)
+            SELECT name, 'a', '', 'ann', '{}', 1, 'me', 2
+              FROM numbered";
+        fill(db, 100_000, insert).await;
+        for fingerprint in ["new", "n1"] {
+            let key = SshPublicKey {
+                algorithm: "a".to_owned(),
+                fingerprint: fingerprint.to_owned(),
+                comment: String::new(),
+            };
+            let new = ssh_keys::NewSshKey {
+                key: &key,
+                user: "bob",
+                permissions: &NO_ACCESS,
+                created_by: "me",
+                ttl: None,
+            };
+            ssh_keys::add(db, &new).await.unwrap();
+            assert_rejected(&ssh_keys::add(db, &new).await, "already exists");
+        }
+        assert_eq!(expire(db, HistoryTable::SshKeys).await, 99_999);
+    }
+
+    async fn expired_sessions_mutes_overrides_and_debug_rules_are_deleted(db) {
+        create_token(db, "ann", 1).await.unwrap();
+        tokens::create_session(db, "ann", &[1; 32], Duration::from_hours(1)).await.unwrap();
+        tokens::create_session(db, "ann", &[2; 32], Duration::ZERO).await.unwrap();
+        next_tick(db).await;
+        for insert in [
+            "INSERT INTO pauses VALUES ('old', 'me', 'r', 2, 1), ('endless', 'me', 'r', NULL, 1)",
+            r"INSERT INTO quota_overrides
+              VALUES ('user', 'old', 1, 2, 'me', 'r'),
+                     ('user', 'new', 1, 9000000000000, 'me', 'r')",
+            r"INSERT INTO debug_rules
+              VALUES (1, '', 2, 'me', 'r'), (2, '', 9000000000000, 'me', 'r')",
+        ] {
+            execute(db, insert).await;
+        }
+        for table in [
+            HistoryTable::Sessions,
+            HistoryTable::Pauses,
+            HistoryTable::QuotaOverrides,
+            HistoryTable::DebugRules,
+        ] {
+            assert_eq!(expire(db, table).await, 1, "{table:?}");
+        }
+    }
+}

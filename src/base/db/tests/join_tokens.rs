@@ -1,0 +1,72 @@
+//! Tests of join tokens.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use trued_model::grant::Role;
+
+use super::{component, execute, on_each_engine};
+use crate::credentials::{self, TokenKind};
+use crate::join_tokens::{self, AgentLocation, NewJoinToken};
+use crate::{Database, components, fileservers};
+
+const LOCATION: Option<AgentLocation<'_>> =
+    Some(AgentLocation { rack: "rack", url: "https://127.0.0.1:1" });
+
+/// Creates a token with three uses. `name` must be one letter.
+async fn create(db: &Database, name: &str, role: Role, ttl: Duration) {
+    let hash = [name.as_bytes()[0]; 32];
+    let new = NewJoinToken { name, hash: &hash, role, max_uses: 3, created_by: "ann", ttl };
+    join_tokens::create(db, &new).await.unwrap();
+}
+
+async fn uses(db: &Database, name: &str) -> i64 {
+    join_tokens::by_name(db, name).await.unwrap().unwrap().uses
+}
+
+on_each_engine! {
+    async fn concurrent_joins_cannot_exceed_the_uses(db) {
+        create(db, "t", Role::Agent, Duration::from_hours(1)).await;
+        let agents: Vec<_> = (1..=6).map(|n| component(&format!("fs{n}"), n)).collect();
+        let urls: Vec<_> = (1..=6).map(|n| format!("https://127.0.0.1:{n}")).collect();
+        let joins = agents.iter().zip(&urls).map(|(agent, url)| {
+            join_tokens::redeem(db, "t", agent, Some(AgentLocation { rack: "rack", url }))
+        });
+        let results = join_all(joins).await;
+        assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 3, "{results:?}");
+        assert_eq!(uses(db, "t").await, 3);
+        assert_eq!(fileservers::all(db).await.unwrap().len(), 3);
+    }
+
+    async fn url_is_free_only_after_its_fileserver_is_lost_or_retired(db) {
+        create(db, "t", Role::Agent, Duration::from_hours(1)).await;
+        join_tokens::redeem(db, "t", &component("fs1", 1), LOCATION).await.unwrap();
+        let error = join_tokens::redeem(db, "t", &component("fs2", 2), LOCATION).await.unwrap_err();
+        assert!(error.to_string().contains("fs1 already has the agent URL"), "{error}");
+        assert_eq!(uses(db, "t").await, 1);
+        execute(db, "UPDATE fileservers SET intent = 'evacuate', lost_at = 1").await;
+        join_tokens::redeem(db, "t", &component("fs2", 2), LOCATION).await.unwrap();
+        execute(db, "UPDATE fileservers SET intent = 'retire', lost_at = NULL").await;
+        join_tokens::redeem(db, "t", &component("fs3", 3), LOCATION).await.unwrap();
+    }
+
+    async fn failed_join_changes_nothing(db) {
+        create(db, "t", Role::Agent, Duration::from_hours(1)).await;
+        create(db, "e", Role::Agent, Duration::ZERO).await;
+        create(db, "w", Role::Worker, Duration::from_hours(1)).await;
+        create(db, "r", Role::Agent, Duration::from_hours(1)).await;
+        assert!(credentials::revoke(db, TokenKind::Join, "r").await.unwrap());
+        for invalid in ["e", "w", "r"] {
+            join_tokens::redeem(db, invalid, &component("fs", 1), LOCATION).await.unwrap_err();
+        }
+        // Unlike `enroll`, joining does not replace credentials that were never used.
+        join_tokens::redeem(db, "t", &component("fs", 1), LOCATION).await.unwrap();
+        for key in [1, 2] {
+            let elsewhere = Some(AgentLocation { rack: "rack", url: "https://127.0.0.1:2" });
+            join_tokens::redeem(db, "t", &component("fs", key), elsewhere).await.unwrap_err();
+        }
+        assert_eq!(components::list(db).await.unwrap(), [component("fs", 1)]);
+        assert_eq!(fileservers::all(db).await.unwrap()[0].url, "https://127.0.0.1:1");
+        assert_eq!(uses(db, "t").await, 1);
+    }
+}

@@ -1,0 +1,143 @@
+//! Tests of goal pauses and overrides.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use trued_model::circuit_breaker::BreakerThreshold;
+use trued_model::finding::Deferral;
+
+use super::{evaluate, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows};
+use crate::findings::{self, BreakerCheck, MergeParams};
+use crate::{audit, circuit_breakers, goal_overrides, goals, pauses, repairs};
+
+const HELD: &str = "SELECT count(*) FROM findings WHERE state = 'held'";
+const READY: &str = "SELECT count(*) FROM findings WHERE state = 'ready'";
+
+fn paused(by: &str) -> Deferral {
+    Deferral::Paused { by: by.to_owned(), until: None, reason: "a rack moves".to_owned() }
+}
+
+on_each_engine! {
+    async fn pause_holds_in_batches_and_releases_only_its_findings(db) {
+        evaluate(db, "a", &repository_rows(1..=5)).await;
+        evaluate(db, "b", &repository_rows(1..=2)).await;
+        assert_eq!(findings::hold_goal(db, "a", &paused("anna"), 3).await.unwrap(), 3);
+        assert_eq!(findings::hold_goal(db, "a", &paused("anna"), 3).await.unwrap(), 2);
+        assert_eq!(
+            findings::hold_goal(db, "a", &paused("anna"), 3).await.unwrap(),
+            0,
+            "nothing is written twice"
+        );
+        assert_eq!(
+            findings::hold_goal(db, "a", &paused("berta"), 9).await.unwrap(),
+            5,
+            "a different pause updates the reason"
+        );
+        assert_eq!(query_i64(db, HELD).await, 5);
+        assert_eq!(query_i64(db, READY).await, 2);
+        assert_eq!(
+            query_i64(db, "SELECT count(*) FROM findings WHERE held_by IS NOT NULL").await,
+            0
+        );
+        assert_eq!(findings::release_except(db, &["a".to_owned()], 9).await.unwrap(), 0);
+        assert_eq!(findings::release_except(db, &[], 9).await.unwrap(), 5);
+        assert_eq!(query_i64(db, READY).await, 7);
+    }
+
+    async fn pauses_and_breakers_release_independently(db) {
+        let bound = BreakerThreshold { count: Some(10), share: None };
+        let breaker = Some(BreakerCheck { bound, population: Some(20) });
+        merge(
+            db,
+            MergeParams { breaker, ..merge_target("a", next_tick(db).await) },
+            &repository_rows(1..=11),
+        )
+        .await;
+        evaluate(db, "b", &repository_rows(1..=3)).await;
+        assert_eq!(findings::hold_goal(db, "b", &paused("anna"), 99).await.unwrap(), 3);
+        assert_eq!(
+            findings::hold_goal(db, "a", &paused("anna"), 99).await.unwrap(),
+            0,
+            "the circuit breaker already holds them"
+        );
+        assert_eq!(findings::release_except(db, &["b".to_owned()], 99).await.unwrap(), 0);
+        circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "right").await.unwrap();
+        assert_eq!(circuit_breakers::release(db, 99).await.unwrap(), 11);
+        assert_eq!(query_i64(db, HELD).await, 3, "the pause still applies");
+        assert_eq!(findings::release_except(db, &[], 99).await.unwrap(), 3);
+    }
+
+    async fn expired_pause_is_ignored_and_override_is_replaced(db) {
+        let now = db.now().await.unwrap();
+        pauses::put(db, "goal:a", "anna", "night", Some(now - Duration::from_millis(1)))
+            .await
+            .unwrap();
+        assert!(pauses::all(db).await.unwrap().is_empty());
+        pauses::put(db, "goal:a", "anna", "night", Some(now + Duration::from_mins(10)))
+            .await
+            .unwrap();
+        assert_eq!(pauses::all(db).await.unwrap()[0].goal(), Some("a"));
+        goal_overrides::put(db, "a", "mode", "observe", "anna", "look first").await.unwrap();
+        goal_overrides::put(db, "a", "mode", "repair", "berta", "seen").await.unwrap();
+        let all = goal_overrides::all(db).await.unwrap();
+        assert_eq!(all.len(), 1);
+        assert_eq!(all[0].value.as_str(), "repair");
+        assert_eq!(all[0].actor.as_str(), "berta");
+        assert!(goal_overrides::remove(db, "a", "mode").await.unwrap());
+        assert!(!goal_overrides::remove(db, "a", "mode").await.unwrap());
+    }
+
+    async fn removing_goal_clears_and_audits_overrides_pauses_and_mutes(db) {
+        let declared = |name: &str, file_error: Option<&str>| goals::GoalRegistration {
+            goal: name.to_owned(),
+            digest: Some("d".to_owned()),
+            definition: None,
+            file_error: file_error.map(str::to_owned),
+            rolled_back_digest: None,
+        };
+        let until = Some(db.now().await.unwrap() + Duration::from_mins(10));
+        for goal in ["a", "b"] {
+            goal_overrides::put(db, goal, "param.size", "1B", "anna", "look").await.unwrap();
+            for name in [pauses::goal_key(goal), format!("health:GOAL_UNMET:{goal}")] {
+                pauses::put(db, &name, "anna", "known", until).await.unwrap();
+            }
+        }
+        pauses::put(db, "health:REDIS_DOWN", "anna", "known", until).await.unwrap();
+        let left = async || {
+            let set = goal_overrides::all(db).await.unwrap().into_iter().map(|entry| entry.goal);
+            let held = pauses::all(db).await.unwrap().into_iter().map(|entry| entry.name);
+            set.chain(held).collect::<Vec<_>>().join(" ")
+        };
+        let all = left().await;
+        // A goal whose file is missing keeps running for ten minutes. Nothing is cleared, in case
+        // the file returns.
+        goals::register(db, &[declared("a", Some("the file is gone")), declared("b", None)])
+            .await
+            .unwrap();
+        assert_eq!(left().await, all);
+        for _ in 0..2 {
+            goals::register(db, &[declared("b", None)]).await.unwrap();
+            assert_eq!(left().await, "b goal:b health:GOAL_UNMET:b health:REDIS_DOWN");
+        }
+        let (stored, _) = audit::page(db, &audit::AuditFilter::default(), None, 9).await.unwrap();
+        let stored: Vec<_> = stored
+            .iter()
+            .map(|entry| format!("{} {} {}", entry.actor, entry.action, entry.subject))
+            .collect();
+        assert_eq!(stored.len(), 3, "{stored:?}");
+        for entry in ["goal.unset a", "goal.resume a", "health.unmute GOAL_UNMET:a"] {
+            assert!(stored.contains(&format!("trued {entry}")), "{stored:?}");
+        }
+    }
+
+    async fn stored_repair_definitions_match_current_set(db) {
+        for names in [&["a", "b"][..], &["b", "c"], &[]] {
+            let text = |name: &&str| ((*name).to_owned(), format!("{name} of {}", names.len()));
+            let stored: BTreeMap<String, String> = names.iter().map(text).collect();
+            for _ in 0..2 {
+                repairs::store(db, &stored).await.unwrap();
+                assert_eq!(repairs::definitions(db).await.unwrap(), stored);
+            }
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Tests of the inputs to placement policy: labels, weights and the default replication factor.
+
+use trued_model::labels::{LabelChange, MAX_LABELS};
+
+use super::{execute, fileservers, on_each_engine, query_i64, repository};
+use crate::labels::{self, LabelOwner, LabelUpdate, Relabelled};
+use crate::{Database, Result, fleet_settings, repositories};
+
+async fn label(
+    db: &Database,
+    owner: LabelOwner,
+    ids: &[i64],
+    arguments: &[impl AsRef<str>],
+) -> Result<Vec<Relabelled>> {
+    let objects = ids.iter().map(|id| (*id, format!("object-{id}"))).collect();
+    let change = LabelChange::parse(arguments).unwrap();
+    let update =
+        LabelUpdate { owner, objects: &objects, change: &change, actor: "ann", reason: None };
+    labels::update(db, &update).await
+}
+
+async fn shown(db: &Database, owner: LabelOwner, id: i64) -> String {
+    labels::of(db, owner, vec![id]).await.unwrap().remove(&id).unwrap_or_default().to_string()
+}
+
+on_each_engine! {
+    async fn labels_change_only_the_named_objects_and_keys(db) {
+        let servers = fileservers(db, 3).await;
+        for name in ["a", "b", "c"] {
+            repository(db, name, 3, &servers).await;
+        }
+        for owner in [LabelOwner::Fileserver, LabelOwner::Repository] {
+            label(db, owner, &[1, 2, 3], &["disk=ssd", "old", "kept=1"]).await.unwrap();
+            label(db, owner, &[1], &["disk=hdd", "old-"]).await.unwrap();
+            let changed = label(db, owner, &[1, 2], &["disk=hdd", "old-"]).await.unwrap();
+            assert!(changed.len() == 1 && changed[0].name == "object-2", "{changed:?}");
+            assert_eq!(shown(db, owner, 2).await, "disk=hdd,kept=1");
+            assert_eq!(shown(db, owner, 3).await, "disk=ssd,kept=1,old");
+        }
+        assert_eq!(query_i64(db, "SELECT count(*) FROM audit_log").await, 2 * 5);
+    }
+
+    async fn label_limit_applies_to_concurrent_updates_and_changes_nothing(db) {
+        fileservers(db, 2).await;
+        let owner = LabelOwner::Fileserver;
+        let keys: Vec<_> = (1..MAX_LABELS).map(|number| format!("k{number}")).collect();
+        label(db, owner, &[2], &keys).await.unwrap();
+        let (first, second) =
+            tokio::join!(label(db, owner, &[2], &["x"]), label(db, owner, &[2], &["y"]));
+        assert_ne!(first.is_ok(), second.is_ok(), "{first:?} {second:?}");
+        let error = label(db, owner, &[1, 2], &["z"]).await.unwrap_err().to_string();
+        assert_eq!(error, "cannot label object-2: 65 labels exceed the limit of 64");
+        assert_eq!(shown(db, owner, 1).await, "-");
+        label(db, owner, &[2], &["z", "k1-"]).await.unwrap();
+    }
+
+    async fn labels_survive_removal_until_the_purge(db) {
+        let servers = fileservers(db, 1).await;
+        let owner = LabelOwner::Repository;
+        let id = repository(db, "a", 1, &servers).await.id;
+        label(db, owner, &[id.0], &["tier=prod"]).await.unwrap();
+        repositories::remove(db, id).await.unwrap();
+        repositories::undelete(db, id, "b").await.unwrap();
+        assert_eq!(shown(db, owner, id.0).await, "tier=prod");
+        // Without replicas, removal purges the repository immediately.
+        execute(db, "DELETE FROM replicas").await;
+        repositories::remove(db, id).await.unwrap();
+        assert_eq!(query_i64(db, "SELECT count(*) FROM repository_labels").await, 0);
+    }
+
+    async fn weight_and_default_replication_factor_are_stored(db) {
+        let servers = fileservers(db, 2).await;
+        crate::fileservers::set_weight(db, servers[1], 0).await.unwrap();
+        let all = crate::fileservers::all(db).await.unwrap();
+        assert_eq!([all[0].weight, all[1].weight], [100, 0]);
+        assert_eq!(fleet_settings::default_replication_factor(db).await.unwrap(), 3);
+        fleet_settings::set_default_replication_factor(db, 4).await.unwrap();
+        assert!(fleet_settings::set_default_replication_factor(db, 0).await.is_err());
+        assert_eq!(fleet_settings::default_replication_factor(db).await.unwrap(), 4);
+    }
+}

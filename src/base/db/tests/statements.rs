@@ -1,0 +1,78 @@
+//! Prepares every SQL statement of the database module on the engines that it targets.
+
+use std::collections::BTreeSet;
+
+use sqlx::{Connection, Executor, PgConnection, SqliteConnection};
+
+use crate::Engine;
+use crate::scratch::ScratchDatabase;
+use crate::testing::statements::{Statement, statements};
+
+#[test]
+fn statement_labels_are_unique() {
+    let statements = statements();
+    let names: BTreeSet<&str> =
+        statements.iter().map(|statement| statement.label.as_str()).collect();
+    assert_eq!(names.len(), statements.len(), "two statements have the same label");
+    for name in names {
+        let plain = name.trim_end_matches(", sqlite").trim_end_matches(", postgres");
+        assert!(plain.split_once("::").is_some(), "{name:?} is not of the form module::function");
+    }
+}
+
+#[test]
+fn sqlite_statements_have_postgres_counterparts() {
+    let labels: BTreeSet<String> =
+        statements().into_iter().map(|statement| statement.label).collect();
+    for label in labels.iter().filter(|label| label.ends_with(", sqlite")) {
+        assert!(
+            labels.contains(&label.replace(", sqlite", ", postgres")),
+            "{label} has no PostgreSQL counterpart"
+        );
+    }
+}
+
+#[tokio::test]
+#[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
+async fn every_statement_is_prepared_on_sqlite() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let path = scratch.url().replace("sqlite:", "sqlite://");
+    let mut connection = SqliteConnection::connect(&path).await.unwrap();
+    for Statement { label, text } in
+        statements().into_iter().filter(|statement| statement.is_for(Engine::Sqlite))
+    {
+        if text.contains("CREATE TEMP TABLE") {
+            connection
+                .execute(sqlx::AssertSqlSafe(text))
+                .await
+                .unwrap_or_else(|error| panic!("{label}: {error}"));
+        } else {
+            let prepared = (&mut connection)
+                .prepare(sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text)))
+                .await;
+            prepared.unwrap_or_else(|error| panic!("{label}: {error}"));
+        }
+    }
+}
+
+#[tokio::test]
+#[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
+async fn every_statement_is_prepared_on_postgres() {
+    let Some(scratch) = crate::testing::postgres().await else { return };
+    let mut connection = PgConnection::connect(scratch.url()).await.unwrap();
+    for Statement { label, text } in
+        statements().into_iter().filter(|statement| statement.is_for(Engine::Postgres))
+    {
+        if text.contains("CREATE TEMP TABLE") {
+            connection
+                .execute(sqlx::AssertSqlSafe(text))
+                .await
+                .unwrap_or_else(|error| panic!("{label}: {error}"));
+        } else {
+            let prepared = (&mut connection)
+                .prepare(sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text)))
+                .await;
+            prepared.unwrap_or_else(|error| panic!("{label}: {error}"));
+        }
+    }
+}

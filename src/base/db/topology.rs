@@ -1,0 +1,8 @@
+//! The fleet and its fileservers: their identity, health, labels, evacuations and planned stops.
+
+pub mod drains;
+pub mod fileservers;
+pub mod fleet;
+pub mod flows;
+pub mod labels;
+pub mod maintenance_leases;

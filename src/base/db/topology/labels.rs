@@ -1,0 +1,238 @@
+//! Labels on fileservers and repositories. Foreign keys delete them with their object.
+
+use std::collections::BTreeMap;
+
+use trued_model::labels::{LabelChange, Labels};
+
+use crate::audit::{AuditEvent, PendingAuditEntry};
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::values::Ids;
+use crate::{Database, DatabaseError, Engine, Result, SqlContext};
+
+/// The kind of object that carries labels.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LabelOwner {
+    Fileserver,
+    Repository,
+}
+
+/// One change to the labels of several objects of the same kind.
+#[derive(Debug, Clone, Copy)]
+pub struct LabelUpdate<'a> {
+    pub owner: LabelOwner,
+    /// Names of the objects by ID.
+    pub objects: &'a BTreeMap<i64, String>,
+    /// The change, which must be valid.
+    pub change: &'a LabelChange,
+    /// Actor for the audit log.
+    pub actor: &'a str,
+    /// Reason for the audit log.
+    pub reason: Option<&'a str>,
+}
+
+/// An object whose labels differ after an update.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Relabelled {
+    pub name: String,
+    pub before: Labels,
+    pub after: Labels,
+}
+
+/// Object ID, key and value.
+type LabelRow = (i64, String, String);
+
+/// Returns the labels of these objects by ID, omitting objects without labels.
+pub async fn of(db: &Database, owner: LabelOwner, ids: Vec<i64>) -> Result<BTreeMap<i64, Labels>> {
+    let sql = owner.select_sql(db.engine());
+    let ids = Ids(ids);
+    let rows = db.read(sql).bind(&ids).fetch_all().await.sql_context("reading labels")?;
+    Ok(group_by_object(rows))
+}
+
+/// Returns what [`update`] would return, without changing anything.
+///
+/// # Errors
+/// See [`update`].
+pub async fn preview(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relabelled>> {
+    let current = of(db, update.owner, update.objects.keys().copied().collect()).await?;
+    differences(update, current)
+}
+
+/// Changes the labels of all objects or none, and writes an audit entry for each object that
+/// changed. Returns those objects in ID order.
+///
+/// # Errors
+/// Fails if an object would have too many labels or no longer exists.
+pub async fn update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relabelled>> {
+    retry_conflicts(|| try_update(db, update)).await
+}
+
+async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relabelled>> {
+    let context = "changing labels";
+    let owner = update.owner;
+    let engine = db.engine();
+    let ids = Ids(update.objects.keys().copied().collect());
+    let mut tx = Tx::begin(db).await?;
+    if engine == Engine::Postgres {
+        // Serializes updates, so that the limit and the audit entries are exact. Locking the
+        // objects instead would delay pushes and heartbeats.
+        tx.query(
+            r"/* labels::lock, postgres */
+              SELECT id
+                FROM fleet_settings
+                 FOR UPDATE",
+        )
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
+    let rows =
+        tx.query(owner.select_sql(engine)).bind(&ids).fetch_all().await.sql_context(context)?;
+    let changed = differences(update, group_by_object(rows))?;
+    for key in &update.change.remove {
+        tx.query(owner.delete_sql(engine))
+            .bind(&ids)
+            .bind(key)
+            .execute()
+            .await
+            .sql_context(context)?;
+    }
+    for (key, value) in &update.change.set.0 {
+        tx.query(owner.upsert_sql(engine))
+            .bind(&ids)
+            .bind(key)
+            .bind(value)
+            .execute()
+            .await
+            .sql_context(context)?;
+    }
+    for object in &changed {
+        let event = AuditEvent {
+            actor: update.actor,
+            action: owner.audit_action(),
+            subject: &object.name,
+            reason: update.reason,
+            detail: serde_json::json!({ "was": object.before, "is": object.after }),
+        };
+        PendingAuditEntry::from(&event).insert(&mut tx).await?;
+    }
+    tx.commit().await?;
+    Ok(changed)
+}
+
+fn group_by_object(rows: Vec<LabelRow>) -> BTreeMap<i64, Labels> {
+    let mut labels = BTreeMap::<i64, Labels>::new();
+    for (id, key, value) in rows {
+        labels.entry(id).or_default().0.insert(key, value);
+    }
+    labels
+}
+
+fn differences(
+    update: &LabelUpdate<'_>,
+    mut current: BTreeMap<i64, Labels>,
+) -> Result<Vec<Relabelled>> {
+    let mut changed = Vec::new();
+    for (id, name) in update.objects {
+        let before = current.remove(id).unwrap_or_default();
+        let after = update
+            .change
+            .apply(&before)
+            .map_err(|error| DatabaseError::Rejected(format!("cannot label {name}: {error}")))?;
+        if after != before {
+            changed.push(Relabelled { name: name.clone(), before, after });
+        }
+    }
+    Ok(changed)
+}
+
+impl LabelOwner {
+    const fn audit_action(self) -> &'static str {
+        match self {
+            Self::Fileserver => "fileserver.label",
+            Self::Repository => "repo.label",
+        }
+    }
+
+    /// Reads the labels of the objects `$1`.
+    fn select_sql(self, engine: Engine) -> &'static str {
+        match self {
+            Self::Fileserver => engine.sql(
+                r"/* labels::of_fileservers, sqlite */
+                  SELECT fileserver_id, key, value
+                    FROM fileserver_labels
+                   WHERE fileserver_id IN (SELECT value FROM json_each($1))",
+                r"/* labels::of_fileservers, postgres */
+                  SELECT fileserver_id, key, value
+                    FROM fileserver_labels
+                   WHERE fileserver_id = ANY($1)",
+            ),
+            Self::Repository => engine.sql(
+                r"/* labels::of_repositories, sqlite */
+                  SELECT repository_id, key, value
+                    FROM repository_labels
+                   WHERE repository_id IN (SELECT value FROM json_each($1))",
+                r"/* labels::of_repositories, postgres */
+                  SELECT repository_id, key, value
+                    FROM repository_labels
+                   WHERE repository_id = ANY($1)",
+            ),
+        }
+    }
+
+    /// Removes the key `$2` from the objects `$1`.
+    fn delete_sql(self, engine: Engine) -> &'static str {
+        match self {
+            Self::Fileserver => engine.sql(
+                r"/* labels::remove_from_fileservers, sqlite */
+                  DELETE FROM fileserver_labels
+                   WHERE fileserver_id IN (SELECT value FROM json_each($1)) AND key = $2",
+                r"/* labels::remove_from_fileservers, postgres */
+                  DELETE FROM fileserver_labels
+                   WHERE fileserver_id = ANY($1) AND key = $2",
+            ),
+            Self::Repository => engine.sql(
+                r"/* labels::remove_from_repositories, sqlite */
+                  DELETE FROM repository_labels
+                   WHERE repository_id IN (SELECT value FROM json_each($1)) AND key = $2",
+                r"/* labels::remove_from_repositories, postgres */
+                  DELETE FROM repository_labels
+                   WHERE repository_id = ANY($1) AND key = $2",
+            ),
+        }
+    }
+
+    /// Sets the key `$2` to `$3` on the objects `$1`.
+    fn upsert_sql(self, engine: Engine) -> &'static str {
+        match self {
+            Self::Fileserver => engine.sql(
+                r"/* labels::set_on_fileservers, sqlite */
+                  INSERT INTO fileserver_labels (fileserver_id, key, value)
+                  SELECT value, $2, $3
+                    FROM json_each($1)
+                   WHERE true
+                      ON CONFLICT (fileserver_id, key) DO UPDATE
+                     SET value = excluded.value",
+                r"/* labels::set_on_fileservers, postgres */
+                  INSERT INTO fileserver_labels (fileserver_id, key, value)
+                  SELECT unnest($1::bigint[]), $2, $3
+                      ON CONFLICT (fileserver_id, key) DO UPDATE
+                     SET value = excluded.value",
+            ),
+            Self::Repository => engine.sql(
+                r"/* labels::set_on_repositories, sqlite */
+                  INSERT INTO repository_labels (repository_id, key, value)
+                  SELECT value, $2, $3
+                    FROM json_each($1)
+                   WHERE true
+                      ON CONFLICT (repository_id, key) DO UPDATE
+                     SET value = excluded.value",
+                r"/* labels::set_on_repositories, postgres */
+                  INSERT INTO repository_labels (repository_id, key, value)
+                  SELECT unnest($1::bigint[]), $2, $3
+                      ON CONFLICT (repository_id, key) DO UPDATE
+                     SET value = excluded.value",
+            ),
+        }
+    }
+}

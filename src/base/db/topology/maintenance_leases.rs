@@ -1,0 +1,190 @@
+//! Maintenance leases: checks whether fileservers can be stopped safely and reserves the right to
+//! stop them.
+//!
+//! Granting a lease locks the fileserver rows, so concurrent requests cannot together leave a
+//! repository without a quorum. The lock also blocks status updates, so repositories are counted
+//! before it is taken, and recounted under it only if other leases changed meanwhile.
+
+use std::time::Duration;
+
+use trued_model::id::FileserverId;
+use trued_model::{Millis, Timestamp};
+
+use crate::drains::lock;
+use crate::engine::transaction::Tx;
+use crate::engine::values::Ids;
+use crate::{Database, Result, SqlContext};
+
+/// The impact of stopping a set of fileservers now.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StopImpact {
+    /// Number of repositories with a replica on them.
+    pub repositories: i64,
+    /// Number of those that would lose their write quorum.
+    pub below_quorum: i64,
+    /// Number of those that would lose it if one more replica stopped.
+    pub at_quorum: i64,
+    /// Other fileservers that have a maintenance lease.
+    pub reserved: Vec<FileserverId>,
+    /// Expiry time of the lease, or `None` if none was granted.
+    pub until: Option<Timestamp>,
+}
+
+/// Checks the impact of stopping the fileservers and, if it is safe, grants a lease for `ttl`. A
+/// `ttl` of zero only checks.
+pub async fn request(
+    db: &Database,
+    ids: &[FileserverId],
+    ttl: Duration,
+    actor: &str,
+    reason: Option<&str>,
+) -> Result<StopImpact> {
+    let requested = Ids::of(ids);
+    let stopped =
+        |reserved: &[FileserverId]| Ids(ids.iter().chain(reserved).map(|id| id.0).collect());
+    let mut tx = Tx::begin(db).await?;
+    let before = other_leases(&mut tx, ids).await?;
+    tx.commit().await?;
+    let mut tx = Tx::begin(db).await?;
+    let mut counts = count_affected(&mut tx, &requested, &stopped(&before)).await?;
+    lock(&mut tx).await?;
+    let reserved = other_leases(&mut tx, ids).await?;
+    if reserved != before {
+        counts = count_affected(&mut tx, &requested, &stopped(&reserved)).await?;
+    }
+    let Affected { repositories, below_quorum, at_quorum } = counts;
+    let mut until = None;
+    if below_quorum == 0 && !ttl.is_zero() {
+        for id in ids {
+            until = Some(reserve(&mut tx, *id, ttl, actor, reason).await?);
+        }
+        tx.commit().await?;
+    }
+    Ok(StopImpact { repositories, below_quorum, at_quorum, reserved, until })
+}
+
+/// Releases leases before they expire.
+pub async fn release(db: &Database, ids: &[FileserverId]) -> Result<u64> {
+    let sql = db.engine().sql(
+        r"/* maintenance_leases::release, sqlite */
+          DELETE FROM maintenance_leases
+           WHERE fileserver_id IN (SELECT value FROM json_each($1))",
+        r"/* maintenance_leases::release, postgres */
+          DELETE FROM maintenance_leases
+           WHERE fileserver_id = ANY($1)",
+    );
+    let ids = Ids::of(ids);
+    db.write(sql).bind(&ids).execute().await.sql_context("releasing maintenance leases")
+}
+
+/// Deletes expired leases and returns the other fileservers that have one.
+async fn other_leases(tx: &mut Tx, requested: &[FileserverId]) -> Result<Vec<FileserverId>> {
+    let context = "reading maintenance leases";
+    tx.query(
+        r"/* maintenance_leases::expire */
+          DELETE FROM maintenance_leases
+           WHERE until <= (SELECT now FROM clock)",
+    )
+    .execute()
+    .await
+    .sql_context(context)?;
+    let all: Vec<FileserverId> = tx
+        .query(
+            r"/* maintenance_leases::all */
+              SELECT fileserver_id
+                FROM maintenance_leases
+               ORDER BY fileserver_id",
+        )
+        .scalars()
+        .await
+        .sql_context(context)?;
+    Ok(all.into_iter().filter(|id| !requested.contains(id)).collect())
+}
+
+/// The counts of a [`StopImpact`].
+#[derive(sqlx_macros::FromRow)]
+struct Affected {
+    repositories: i64,
+    below_quorum: i64,
+    at_quorum: i64,
+}
+
+/// Counts the repositories on `requested`, and their quorums without the `stopped` fileservers.
+async fn count_affected(tx: &mut Tx, requested: &Ids, stopped: &Ids) -> Result<Affected> {
+    let sql = tx.engine().sql(
+        r"/* maintenance_leases::count_affected, sqlite */
+          SELECT count(*) AS repositories,
+                 COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0) AS below_quorum,
+                 COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum
+            FROM (SELECT p.voter_count / 2 + 1 AS quorum,
+                         (SELECT count(*)
+                            FROM replicas o
+                            JOIN fileservers g ON g.id = o.fileserver_id
+                           WHERE o.repository_id = p.id
+                             AND o.state IN ('live', 'leaving')
+                             AND o.in_sync
+                             AND g.health = 'online'
+                             AND g.empty_since IS NULL
+                             AND g.id NOT IN (SELECT value FROM json_each($2))) AS healthy
+                    FROM repositories p
+                   WHERE p.removed_at IS NULL
+                     AND p.id IN (SELECT repository_id
+                                    FROM replicas
+                                   WHERE fileserver_id IN (SELECT value FROM json_each($1))
+                                     AND state IN ('live', 'leaving'))) AS looked",
+        r"/* maintenance_leases::count_affected, postgres */
+          SELECT count(*) AS repositories,
+                 COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0) AS below_quorum,
+                 COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum
+            FROM (SELECT p.voter_count / 2 + 1 AS quorum,
+                         (SELECT count(*)
+                            FROM replicas o
+                            JOIN fileservers g ON g.id = o.fileserver_id
+                           WHERE o.repository_id = p.id
+                             AND o.state IN ('live', 'leaving')
+                             AND o.in_sync
+                             AND g.health = 'online'
+                             AND g.empty_since IS NULL
+                             AND g.id <> ALL($2)) AS healthy
+                    FROM repositories p
+                   WHERE p.removed_at IS NULL
+                     AND p.id IN (SELECT repository_id
+                                    FROM replicas
+                                   WHERE fileserver_id = ANY($1)
+                                     AND state IN ('live', 'leaving'))) AS looked",
+    );
+    tx.query(sql)
+        .bind(requested)
+        .bind(stopped)
+        .fetch_one()
+        .await
+        .sql_context("counting repositories that would fall below quorum")
+}
+
+async fn reserve(
+    tx: &mut Tx,
+    id: FileserverId,
+    ttl: Duration,
+    actor: &str,
+    reason: Option<&str>,
+) -> Result<Timestamp> {
+    tx.query(
+        r"/* maintenance_leases::reserve */
+          INSERT INTO maintenance_leases (fileserver_id, until, actor, reason)
+          SELECT $1, now + $2, $3, $4
+            FROM clock
+           WHERE true
+              ON CONFLICT (fileserver_id) DO UPDATE
+             SET until = excluded.until,
+                 actor = excluded.actor,
+                 reason = excluded.reason
+          RETURNING until",
+    )
+    .bind(id)
+    .bind(Millis::from(ttl))
+    .bind(actor)
+    .bind(reason)
+    .scalar()
+    .await
+    .sql_context("granting a maintenance lease")
+}

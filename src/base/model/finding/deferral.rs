@@ -1,0 +1,261 @@
+//! The reasons why a finding's repair is waiting, and their messages.
+
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+use crate::humanize::{format_count, format_duration, format_size_pair};
+use crate::{ByteSize, Millis, Timestamp};
+
+/// Eligible work that makes no progress for this long is stalled.
+pub const STALLED_AFTER: Duration = Duration::from_mins(10);
+
+/// Why a finding's repair cannot start yet. Shown to operators verbatim.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[serde(tag = "why", rename_all = "snake_case")]
+pub enum Deferral {
+    /// Another attempt is running on this repository.
+    RepositoryBusy,
+    /// Another attempt is running on this fileserver or key.
+    SubjectBusy,
+    /// The repair has reached its concurrency limit or its limit on starts per minute.
+    RepairAtLimit {
+        /// Repair name.
+        repair: String,
+        /// The limit that was reached.
+        limit: u32,
+        /// Whether the limit is on starts per minute.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        per_minute: bool,
+    },
+    /// A fileserver has reached its limit on concurrent attempts.
+    FileserverAtLimit {
+        /// Fileserver name.
+        fileserver: String,
+        /// The limit that was reached.
+        limit: u32,
+    },
+    /// A rack has reached its limit on concurrent attempts.
+    RackAtLimit {
+        /// Rack name.
+        rack: String,
+        /// The limit that was reached.
+        limit: u32,
+    },
+    /// The fleet has reached its concurrency limit or its limit on starts per minute.
+    FleetAtLimit {
+        /// The limit that was reached.
+        limit: u32,
+    },
+    /// Backing off after an attempt, or waiting for the next evaluation.
+    CoolingDown {
+        /// End of the backoff, or `None` to wait for the next evaluation.
+        until: Option<Timestamp>,
+    },
+    /// The last attempt could not proceed until something else happens.
+    Waiting {
+        /// What the attempt reported.
+        reason: String,
+        /// How long consecutive attempts have waited, in milliseconds.
+        waited_ms: Millis,
+    },
+    /// The step would leave too few replicas for a write quorum.
+    QuorumAtRisk,
+    /// The step would leave fewer verified replicas than the replication factor.
+    ReplicaNeeded {
+        /// Other countable replicas that are verified, reachable and have the authoritative
+        /// checksum.
+        others: u32,
+        /// The replication factor.
+        replication_factor: u32,
+    },
+    /// No reachable replica has the authoritative checksum.
+    NoSource,
+    /// No fileserver is eligible for the new replica.
+    NoDestination {
+        /// Number of excluded fileservers by cause.
+        causes: Vec<(String, u32)>,
+    },
+    /// The desired replication factor exceeds the number of fileservers that can store a replica.
+    TooFewFileservers {
+        /// The desired replication factor.
+        replication_factor: u32,
+        /// Fileservers that store a countable replica of the repository or accept a new one.
+        fileservers: u32,
+        /// The placement rules that exclude further fileservers.
+        rules: Vec<String>,
+    },
+    /// The eligible fileservers lack free space.
+    NotEnoughSpace {
+        /// Bytes needed.
+        needed: ByteSize,
+        /// Bytes available on the best destination.
+        placeable: ByteSize,
+    },
+    /// A placement rule cannot be evaluated, so no destination is known to be allowed.
+    RuleUnavailable {
+        /// Goal name.
+        goal: String,
+        /// Why the goal cannot be evaluated.
+        error: String,
+    },
+    /// Paused by an operator.
+    Paused {
+        /// Operator name.
+        by: String,
+        /// When the pause expires.
+        until: Option<Timestamp>,
+        /// Reason for the pause.
+        reason: String,
+    },
+    /// Blocked by a circuit breaker.
+    BreakerTripped {
+        /// Circuit breaker name.
+        name: String,
+    },
+    /// The finding's fileserver is unreachable.
+    FileserverDown {
+        /// Fileserver name.
+        fileserver: String,
+    },
+    /// Needs operator intervention.
+    Stuck {
+        /// Why the finding is stuck.
+        reason: String,
+    },
+    /// Another goal reverts this repair. Needs operator intervention.
+    Undone {
+        /// The other goal.
+        by: String,
+    },
+    /// The goal requires the finding to appear in several consecutive evaluations.
+    AwaitingConfirmation {
+        /// Number of evaluations required.
+        evaluations: i64,
+        /// Sequence number of the goal's completed evaluation that ends the wait.
+        until: i64,
+    },
+}
+
+impl Deferral {
+    /// The cause in [`Self::NoDestination`] for fileservers that already have a replica.
+    pub const HAS_REPLICA: &str = "already storing the repository";
+
+    /// Whether the wait ends by itself, as limits and cooldowns do.
+    pub fn is_transient(&self) -> bool {
+        if let Self::Waiting { waited_ms, .. } = self {
+            return waited_ms.to_duration() < STALLED_AFTER;
+        }
+        matches!(
+            self,
+            Self::RepositoryBusy
+                | Self::SubjectBusy
+                | Self::RepairAtLimit { .. }
+                | Self::FileserverAtLimit { .. }
+                | Self::RackAtLimit { .. }
+                | Self::FleetAtLimit { .. }
+                | Self::CoolingDown { .. }
+                | Self::AwaitingConfirmation { .. }
+        )
+    }
+
+    /// Returns the number of possible destinations if every one of them already has a replica.
+    pub fn occupied_fileservers(&self) -> Option<u32> {
+        let Self::NoDestination { causes } = self else { return None };
+        match causes.as_slice() {
+            [(cause, count)] if cause == Self::HAS_REPLICA => Some(*count),
+            _ => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Deferral {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::RepositoryBusy => f.write_str("another attempt is running on this repository"),
+            Self::SubjectBusy => f.write_str("another attempt is running on this subject"),
+            Self::RepairAtLimit { repair, limit, per_minute: false } => {
+                write!(f, "repair {repair} is at its limit of {}", format_count(*limit, "attempt"))
+            }
+            Self::RepairAtLimit { repair, limit, per_minute: true } => {
+                write!(
+                    f,
+                    "repair {repair} is at its limit of {} a minute",
+                    format_count(*limit, "start")
+                )
+            }
+            Self::FileserverAtLimit { fileserver, limit } => {
+                write!(
+                    f,
+                    "fileserver {fileserver} is at its limit of {}",
+                    format_count(*limit, "attempt")
+                )
+            }
+            Self::RackAtLimit { rack, limit } => {
+                write!(f, "rack {rack} is at its limit of {}", format_count(*limit, "attempt"))
+            }
+            Self::FleetAtLimit { limit } => {
+                write!(f, "the fleet is at its limit of {}", format_count(*limit, "attempt"))
+            }
+            Self::CoolingDown { until: Some(_) } => f.write_str("backing off after an attempt"),
+            Self::CoolingDown { until: None } => {
+                f.write_str("attempt finished; waiting for the next evaluation")
+            }
+            Self::Waiting { reason, .. } if self.is_transient() => f.write_str(reason),
+            Self::Waiting { reason, waited_ms } => {
+                write!(f, "{reason} (for {})", format_duration(waited_ms.to_duration()))
+            }
+            Self::QuorumAtRisk => {
+                f.write_str("the step would leave too few replicas for a write quorum")
+            }
+            Self::ReplicaNeeded { others, replication_factor } => {
+                let are = if *others == 1 { "other is" } else { "others are" };
+                write!(
+                    f,
+                    "the replica is needed: {others} {are} known to be healthy, the replication \
+                     factor is {replication_factor}"
+                )
+            }
+            Self::NoSource => f.write_str("no reachable replica has the authoritative checksum"),
+            Self::NoDestination { causes } => {
+                f.write_str("no fileserver is eligible for the replica")?;
+                for (index, (cause, count)) in causes.iter().enumerate() {
+                    let separator = if index == 0 { ": " } else { ", " };
+                    write!(f, "{separator}{count} {cause}")?;
+                }
+                Ok(())
+            }
+            Self::TooFewFileservers { replication_factor, fileservers, rules } => {
+                write!(
+                    f,
+                    "replication factor {replication_factor} exceeds the {} that can store a \
+                     replica",
+                    format_count(*fileservers, "fileserver")
+                )?;
+                rules
+                    .iter()
+                    .try_for_each(|rule| write!(f, "; placement rule {rule} excludes others"))
+            }
+            Self::NotEnoughSpace { needed, placeable } => {
+                let (needed, placeable) = format_size_pair(*needed, *placeable);
+                write!(f, "needs {needed}, only {placeable} available")
+            }
+            Self::RuleUnavailable { goal, error } => {
+                write!(f, "cannot check destinations against goal {goal}: {error}")
+            }
+            Self::Paused { by, reason, .. } => write!(f, "paused by {by}: {reason}"),
+            Self::BreakerTripped { name } => write!(f, "blocked by circuit breaker {name}"),
+            Self::FileserverDown { fileserver } => {
+                write!(f, "fileserver {fileserver} is unreachable")
+            }
+            Self::Stuck { reason } => write!(f, "stuck: {reason}"),
+            Self::Undone { by } => {
+                write!(f, "stuck: this repair and goal {by} keep reverting each other")
+            }
+            Self::AwaitingConfirmation { evaluations, until } => write!(
+                f,
+                "must appear in {evaluations} consecutive evaluations, until evaluation {until} \
+                 of its goal"
+            ),
+        }
+    }
+}

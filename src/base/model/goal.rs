@@ -1,0 +1,212 @@
+//! Goal state that persists between evaluations.
+
+use crate::keyword_enum;
+use crate::sql::EngineRow;
+use crate::{Millis, Timestamp};
+use serde::{Deserialize, Serialize};
+use sqlx::FromRow;
+
+/// Prefix of the stored error of a goal whose population has become empty.
+pub const NO_DATA_CODE: &str = "GOAL_NO_DATA";
+
+keyword_enum!(
+    /// Result of a goal's latest evaluation.
+    GoalState, "goal state" {
+        /// The query returned no rows.
+        Met = "met",
+        /// The query returned rows.
+        Unmet = "unmet",
+        /// The evaluation did not finish or has never run.
+        Unknown = "unknown",
+    }
+);
+
+keyword_enum!(
+    /// The kind of subject that a goal returns.
+    SubjectKind, "subject" {
+        /// A repository: `repository_id`.
+        Repository = "repository",
+        /// A repository on a fileserver: `repository_id`, `fileserver_id`.
+        Replica = "replica",
+        /// A fileserver: `fileserver_id`.
+        Fileserver = "fileserver",
+        /// A free-form key: `key`.
+        Key = "key",
+    }
+);
+
+keyword_enum!(
+    /// Whether a goal's findings are repaired or only reported.
+    GoalMode, "mode" {
+        /// Findings are repaired.
+        Repair = "repair",
+        /// Findings are reported but not repaired.
+        Observe = "observe",
+    }
+);
+
+keyword_enum!(
+    /// Importance of a goal for operators and alerts.
+    Severity, "severity" {
+        /// Housekeeping.
+        Low = "low",
+        /// Normal importance.
+        Normal = "normal",
+        /// Pages an operator.
+        High = "high",
+    }
+);
+
+keyword_enum!(
+    /// A change that brings forward the next evaluation of the goals that list it in `triggers`.
+    GoalEvent, "event" {
+        /// A reachable replica fell out of sync, or an out-of-sync replica became reachable.
+        ReplicaStale = "replica-stale",
+        /// A repair created a replica, either an additional one or as part of a move.
+        ReplicaAdded = "replica-added",
+        /// A replica is missing from its disk, was changed outside trued, or appears corrupt.
+        InventoryDrift = "inventory-drift",
+        /// An LFS object turned out to be missing, corrupt or lost, or an operator purged one.
+        LfsChanged = "lfs-changed",
+        /// A repository received more than 20 pushes within a minute.
+        PushBurst = "push-burst",
+        /// The lease of an open push expired.
+        PushInDoubt = "push-in-doubt",
+        /// A repository was created, renamed, labelled, removed or undeleted, or its replication
+        /// factor changed.
+        RepositoryChanged = "repository-changed",
+        /// A replication factor changed, or a repository was created with too few replicas.
+        ReplicationChanged = "replication-changed",
+        /// A fileserver was added, went online or offline, or started or stopped counting towards
+        /// replication, or an operator changed it.
+        FileserverChanged = "fileserver-changed",
+        /// An operator requested a scrub.
+        ScrubRequested = "scrub-requested",
+        /// An operator requested a purge of unreachable objects.
+        PurgeUnreachableRequested = "purge-unreachable-requested",
+        /// An operator requested a backup.
+        BackupRequested = "backup-requested",
+        /// An operator requested the adoption of a replica.
+        AdoptionRequested = "adoption-requested",
+        /// A mirror was added or changed, or an immediate pull was requested.
+        PullRequested = "pull-requested",
+        /// An attempt succeeded on one of the goal's findings, or on a repository that has one.
+        RepairFinished = "repair-finished",
+    }
+);
+
+keyword_enum!(
+    /// A health code that is raised while a goal has findings.
+    GoalHealthCode, "health code" {
+        /// The returned repositories have no healthy replica.
+        NoReplica = "NO_REPLICA",
+        /// The returned repositories have only one healthy replica.
+        LastReplica = "LAST_REPLICA",
+        /// The data on the returned fileservers would not fit elsewhere after a rack failure.
+        HeadroomLow = "HEADROOM_LOW",
+        /// The returned repositories have LFS objects of which no intact copy is left.
+        LfsLost = "LFS_LOST",
+        /// The findings are routine work. They raise a warning only if their repairs keep failing,
+        /// stall or are stuck.
+        Routine = "routine",
+    }
+);
+
+impl GoalHealthCode {
+    /// Returns the kind of subject that the code's message counts, if it has a message.
+    pub const fn subject(self) -> Option<SubjectKind> {
+        match self {
+            Self::NoReplica | Self::LastReplica | Self::LfsLost => Some(SubjectKind::Repository),
+            Self::HeadroomLow => Some(SubjectKind::Fileserver),
+            Self::Routine => None,
+        }
+    }
+}
+
+/// A row of `goal_states`: the latest result of one goal.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct GoalStatus {
+    pub goal: String,
+    pub state: GoalState,
+    /// Violations returned by the last completed evaluation, including those not stored as
+    /// findings.
+    pub findings: i64,
+    /// Whether `findings` is a lower bound because counting timed out.
+    pub is_lower_bound: bool,
+    /// Start time of the last evaluation.
+    pub evaluated_at: Option<Timestamp>,
+    /// Start time of the last completed evaluation.
+    pub finished_at: Option<Timestamp>,
+    /// Duration of the last evaluation.
+    pub duration_ms: Option<Millis>,
+    /// Why the state is unknown.
+    pub error: Option<String>,
+    /// Consecutive evaluations that did not finish.
+    pub failures: i64,
+    /// The error that prevents the file on disk from being used.
+    pub file_error: Option<String>,
+    /// Digest of the active definition.
+    pub digest: Option<String>,
+    /// Digest of the definition that last completed an evaluation.
+    pub completed_digest: Option<String>,
+    /// Digest of the definition on disk, if it never completed an evaluation and the previous
+    /// version runs instead.
+    pub rolled_back_digest: Option<String>,
+    /// When the fallback to the previous version began.
+    pub rolled_back_at: Option<Timestamp>,
+}
+
+impl<R: EngineRow> FromRow<'_, R> for GoalStatus {
+    fn from_row(row: &R) -> sqlx::Result<Self> {
+        let completed_digest: Option<String> = row.read("completed_digest")?;
+        Ok(Self {
+            goal: row.read("goal")?,
+            state: row.read("state")?,
+            findings: row.read("findings")?,
+            is_lower_bound: row.read("is_lower_bound")?,
+            evaluated_at: row.read("evaluated_at")?,
+            finished_at: row.read("finished_at")?,
+            duration_ms: row.read("duration_ms")?,
+            error: row.read("error")?,
+            failures: row.read("failures")?,
+            file_error: row.read("file_error")?,
+            digest: row.read("digest")?,
+            completed_digest: completed_digest.map(strip_override_digest),
+            rolled_back_digest: row.read("rolled_back_digest")?,
+            rolled_back_at: row.read("rolled_back_at")?,
+        })
+    }
+}
+
+/// Removes the digest of the overrides, leaving that of the goal definition.
+fn strip_override_digest(mut digest: String) -> String {
+    digest.truncate(digest.find('+').unwrap_or(digest.len()));
+    digest
+}
+
+impl GoalStatus {
+    /// Returns the status of a goal that was never evaluated.
+    pub fn new(goal: &str) -> Self {
+        Self {
+            goal: goal.to_owned(),
+            state: GoalState::Unknown,
+            findings: 0,
+            is_lower_bound: false,
+            evaluated_at: None,
+            finished_at: None,
+            duration_ms: None,
+            error: None,
+            failures: 0,
+            file_error: None,
+            digest: None,
+            completed_digest: None,
+            rolled_back_digest: None,
+            rolled_back_at: None,
+        }
+    }
+
+    /// Returns the status of a new goal whose file is invalid.
+    pub fn invalid_file(goal: &str, error: &str) -> Self {
+        Self { file_error: Some(error.to_owned()), ..Self::new(goal) }
+    }
+}

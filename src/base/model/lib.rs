@@ -1,0 +1,59 @@
+//! Domain types, their states, and the rules shared between components.
+//!
+//! Nothing here does I/O, reads a clock or blocks. Every other crate may depend on this one, and it
+//! depends on none of them.
+
+pub mod attempt;
+pub mod backoff;
+pub mod checksum;
+pub mod circuit_breaker;
+pub mod client;
+pub mod contents;
+pub mod cron;
+pub mod debug_rule;
+pub mod event;
+pub mod finding;
+pub mod fleet;
+pub mod forecast;
+pub mod git_token;
+pub mod goal;
+pub mod goal_check;
+pub mod grant;
+pub mod hidden_refs;
+pub mod hmac;
+pub mod humanize;
+pub mod id;
+pub mod key;
+pub mod keyword;
+pub mod labels;
+pub mod lfs;
+pub mod mirror;
+pub mod operator;
+pub mod per_id;
+pub mod permissions;
+pub mod placement;
+pub mod published;
+pub mod push;
+pub mod refname;
+pub mod report;
+pub mod rng;
+pub mod route_override;
+pub mod routing_rules;
+pub mod settings;
+pub mod sql;
+pub mod ssh_key;
+pub mod step;
+mod time;
+pub mod traffic;
+pub mod units;
+pub mod wire;
+
+pub use time::{Millis, Timestamp};
+pub use units::ByteSize;
+
+use std::time::Duration;
+
+/// Maximum lease duration of an attempt or a push. A lease that expires further in the future was
+/// granted before the database clock stepped backwards. Its holder may be dead, and honouring it
+/// would block takeover until the clock catches up.
+pub const MAX_LEASE_DURATION: Duration = Duration::from_mins(10);

@@ -1,0 +1,50 @@
+//! The agent protocol, which is all that the agent and its RPC client share. [`calls`] declares
+//! each call, and the other modules have its requests and responses. All connections use mutual
+//! TLS.
+//!
+//! **Ref listings** start with `HEAD <oid>` or `HEAD ref:<target>`. Each ref follows as `<oid>
+//! <name>` or `ref:<target> <name>`, sorted bytewise by name. Every line ends with a newline. Names
+//! are raw bytes.
+//!
+//! **Long-running operations** respond with 200 immediately and then send one JSON
+//! [`StreamMessage`] at least every second. The last line is `done` or `error`; a stream that ends
+//! without either was interrupted. Disconnecting cancels the operation.
+//!
+//! **Deadlines**: a request may carry its remaining timeout in [`read::DEADLINE_HEADER`]. An
+//! expired request is rejected before any work starts.
+//!
+//! **Errors** are an [`RpcError`] with a 4xx or 5xx status.
+
+pub mod calls;
+pub mod push;
+pub mod query;
+pub mod read;
+pub mod route;
+pub mod scope;
+
+mod copy;
+mod error;
+mod import;
+mod inventory;
+mod maintenance;
+mod progress;
+mod removal;
+mod status;
+mod trust;
+
+pub use copy::{
+    CopyResponse, Manifest, ManifestFile, ReplicaIdentity, ReplicateRequest, ResyncRequest,
+    SalvageRequest,
+};
+pub use error::{RpcError, RpcErrorCode};
+pub use import::{ImportRequest, ImportResponse, PackResponse};
+pub use inventory::{InventoryEntry, InventoryPage, QuarantineEntry, QuarantinePage};
+pub use maintenance::{
+    ChecksumRequest, ChecksumResponse, PruneRequest, PruneResponse, RepackResponse, VerifyResponse,
+};
+pub use progress::{OperationProgress, StreamMessage};
+pub use removal::{
+    PurgeRequest, PurgeResponse, PurgeTarget, QuarantineRequest, QuarantineResponse,
+};
+pub use status::AgentStatus;
+pub use trust::{KeyList, SignedKeyList, TrustedComponents};

@@ -1,0 +1,100 @@
+//! Requests and results of the calls that copy a replica from one fileserver to another.
+
+use serde::{Deserialize, Serialize};
+
+use crate::checksum::Checksum;
+use crate::fleet::ObjectFormat;
+use crate::id::RepositoryId;
+use crate::{ByteSize, Timestamp};
+
+/// Metadata stored next to a replica. Sufficient to rebuild the database from the disks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicaIdentity {
+    pub repository: RepositoryId,
+    /// Repository name at the time of writing.
+    pub name: String,
+    /// Hash algorithm of the object IDs.
+    pub object_format: ObjectFormat,
+    pub replication_factor: u32,
+    /// The highest version committed on this replica.
+    pub version: i64,
+}
+
+/// Updates an existing replica from the source named in the grant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResyncRequest {
+    pub identity: ReplicaIdentity,
+    /// Pushes with this epoch or a lower one are rejected from now on.
+    pub fence: Option<i64>,
+    /// Bandwidth limit. 0 means unlimited.
+    pub bytes_per_second: i64,
+    /// Whether to quarantine the replica and copy it in full instead of updating it in place.
+    pub rebuild: bool,
+    /// Checks connectivity only down to the replica's current refs. Set for catch-up passes, which
+    /// follow a full check in the same attempt.
+    #[serde(default)]
+    pub incremental: bool,
+}
+
+/// Rebuilds a replica from the valid objects of several corrupt replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SalvageRequest {
+    /// The repository and its version in the database.
+    pub identity: ReplicaIdentity,
+    /// The authoritative checksum, which the result must match.
+    pub checksum: Checksum,
+    /// Pushes of this epoch or lower are rejected from now on.
+    pub fence: i64,
+    /// Download limit for all sources together; 0 means unlimited.
+    pub bytes_per_second: i64,
+    /// One signed repair grant per other replica, naming that replica as its source.
+    pub source_grants: Vec<String>,
+}
+
+/// Creates a new replica from the source named in the grant.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReplicateRequest {
+    pub identity: ReplicaIdentity,
+    /// Bandwidth limit. 0 means unlimited.
+    pub bytes_per_second: i64,
+}
+
+/// The result of copying to a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyResponse {
+    /// The replica's resulting checksum.
+    pub checksum: Checksum,
+    /// Bytes transferred.
+    pub moved: ByteSize,
+    /// Bytes on disk.
+    pub bytes: ByteSize,
+    /// Number of refs created, updated or deleted.
+    pub refs_changed: i64,
+    /// Whether the replica was quarantined and rebuilt.
+    pub rebuilt: bool,
+    /// The inventory generation of this change. For a new or rebuilt replica, change flags up to it
+    /// are cleared.
+    #[serde(default)]
+    pub generation: i64,
+    pub message: String,
+}
+
+/// The files needed to copy a replica, temporarily pinned against deletion.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Manifest {
+    pub pin: String,
+    /// When the pin expires unless it is renewed.
+    pub until: Timestamp,
+    /// Hash algorithm of the object IDs.
+    pub object_format: ObjectFormat,
+    /// Packs, pack indexes, loose objects and the other allow-listed files. Excludes `shallow`.
+    pub files: Vec<ManifestFile>,
+}
+
+/// One file of a manifest.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManifestFile {
+    /// Path relative to the repository, for example `objects/pack/pack-….pack`.
+    pub path: String,
+    pub bytes: ByteSize,
+}

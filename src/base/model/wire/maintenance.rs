@@ -1,0 +1,77 @@
+//! Requests and results of the calls that check or tidy a replica in place.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ByteSize;
+use crate::checksum::Checksum;
+
+/// Requests a checksum, optionally fencing pushes first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChecksumRequest {
+    /// Pushes with this epoch or a lower one are rejected from now on.
+    pub fence: Option<i64>,
+}
+
+/// A replica's checksum and basic metadata.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChecksumResponse {
+    pub checksum: Checksum,
+    pub refs: i64,
+    /// The highest version in the replica's journal, or 0 if none.
+    pub journal_version: i64,
+}
+
+/// The result of a verification or scrub.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifyResponse {
+    /// The ref checksum, or `None` if the replica is corrupt or missing. See `problem`.
+    pub checksum: Option<Checksum>,
+    /// Description of the problem, if any.
+    pub problem: Option<String>,
+    /// The highest version in the replica's journal, or 0 if none.
+    pub journal_version: i64,
+    /// Bytes on disk.
+    pub bytes: ByteSize,
+    pub packs: i64,
+    pub loose: i64,
+    /// Whether the replica has a bitmap and a commit-graph.
+    #[serde(default)]
+    pub indexed: bool,
+    /// The inventory generation whose change flag this verification clears.
+    pub generation: i64,
+    /// Whether every object was checked. If so, `problem` is corruption that only a rebuild can
+    /// fix.
+    #[serde(default)]
+    pub deep: bool,
+}
+
+/// A replica's storage statistics after a repack.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepackResponse {
+    /// Bytes on disk.
+    pub bytes: ByteSize,
+    pub packs: i64,
+    pub loose: i64,
+    /// Whether the replica has a bitmap and a commit-graph.
+    pub indexed: bool,
+    pub message: String,
+}
+
+/// Deletes a repository's unreachable objects and leftover copies from a fileserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PruneRequest {
+    /// Object IDs whose history is kept even if no ref reaches it. `None` if the database has no
+    /// replica on this fileserver.
+    pub keep: Option<Vec<String>>,
+}
+
+/// The result of a [`PruneRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PruneResponse {
+    /// The replica's statistics, if one was pruned.
+    pub repack: Option<RepackResponse>,
+    /// Number of quarantined replicas that were deleted.
+    pub quarantined: usize,
+    /// Whether the fileserver has a replica although the database has none. It is left unchanged.
+    pub orphan: bool,
+}

@@ -1,0 +1,125 @@
+//! Requests that are sent as a query string. They do not implement `Serialize`, which would make
+//! them JSON bodies.
+
+use serde::Deserialize;
+
+use super::read::ReadService;
+use super::route::{Payload, Request};
+use crate::Timestamp;
+use crate::fleet::ObjectFormat;
+use crate::id::RepositoryId;
+
+/// Selects the inventory entries that changed after generation `since`, with IDs above `after`.
+#[derive(Debug, Deserialize)]
+#[serde(default)]
+pub struct InventoryQuery {
+    pub since: i64,
+    pub after: RepositoryId,
+    pub limit: usize,
+}
+
+impl Default for InventoryQuery {
+    fn default() -> Self {
+        Self { since: 0, after: RepositoryId(0), limit: 1_000 }
+    }
+}
+
+impl Request for InventoryQuery {
+    fn encode(&self) -> Payload {
+        let Self { since, after, limit } = self;
+        Payload::Query(format!("since={since}&after={after}&limit={limit}"))
+    }
+}
+
+/// Selects the replicas with IDs above `after`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct ContentsQuery {
+    pub after: RepositoryId,
+    pub limit: usize,
+}
+
+impl Request for ContentsQuery {
+    fn encode(&self) -> Payload {
+        Payload::Query(format!("after={}&limit={}", self.after, self.limit))
+    }
+}
+
+/// Selects the quarantined replicas whose path sorts after `after`.
+#[derive(Debug, Deserialize)]
+#[serde(default)]
+pub struct QuarantineQuery {
+    pub after: String,
+    pub limit: usize,
+}
+
+impl Default for QuarantineQuery {
+    fn default() -> Self {
+        Self { after: String::new(), limit: 1_000 }
+    }
+}
+
+impl Request for QuarantineQuery {
+    fn encode(&self) -> Payload {
+        Payload::Query(format!("after={}&limit={}", self.after, self.limit))
+    }
+}
+
+/// Selects the recent minutes of traffic that changed after the agent's first `since` requests.
+#[derive(Debug, Deserialize)]
+pub struct TrafficQuery {
+    pub since: i64,
+    /// The database's time, which the agent uses to correct its own.
+    pub now: Timestamp,
+}
+
+impl Request for TrafficQuery {
+    fn encode(&self) -> Payload {
+        Payload::Query(format!("since={}&now={}", self.since, self.now.as_millis()))
+    }
+}
+
+/// Describes the pack in the body of an import.
+#[derive(Debug, Deserialize)]
+pub struct PackQuery {
+    pub object_format: ObjectFormat,
+}
+
+impl Request for PackQuery {
+    fn encode(&self) -> Payload {
+        Payload::Query(format!("object_format={}", self.object_format))
+    }
+}
+
+/// The outcome of a transfer, reported to its source when the pin is released.
+#[derive(Debug, Deserialize)]
+pub struct ReleaseQuery {
+    /// Whether the data was corrupt, in which case the source flags its replica.
+    #[serde(default)]
+    pub corrupt: bool,
+}
+
+impl Request for ReleaseQuery {
+    fn encode(&self) -> Payload {
+        if self.corrupt { Payload::Query("corrupt=true".to_owned()) } else { Payload::None }
+    }
+}
+
+/// The `service` parameter of Git's smart HTTP protocol.
+#[derive(Debug, PartialEq, Eq, Deserialize)]
+pub struct ServiceQuery {
+    service: String,
+}
+
+impl ServiceQuery {
+    /// The only service that agents advertise.
+    pub fn upload_pack() -> Self {
+        Self { service: ReadService::UploadPack.name().to_owned() }
+    }
+}
+
+impl Request for ServiceQuery {
+    fn encode(&self) -> Payload {
+        Payload::Query(format!("service={}", self.service))
+    }
+}

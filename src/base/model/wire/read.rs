@@ -1,0 +1,220 @@
+//! The read protocol between routers and agents: request headers, response frames and failure
+//! reports.
+
+use crate::checksum::Checksum;
+use crate::keyword_enum;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+/// The caller's remaining timeout for the first byte, in milliseconds. Each hop forwards a smaller
+/// value.
+pub const DEADLINE_HEADER: &str = "trued-deadline-ms";
+
+/// Space-separated filter kinds that a fetch may use. If absent, no filters are allowed.
+pub const FILTERS_HEADER: &str = "trued-filters";
+
+/// Refs to omit from advertisements, as encoded by
+/// [`crate::hidden_refs::HiddenRefs::to_header`].
+pub const HIDE_REFS_HEADER: &str = "trued-hide-refs";
+
+/// Requests a response made of [`Frame`]s. Without this header the response is plain Git smart
+/// HTTP.
+pub const FRAMED_HEADER: &str = "trued-framed";
+
+/// The [`RefState`] that the router expects, as JSON. The agent refuses to list other refs unless
+/// they result from a later push.
+pub const REFS_HEADER: &str = "trued-refs";
+
+/// Marks a worker's read, which bypasses the fetch cache and the client quotas.
+pub const REPAIR_HEADER: &str = "trued-repair";
+
+/// After more than this many bytes of git output, the router closes the connection instead of
+/// reusing it, and the agent waits for that. If the agent closed first, its kernel could discard
+/// the tail before a slow client needs it.
+pub const ROUTER_CLOSES_AFTER: usize = 256 * 1024;
+
+/// A version of a repository and the checksum of its refs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefState {
+    /// The number of committed batches of pushes, starting at 1.
+    pub version: i64,
+    /// The checksum of all refs at that version.
+    pub checksum: Checksum,
+}
+
+/// The git command that serves a read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ReadService {
+    /// Clones, fetches and ref listings.
+    #[default]
+    UploadPack,
+    /// `git archive --remote`.
+    UploadArchive,
+}
+
+impl ReadService {
+    /// Returns the last segment of the service's URL.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::UploadPack => "git-upload-pack",
+            Self::UploadArchive => "git-upload-archive",
+        }
+    }
+
+    /// Returns the content type of requests.
+    pub const fn request_type(self) -> &'static str {
+        match self {
+            Self::UploadPack => "application/x-git-upload-pack-request",
+            Self::UploadArchive => "application/x-git-upload-archive-request",
+        }
+    }
+
+    /// Returns the content type of responses.
+    pub const fn result_type(self) -> &'static str {
+        match self {
+            Self::UploadPack => "application/x-git-upload-pack-result",
+            Self::UploadArchive => "application/x-git-upload-archive-result",
+        }
+    }
+}
+
+/// One unit of a framed response: a tag byte, a big-endian 64-bit length and the payload.
+///
+/// A complete response ends with exactly one [`Frame::Exit`]. This distinguishes a git failure from
+/// a lost connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Frame {
+    /// Bytes to forward to the client.
+    Data(Bytes),
+    /// Git's result, encoded as JSON.
+    Exit(Result<(), GitFailure>),
+}
+
+impl Frame {
+    /// Maximum payload length in bytes.
+    pub const MAX_PAYLOAD: usize = 4 << 20;
+
+    /// Encodes the frame as its header and its payload.
+    pub fn encode(self) -> [Bytes; 2] {
+        let (tag, payload) = match self {
+            Self::Data(data) => (b'D', data),
+            Self::Exit(result) => (b'X', serde_json::to_vec(&result).unwrap_or_default().into()),
+        };
+        [std::iter::once(tag).chain((payload.len() as u64).to_be_bytes()).collect(), payload]
+    }
+
+    /// Decodes a frame. Returns `None` for an unknown tag or an invalid payload.
+    pub fn decode(tag: u8, payload: Bytes) -> Option<Self> {
+        match tag {
+            b'D' => Some(Self::Data(payload)),
+            b'X' => serde_json::from_slice(&payload).ok().map(Self::Exit),
+            _ => None,
+        }
+    }
+}
+
+/// Looks up objects in a replica, whether or not a ref reaches them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InspectRequest {
+    /// IDs of the objects to look for.
+    pub objects: Vec<String>,
+    /// Old and new object IDs of the ref updates to classify.
+    pub updates: Vec<(String, String)>,
+}
+
+/// The response to an [`InspectRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InspectResponse {
+    /// The objects that the replica lacks.
+    pub missing: Vec<String>,
+    /// For each update, whether the new commit lacks the old one in its history. `None` if either
+    /// is missing or not a commit, or if the time ran out.
+    pub forced: Vec<Option<bool>>,
+}
+
+/// A read that git did not complete. It is never evidence against the fileserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GitFailure {
+    pub kind: FailureKind,
+    /// Git's standard error, or the agent's reason for stopping git.
+    pub reason: String,
+}
+
+/// How a read failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FailureKind {
+    /// The request body was incomplete, too large or invalid gzip.
+    BadBody,
+    /// No replica can serve the request: it is invalid, or exceeds the memory limit of git.
+    InvalidRequest,
+    /// Git rejected the request in the protocol, for example for an unknown object. Healthy
+    /// replicas can disagree: they keep different unreachable objects, and a push does not reach
+    /// all of them at the same instant.
+    Rejected,
+    /// The replica's refs are unreadable, or differ from those in [`REFS_HEADER`].
+    WrongRefs,
+    /// Git was killed, timed out or ran out of resources.
+    Interrupted,
+    /// Admission control shed the request. Another replica may have capacity.
+    Overloaded,
+    /// Git accepted the request and failed while producing the pack or archive.
+    Transfer,
+    /// Any other non-zero exit.
+    Other,
+}
+
+/// A router's report that a replica may be corrupt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "evidence", rename_all = "kebab-case")]
+pub enum FailureReport {
+    /// Another replica served the same request. The agent flags its replica for verification.
+    ServedElsewhere,
+    /// The request may be at fault. The agent flags its replica only if a read test fails too.
+    Inconclusive,
+}
+
+keyword_enum!(
+    /// A partial clone filter kind, using git's name.
+    CloneFilter, "filter" {
+        /// Omit all blobs.
+        BlobNone = "blob:none",
+        /// Omit blobs above a size.
+        BlobLimit = "blob:limit",
+        /// Omit trees beyond a depth.
+        Tree = "tree",
+        /// Include only paths matching a sparse-checkout list stored in the repository.
+        SparseOid = "sparse:oid",
+        /// Include only objects of one type.
+        ObjectType = "object:type",
+        /// A combination of filters, each of which must be allowed.
+        Combine = "combine",
+    }
+);
+
+impl CloneFilter {
+    /// Formats filters as a header value.
+    pub fn join(filters: &[Self]) -> String {
+        filters.iter().map(|filter| filter.as_str()).collect::<Vec<_>>().join(" ")
+    }
+
+    /// Parses a header value, ignoring unknown filters.
+    pub fn split(header: &str) -> Vec<Self> {
+        header.split_whitespace().filter_map(|word| word.parse().ok()).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_header_round_trips_and_ignores_unknown_values() {
+        assert_eq!(CloneFilter::split(&CloneFilter::join(CloneFilter::ALL)), CloneFilter::ALL);
+        assert_eq!(
+            CloneFilter::split("blob:none  -c core.x=y tree"),
+            [CloneFilter::BlobNone, CloneFilter::Tree]
+        );
+        assert!(CloneFilter::split("").is_empty());
+    }
+}

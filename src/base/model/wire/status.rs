@@ -1,0 +1,76 @@
+//! An agent's answer to the controller's heartbeat.
+
+use serde::{Deserialize, Serialize};
+
+use crate::ByteSize;
+use crate::fleet::DiskState;
+use crate::id::RepositoryId;
+use crate::key::PublicKey;
+use crate::traffic::TrafficStatus;
+
+/// An agent's status report.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct AgentStatus {
+    pub fileserver: String,
+    /// An ID that changes each time the agent starts.
+    pub start_id: String,
+    /// An ID generated when the root directory was initialized. It changes if the disk is replaced.
+    pub root_id: String,
+    /// Absolute path of the root directory. For display only.
+    pub root: String,
+    /// Bytes that the agent may use.
+    pub capacity: ByteSize,
+    /// Whether capacity and usage refer to the whole disk rather than only to repositories.
+    #[serde(default)]
+    pub whole_disk: bool,
+    /// Bytes in use.
+    pub disk_used: ByteSize,
+    /// Bytes available for new replicas.
+    pub disk_free: ByteSize,
+    /// The condition of the disk. If it is failing, `self_test_error` has the cause.
+    pub disk_state: DiskState,
+    /// Load average over one minute, in thousandths.
+    pub load: i64,
+    /// Number of running git processes.
+    pub processes: i64,
+    /// Number of reads running for more than a minute.
+    pub long_reads: i64,
+    pub agent_version: String,
+    pub git_version: String,
+    /// Incremented for each change that the inventory detects.
+    pub inventory_generation: i64,
+    /// Whether the first inventory scan since startup is complete.
+    pub inventory_complete: bool,
+    /// Digest of the trusted component list. See
+    /// [`TrustedComponents::digest`](super::TrustedComponents::digest).
+    pub components_digest: String,
+    /// Version of that list. See [`KeyList::version`](super::KeyList::version).
+    pub components_version: u64,
+    /// Digest of the quota overrides. See [`overrides_digest`](crate::traffic::overrides_digest).
+    #[serde(default)]
+    pub quotas_digest: String,
+    /// The key that the agent uses.
+    pub public_key: PublicKey,
+    /// Stale git lock files removed since startup.
+    #[serde(default)]
+    pub locks_removed: i64,
+    /// The limit on all replica transfers, `agent.bytes_per_second`. 0 means unlimited.
+    #[serde(default)]
+    pub bytes_per_second: i64,
+    /// The highest repair epoch seen for any repository.
+    #[serde(default)]
+    pub highest_repair_epoch: i64,
+    /// The highest push epoch seen for any repository.
+    #[serde(default)]
+    pub highest_push_epoch: i64,
+    /// The highest repository ID ever stored, even if its replica has been deleted.
+    #[serde(default)]
+    pub highest_repository: RepositoryId,
+    /// The self-test failure, if any, such as a failing sync or a missing root directory.
+    pub self_test_error: Option<String>,
+    /// The limit that last caused the rejection of a client's request, if within the last minute.
+    pub saturation: Option<String>,
+    /// Metrics of Git traffic, the fetch cache and admission control.
+    #[serde(default)]
+    pub traffic: TrafficStatus,
+}

@@ -1,0 +1,18 @@
+//! Process infrastructure shared by all components: shutdown, telemetry, TLS, listeners, HTTP
+//! clients and subprocesses.
+
+pub mod body;
+pub mod clock;
+pub mod fair_share;
+pub mod http;
+pub mod listener;
+pub mod memory;
+pub mod mtls;
+pub mod networks;
+pub mod origin;
+pub mod periodic;
+pub mod random;
+pub mod shutdown;
+pub mod subprocess;
+pub mod telemetry;
+pub mod tls;

@@ -1,0 +1,164 @@
+//! Operations that list, add and revoke the fleet's components, and rotate their keys.
+
+use crate::change::{Change, unchanged};
+use crate::error::{AdminError, did_you_mean};
+use crate::state::Admin;
+use crate::validate::{check_key, check_name, reason};
+use serde_json::json;
+use trued_api_types::{
+    AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest, RotateKeyRequest,
+};
+use trued_db::Database;
+use trued_db::components::{self, OldKey};
+use trued_model::checksum::ChecksumKey;
+use trued_model::grant::{Component, Role};
+use trued_model::operator::Operator;
+
+/// Lists the fleet's components with their public keys.
+pub async fn list(admin: &Admin) -> Result<FleetMembership, AdminError> {
+    fleet_membership(admin, None).await
+}
+
+/// Adds a controller, worker or router.
+pub async fn add(
+    admin: &Admin,
+    operator: Operator,
+    request: AddComponentRequest,
+) -> Result<FleetMembership, AdminError> {
+    check_name("a component", &request.name)?;
+    if !matches!(request.role, Role::Controller | Role::Worker | Role::Router) {
+        return Err(AdminError::bad_request(format!(
+            "a component with role {} cannot be added here",
+            request.role
+        ))
+        .hint("use controller, worker or router; add a fileserver with `trued fileserver add`"));
+    }
+    let component = Component {
+        id: request.name.clone(),
+        name: request.name,
+        role: request.role,
+        public_key: request.public_key,
+        next_public_key: None,
+    };
+    check_key(&component)?;
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let write = async {
+        let detail = json!({ "role": component.role });
+        let db = change.audited("component.add", &component.id, detail);
+        components::enroll(&db, &component).await?;
+        Ok(())
+    };
+    change.unless_dry_run(write).await?;
+    fleet_membership(admin, None).await
+}
+
+/// Revokes a component so that agents no longer trust it. Idempotent.
+pub async fn revoke(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RevokeComponentRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let reason = reason(&request.reason)?;
+    let all = components::list(&admin.db).await?;
+    let Some(component) = all.iter().find(|component| component.id == name) else {
+        if components::is_revoked(&admin.db, &name).await? {
+            let message = format!("component {name} is already revoked");
+            return Ok(unchanged(message));
+        }
+        return Err(not_found(&name, &all));
+    };
+    let role = component.role;
+    if role == Role::Agent {
+        return Err(AdminError::refused(format!(
+            "{name} is a fileserver: it must be evacuated and retired instead"
+        ))
+        .hint(format!(
+            "`trued fileserver evacuate {name}`, then `trued fileserver retire {name}`; if its \
+             key leaked, `trued component rotate {name} --credentials FILE --revoke-old`"
+        )));
+    }
+    if !all.iter().any(|other| other.role == role && other.id != name) {
+        return Err(AdminError::refused(format!("{name} is the only {role} in the fleet"))
+            .hint(format!("join another first: `trued join-token create NAME --role {role}`")));
+    }
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
+    let preview = format!("{role} {name} would be revoked");
+    let write = async {
+        let db = change.audited("component.revoke", &name, json!({ "role": role }));
+        let revoked = components::revoke(&db, &name).await?;
+        let message = format!("{role} {name} is revoked; its process will exit within a minute");
+        Ok(ChangeResponse { message, changed: revoked })
+    };
+    change.apply(preview, write).await
+}
+
+/// Registers a new key for a component of any role. Idempotent. The response has everything that
+/// the new credentials file needs.
+pub async fn rotate(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RotateKeyRequest,
+) -> Result<FleetMembership, AdminError> {
+    rotate_in(&admin.db, &admin.fleet, &admin.checksum_key, &operator.name, &name, &request).await
+}
+
+/// Like [`rotate`], without a running controller. `actor` is recorded in the audit log.
+pub async fn rotate_in(
+    db: &Database,
+    fleet: &str,
+    checksum_key: &ChecksumKey,
+    actor: &str,
+    name: &str,
+    request: &RotateKeyRequest,
+) -> Result<FleetMembership, AdminError> {
+    let reason = request.reason.as_deref().map(reason).transpose()?;
+    let RotateKeyRequest { public_key, revoke_old, .. } = *request;
+    let all = components::list(db).await?;
+    let Some(component) = all.iter().find(|component| component.id == name) else {
+        if components::is_revoked(db, name).await? {
+            return Err(AdminError::refused(format!("component {name} is revoked"))
+                .hint("join under a new name, with a token from `trued join-token create`"));
+        }
+        return Err(not_found(name, &all));
+    };
+    let role = component.role;
+    check_key(&Component { public_key, ..component.clone() })?;
+    let has_key = |other: &&Component| other.id != name && other.keys().contains(&public_key);
+    if let Some(other) = all.iter().find(has_key) {
+        return Err(AdminError::refused(format!("the key belongs to component {}", other.id)));
+    }
+    let change = Change::new(db, actor, reason, request.dry_run);
+    let write = async {
+        let detail = json!({ "role": role, "public_key": public_key, "revoke_old": revoke_old });
+        let audited = change.audited("component.rotate", name, detail);
+        let old_key = if revoke_old { OldKey::Revoke } else { OldKey::Keep };
+        components::rotate(&audited, name, public_key, old_key).await?;
+        Ok(components::list(db).await?)
+    };
+    let components = change.unless_dry_run(write).await?.unwrap_or(all);
+    Ok(FleetMembership {
+        fleet: fleet.to_owned(),
+        components,
+        checksum_key: (role == Role::Agent).then(|| checksum_key.clone()),
+    })
+}
+
+fn not_found(name: &str, all: &[Component]) -> AdminError {
+    let hint = did_you_mean(name, all.iter().map(|component| component.id.as_str()));
+    let hint = hint.unwrap_or_else(|| "list components with `trued component list`".to_owned());
+    AdminError::not_found(format!("component {name:?} not found")).hint(hint)
+}
+
+/// Returns the fleet information that a new component needs.
+pub async fn fleet_membership(
+    admin: &Admin,
+    checksum_key: Option<ChecksumKey>,
+) -> Result<FleetMembership, AdminError> {
+    Ok(FleetMembership {
+        fleet: admin.fleet.clone(),
+        components: components::list(&admin.db).await?,
+        checksum_key,
+    })
+}

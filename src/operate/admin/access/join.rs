@@ -1,0 +1,249 @@
+//! Join tokens, and the registration of the components that present them.
+//!
+//! A token is `trued_join_` and, in URL-safe base64, a 32-byte secret followed by the public keys
+//! of the fleet's controllers. See `docs/decisions/0016-join-tokens.md`.
+
+use crate::access::components::fleet_membership;
+use crate::access::credentials::{self, MIN_LIFETIME, NewSecret};
+use crate::access::secret;
+use crate::change::Change;
+use crate::error::AdminError;
+use crate::state::Admin;
+use crate::validate::{check_key, check_name, duration_within, normalize_url, reason};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use serde_json::json;
+use std::time::Duration;
+use trued_api_types::{
+    ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, FleetMembership, JoinRequest,
+    JoinTokenDetails, JoinTokenList, JoiningFileserver, PageQuery, RevokeTokenRequest,
+};
+use trued_db::credentials::TokenKind;
+use trued_db::join_tokens::{self, AgentLocation, JoinTokenRow, NewJoinToken};
+use trued_db::{Database, components, fileservers};
+use trued_model::grant::{Component, Role};
+use trued_model::key::PublicKey;
+use trued_model::operator::Operator;
+
+/// Prefix that makes a leaked token recognizable in a log or repository.
+const PREFIX: &str = "trued_join_";
+/// Length in bytes of a token's secret, and of each key that follows it.
+const FIELD_BYTES: usize = 32;
+/// Maximum lifetime of a join token: one year.
+const MAX_LIFETIME: Duration = Duration::from_hours(366 * 24);
+/// Maximum length in bytes of an agent's URL.
+const MAX_URL_BYTES: usize = 300;
+
+/// Returns the controller keys that a token pins, or `None` if the token is malformed.
+pub fn pinned_keys(token: &str) -> Option<Vec<PublicKey>> {
+    let bytes = URL_SAFE_NO_PAD.decode(token.strip_prefix(PREFIX)?).ok()?;
+    let keys = bytes.get(FIELD_BYTES..).filter(|keys| !keys.is_empty())?;
+    keys.chunks(FIELD_BYTES).map(|key| PublicKey::try_from(key).ok()).collect()
+}
+
+fn encode(random: &[u8; FIELD_BYTES], controller_keys: &[PublicKey]) -> String {
+    let mut bytes = random.to_vec();
+    bytes.extend(controller_keys.iter().flat_map(|key| key.0));
+    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+}
+
+/// Returns the current and next key of every controller.
+async fn controller_keys(db: &Database) -> Result<Vec<PublicKey>, AdminError> {
+    let mut controllers = components::list(db).await?;
+    controllers.retain(|component| component.role == Role::Controller);
+    if controllers.is_empty() {
+        return Err(AdminError::refused("the fleet has no controller").hint("run `trued init`"));
+    }
+    Ok(controllers.iter().flat_map(Component::keys).collect())
+}
+
+/// Creates a join token that pins the current and next key of every controller. The token is
+/// returned only once.
+pub async fn create_token(
+    db: &Database,
+    operator: Operator,
+    request: CreateJoinTokenRequest,
+) -> Result<CreateJoinTokenResponse, AdminError> {
+    let CreateJoinTokenRequest { role, max_uses, ttl_ms, .. } = request;
+    let name = &request.name;
+    check_name("a join token", name)?;
+    let ttl = duration_within(ttl_ms, MIN_LIFETIME..=MAX_LIFETIME);
+    let Some(ttl) = ttl.filter(|_| max_uses > 0) else {
+        return Err(AdminError::bad_request(
+            "a join token needs at least one use, and a lifetime between one second and one year",
+        ));
+    };
+    let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let write = async {
+        let keys = controller_keys(db).await?;
+        let secret = NewSecret::generate(|random| encode(random, &keys))?;
+        let new = NewJoinToken {
+            name,
+            hash: &secret.hash,
+            role,
+            max_uses: max_uses.into(),
+            created_by: &operator.name,
+            ttl,
+        };
+        let detail = json!({ "role": role, "max_uses": max_uses, "ttl_ms": ttl_ms });
+        let db = change.audited("join-token.create", name, detail);
+        let expires_at = join_tokens::create(&db, &new).await?;
+        Ok((secret.text, expires_at))
+    };
+    let (token, expires_at) = change.unless_dry_run(write).await?.unzip();
+    Ok(CreateJoinTokenResponse { name: name.clone(), max_uses, token, expires_at })
+}
+
+/// Lists join tokens without their secrets.
+pub async fn list_tokens(admin: &Admin, query: PageQuery) -> Result<JoinTokenList, AdminError> {
+    let mut rows = join_tokens::page(&admin.db, &query.after, query.limit() + 1).await?;
+    let next = query.end_page(&mut rows, |row| &row.name);
+    let details = |row: JoinTokenRow| JoinTokenDetails {
+        name: row.name,
+        role: row.role,
+        uses: row.uses,
+        max_uses: row.max_uses,
+        created_at: row.created_at,
+        created_by: row.created_by,
+        expires_at: row.expires_at,
+        revoked_at: row.revoked_at,
+    };
+    let join_tokens = rows.into_iter().map(details).collect();
+    Ok(JoinTokenList { now: admin.db.now().await?, join_tokens, next })
+}
+
+/// Revokes a join token. Components that have joined with it stay. Idempotent.
+pub async fn revoke_token(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RevokeTokenRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let change =
+        Change::new(&admin.db, &operator.name, Some(reason(&request.reason)?), request.dry_run);
+    credentials::revoke_token(&admin.db, &change, TokenKind::Join, &name).await
+}
+
+/// Registers the component that has proven possession of `public_key`, and returns the rest of its
+/// credentials. A repeated request succeeds without taking another use, even if the token has
+/// expired or has no uses left.
+pub async fn join(
+    admin: &Admin,
+    public_key: PublicKey,
+    request: JoinRequest,
+) -> Result<FleetMembership, AdminError> {
+    let JoinRequest { token, name, role, fileserver, fleet } = request;
+    // The client is not authenticated yet, so it gets no details of a failure.
+    let token = join_tokens::by_hash(&admin.db, &secret::digest(&token))
+        .await
+        .map_err(|_| AdminError::unavailable("the controller cannot reach its database"))?
+        .ok_or_else(|| token_error("the join token is not known to this fleet", role))?;
+    if token.revoked_at.is_some() {
+        return Err(token_error(&format!("join token {} was revoked", token.name), role));
+    }
+    if token.role != role.as_str() {
+        let message = format!("join token {} is for role {}, not {role}", token.name, token.role);
+        return Err(token_error(&message, role));
+    }
+    if fleet.is_some_and(|fleet| fleet != admin.fleet) {
+        return Err(AdminError::refused("the agent's storage root belongs to another fleet")
+            .hint("use an empty directory as --root"));
+    }
+    let component = Component { id: name.clone(), name, role, public_key, next_public_key: None };
+    let registered = register(&admin.db, &token, &component, fileserver.as_ref()).await;
+    let checksum_key = (role == Role::Agent).then(|| admin.checksum_key.clone());
+    let membership = fleet_membership(admin, checksum_key).await?;
+    // An earlier or concurrent request may have registered this same component.
+    if !membership.components.contains(&component) {
+        registered?;
+    } else if let Some(requested) = fileserver.filter(|_| registered.is_err()) {
+        check_same_location(&admin.db, &component.name, &requested).await?;
+    }
+    Ok(membership)
+}
+
+/// Checks that a repeated request has the rack and URL with which the fileserver is registered.
+async fn check_same_location(
+    db: &Database,
+    name: &str,
+    requested: &JoiningFileserver,
+) -> Result<(), AdminError> {
+    let location = check_location(requested)?;
+    let all = fileservers::all(db).await?;
+    let Some(joined) = all.iter().find(|other| other.name == name) else { return Ok(()) };
+    let rack = joined.rack.as_str();
+    let url = joined.url.as_str();
+    if location.rack == rack && location.url == url {
+        return Ok(());
+    }
+    let message = format!("fileserver {name} has already joined in rack {rack} with the URL {url}");
+    Err(AdminError::refused(message).hint(format!(
+        "use --rack {rack} --agent-url {url}; change the URL with `trued fileserver set {name} \
+         --agent-url URL`"
+    )))
+}
+
+/// Adds a new component and takes one use of the token.
+async fn register(
+    db: &Database,
+    token: &JoinTokenRow,
+    component: &Component,
+    fileserver: Option<&JoiningFileserver>,
+) -> Result<(), AdminError> {
+    let Component { role, public_key, .. } = *component;
+    if token.expires_at <= db.now().await? {
+        return Err(token_error(&format!("join token {} has expired", token.name), role));
+    }
+    if token.uses >= token.max_uses {
+        return Err(token_error(&format!("join token {} has no uses left", token.name), role));
+    }
+    check_name("a component", &component.name)?;
+    check_key(component)?;
+    if fileserver.is_some() != (role == Role::Agent) {
+        return Err(AdminError::bad_request("an agent, and no other role, needs a rack and a URL"));
+    }
+    let location = fileserver.map(check_location).transpose()?;
+    let all = components::list(db).await?;
+    if let Some(other) = all.iter().find(|other| other.keys().contains(&public_key)) {
+        return Err(AdminError::refused(format!("this key has already joined as {}", other.id))
+            .hint(format!("use --name {}", other.id)));
+    }
+    let change = Change::unconditional(db, &format!("join-token:{}", token.name), None);
+    let detail = json!({ "role": role, "public_key": public_key, "fileserver": fileserver });
+    let db = change.audited("component.join", &component.id, detail);
+
+    join_tokens::redeem(&db, &token.name, component, location).await?;
+    tracing::info!(component = component.id, %role, token = token.name, "component joined");
+    Ok(())
+}
+
+/// Validates an agent's rack and URL, and returns them in normal form.
+fn check_location(fileserver: &JoiningFileserver) -> Result<AgentLocation<'_>, AdminError> {
+    check_name("a rack", &fileserver.rack)?;
+    let url = normalize_url(&fileserver.url)?;
+    let is_printable = url.len() <= MAX_URL_BYTES && url.chars().all(|c| c.is_ascii_graphic());
+    if !is_printable || !reqwest::Url::parse(url).is_ok_and(|url| url.port() != Some(0)) {
+        return Err(AdminError::bad_request(format!("invalid agent URL {url:?}"))
+            .hint("set a URL such as https://10.0.0.7:7090 with --agent-url"));
+    }
+    Ok(AgentLocation { rack: &fileserver.rack, url })
+}
+
+fn token_error(message: &str, role: Role) -> AdminError {
+    AdminError::refused(message)
+        .hint(format!("create a token with `trued join-token create NAME --role {role}`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn token_needs_a_secret_and_whole_keys() {
+        let token = |bytes: usize| format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(vec![7; bytes]));
+        assert_eq!(pinned_keys(&token(96)), Some(vec![PublicKey([7; 32]); 2]));
+        for malformed in [token(0), token(32), token(65), secret::generate().unwrap()] {
+            assert_eq!(pinned_keys(&malformed), None, "{malformed}");
+        }
+    }
+}

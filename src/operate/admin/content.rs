@@ -1,0 +1,14 @@
+//! Repositories and what they contain: refs, pushes, LFS objects, mirrors and backups.
+
+pub mod adopt;
+pub mod backups;
+pub mod compare;
+pub mod imports;
+pub mod lfs;
+pub mod mirrors;
+pub mod populate;
+pub mod purges;
+pub mod push_log;
+pub mod refs;
+pub mod removals;
+pub mod repositories;

@@ -1,0 +1,66 @@
+//! Requests backups and reports their state.
+
+use crate::change::{Change, changed};
+use crate::error::AdminError;
+use crate::lookup::find_repository;
+use crate::state::Admin;
+use serde_json::json;
+use trued_api_types::{BackupRequest, BackupStatus, ChangeResponse};
+use trued_db::backups::{self, BackupKind};
+use trued_model::Timestamp;
+use trued_model::fleet::Repository;
+use trued_model::goal::GoalEvent;
+use trued_model::id::RepositoryId;
+use trued_model::operator::Operator;
+
+/// Schedules a backup and returns without waiting.
+pub async fn request(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: BackupRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let Repository { id, name, removed_at, .. } = find_repository(admin, &name).await?;
+    if removed_at.is_some() {
+        return Err(AdminError::refused(format!("cannot back up repository {id}: it was removed")));
+    }
+    if backups::store_url(&admin.db).await?.is_none() {
+        return Err(AdminError::refused(format!("cannot back up {name}: backups are disabled"))
+            .hint("set backup.url on the controllers and workers"));
+    }
+
+    let noun = if request.full { "full backup" } else { "backup" };
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("a {noun} of {name} would be requested");
+    let write = async {
+        let detail = json!({ "id": id, "full": request.full });
+        let db = change.audited("repo.backup", &name, detail);
+        let backup = if request.full { BackupKind::Full } else { BackupKind::Incremental };
+        backups::request(&db, id, backup).await?;
+        admin.trigger.raise(GoalEvent::BackupRequested);
+        let message =
+            format!("{noun} of {name} requested; `trued repo show {name}` shows the result");
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// Returns the state of a repository's backup, or `None` if backups are disabled.
+pub(crate) async fn status(
+    admin: &Admin,
+    id: RepositoryId,
+) -> Result<Option<BackupStatus>, AdminError> {
+    if backups::store_url(&admin.db).await?.is_none() {
+        return Ok(None);
+    }
+    let chains = backups::chains(&admin.db, id).await?;
+    let newest = chains.iter().rfind(|chain| chain.points > 0);
+    Ok(Some(BackupStatus {
+        due: backups::pending(&admin.db, id).await?.is_some(),
+        backed_up_at: newest.map(|chain| chain.backed_up_at),
+        version: newest.map(|chain| chain.version),
+        verified_at: newest.map(|chain| chain.verified_at).filter(|at| *at > Timestamp::EPOCH),
+        error: chains.iter().rev().find_map(|chain| chain.error.clone()),
+        chains: chains.len(),
+    }))
+}

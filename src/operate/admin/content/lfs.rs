@@ -1,0 +1,230 @@
+//! Operations that add a Git LFS object to a repository, for imports and restores, and purge one.
+
+use crate::change::{Change, changed, unchanged};
+use crate::error::AdminError;
+use crate::lookup::{find_active_repository, find_repository};
+use crate::state::Admin;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::json;
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+use trued_api_types::{ChangeResponse, LfsOidList, LfsUploadQuery, PurgeLfsRequest};
+use trued_db::lfs;
+use trued_model::client::Client;
+use trued_model::goal::GoalEvent;
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsState;
+use trued_model::operator::Operator;
+use trued_object_store::StoreError;
+use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
+use trued_runtime::body::{ByteStream, drain};
+use trued_runtime::memory::MemoryBudget;
+
+/// How long an upload waits for others to release memory.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
+/// Concurrent requests to the store for one list of objects.
+const CONCURRENT_LOOKUPS: usize = 16;
+/// Objects that one request may purge.
+const MAX_PURGED_OBJECTS: usize = 1_000;
+/// How long a purge deletes from the LFS store itself before it leaves the rest to the repair.
+const PURGE_TIME: Duration = Duration::from_secs(5);
+
+/// Stores an object. Repeating the call is harmless, and replaces a corrupt copy. Skips a purged
+/// object, so that the rest of an import or restore succeeds.
+pub async fn upload(
+    admin: &Admin,
+    name: String,
+    query: LfsUploadQuery,
+    body: ByteStream,
+) -> Result<ChangeResponse, AdminError> {
+    let UploadTarget { store, repository, object } = match validate(admin, &name, &query).await {
+        Ok(target) => target,
+        Err(problem) => {
+            drain(body).await;
+            return Err(problem);
+        }
+    };
+    let needed = store.url().upload_memory(object.size);
+    let _buffers = MemoryBudget::process()
+        .reserve_within(&Client::default(), needed, MEMORY_TIMEOUT)
+        .await
+        .map_err(|error| AdminError::unavailable(error.to_string()))?;
+    let store_failed = |error: StoreError| {
+        let message = format!("cannot store LFS object {} in {name}: {error}", object.oid);
+        match error {
+            StoreError::Mismatch(_) | StoreError::Source(_) => AdminError::bad_request(message),
+            _ => AdminError::unavailable(message),
+        }
+    };
+    let oid = object.oid.to_string();
+    let message = format!("LFS object {oid} was purged from {name} and is not stored again");
+    let skipped = unchanged(message);
+    for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
+        let records = lfs::find(&admin.db, id, vec![oid.clone()]).await?;
+        // The store remembers a purge that a restored database has forgotten.
+        if records.iter().any(|record| record.state.is_purged())
+            || store.is_purged(id, &object.oid).await.map_err(store_failed)?
+        {
+            drain(body).await;
+            return Ok(skipped);
+        }
+    }
+    store.upload(repository, &object, body).await.map_err(store_failed)?;
+    if !lfs::record_stored(&admin.db, repository, &oid, object.size).await? {
+        return Ok(skipped);
+    }
+    let message = format!("LFS object {} stored in {name}", object.oid);
+    Ok(changed(message))
+}
+
+/// Returns those of the objects that the repository lacks, so that an import can resume.
+pub async fn missing(
+    admin: &Admin,
+    name: String,
+    request: LfsOidList,
+) -> Result<LfsOidList, AdminError> {
+    if request.oids.len() > LfsOidList::MAX_LEN {
+        let message = format!("oids may have at most {} entries", LfsOidList::MAX_LEN);
+        return Err(AdminError::bad_request(message));
+    }
+    let name = name.as_str();
+    let (store, repository) = find_store(admin, name).await?;
+    let records = lfs::find(&admin.db, repository, request.oids.clone()).await?;
+    let states: &HashMap<_, _> =
+        &records.into_iter().map(|record| (record.oid, record.state)).collect();
+    let lookups = request.oids.into_iter().map(|oid| async move {
+        match states.get(&oid) {
+            Some(LfsState::Intact) => {}
+            Some(state) if state.is_purged() => return Ok(None),
+            // An upload repairs a damaged object, and records one that the database lacks.
+            _ => return parse_oid(&oid).map(|_| Some(oid)),
+        }
+        let size = store.size(repository, &parse_oid(&oid)?).await.map_err(|error| {
+            AdminError::unavailable(format!("cannot look up LFS object {oid} in {name}: {error}"))
+        })?;
+        Ok::<_, AdminError>(size.is_none().then_some(oid))
+    });
+    let oids: Vec<_> = stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).try_collect().await?;
+    Ok(LfsOidList { oids: oids.into_iter().flatten().collect() })
+}
+
+struct UploadTarget<'a> {
+    store: &'a LfsStore,
+    repository: RepositoryId,
+    object: LfsObject,
+}
+
+async fn validate<'a>(
+    admin: &'a Admin,
+    name: &str,
+    query: &LfsUploadQuery,
+) -> Result<UploadTarget<'a>, AdminError> {
+    let oid = parse_oid(&query.oid)?;
+    let (store, repository) = find_store(admin, name).await?;
+    Ok(UploadTarget { store, repository, object: LfsObject { oid, size: query.size } })
+}
+
+fn parse_oid(text: &str) -> Result<LfsOid, AdminError> {
+    text.parse().map_err(|_| {
+        AdminError::bad_request("oid must be a SHA-256 hash in lower-case hexadecimal")
+    })
+}
+
+async fn find_store<'a>(
+    admin: &'a Admin,
+    name: &str,
+) -> Result<(&'a LfsStore, RepositoryId), AdminError> {
+    let repository = find_active_repository(admin, name).await?;
+    let store = admin.lfs.as_ref().ok_or_else(|| {
+        AdminError::refused(format!(
+            "cannot store the LFS objects of {name}: lfs.url is not set on the controller"
+        ))
+        .hint("set lfs.url on controllers, routers and workers, then run the command again")
+    })?;
+    Ok((store, repository.id))
+}
+
+/// Permanently deletes objects. Routers stop serving them at once, and a repair deletes the copies
+/// in the backup. Repeating the call is harmless.
+///
+/// # Errors
+/// Changes nothing if the reason is missing, the repository does not exist, or it does not have one
+/// of the objects.
+pub async fn purge(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: PurgeLfsRequest,
+) -> Result<ChangeResponse, AdminError> {
+    if request.reason.trim().is_empty() {
+        return Err(AdminError::bad_request("a reason is required to purge LFS objects"));
+    }
+    if !(1..=MAX_PURGED_OBJECTS).contains(&request.oids.len()) {
+        let message = format!("a purge takes 1 to {MAX_PURGED_OBJECTS} LFS object IDs");
+        return Err(AdminError::bad_request(message));
+    }
+    let oids: BTreeSet<LfsOid> =
+        request.oids.iter().map(|oid| parse_oid(oid)).collect::<Result<_, _>>()?;
+    // A removed repository must not have to be undeleted, and so published, to lose a secret.
+    let repository = find_repository(admin, &name).await?;
+    let id = repository.id;
+    let name = &repository.name;
+    require_objects(admin, id, name, &oids).await?;
+    let objects = format_count(oids.len(), "LFS object");
+    let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
+    let preview = format!(
+        "{objects} of {name} would be permanently deleted from the LFS store and from all of \
+         the repository's backups, and could never be pushed to it again. Pointer files, \
+         clones and other repositories would not change"
+    );
+    let write = async {
+        let texts: Vec<_> = oids.iter().map(LfsOid::to_string).collect();
+        let detail = json!({ "id": id, "oids": texts });
+        let db = change.audited("repo.purge-lfs", name, detail);
+        lfs::purge(&db, id, &texts).await?;
+        admin.trigger.raise(GoalEvent::LfsChanged);
+        // A router without the database serves what the store has, so do not wait for a worker.
+        if let Some(directory) = admin.lfs.as_ref().map(|store| store.directory(id)) {
+            let deletions = async {
+                for oid in oids {
+                    directory.purge(oid).await?;
+                }
+                Ok::<(), StoreError>(())
+            };
+            if let Ok(Err(error)) = tokio::time::timeout(PURGE_TIME, deletions).await {
+                tracing::warn!(%error, "cannot delete purged LFS objects; a repair will retry");
+            }
+        }
+        let message = format!(
+            "{objects} of {name} purged; a repair deletes all remaining copies, including those in \
+             backups, and `trued why {name}` shows its progress"
+        );
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// Rejects an ID that the repository never had, which is probably a mistake.
+async fn require_objects(
+    admin: &Admin,
+    id: RepositoryId,
+    name: &str,
+    oids: &BTreeSet<LfsOid>,
+) -> Result<(), AdminError> {
+    let records = lfs::find(&admin.db, id, oids.iter().map(LfsOid::to_string).collect()).await?;
+    let recorded: BTreeSet<_> = records.into_iter().map(|record| record.oid).collect();
+    for oid in oids.iter().filter(|oid| !recorded.contains(&oid.to_string())) {
+        let size = match &admin.lfs {
+            Some(store) => store.size(id, oid).await.map_err(|error| {
+                AdminError::unavailable(format!("cannot look up LFS object {oid}: {error}"))
+            })?,
+            None => None,
+        };
+        if size.is_none() {
+            return Err(AdminError::not_found(format!("{name} has no LFS object {oid}"))
+                .hint("`git lfs ls-files --all --long` lists the IDs in a clone"));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,211 @@
+//! Admin operations that manage pull mirrors. None returns or audits credentials.
+
+use crate::change::{Change, changed};
+use crate::error::AdminError;
+use crate::lookup::find_active_repository;
+use crate::state::Admin;
+use crate::validate::{check_repository_name, duration_within};
+use serde_json::json;
+use std::time::Duration;
+use trued_api_types::{
+    AddMirrorRequest, AddMirrorResponse, ChangeResponse, MirrorDetails, MirrorList, PageQuery,
+    RemoveMirrorRequest, SetMirrorRequest,
+};
+use trued_db::mirrors::{self, Mirror, MirrorSettings};
+use trued_db::repositories;
+use trued_model::Millis;
+use trued_model::goal::GoalEvent;
+use trued_model::id::RepositoryId;
+use trued_model::mirror::{DEFAULT_REF_PATTERNS, MirrorCredentials, is_valid_pattern};
+use trued_model::operator::Operator;
+use trued_upstream::UpstreamUrl;
+
+const DEFAULT_INTERVAL: Duration = Duration::from_mins(5);
+const MIN_INTERVAL: Duration = Duration::from_secs(1);
+const MAX_INTERVAL: Duration = Duration::from_hours(30 * 24);
+/// Maximum total length of a mirror's ref patterns, in bytes.
+const MAX_PATTERN_BYTES: usize = 4_000;
+
+pub async fn list(admin: &Admin, query: PageQuery) -> Result<MirrorList, AdminError> {
+    let after = RepositoryId(query.after.parse().unwrap_or(0));
+    let limit = query.limit();
+    let rows = mirrors::page(&admin.db, after, limit).await?;
+    let is_full = i64::try_from(rows.len()) == Ok(limit);
+    let next = rows.last().filter(|_| is_full).map(|last| last.repository_id.to_string());
+    Ok(MirrorList { mirrors: rows.into_iter().map(details).collect(), next })
+}
+
+pub async fn show(admin: &Admin, name: String) -> Result<MirrorDetails, AdminError> {
+    Ok(details(find(admin, &name).await?))
+}
+
+pub(crate) fn details(mirror: Mirror) -> MirrorDetails {
+    MirrorDetails {
+        name: mirror.name,
+        url: mirror.url,
+        refs: mirror.refs.split(' ').map(str::to_owned).collect(),
+        interval_ms: mirror.interval_ms,
+        due_at: mirror.due_at,
+        pulled_at: mirror.pulled_at,
+        lag_ms: mirror.now.since(mirror.pulled_at.unwrap_or(mirror.created_at)).into(),
+        error: mirror.error,
+        lfs_warning: mirror.lfs_warning,
+    }
+}
+
+async fn find(admin: &Admin, name: &str) -> Result<Mirror, AdminError> {
+    let repository = find_active_repository(admin, name).await?;
+    mirrors::by_id(&admin.db, repository.id).await?.ok_or_else(|| {
+        AdminError::not_found(format!("{} is not a mirror", repository.name))
+            .hint("list mirrors with `trued mirror list`")
+    })
+}
+
+/// Makes a repository a mirror. A dry run also accepts a repository that does not exist yet.
+pub async fn add(
+    admin: &Admin,
+    operator: Operator,
+    request: AddMirrorRequest,
+) -> Result<AddMirrorResponse, AdminError> {
+    let name = &request.name;
+    let url = parse_url(&request.url)?;
+    check_repository_name(name)?;
+    let refs = join_patterns(&request.refs, DEFAULT_REF_PATTERNS)?;
+    let interval = check_interval(request.interval_ms.unwrap_or(DEFAULT_INTERVAL.into()))?;
+    let credentials = encode_credentials(&url, &request.credentials)?;
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let Some(repository) = repositories::by_name(&admin.db, name).await? else {
+        let preview = async {
+            let message = format!("{name} would be created as a mirror of {url}");
+            Ok(AddMirrorResponse { message, changed: false, has_refs: None })
+        };
+        let fail = async { Err(AdminError::not_found(format!("repository {name:?} not found"))) };
+        return change.preview_or_apply(preview, fail).await;
+    };
+    if let Some(existing) = mirrors::by_id(&admin.db, repository.id).await? {
+        return Err(AdminError::refused(format!("{name} is already a mirror of {}", existing.url))
+            .hint("use `trued mirror set`; to change the URL, first run `trued mirror remove`"));
+    }
+    let has_refs = Some(!admin.storage.is_empty(repository.id).await?);
+    let preview = async {
+        let message = format!("{name} would become a mirror of {url}");
+        Ok(AddMirrorResponse { message, changed: false, has_refs })
+    };
+    let write = async {
+        if has_refs == Some(true) && !request.overwrite {
+            return Err(AdminError::unsafe_now(format!(
+                "{name} has refs that a pull would overwrite"
+            )));
+        }
+        let detail =
+            json!({ "url": url.as_str(), "refs": refs, "interval_ms": Millis::from(interval) });
+        let db = change.audited("mirror.add", name, detail);
+        let credentials = Some(credentials.as_str());
+        let settings = MirrorSettings { url: url.as_str(), refs: &refs, interval, credentials };
+        mirrors::set(&db, repository.id, settings).await?;
+        admin.trigger.raise(GoalEvent::PullRequested);
+        let message = format!("{name} is now a mirror of {url}; a pull is due");
+        Ok(AddMirrorResponse { message, changed: true, has_refs })
+    };
+    change.preview_or_apply(preview, write).await
+}
+
+/// Changes a mirror's settings. The URL is fixed, so that the stored credentials cannot be directed
+/// to another server.
+pub async fn set(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: SetMirrorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let mirror = find(admin, &name).await?;
+    let name = &mirror.name;
+    let url = parse_url(&mirror.url)?;
+    let refs = join_patterns(&request.refs, &mirror.refs)?;
+    let interval = check_interval(request.interval_ms.unwrap_or(mirror.interval_ms))?;
+    let credentials = request.credentials.map(|new| encode_credentials(&url, &new)).transpose()?;
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("mirror {name} would be changed");
+    let write = async {
+        let detail = json!({
+            "refs": refs,
+            "interval_ms": Millis::from(interval),
+            "new_credentials": credentials.is_some(),
+        });
+        let db = change.audited("mirror.set", name, detail);
+        let credentials = credentials.as_deref();
+        let settings = MirrorSettings { url: &mirror.url, refs: &refs, interval, credentials };
+        mirrors::set(&db, mirror.repository_id, settings).await?;
+        admin.trigger.raise(GoalEvent::PullRequested);
+        Ok(changed(format!("changed mirror {name}; a pull is due")))
+    };
+    change.apply(preview, write).await
+}
+
+/// Makes a pull due now. Not audited, because a forge may call it for every push.
+pub async fn sync(admin: &Admin, name: String) -> Result<ChangeResponse, AdminError> {
+    let mirror = find(admin, &name).await?;
+    mirrors::request_pull(&admin.db, mirror.repository_id).await?;
+    admin.trigger.raise(GoalEvent::PullRequested);
+    Ok(changed(format!("a pull of {} is due", mirror.name)))
+}
+
+/// Stops mirroring and deletes the credentials. The repository stays and accepts pushes.
+pub async fn remove(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RemoveMirrorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let Mirror { repository_id, name, url, .. } = find(admin, &name).await?;
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("{name} would stop mirroring {url} and accept pushes");
+    let write = async {
+        let detail = json!({ "url": url });
+        let db = change.audited("mirror.remove", &name, detail);
+        mirrors::remove(&db, repository_id).await?;
+        let message = format!("{name} no longer mirrors {url} and accepts pushes");
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+fn parse_url(text: &str) -> Result<UpstreamUrl, AdminError> {
+    text.parse::<UpstreamUrl>().map_err(|error| AdminError::bad_request(error.to_string()))
+}
+
+fn check_interval(requested: Millis) -> Result<Duration, AdminError> {
+    duration_within(requested, MIN_INTERVAL..=MAX_INTERVAL).ok_or_else(|| {
+        AdminError::bad_request("the interval must be between one second and 30 days")
+    })
+}
+
+/// Validates ref patterns and joins them with spaces. Returns `fallback` if there are none.
+fn join_patterns(patterns: &[String], fallback: &str) -> Result<String, AdminError> {
+    let joined = if patterns.is_empty() { fallback.to_owned() } else { patterns.join(" ") };
+    if joined.len() > MAX_PATTERN_BYTES {
+        let message = format!("the ref patterns exceed {MAX_PATTERN_BYTES} bytes");
+        return Err(AdminError::bad_request(message));
+    }
+    match patterns.iter().find(|pattern| !is_valid_pattern(pattern)) {
+        Some(pattern) => Err(AdminError::bad_request(format!("invalid ref pattern {pattern:?}"))
+            .hint("use a full ref name with at most one *, such as refs/heads/*")),
+        None => Ok(joined),
+    }
+}
+
+/// Checks that the credentials fit the transport, and serializes them.
+fn encode_credentials(url: &UpstreamUrl, new: &MirrorCredentials) -> Result<String, AdminError> {
+    let has_all_ssh = new.ssh_private_key.is_some() && new.known_hosts.is_some();
+    let has_any_ssh = new.ssh_private_key.is_some() || new.known_hosts.is_some();
+    let has_http = new.token.is_some() || new.username.is_some();
+    if url.is_ssh() && (!has_all_ssh || has_http) {
+        let message = "an SSH upstream requires a private key and known hosts, and takes no token";
+        return Err(AdminError::bad_request(message));
+    }
+    if !url.is_ssh() && (has_any_ssh || (has_http && new.token.is_none())) {
+        let message = "an HTTP upstream takes only a token, optionally with a user name";
+        return Err(AdminError::bad_request(message));
+    }
+    serde_json::to_string(new).map_err(|_| AdminError::failed("cannot encode the credentials"))
+}

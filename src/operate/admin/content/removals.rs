@@ -1,0 +1,149 @@
+//! Operations that remove, undelete and rename repositories.
+
+use crate::change::{Change, changed, unchanged};
+use crate::error::{AdminError, check_role};
+use crate::lookup::{find_repository, removed_repository};
+use crate::state::Admin;
+use crate::validate::check_repository_name;
+use serde_json::json;
+use trued_api_types::{
+    ChangeResponse, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest,
+};
+use trued_db::{repositories, route_leases};
+use trued_model::fleet::Repository;
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
+use trued_model::operator::{Operator, OperatorRole};
+
+/// Removes a repository. It can be undeleted until it is purged.
+pub async fn remove(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RemoveRepositoryRequest,
+) -> Result<ChangeResponse, AdminError> {
+    if request.reason.trim().is_empty() {
+        return Err(AdminError::bad_request("a reason is required to remove a repository"));
+    }
+    let repository = find_repository(admin, &name).await?;
+    if repository.removed_at.is_some() {
+        return Err(AdminError::refused(format!(
+            "repository {} is already removed",
+            repository.id
+        )));
+    }
+    let replica_count = repositories::replicas_of(&admin.db, &[repository.id]).await?.len();
+    let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
+    let preview = format!(
+        "repository {} ({}) would be removed: its {} would stop serving and be deleted after \
+         the retention period",
+        repository.name,
+        repository.id,
+        format_count(replica_count, "replica")
+    );
+    let write = async {
+        let detail = json!({ "id": repository.id, "replicas": replica_count });
+        let db = change.audited("repo.remove", &repository.name, detail);
+        repositories::remove(&db, repository.id).await?;
+        admin.storage.deliver_removal_markers(repository.id).await;
+        route_leases::wait_for_outdated(&admin.db, repository.id).await;
+        let message = format!(
+            "repository {} ({}) is removed and its name is free; `trued repo undelete {}` restores \
+             it until its {} {} deleted",
+            repository.name,
+            repository.id,
+            repository.id,
+            format_count(replica_count, "replica"),
+            if replica_count == 1 { "is" } else { "are" }
+        );
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// Restores a removed repository.
+pub async fn undelete(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: UndeleteRepositoryRequest,
+) -> Result<ChangeResponse, AdminError> {
+    // Like a rename, a new name changes who can read the repository.
+    if request.name.is_some() {
+        check_role(&operator, OperatorRole::Admin)?;
+    }
+    let repository = find_removed(admin, &name).await?;
+    let new = request.name.as_deref().unwrap_or(&repository.name);
+    check_repository_name(new)?;
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("repository {} would be restored as {new}", repository.id);
+    let write = async {
+        let taken = repositories::by_name(&admin.db, new).await?.is_some();
+        let detail = json!({ "id": repository.id, "was": repository.name });
+        let db = change.audited("repo.undelete", new, detail);
+        repositories::undelete(&db, repository.id, new).await.map_err(|error| {
+            let problem = AdminError::from(error);
+            if taken {
+                problem.hint("use --name to restore it under another name")
+            } else {
+                problem
+            }
+        })?;
+        admin.storage.deliver_removal_markers(repository.id).await;
+        route_leases::wait_for_outdated(&admin.db, repository.id).await;
+        let message = format!(
+            "repository {} is restored as {new}; its replicas will be verified",
+            repository.id
+        );
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// Finds a removed repository by ID or by an unambiguous former name.
+async fn find_removed(admin: &Admin, name: &str) -> Result<Repository, AdminError> {
+    let mut found = repositories::removed_by_name(&admin.db, name).await?;
+    if found.len() > 1 {
+        let ids: Vec<_> = found.iter().map(|repository| repository.id.to_string()).collect();
+        let message = format!("{} removed repositories were named {name:?}", found.len());
+        return Err(
+            AdminError::refused(message).hint(format!("specify one by ID: {}", ids.join(", ")))
+        );
+    }
+    if let Some(repository) = found.pop() {
+        return Ok(repository);
+    }
+    if let Some(id) = name.parse().ok().map(RepositoryId)
+        && let Some(repository) = removed_repository(admin, id).await?
+    {
+        return Ok(repository);
+    }
+    Err(AdminError::not_found(format!(
+        "no removed repository {name:?} found; it may have been purged"
+    ))
+    .hint("`trued repo list --removed` lists the repositories that can be restored"))
+}
+
+pub async fn rename(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: RenameRepositoryRequest,
+) -> Result<ChangeResponse, AdminError> {
+    check_repository_name(&request.name)?;
+    let repository = find_repository(admin, &name).await?;
+    if repository.name == request.name {
+        let message = format!("repository {} already has that name", repository.id);
+        return Ok(unchanged(message));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("{} would be renamed to {}", repository.name, request.name);
+    let write = async {
+        let detail = json!({ "id": repository.id, "was": repository.name, "is": request.name });
+        let db = change.audited("repo.rename", &request.name, detail);
+        repositories::rename(&db, repository.id, &request.name).await?;
+        route_leases::wait_for_outdated(&admin.db, repository.id).await;
+        Ok(changed(format!("{} renamed to {}", repository.name, request.name)))
+    };
+    change.apply(preview, write).await
+}

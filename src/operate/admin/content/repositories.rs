@@ -1,0 +1,381 @@
+//! Operations that list, show and scrub repositories and set their replication factor.
+
+use crate::change::{Change, changed, unchanged};
+use crate::error::AdminError;
+use crate::lookup::{fileservers_by_id, find_repository, removed_repository};
+use crate::pagination::truncate_page;
+use crate::reconciliation::loaded_goals::goals_with_step;
+use crate::state::Admin;
+use crate::validate::check_replication_factor;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::json;
+use std::collections::BTreeMap;
+use trued_api_types::{
+    ChangeResponse, DEFAULT_PAGE_SIZE, DefaultReplicationFactor, ExclusionReason,
+    LaggingReplicaList, MAX_PAGE_SIZE, PageQuery, QuarantinedReplicaDetails, ReplicaDetails,
+    RepositoryDetails, RepositoryList, RepositoryQuery, RepositorySummary, ScrubRequest,
+    SetReplicationFactorRequest,
+};
+use trued_db::labels::{self, LabelOwner};
+use trued_db::pushes::{self, PushBlockers};
+use trued_db::report::availability;
+use trued_db::{fileservers, fleet_settings, quarantine, repositories, scrubs};
+use trued_model::fleet::{
+    Availability, Fileserver, Health, Intent, Replica, ReplicaState, Repository, quorum,
+};
+use trued_model::goal::GoalEvent;
+use trued_model::humanize::format_count;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::operator::Operator;
+use trued_model::step::Step;
+
+/// Number of candidates that one page of under-replicated repositories examines.
+const CANDIDATES_PER_PAGE: u16 = 1_000;
+
+/// Characters that are percent-encoded in clone URLs.
+const URL_ESCAPE_SET: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'+');
+
+/// Lists repositories. Removed and under-replicated repositories are paginated by ID, others by
+/// name.
+pub async fn list(admin: &Admin, query: RepositoryQuery) -> Result<RepositoryList, AdminError> {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let after_id = RepositoryId(query.after.parse().unwrap_or(0));
+    let size = usize::try_from(limit).unwrap_or(usize::MAX);
+    let (page, next) = if query.removed {
+        let page = repositories::removed_page(&admin.db, after_id, limit).await?;
+        let next = page.get(size - 1).map(|last| last.id.to_string());
+        (page, next)
+    } else if query.under_replicated {
+        let (mut ids, window_end) =
+            availability::impaired_after(&admin.db, after_id, CANDIDATES_PER_PAGE).await?;
+        ids.truncate(size);
+        let mut page = repositories::by_ids(&admin.db, &ids).await?;
+        page.sort_by_key(|repository| repository.id);
+        (page, ids.get(size - 1).copied().or(window_end).map(|id| id.to_string()))
+    } else {
+        let page = repositories::page(&admin.db, &query.after, limit).await?;
+        let next = page.get(size - 1).map(|last| last.name.clone());
+        (page, next)
+    };
+    let ids: Vec<_> = page.iter().map(|repository| repository.id).collect();
+    let replicas = repositories::replicas_of(&admin.db, &ids).await?;
+    let fleet = fileservers_by_id(admin).await?;
+    let availabilities = availability::of(&admin.db, &ids).await?;
+    let repositories = page.into_iter().map(|repository| {
+        let id = repository.id;
+        let own = replicas.iter().filter(|replica| replica.repository_id == id);
+        repository_summary(repository, availabilities.get(&id).copied(), own, &fleet)
+    });
+    Ok(RepositoryList { repositories: repositories.collect(), next })
+}
+
+/// Lists the replicas that are out of sync, whether or not they have a finding.
+pub async fn lagging(admin: &Admin, query: PageQuery) -> Result<LaggingReplicaList, AdminError> {
+    let limit = query.limit();
+    let cursor = if query.after.is_empty() { "0:0" } else { &query.after };
+    let after = cursor
+        .split_once(':')
+        .and_then(|(repository, fileserver)| repository.parse().ok().zip(fileserver.parse().ok()))
+        .ok_or_else(|| AdminError::bad_request("after must be the `next` value of a page"))?;
+    let rows = trued_db::report::lag::page(&admin.db, after, limit + 1).await?;
+    let (replicas, more) = truncate_page(rows, limit);
+    let last = replicas.last().filter(|_| more);
+    let next = last.map(|row| format!("{}:{}", row.repository_id, row.fileserver_id));
+    Ok(LaggingReplicaList { replicas, next })
+}
+
+/// Returns why no replica on this fileserver counts as healthy, regardless of its last known state.
+pub(crate) fn exclusion_reason(server: &Fileserver) -> Option<ExclusionReason> {
+    if server.health == Health::Offline {
+        Some(ExclusionReason::Offline)
+    } else if server.empty_since.is_some() {
+        Some(ExclusionReason::RootChanged)
+    } else if server.counts_for_replication {
+        None
+    } else {
+        Some(ExclusionReason::NotCounted)
+    }
+}
+
+fn repository_summary<'a>(
+    repository: Repository,
+    availability: Option<Availability>,
+    replicas: impl Iterator<Item = &'a Replica>,
+    fleet: &BTreeMap<FileserverId, Fileserver>,
+) -> RepositorySummary {
+    let mut countable = 0;
+    let mut healthy = 0;
+    for replica in replicas.filter(|replica| replica.state == ReplicaState::Live) {
+        let Some(server) = fleet.get(&replica.fileserver_id) else { continue };
+        countable += u32::from(server.counts_for_replication);
+        healthy += u32::from(replica.in_sync && exclusion_reason(server).is_none());
+    }
+    RepositorySummary {
+        id: repository.id,
+        name: repository.name,
+        object_format: repository.object_format,
+        replication_factor: repository.replication_factor,
+        countable,
+        healthy,
+        voter_count: repository.voter_count,
+        version: repository.version,
+        bytes: repository.bytes,
+        availability,
+        under_replicated: availability.is_some_and(|found| found != Availability::Healthy),
+        removed_at: repository.removed_at,
+    }
+}
+
+/// Returns one repository with its replicas.
+pub async fn show(admin: &Admin, name: String) -> Result<RepositoryDetails, AdminError> {
+    let repository = find_repository(admin, &name).await?;
+    details(admin, repository).await
+}
+
+/// Returns a repository with its replicas.
+pub async fn details(
+    admin: &Admin,
+    mut repository: Repository,
+) -> Result<RepositoryDetails, AdminError> {
+    if repository.removed_at.is_some()
+        && let Some(removed) = removed_repository(admin, repository.id).await?
+    {
+        repository = removed;
+    }
+    let fleet = fileservers_by_id(admin).await?;
+    let scrub_times = scrubs::last_scrub_times(&admin.db, repository.id).await?;
+    let mut replicas: Vec<_> = repositories::replicas_of(&admin.db, &[repository.id])
+        .await?
+        .into_iter()
+        .filter_map(|replica| {
+            let server = fleet.get(&replica.fileserver_id)?;
+            let scrubbed_at = scrub_times.get(&server.id).copied();
+            Some(ReplicaDetails {
+                fileserver: server.name.clone(),
+                rack: server.rack.clone(),
+                excluded_reason: exclusion_reason(server),
+                path: admin.storage.replica_path(server, repository.id),
+                state: replica.state,
+                in_sync: replica.in_sync,
+                checksum: replica.checksum.map(|checksum| checksum.display_hash()),
+                verified_at: replica.verified_at,
+                scrubbed_at: scrubbed_at.filter(|at| *at != scrubs::REQUESTED),
+                scrub_pending: scrubbed_at == Some(scrubs::REQUESTED),
+                corruption: replica.corruption,
+            })
+        })
+        .collect();
+    replicas.sort_by(|left, right| left.fileserver.cmp(&right.fileserver));
+    let mut labels = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
+    Ok(RepositoryDetails {
+        id: repository.id,
+        availability: availability::of(&admin.db, &[repository.id]).await?.remove(&repository.id),
+        clone_url: clone_url(&admin.clone_base, &repository),
+        ssh_url: clone_url(&admin.ssh_base, &repository),
+        labels: labels.remove(&repository.id.0).unwrap_or_default(),
+        name: repository.name,
+        replication_factor: repository.replication_factor,
+        voter_count: repository.voter_count,
+        version: repository.version,
+        checksum: repository.checksum.map(|checksum| checksum.display_hash()),
+        removed_at: repository.removed_at,
+        mirror: trued_db::mirrors::by_id(&admin.db, repository.id)
+            .await?
+            .map(crate::content::mirrors::details),
+        push_wait_reason: push_block_reason(&pushes::blockers(&admin.db, repository.id).await?),
+        backup: crate::content::backups::status(admin, repository.id).await?,
+        replicas,
+        quarantined: quarantined(admin, repository.id).await?,
+    })
+}
+
+/// Describes what blocks pushes, other than an ordinary push in progress.
+fn push_block_reason(blockers: &PushBlockers) -> Option<String> {
+    if let Some(lock) = &blockers.lock {
+        let cause = if lock.reason.is_empty() { "repair in progress" } else { &lock.reason };
+        return Some(format!(
+            "the write lock is held for {} s more unless renewed: {cause}",
+            lock.remaining.as_secs() + 1
+        ));
+    }
+    let open_push = blockers.open_push.as_ref()?;
+    match &open_push.undecided {
+        Some(cause) => Some(format!("push {} needs manual intervention: {cause}", open_push.id)),
+        None if open_push.left_ms.0 < 0 => Some(format!(
+            "the router lease of push {} expired {} s ago; the push will be recovered",
+            open_push.id,
+            -open_push.left_ms.0 / 1000
+        )),
+        None => None,
+    }
+}
+
+/// Builds the clone URL from the routers' base URL and the percent-encoded name.
+fn clone_url(base: &str, repository: &Repository) -> Option<String> {
+    if base.is_empty() || repository.removed_at.is_some() {
+        return None;
+    }
+    let name = utf8_percent_encode(repository.name.trim_end_matches(".git"), URL_ESCAPE_SET);
+    Some(format!("{base}/{name}.git"))
+}
+
+/// Sets a repository's replication factor.
+pub async fn set_replication_factor(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: SetReplicationFactorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    check_replication_factor(request.replication_factor)?;
+    let repository = find_repository(admin, &name).await?;
+    if repository.replication_factor == request.replication_factor {
+        let message = format!(
+            "{} of {} {} already configured",
+            format_count(repository.replication_factor, "replica"),
+            repository.name,
+            is_or_are(repository.replication_factor)
+        );
+        return Ok(unchanged(message));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!(
+        "{}: {} would be configured instead of {}",
+        repository.name,
+        format_count(request.replication_factor, "replica"),
+        repository.replication_factor
+    );
+    let write = async {
+        let detail =
+            json!({ "was": repository.replication_factor, "is": request.replication_factor });
+        let db = change.audited("repo.set-replicas", &repository.name, detail);
+        let after =
+            repositories::set_replication_factor(&db, repository.id, request.replication_factor)
+                .await?;
+        let tolerated_failures = after.voter_count.saturating_sub(quorum(after.voter_count));
+        let message = format!(
+            "{}: {} {} configured instead of {}; with {}, pushes succeed while {} of them {} down",
+            repository.name,
+            format_count(after.replication_factor, "replica"),
+            is_or_are(after.replication_factor),
+            repository.replication_factor,
+            format_count(after.voter_count, "voter"),
+            if tolerated_failures == 0 {
+                "none".to_owned()
+            } else {
+                tolerated_failures.to_string()
+            },
+            if tolerated_failures <= 1 { "is" } else { "are" },
+        );
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// Returns the replication factor of new repositories that do not request one.
+pub async fn default_replication_factor(
+    admin: &Admin,
+) -> Result<DefaultReplicationFactor, AdminError> {
+    let replication_factor = fleet_settings::default_replication_factor(&admin.db).await?;
+    Ok(DefaultReplicationFactor { replication_factor })
+}
+
+/// Sets the default replication factor. A value that the fleet cannot satisfy yet is accepted with
+/// a warning, because fileservers may be added later.
+pub async fn set_default_replication_factor(
+    admin: &Admin,
+    operator: Operator,
+    request: SetReplicationFactorRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let new_value = request.replication_factor;
+    check_replication_factor(new_value)?;
+    let old_value = fleet_settings::default_replication_factor(&admin.db).await?;
+    let warning = shortfall_warning(&fileservers::all(&admin.db).await?, new_value);
+    let describe = |state: &str| format!("the default replication factor {state}{warning}");
+    if old_value == new_value {
+        return Ok(unchanged(describe(&format!("is {new_value} already"))));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = describe(&format!("would be {new_value} instead of {old_value}"));
+    let write = async {
+        let detail = json!({ "was": old_value, "is": new_value });
+        let db = change.audited("repo.default-replicas", "fleet", detail);
+        fleet_settings::set_default_replication_factor(&db, new_value).await?;
+        let state =
+            format!("is now {new_value} instead of {old_value}; existing repositories keep theirs");
+        Ok(changed(describe(&state)))
+    };
+    change.apply(preview, write).await
+}
+
+/// Returns a warning to append to a message, or an empty string if there are enough fileservers.
+/// Ignores health and free space, which are temporary.
+fn shortfall_warning(fleet: &[Fileserver], replication_factor: u32) -> String {
+    let eligible =
+        fleet.iter().filter(|server| server.intent == Intent::Serve && server.weight > 0);
+    let eligible = u32::try_from(eligible.count()).unwrap_or(u32::MAX);
+    let consequence = if eligible < quorum(replication_factor) {
+        "creating a repository will fail"
+    } else if eligible < replication_factor {
+        "new repositories will be under-replicated"
+    } else {
+        return String::new();
+    };
+    format!(
+        "; warning: {} can take new replicas, so {consequence}",
+        format_count(eligible, "fileserver")
+    )
+}
+
+/// Schedules a scrub of every replica and returns without waiting.
+pub async fn scrub(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: ScrubRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let Repository { id, name, removed_at, .. } = find_repository(admin, &name).await?;
+    if removed_at.is_some() {
+        return Err(AdminError::refused(format!("cannot scrub repository {id}: it was removed")));
+    }
+    let goals = goals_with_step(admin, Step::Scrub);
+    if goals.is_empty() {
+        return Err(AdminError::refused(format!("cannot scrub {name}: no goal runs scrubs"))
+            .hint("install a goal whose repair has the step `scrub`"));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("all replicas of {name} would be scrubbed");
+    let write = async {
+        let db = change.audited("repo.scrub", &name, json!({ "id": id }));
+        let replicas = format_count(scrubs::request(&db, id, &goals).await?, "replica");
+        admin.trigger.raise(GoalEvent::ScrubRequested);
+        let message = format!(
+            "scrub requested for {replicas} of {name}; `trued why {name}` shows the results"
+        );
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+const fn is_or_are(count: u32) -> &'static str {
+    if count == 1 { "is" } else { "are" }
+}
+
+/// Returns the quarantined replicas of a repository, newest first.
+async fn quarantined(
+    admin: &Admin,
+    id: RepositoryId,
+) -> Result<Vec<QuarantinedReplicaDetails>, AdminError> {
+    let fleet = fileservers_by_id(admin).await?;
+    let rows = quarantine::for_repositories(&admin.db, &[id]).await?;
+    let replicas = rows.into_iter().map(|row| QuarantinedReplicaDetails {
+        fileserver: fleet
+            .get(&row.fileserver_id)
+            .map_or_else(|| row.fileserver_id.to_string(), |server| server.name.clone()),
+        path: row.path,
+        since: row.since,
+        reason: row.reason,
+        bytes: row.bytes,
+    });
+    Ok(replicas.collect())
+}

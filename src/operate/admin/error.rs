@@ -1,0 +1,140 @@
+//! Errors of admin operations.
+
+use trued_db::DatabaseError;
+use trued_db::error::format_chain;
+use trued_goals::diagnostic::nearest;
+use trued_model::operator::{Operator, OperatorRole};
+use trued_model::push::RefUpdateError;
+
+/// The category of an [`AdminError`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The request is invalid.
+    BadRequest,
+    /// The operator's role does not permit the request.
+    Forbidden,
+    /// The resource does not exist.
+    NotFound,
+    /// The request conflicts with the current state.
+    Refused,
+    /// The request would put data at risk.
+    Unsafe,
+    /// An internal error occurred.
+    Failed,
+    /// The service is temporarily unavailable.
+    Unavailable,
+}
+
+/// Error returned when an admin operation is rejected or fails.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct AdminError {
+    pub kind: ErrorKind,
+    pub message: String,
+    /// Suggested next step.
+    pub hint: Option<String>,
+    /// Whether the database connection was lost during the operation.
+    pub connection_lost: bool,
+}
+
+impl AdminError {
+    fn new(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self { kind, message: message.into(), hint: None, connection_lost: false }
+    }
+
+    pub fn bad_request(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::BadRequest, message)
+    }
+
+    pub fn forbidden(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Forbidden, message)
+    }
+
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::NotFound, message)
+    }
+
+    pub fn refused(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Refused, message)
+    }
+
+    pub fn unsafe_now(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Unsafe, message)
+    }
+
+    pub fn failed(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Failed, message)
+    }
+
+    pub fn unavailable(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::Unavailable, message)
+    }
+
+    /// Adds a suggested next step.
+    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = Some(hint.into());
+        self
+    }
+}
+
+impl From<RefUpdateError> for AdminError {
+    fn from(error: RefUpdateError) -> Self {
+        Self::refused(error.to_string())
+    }
+}
+
+impl From<DatabaseError> for AdminError {
+    fn from(error: DatabaseError) -> Self {
+        match &error {
+            DatabaseError::Rejected(message) => Self::refused(message.clone()),
+            DatabaseError::Sql { .. } if error.is_disk_full() => Self::failed(format_chain(&error))
+                .hint("nothing was changed: free up space on the database disk, then try again"),
+            DatabaseError::Sql { .. } => {
+                let text = format_chain(&error);
+                tracing::warn!("{text}");
+                let problem =
+                    Self { connection_lost: error.is_connection_lost(), ..Self::unavailable(text) };
+                problem.hint(
+                    "check that the database is reachable; `trued migrate --check --database-url \
+                     URL` shows the schema state (for `trued up`, the URL is sqlite:DIR/trued.db \
+                     in its data directory DIR)",
+                )
+            }
+            _ => Self::failed(error.to_string()),
+        }
+    }
+}
+
+/// Rejects an operator whose role is below `required`.
+pub fn check_role(operator: &Operator, required: OperatorRole) -> Result<(), AdminError> {
+    if operator.has_role(required) {
+        return Ok(());
+    }
+    Err(AdminError::forbidden(format!(
+        "{} has the role {}; this request requires {required}",
+        operator.name, operator.role
+    ))
+    .hint("create a token with that role: `trued token create`"))
+}
+
+/// Returns `did you mean x?` if a known name is similar to the unknown one.
+pub fn did_you_mean<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> Option<String> {
+    nearest(unknown, known).map(|name| format!("did you mean {name}?"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn database_error_hint_includes_url_flag() {
+        let db_error =
+            DatabaseError::Sql { context: "reading goals", source: sqlx::Error::PoolTimedOut };
+        let problem = AdminError::from(db_error);
+        assert_eq!(problem.kind, ErrorKind::Unavailable);
+        let hint = problem.hint.unwrap();
+        // Without the flag, `trued migrate` uses only the configured database.
+        assert!(hint.contains("`trued migrate --check --database-url URL`"), "{hint}");
+        assert!(hint.contains("sqlite:DIR/trued.db"), "{hint}");
+    }
+}

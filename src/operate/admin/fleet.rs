@@ -1,0 +1,7 @@
+//! Fileservers: their registration, labels, evacuation and planned downtime.
+
+pub mod drain_history;
+pub mod drains;
+pub mod fileservers;
+pub mod labels;
+pub mod maintenance_leases;

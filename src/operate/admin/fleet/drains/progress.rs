@@ -1,0 +1,188 @@
+//! Computes how far an evacuation has come and when it will end.
+
+use crate::monitoring::forecasts::Outlook;
+use std::time::Duration;
+use trued_db::drains::Drain;
+use trued_model::Timestamp;
+use trued_model::finding::STALLED_AFTER;
+use trued_model::fleet::Health;
+use trued_model::forecast::{BacklogSample, Forecast, forecast};
+
+/// A drain may move no replica for this long without losing its forecast.
+const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct Progress {
+    pub(crate) percent: i64,
+    /// `None` if no replica has moved yet or all have, or if the drain is stalled or blocked.
+    pub(crate) forecast: Option<Forecast>,
+}
+
+pub(crate) fn progress(
+    drain: &Drain,
+    samples: &[BacklogSample],
+    outlooks: &[Outlook],
+    now: Timestamp,
+) -> Progress {
+    let total = drain.replicas.max(drain.left).max(1);
+    let percent = (total - drain.left) * 100 / total;
+    Progress { percent, forecast: forecast_end(drain, samples, outlooks, now) }
+}
+
+fn forecast_end(
+    drain: &Drain,
+    samples: &[BacklogSample],
+    outlooks: &[Outlook],
+    now: Timestamp,
+) -> Option<Forecast> {
+    // Replicas move in batches, so a long drain has longer pauses.
+    let max_idle = (drain.moved_at.since(drain.since) / 4).clamp(MIN_IDLE_TIME, STALLED_AFTER);
+    let is_reachable = drain.lost_at.is_some() || drain.health == Health::Online;
+    if !is_reachable || now.since(drain.moved_at) > max_idle {
+        return None;
+    }
+    let mut estimate = forecast(samples, now, Duration::ZERO)?;
+    for outlook in outlooks.iter().filter(|outlook| outlook.serves_drains) {
+        if outlook.forecast.blocked.is_some() {
+            return None;
+        }
+        if let Some(limit) = outlook.start_limit {
+            estimate = estimate.limited(drain.left, limit);
+        }
+    }
+    Some(estimate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fleet::drain_history::{DrainHistory, SAMPLE_INTERVAL};
+    use trued_model::id::FileserverId;
+    use trued_model::rng::Rng;
+
+    fn drain() -> Drain {
+        Drain {
+            id: FileserverId(1),
+            name: "fs-1".into(),
+            health: Health::Online,
+            since: Timestamp::from_millis(1_000),
+            replicas: 200,
+            left: 0,
+            moved_at: Timestamp::from_millis(5_000),
+            lost_at: None,
+            processes: 0,
+            seen_at: Some(Timestamp::from_millis(6_000)),
+            working: false,
+        }
+    }
+
+    // A drain is not complete while something runs there.
+    #[test]
+    fn drain_is_done_only_after_idle_status() {
+        assert!(drain().is_done(0));
+        assert!(!Drain { processes: 1, ..drain() }.is_done(0));
+        assert!(
+            !Drain { seen_at: Some(Timestamp::from_millis(4_000)), ..drain() }.is_done(0),
+            "the status predates the last replica's removal"
+        );
+        assert!(
+            !Drain { health: Health::Offline, ..drain() }.is_done(0),
+            "running processes are unknown"
+        );
+        assert!(!drain().is_done(1) && !Drain { left: 1, ..drain() }.is_done(0));
+        let lost =
+            Drain { health: Health::Offline, lost_at: Some(Timestamp::from_millis(1)), ..drain() };
+        assert!(lost.is_done(0));
+    }
+
+    #[test]
+    fn progress_reports_percent_and_time_left() {
+        let progress = |drain: &Drain| {
+            let now = Timestamp::from_secs(61);
+            let drain = &Drain { moved_at: now, ..drain.clone() };
+            progress(drain, &DrainHistory::default().samples(drain, now), &[], now)
+        };
+        let halfway = progress(&Drain { left: 100, ..drain() });
+        assert_eq!(halfway.percent, 50);
+        assert_eq!(halfway.forecast.unwrap().seconds(), 60);
+        assert_eq!(
+            progress(&Drain { left: 200, ..drain() }),
+            Progress { percent: 0, forecast: None }
+        );
+        assert_eq!(progress(&drain()), Progress { percent: 100, forecast: None });
+    }
+
+    #[test]
+    fn stalled_blocked_or_limited_drain_has_no_optimistic_forecast() {
+        let moving = Drain { replicas: 30, left: 20, ..drain() };
+        let likely = |drain: &Drain, outlooks: &[Outlook], millis| {
+            let now = Timestamp::from_millis(millis);
+            let samples = DrainHistory::default().samples(drain, now);
+            progress(drain, &samples, outlooks, now).forecast.map(|estimate| estimate.remaining)
+        };
+        assert_eq!(likely(&moving, &[], 6_000), Some(Duration::from_secs(10)));
+        assert_eq!(likely(&moving, &[], 16_000), None, "nothing has moved for 11 s");
+        assert_eq!(likely(&Drain { health: Health::Offline, ..moving.clone() }, &[], 6_000), None);
+        let outlook = |blocked: Option<&str>| Outlook {
+            forecast: trued_api_types::GoalForecast {
+                blocked: blocked.map(str::to_owned),
+                ..trued_api_types::GoalForecast::default()
+            },
+            serves_drains: true,
+            is_observed: false,
+            throughput_limit: None,
+            start_limit: Some(2),
+        };
+        assert_eq!(likely(&moving, &[outlook(None)], 6_000), Some(Duration::from_mins(10)));
+        assert_eq!(likely(&moving, &[outlook(Some("no space"))], 6_000), None);
+    }
+
+    /// Simulates draining 600 replicas, up to four every ten seconds. Returns each step's forecast
+    /// and the end time.
+    fn simulate_drain(seed: u64) -> (Vec<(Timestamp, Forecast)>, Timestamp) {
+        let rng = Rng::new(seed);
+        let history = DrainHistory::default();
+        let mut now = Timestamp::EPOCH;
+        let mut left: i64 = 600;
+        let mut forecasts = Vec::new();
+        while left > 0 {
+            now += Duration::from_secs(10);
+            left = (left - (rng.next() % 5).cast_signed()).max(0);
+            let drain =
+                Drain { since: Timestamp::EPOCH, replicas: 600, left, moved_at: now, ..drain() };
+            let forecast = progress(&drain, &history.samples(&drain, now), &[], now).forecast;
+            forecasts.extend(forecast.map(|forecast| (now, forecast)));
+        }
+        (forecasts, now)
+    }
+
+    #[test]
+    fn restarted_drain_has_no_history() {
+        let history = DrainHistory::default();
+        let interval = |count: u32| Timestamp::EPOCH + SAMPLE_INTERVAL * count;
+        let samples =
+            |since, left, now| history.samples(&Drain { since, left, ..drain() }, now).len();
+        assert_eq!(samples(interval(0), 200, interval(1)), 2);
+        assert_eq!(samples(interval(0), 150, interval(2)), 3);
+        assert_eq!(samples(interval(0), 100, interval(3)), 4);
+        let just_after = interval(3) + Duration::from_millis(1);
+        assert_eq!(samples(interval(0), 100, just_after), 4, "no new sample within the interval");
+        assert_eq!(samples(interval(4), 200, interval(5)), 2);
+    }
+
+    #[test]
+    fn forecast_is_close_to_the_simulated_end() {
+        let mut errors = Vec::new();
+        for seed in 0..20 {
+            let (forecasts, end) = simulate_drain(seed);
+            errors.extend(forecasts.iter().map(|(now, forecast)| {
+                let remaining = end.since(*now);
+                let error = forecast.remaining.abs_diff(remaining);
+                error.as_millis() * 100 / remaining.max(SAMPLE_INTERVAL).as_millis()
+            }));
+        }
+        errors.sort_unstable();
+        let median = errors[errors.len() / 2];
+        assert!(median <= 20, "the median error is {median} %");
+    }
+}

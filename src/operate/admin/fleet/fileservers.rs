@@ -1,0 +1,277 @@
+//! Operations that list, show and add fileservers and set their intent, URL or weight.
+
+use crate::access::components;
+use crate::change::{Change, changed, unchanged};
+use crate::content::repositories::exclusion_reason;
+use crate::error::AdminError;
+use crate::fleet::drains;
+use crate::lookup::find_fileserver;
+use crate::pagination::truncate_page;
+use crate::state::Admin;
+use crate::validate::{check_key, check_name, normalize_url};
+use serde_json::json;
+use std::collections::BTreeMap;
+use trued_api_types::{
+    AddFileserverRequest, ChangeResponse, EvacuateRequest, FileserverDetails, FileserverList,
+    FileserverSummary, FleetMembership, MAX_WEIGHT, SetIntentRequest, SetUrlRequest,
+    SetWeightRequest, replica_health,
+};
+use trued_db::fileservers;
+use trued_db::labels::{self, LabelOwner};
+use trued_db::report::replicas::{self, StoredReplica};
+use trued_model::fleet::{Fileserver, Intent};
+use trued_model::goal::GoalEvent;
+use trued_model::grant::{Component, Role};
+use trued_model::id::RepositoryId;
+use trued_model::labels::Labels;
+use trued_model::operator::Operator;
+
+/// Lists the fileservers that are not retired.
+pub async fn list(admin: &Admin) -> Result<FileserverList, AdminError> {
+    let all = fileservers::active(&admin.db).await?;
+    Ok(FileserverList { fileservers: summaries(admin, &all).await? })
+}
+
+/// Returns the details of the fileservers that are not retired.
+pub async fn all(admin: &Admin) -> Result<Vec<FileserverDetails>, AdminError> {
+    let all = fileservers::active(&admin.db).await?;
+    load_details(admin, all).await
+}
+
+pub async fn show(admin: &Admin, name: String) -> Result<FileserverDetails, AdminError> {
+    let fileserver = find_fileserver(admin, &name).await?;
+    details(admin, fileserver).await
+}
+
+/// Returns the details of one fileserver.
+pub async fn details(
+    admin: &Admin,
+    fileserver: Fileserver,
+) -> Result<FileserverDetails, AdminError> {
+    let details = load_details(admin, vec![fileserver]).await?.pop();
+    details.ok_or_else(|| AdminError::failed("the fileserver was removed during the request"))
+}
+
+/// A replica with its [`replica_health`].
+#[derive(Debug)]
+pub struct ListedReplica {
+    pub row: StoredReplica,
+    pub health: &'static str,
+}
+
+/// A page of a fileserver's replicas.
+#[derive(Debug)]
+pub struct ReplicaPage {
+    /// In the order of their repositories' IDs.
+    pub replicas: Vec<ListedReplica>,
+    /// Value of `after` for the next page; `None` on the last page.
+    pub next: Option<RepositoryId>,
+}
+
+/// Lists up to `limit` replicas of a fileserver with a repository ID above `after`.
+pub async fn replica_page(
+    admin: &Admin,
+    fileserver: &Fileserver,
+    after: RepositoryId,
+    limit: i64,
+) -> Result<ReplicaPage, AdminError> {
+    let rows = replicas::page(&admin.db, fileserver.id, after, limit + 1).await?;
+    let (rows, more) = truncate_page(rows, limit);
+    let next = rows.last().filter(|_| more).map(|row| row.repository_id);
+    let with_health = |row: StoredReplica| {
+        let health = replica_health(row.state, row.in_sync, exclusion_reason(fileserver));
+        ListedReplica { row, health }
+    };
+    Ok(ReplicaPage { replicas: rows.into_iter().map(with_health).collect(), next })
+}
+
+async fn load_details(
+    admin: &Admin,
+    all: Vec<Fileserver>,
+) -> Result<Vec<FileserverDetails>, AdminError> {
+    let rows = summaries(admin, &all).await?;
+    let findings = admin.snapshot.findings_by_fileserver(&admin.db).await?;
+    let details = all.into_iter().zip(rows).map(|(fileserver, row)| {
+        let count = findings.get(&fileserver.id.0).copied().unwrap_or(0);
+        build_details(count, fileserver, row)
+    });
+    Ok(details.collect())
+}
+
+fn build_details(
+    findings: i64,
+    fileserver: Fileserver,
+    row: FileserverSummary,
+) -> FileserverDetails {
+    FileserverDetails {
+        row,
+        findings,
+        url: fileserver.url,
+        health_since: fileserver.health_since,
+        offline_ms: fileserver.offline_ms,
+        empty_since: fileserver.empty_since,
+        capacity: fileserver.capacity,
+        disk_state: fileserver.disk_state,
+        load: fileserver.load,
+        processes: fileserver.processes,
+        long_reads: fileserver.long_reads,
+        agent_version: fileserver.agent_version,
+        git_version: fileserver.git_version,
+        seen_at: fileserver.seen_at,
+    }
+}
+
+pub async fn add(
+    admin: &Admin,
+    operator: Operator,
+    request: AddFileserverRequest,
+) -> Result<FleetMembership, AdminError> {
+    check_name("a fileserver", &request.name)?;
+    check_name("a rack", &request.rack)?;
+    let url = normalize_url(&request.url)?;
+    let component = Component {
+        id: request.name.clone(),
+        name: request.name.clone(),
+        role: Role::Agent,
+        public_key: request.public_key,
+        next_public_key: None,
+    };
+    check_key(&component)?;
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let write = async {
+        let detail = json!({ "rack": request.rack, "url": url });
+        let db = change.audited("fileserver.add", &request.name, detail);
+        fileservers::enroll(&db, &request.name, &request.rack, url, &component).await?;
+        Ok(())
+    };
+    change.unless_dry_run(write).await?;
+    components::fleet_membership(admin, Some(admin.checksum_key.clone())).await
+}
+
+/// Changes the address of the fileserver's agent.
+pub async fn set_url(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: SetUrlRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let new_value = normalize_url(&request.url)?;
+    let fileserver = find_fileserver(admin, &name).await?;
+    let name = fileserver.name;
+    let old_value = fileserver.url;
+    if old_value == new_value {
+        let message = format!("the agent URL of {name} is {new_value} already");
+        return Ok(unchanged(message));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview =
+        format!("the agent URL of {name} would be set to {new_value} instead of {old_value}");
+    let write = async {
+        let detail = json!({ "was": old_value, "is": new_value });
+        let db = change.audited("fileserver.set", &name, detail);
+        fileservers::set_url(&db, fileserver.id, new_value).await?;
+        let message = format!("the agent URL of {name} is now {new_value} instead of {old_value}");
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// Sets a fileserver's placement weight. Existing replicas stay.
+pub async fn set_weight(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: SetWeightRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let new_value = request.weight;
+    if new_value > MAX_WEIGHT {
+        return Err(AdminError::bad_request(format!(
+            "the weight must be 0 to {MAX_WEIGHT} percent, not {new_value}"
+        )));
+    }
+    let Fileserver { id, name, weight: old_value, .. } = find_fileserver(admin, &name).await?;
+    if old_value == i64::from(new_value) {
+        let message = format!("the weight of {name} is {new_value} already");
+        return Ok(unchanged(message));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("the weight of {name} would be {new_value} instead of {old_value}");
+    let write = async {
+        let detail = json!({ "was": old_value, "is": new_value });
+        let db = change.audited("fileserver.weight", &name, detail);
+        fileservers::set_weight(&db, id, new_value).await?;
+        admin.trigger.raise(GoalEvent::FileserverChanged);
+        let message = format!("the weight of {name} is now {new_value} instead of {old_value}");
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// Sets a fileserver's intent.
+pub async fn set_intent(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: SetIntentRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let fileserver = find_fileserver(admin, &name).await?;
+    if request.intent == Intent::Evacuate {
+        let request = EvacuateRequest {
+            fileservers: vec![fileserver.name],
+            reason: request.reason,
+            dry_run: request.dry_run,
+        };
+        return drains::evacuate(admin, operator, request).await;
+    }
+    if request.intent == Intent::Retire {
+        drains::ensure_retirable(admin, &fileserver).await?;
+    }
+    let name = fileserver.name;
+    let old_value = fileserver.intent;
+    let new_value = request.intent;
+    if old_value == new_value {
+        let message = format!("fileserver {name} is set to {new_value} already");
+        return Ok(unchanged(message));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("fileserver {name} would change from {old_value} to {new_value}");
+    let write = async {
+        let detail = json!({ "was": old_value, "is": new_value });
+        let db = change.audited(&format!("fileserver.{new_value}"), &name, detail);
+        fileservers::set_intent(&db, fileserver.id, new_value).await?;
+        Ok(changed(format!("fileserver {name} changed from {old_value} to {new_value}")))
+    };
+    change.apply(preview, write).await
+}
+
+/// Returns fileserver summaries with replica counts and labels.
+pub(crate) async fn summaries(
+    admin: &Admin,
+    all: &[Fileserver],
+) -> Result<Vec<FileserverSummary>, AdminError> {
+    let counts: BTreeMap<_, _> =
+        fileservers::replica_counts(&admin.db).await?.into_iter().collect();
+    let ids = all.iter().map(|fileserver| fileserver.id.0).collect();
+    let mut labels = labels::of(&admin.db, LabelOwner::Fileserver, ids).await?;
+    let summaries = all.iter().map(|fileserver| {
+        let replicas = counts.get(&fileserver.id).copied().unwrap_or(0);
+        let labels = labels.remove(&fileserver.id.0).unwrap_or_default();
+        fileserver_summary(fileserver, replicas, labels)
+    });
+    Ok(summaries.collect())
+}
+
+fn fileserver_summary(fileserver: &Fileserver, replicas: i64, labels: Labels) -> FileserverSummary {
+    FileserverSummary {
+        name: fileserver.name.clone(),
+        rack: fileserver.rack.clone(),
+        intent: fileserver.intent,
+        health: fileserver.health,
+        counts_for_replication: fileserver.counts_for_replication,
+        replicas,
+        disk_used: fileserver.disk_used,
+        disk_free: fileserver.disk_free,
+        weight: fileserver.weight,
+        labels,
+    }
+}

@@ -1,0 +1,125 @@
+//! Operations that change the labels of fileservers and repositories.
+
+use crate::change::{Change, changed, unchanged};
+use crate::error::AdminError;
+use crate::lookup::{find_active_repository, find_fileserver_in};
+use crate::state::Admin;
+use crate::validate::MAX_REASON_BYTES;
+use std::collections::BTreeMap;
+use trued_api_types::{ChangeResponse, LabelRequest};
+use trued_db::fileservers;
+use trued_db::labels::{self, LabelOwner, LabelUpdate, Relabelled};
+use trued_model::goal::GoalEvent;
+use trued_model::humanize::{format_count, truncate};
+use trued_model::labels::LabelChange;
+use trued_model::operator::Operator;
+
+/// Maximum number of objects per request, which bounds its transaction.
+const MAX_OBJECTS: usize = 1_000;
+
+pub async fn change_fileservers(
+    admin: &Admin,
+    operator: Operator,
+    request: LabelRequest,
+) -> Result<ChangeResponse, AdminError> {
+    change(admin, operator, LabelOwner::Fileserver, request).await
+}
+
+pub async fn change_repositories(
+    admin: &Admin,
+    operator: Operator,
+    request: LabelRequest,
+) -> Result<ChangeResponse, AdminError> {
+    change(admin, operator, LabelOwner::Repository, request).await
+}
+
+/// Sets and removes labels on all named objects or on none.
+async fn change(
+    admin: &Admin,
+    operator: Operator,
+    owner: LabelOwner,
+    request: LabelRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let edit = LabelChange { set: request.set, remove: request.remove };
+    edit.check().map_err(|error| AdminError::bad_request(error.to_string()))?;
+    let objects = resolve(admin, owner, &request.names).await?;
+    let reason = request.reason.map(|reason| truncate(&reason, MAX_REASON_BYTES));
+    let update = LabelUpdate {
+        owner,
+        objects: &objects,
+        change: &edit,
+        actor: &operator.name,
+        reason: reason.as_deref(),
+    };
+    let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
+    let preview = async {
+        let relabelled = labels::preview(&admin.db, &update).await?;
+        Ok(unchanged(describe(&relabelled, "would have")))
+    };
+    let write = async {
+        let relabelled = labels::update(&admin.db, &update).await?;
+        let message = describe(&relabelled, "now has");
+        if relabelled.is_empty() {
+            return Ok(unchanged(message));
+        }
+        admin.trigger.raise(match owner {
+            LabelOwner::Fileserver => GoalEvent::FileserverChanged,
+            LabelOwner::Repository => GoalEvent::RepositoryChanged,
+        });
+        Ok(changed(message))
+    };
+    change.preview_or_apply(preview, write).await
+}
+
+/// Maps names or IDs to names by ID.
+async fn resolve(
+    admin: &Admin,
+    owner: LabelOwner,
+    names: &[String],
+) -> Result<BTreeMap<i64, String>, AdminError> {
+    if !(1..=MAX_OBJECTS).contains(&names.len()) {
+        return Err(AdminError::bad_request(format!(
+            "a request must have 1 to {MAX_OBJECTS} names, not {}",
+            names.len()
+        )));
+    }
+    let mut objects = BTreeMap::new();
+    match owner {
+        LabelOwner::Fileserver => {
+            let all = fileservers::all(&admin.db).await?;
+            for name in names {
+                let fileserver = find_fileserver_in(&all, name)?;
+                objects.insert(fileserver.id.0, fileserver.name.clone());
+            }
+        }
+        LabelOwner::Repository => {
+            for name in names {
+                let repository = find_active_repository(admin, name).await?;
+                objects.insert(repository.id.0, repository.name);
+            }
+        }
+    }
+    Ok(objects)
+}
+
+/// Describes the result for one object, or summarizes it for several.
+fn describe(relabelled: &[Relabelled], verb: &str) -> String {
+    let result = |object: &Relabelled| {
+        if object.after.is_empty() {
+            format!("{} {verb} no labels", object.name)
+        } else {
+            format!("{} {verb} labels {}", object.name, object.after)
+        }
+    };
+    match relabelled {
+        [] => "the labels are already as requested".to_owned(),
+        [only] => result(only),
+        [first, others @ ..] => {
+            format!(
+                "{}; the change applies to {}",
+                result(first),
+                format_count(others.len(), "other")
+            )
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Operations that check whether fileservers can be stopped safely. Approval takes a maintenance
+//! lease that later checks take into account.
+
+use crate::change::Change;
+use crate::error::AdminError;
+use crate::lookup::find_fileserver;
+use crate::state::Admin;
+use crate::validate::duration_within;
+use serde_json::json;
+use std::time::Duration;
+use trued_api_types::{
+    ChangeResponse, MaintenanceLeaseRequest, MaintenanceLeaseResponse, ReleaseLeaseRequest,
+};
+use trued_db::{fileservers, maintenance_leases};
+use trued_model::operator::Operator;
+
+const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
+const MAX_LEASE_DURATION: Duration = Duration::from_hours(24);
+
+/// Requests a maintenance lease. An unsafe stop is reported in the response, not as an error.
+pub async fn request(
+    admin: &Admin,
+    operator: Operator,
+    request: MaintenanceLeaseRequest,
+) -> Result<MaintenanceLeaseResponse, AdminError> {
+    let lease = duration_within(request.lease_ms, MIN_LEASE_DURATION..=MAX_LEASE_DURATION);
+    let Some(lease) = lease.filter(|_| !request.fileservers.is_empty()) else {
+        return Err(AdminError::bad_request(
+            "specify at least one fileserver and a duration between one second and one day",
+        ));
+    };
+    let mut ids = Vec::new();
+    let mut names = Vec::new();
+    for name in &request.fileservers {
+        let fileserver = find_fileserver(admin, name).await?;
+        ids.push(fileserver.id);
+        names.push(fileserver.name);
+    }
+    // A lease of zero only runs the check.
+    let lease = if request.dry_run { Duration::ZERO } else { lease };
+    let outcome = maintenance_leases::request(
+        &admin.db,
+        &ids,
+        lease,
+        &operator.name,
+        request.reason.as_deref(),
+    )
+    .await?;
+    let names = names.join(", ");
+    if let Some(until) = outcome.until {
+        let detail = json!({ "until": until, "repositories": outcome.repositories });
+        let change = Change::unconditional(&admin.db, &operator.name, request.reason.as_deref());
+        change.record("fileserver.ok-to-stop", &names, detail).await?;
+    }
+    let all = fileservers::all(&admin.db).await?;
+    let name_of = |id| {
+        all.iter().find(|fileserver| fileserver.id == id).map(|fileserver| fileserver.name.clone())
+    };
+    Ok(MaintenanceLeaseResponse {
+        ok: outcome.below_quorum == 0,
+        repositories: outcome.repositories,
+        below_quorum: outcome.below_quorum,
+        at_risk: outcome.at_quorum,
+        stopped_by_others: outcome.reserved.into_iter().filter_map(name_of).collect(),
+        until: outcome.until,
+    })
+}
+
+/// Releases maintenance leases.
+pub async fn release(
+    admin: &Admin,
+    operator: Operator,
+    request: ReleaseLeaseRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let mut ids = Vec::new();
+    for name in &request.fileservers {
+        ids.push(find_fileserver(admin, name).await?.id);
+    }
+    let released = maintenance_leases::release(&admin.db, &ids).await?;
+    let names = request.fileservers.join(", ");
+    if released > 0 {
+        let change = Change::unconditional(&admin.db, &operator.name, None);
+        change.record("fileserver.release", &names, json!({})).await?;
+    }
+    let message = if released > 0 {
+        format!("{names}: maintenance lease released")
+    } else {
+        format!("{names}: no maintenance lease to release")
+    };
+    Ok(ChangeResponse { message, changed: released > 0 })
+}

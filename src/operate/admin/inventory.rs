@@ -1,0 +1,217 @@
+//! Compares disks with the database, or updates the database from disks.
+//!
+//! These operations call agents with a controller's credentials and do not need a running API. They
+//! never modify a disk. They are safe to run on a live fleet, but concurrent changes can make the
+//! comparison out of date.
+
+pub mod rebuild;
+mod rebuilder;
+mod reconcile;
+mod roll_forward;
+pub mod verify;
+
+use crate::AdminError;
+use crate::monitoring::health_checks::is_retired_or_lost;
+use futures::future::join_all;
+use std::collections::VecDeque;
+use std::time::Duration;
+use trued_db::{Database, SchemaState, drains, fileservers};
+use trued_model::contents::{ContentsPage, StoredReplica};
+use trued_model::grant::{Credentials, Endpoint};
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::query::ContentsQuery;
+use trued_model::wire::{RpcErrorCode, calls, scope};
+use trued_rpc::{AgentClient, CallError};
+
+/// Connections and credentials for reading the disks of a fleet.
+pub struct InventoryContext {
+    db: Database,
+    controller: Credentials,
+    agents: AgentClient,
+}
+
+impl InventoryContext {
+    /// Checks the schema and prepares to call agents. With `create_schema`, applies pending
+    /// migrations.
+    pub async fn new(
+        db: Database,
+        controller: Credentials,
+        create_schema: bool,
+    ) -> anyhow::Result<Self> {
+        match db.schema().await? {
+            SchemaState::Current => {}
+            SchemaState::Behind(_) if create_schema => drop(db.migrate().await?),
+            SchemaState::Behind(count) => {
+                let migrations = if count == 1 { "migration is" } else { "migrations are" };
+                return Err(AdminError::bad_request(format!("{count} {migrations} pending"))
+                    .hint("apply them with `trued migrate`")
+                    .into());
+            }
+            SchemaState::Incompatible { found, known } | SchemaState::Ahead { found, known } => {
+                return Err(AdminError::bad_request(format!(
+                    "the schema version is {found}, but this trued supports up to {known}"
+                ))
+                .into());
+            }
+        }
+        // Use the database's clock, because agents reject grants signed with a clock that is behind
+        // theirs.
+        let clock = trued_runtime::clock::DatabaseClock::default();
+        clock.sync(db.now()).await?;
+        let agents = AgentClient::new(&controller)?.with_clock(&clock);
+        Ok(Self { db, controller, agents })
+    }
+
+    pub async fn close(self) {
+        self.db.close().await;
+    }
+
+    /// Returns the named fileservers, or all that are not retired or lost if `names` is empty.
+    async fn fileservers(&self, names: &[String]) -> anyhow::Result<Vec<ScanTarget>> {
+        let all = fileservers::all(&self.db).await?;
+        if let Some(unknown) =
+            names.iter().find(|name| !all.iter().any(|fileserver| fileserver.name == **name))
+        {
+            return Err(AdminError::bad_request(format!(
+                "fileserver {unknown} is not in the database"
+            ))
+            .hint("specify an unregistered fileserver as NAME=RACK@URL")
+            .into());
+        }
+        let drains = drains::all(&self.db).await?;
+        let selected = all.into_iter().filter(|fileserver| {
+            names.contains(&fileserver.name)
+                || (names.is_empty() && !is_retired_or_lost(fileserver, &drains))
+        });
+        Ok(selected
+            .map(|fileserver| ScanTarget { id: fileserver.id, endpoint: fileserver.endpoint() })
+            .collect())
+    }
+}
+
+/// Replicas per page.
+const PAGE_SIZE: usize = 200;
+/// Buffer size at or below which a disk is prefetched while another disk is being read.
+const PREFETCH_THRESHOLD: usize = 100;
+/// Retries, one second apart, while an agent is still starting.
+const MAX_BUSY_RETRIES: u32 = 120;
+
+/// A fileserver to scan.
+#[derive(Debug, Clone)]
+struct ScanTarget {
+    id: FileserverId,
+    endpoint: Endpoint,
+}
+
+/// A replica that a scan found.
+#[derive(Debug, Clone)]
+struct DiskReplica {
+    fileserver_id: FileserverId,
+    fileserver: String,
+    stored: StoredReplica,
+}
+
+/// Cursor over one fileserver's replicas, ordered by repository ID.
+#[derive(Debug)]
+struct DiskCursor {
+    target: ScanTarget,
+    /// Replicas that were fetched but not yet consumed.
+    buffered: VecDeque<StoredReplica>,
+    /// Highest repository ID covered so far.
+    through: RepositoryId,
+    has_more: bool,
+    /// Highest repository ID ever stored on this disk.
+    highest: RepositoryId,
+}
+
+impl DiskCursor {
+    fn new(target: ScanTarget) -> Self {
+        let zero = RepositoryId(0);
+        Self { target, buffered: VecDeque::new(), through: zero, has_more: true, highest: zero }
+    }
+
+    /// Fetches the next page if the buffer is empty. Returns `false` if no replicas remain.
+    async fn fill(&mut self, agents: &AgentClient) -> anyhow::Result<bool> {
+        self.prefetch(agents, 0).await?;
+        Ok(!self.buffered.is_empty())
+    }
+
+    /// Fetches pages until more than `low` replicas are buffered or none remain.
+    async fn prefetch(&mut self, agents: &AgentClient, low: usize) -> anyhow::Result<()> {
+        while self.buffered.len() <= low && self.has_more {
+            let page = fetch_page(agents, &self.target.endpoint, self.through).await?;
+            self.through = page.through;
+            self.has_more = page.more;
+            self.highest = self.highest.max(page.highest);
+            self.buffered.extend(page.replicas);
+        }
+        Ok(())
+    }
+
+    /// Drains the buffer.
+    fn take(&mut self) -> Vec<StoredReplica> {
+        std::mem::take(&mut self.buffered).into()
+    }
+
+    /// Whether all pages have been fetched.
+    const fn is_exhausted(&self) -> bool {
+        !self.has_more
+    }
+
+    fn peek_id(&self) -> Option<RepositoryId> {
+        self.buffered.front().map(|replica| replica.repository)
+    }
+}
+
+/// Returns the replicas of the next repository from all disks, or `None` at the end.
+async fn next_repository(
+    agents: &AgentClient,
+    disks: &mut [DiskCursor],
+) -> anyhow::Result<Option<Vec<DiskReplica>>> {
+    if disks.iter().any(|disk| disk.buffered.is_empty() && disk.has_more) {
+        // Query the agents concurrently. If several fail, report the first disk's error.
+        let reads = disks.iter_mut().map(|disk| disk.prefetch(agents, PREFETCH_THRESHOLD));
+        join_all(reads).await.into_iter().collect::<anyhow::Result<()>>()?;
+    }
+    let Some(id) = disks.iter().filter_map(DiskCursor::peek_id).min() else { return Ok(None) };
+    let matching = disks.iter_mut().filter(|disk| disk.peek_id() == Some(id));
+    let replicas = matching.filter_map(|disk| {
+        Some(DiskReplica {
+            fileserver_id: disk.target.id,
+            fileserver: disk.target.endpoint.name.clone(),
+            stored: disk.buffered.pop_front()?,
+        })
+    });
+    Ok(Some(replicas.collect()))
+}
+
+/// Fetches a page, retrying until the agent has finished its first inventory scan.
+async fn fetch_page(
+    agents: &AgentClient,
+    endpoint: &Endpoint,
+    after: RepositoryId,
+) -> anyhow::Result<ContentsPage> {
+    let query = ContentsQuery { after, limit: PAGE_SIZE };
+    let mut retries = 0;
+    loop {
+        match agents.call(calls::ListContents, endpoint, scope::Fileserver, &query).await {
+            Ok(page) => return Ok(page),
+            Err(CallError::Rejected(rpc_error))
+                if rpc_error.code == RpcErrorCode::Busy && retries < MAX_BUSY_RETRIES =>
+            {
+                retries += 1;
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+            Err(error @ (CallError::Unreachable { .. } | CallError::TimedOut { .. })) => {
+                return Err(AdminError::unavailable(error.to_string())
+                    .hint("start its agent, or select the reachable ones with --fileserver")
+                    .into());
+            }
+            Err(error) => {
+                return Err(
+                    anyhow::Error::new(error).context(format!("querying {}", endpoint.name))
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! Rolls a restored or empty database forward to the state of the replicas on disk.
+
+use super::rebuilder::{ACTOR, Rebuilder};
+use super::roll_forward::Unscanned;
+use super::{DiskCursor, InventoryContext, ScanTarget, next_repository};
+use crate::AdminError;
+use crate::validate::normalize_url;
+use futures::future::{join_all, try_join_all};
+use serde::Serialize;
+use serde_json::json;
+use std::collections::{BTreeSet, HashMap};
+use trued_db::audit::{self, AuditEvent};
+use trued_db::fleet::FleetIdentity;
+use trued_db::{components, fileservers, fleet, rebuild};
+use trued_model::checksum::ChecksumKey;
+use trued_model::grant::{Component, Credentials, Endpoint, Role};
+use trued_model::id::RepositoryId;
+use trued_model::key::PublicKey;
+use trued_model::wire::route::Empty;
+use trued_model::wire::{calls, scope};
+
+/// Repositories per transaction.
+const BATCH_SIZE: usize = 200;
+/// Batches between progress reports.
+const PROGRESS_INTERVAL: u64 = 250;
+/// Maximum number of conflicts in the report.
+pub const MAX_LISTED_CONFLICTS: usize = 10_000;
+
+/// Options of a rebuild.
+#[derive(Debug)]
+pub struct RebuildOptions<'a> {
+    /// Fileservers as `NAME`, to scan only the named ones, or as `NAME=RACK@URL`, to register them.
+    pub fileservers: &'a [String],
+    /// Fileservers that no longer exist. Their replicas are not waited for.
+    pub gone: &'a [String],
+    /// An agent's credentials. An empty database needs them for the fleet's checksum key and the
+    /// key of at least one agent.
+    pub key_from: Option<&'a Credentials>,
+    /// Repositories up to this ID are skipped.
+    pub after: RepositoryId,
+    /// Whether to leave repositories and replicas unchanged.
+    pub dry_run: bool,
+    /// Called regularly with the last repository that is done.
+    pub on_progress: fn(RepositoryId),
+}
+
+/// The changes that were made, or would be in a dry run.
+#[derive(Debug, Default, Serialize)]
+pub struct RebuildReport {
+    pub dry_run: bool,
+    /// Fileservers that were scanned.
+    pub fileservers: Vec<String>,
+    /// Fileservers that are unreachable, unregistered or not selected.
+    pub unscanned: Vec<String>,
+    /// Number of repositories created.
+    pub repositories: u64,
+    /// Number of replicas created.
+    pub replicas: u64,
+    /// Number of created replicas that are in sync.
+    pub in_sync: u64,
+    /// Number of repositories that were already in the database.
+    pub known: u64,
+    /// Number of known repositories with new refs or a new placement.
+    pub rolled_forward: u64,
+    /// Number of known repositories that were renamed.
+    pub renamed: u64,
+    /// Number of known repositories that were removed.
+    pub removed: u64,
+    /// Number of known repositories that were undeleted.
+    pub undeleted: u64,
+    /// Highest repository ID that a scanned fileserver has ever stored.
+    pub highest: i64,
+    /// Number of conflicts that need an operator.
+    pub unresolved: u64,
+    /// Inconsistencies that were found.
+    pub conflicts: Vec<Conflict>,
+    /// Whether the list of conflicts was truncated.
+    pub more_conflicts: bool,
+}
+
+/// An inconsistency between the replicas of a repository, or between them and the database.
+#[derive(Debug, Serialize)]
+pub struct Conflict {
+    pub repository: i64,
+    /// Repository name, or empty if it is unknown.
+    pub name: String,
+    /// Description of the inconsistency.
+    pub message: String,
+    /// The command that resolves it, or `None` if it needs no action.
+    pub command: Option<String>,
+}
+
+/// Restores the repositories that the database lacks, and updates those that it knows in an older
+/// state. Each batch commits separately, and repeating the rebuild is safe.
+pub async fn run(
+    context: &InventoryContext,
+    options: &RebuildOptions<'_>,
+) -> anyhow::Result<RebuildReport> {
+    let checksum_key = options.key_from.unwrap_or(&context.controller).checksum_key.clone();
+    ensure_same_fleet(context, checksum_key).await?;
+    let targets = resolve_targets(context, options).await?;
+    let (targets, unscanned) = probe(context, targets, options.gone).await?;
+    let cursor = |target| DiskCursor { through: options.after, ..DiskCursor::new(target) };
+    let mut disks: Vec<DiskCursor> = targets.into_iter().map(cursor).collect();
+    try_join_all(disks.iter_mut().map(|disk| disk.fill(&context.agents))).await?;
+
+    // New IDs must exceed those on disk even if the clock is behind or the rebuild is interrupted.
+    let highest = disks.iter().map(|disk| disk.highest).max().unwrap_or_default();
+    if !options.dry_run {
+        rebuild::reserve_ids_through(&context.db, highest).await?;
+    }
+    let report = RebuildReport {
+        dry_run: options.dry_run,
+        fileservers: disks.iter().map(|disk| disk.target.endpoint.name.clone()).collect(),
+        unscanned: unscanned.names.iter().cloned().collect(),
+        highest: highest.0,
+        ..RebuildReport::default()
+    };
+    let mut rebuilder = Rebuilder::new(&context.db, unscanned, options.after, report);
+    let mut batch = Vec::new();
+    let mut batches = 0_u64;
+    while let Some(replicas) = next_repository(&context.agents, &mut disks).await? {
+        let Some(id) = replicas.first().map(|replica| replica.stored.repository) else { break };
+        batch.push((id, replicas));
+        if batch.len() == BATCH_SIZE {
+            rebuilder.apply(&std::mem::take(&mut batch), id).await?;
+            batches += 1;
+            if batches.is_multiple_of(PROGRESS_INTERVAL) {
+                (options.on_progress)(id);
+            }
+        }
+    }
+    rebuilder.apply(&batch, highest).await?;
+    let report = rebuilder.finish().await?;
+    if !options.dry_run {
+        let detail = json!({
+            "repositories": report.repositories, "replicas": report.replicas,
+            "rolled_forward": report.rolled_forward, "unresolved": report.unresolved,
+            "unscanned": report.unscanned, "gone": options.gone,
+        });
+        let action = "inventory.import";
+        let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
+        audit::append(&context.db, &event).await?;
+    }
+    Ok(report)
+}
+
+/// Returns the targets that respond, and all other fileservers that may store replicas. The agents'
+/// trusted keys reveal fileservers that were added after the database's backup.
+async fn probe(
+    context: &InventoryContext,
+    mut targets: Vec<ScanTarget>,
+    gone: &[String],
+) -> anyhow::Result<(Vec<ScanTarget>, Unscanned)> {
+    targets.retain(|target| !gone.contains(&target.endpoint.name));
+    let probes = targets.iter().map(|target| {
+        context.agents.call(calls::GetTrustedKeys, &target.endpoint, scope::Fileserver, &Empty)
+    });
+    let responses = join_all(probes).await;
+    let mut reachable = Vec::new();
+    let mut trusted = BTreeSet::new();
+    let mut failure = None;
+    for (target, response) in targets.into_iter().zip(responses) {
+        match response {
+            Ok(list) => {
+                trusted.extend(agent_keys(&list.components).into_keys());
+                reachable.push(target);
+            }
+            Err(error) => {
+                tracing::warn!("{error}");
+                failure = Some(error.to_string());
+            }
+        }
+    }
+    if reachable.is_empty() {
+        let message = failure.unwrap_or_else(|| "no fileserver is left to scan".to_owned());
+        return Err(AdminError::unavailable(message).hint("start the agents").into());
+    }
+    let registered = fileservers::all(&context.db).await?;
+    let is_registered = |name: &str| registered.iter().any(|fileserver| fileserver.name == name);
+    if let Some(name) = gone.iter().find(|name| !is_registered(name) && !trusted.contains(*name)) {
+        return Err(AdminError::bad_request(format!("fileserver {name} not found")).into());
+    }
+    trusted.retain(|name| !is_registered(name) && !gone.contains(name));
+    let mut unscanned = Unscanned { names: trusted, ids: BTreeSet::new() };
+    for ScanTarget { id, endpoint } in context.fileservers(&[]).await? {
+        if !gone.contains(&endpoint.name) && !reachable.iter().any(|target| target.id == id) {
+            unscanned.ids.insert(id);
+            unscanned.names.insert(endpoint.name);
+        }
+    }
+    Ok((reachable, unscanned))
+}
+
+/// Checks that the database belongs to the controller's fleet, and initializes an empty database
+/// for that fleet.
+async fn ensure_same_fleet(
+    context: &InventoryContext,
+    key: Option<ChecksumKey>,
+) -> anyhow::Result<()> {
+    let credentials = &context.controller;
+    let found = match (fleet::find(&context.db).await?, key) {
+        (Some(found), _) => found,
+        (None, Some(checksum_key)) => {
+            fleet::ensure(
+                &context.db,
+                &FleetIdentity { fleet_id: credentials.fleet.clone(), checksum_key },
+            )
+            .await?
+        }
+        (None, None) => {
+            return Err(AdminError::bad_request(
+                "the database is empty and the fleet's checksum key is unknown",
+            )
+            .hint("pass an agent's credentials file with --key-from")
+            .into());
+        }
+    };
+    if found.fleet_id != credentials.fleet {
+        return Err(AdminError::unsafe_now(format!(
+            "the database belongs to fleet {}, but the controller to fleet {}",
+            found.fleet_id, credentials.fleet
+        ))
+        .hint("import into an empty database")
+        .into());
+    }
+    Ok(components::add(&context.db, &credentials.component).await?)
+}
+
+/// A fileserver that was given as `NAME=RACK@URL`.
+struct NewFileserver<'a> {
+    name: &'a str,
+    rack: &'a str,
+    url: &'a str,
+}
+
+/// Resolves the fileservers to scan. Registers unknown ones, along with the components that their
+/// agents trust.
+async fn resolve_targets(
+    context: &InventoryContext,
+    options: &RebuildOptions<'_>,
+) -> anyhow::Result<Vec<ScanTarget>> {
+    let mut selected = Vec::new();
+    let mut pending = Vec::new();
+    for entry in options.fileservers {
+        let Some((name, target)) = entry.split_once('=') else {
+            selected.push(entry.clone());
+            continue;
+        };
+        let Some((rack, url)) = target.split_once('@') else {
+            return Err(AdminError::bad_request(format!(
+                "{entry:?} is not in the form NAME=RACK@URL"
+            ))
+            .into());
+        };
+        pending.push(NewFileserver { name, rack, url: normalize_url(url)? });
+    }
+    // Agents are authenticated by key. The files contain at least one key, and each authenticated
+    // agent returns the others. Later sources are more recent and replace earlier ones.
+    let mut keys = agent_keys(&context.controller.components);
+    keys.extend(agent_keys(&components::list(&context.db).await?));
+    if let Some(credentials) = options.key_from {
+        for (name, listed) in agent_keys(&credentials.components) {
+            keys.entry(name).or_default().extend(listed);
+        }
+        keys.extend(agent_keys(std::slice::from_ref(&credentials.component)));
+        pending.sort_by_key(|fileserver| fileserver.name != credentials.component.name);
+    }
+    if pending.iter().any(|fileserver| !keys.contains_key(fileserver.name)) {
+        for (name, trusted) in keys_from_registered_agents(context, options.gone).await? {
+            keys.entry(name).or_insert(trusted);
+        }
+    }
+    while let Some(next) = pending.iter().position(|fileserver| keys.contains_key(fileserver.name))
+    {
+        let NewFileserver { name, rack, url } = pending.remove(next);
+        let pinned = keys.get(name).cloned().unwrap_or_default();
+        let endpoint = Endpoint { name: name.to_owned(), url: url.to_owned(), keys: pinned };
+        keys.extend(agent_keys(&register(context, &endpoint, rack).await?));
+    }
+    if let Some(NewFileserver { name, .. }) = pending.first() {
+        return Err(AdminError::bad_request(format!("the key of fileserver {name} is unknown"))
+            .hint("check the name, start a registered agent, or pass --key-from")
+            .into());
+    }
+    let targets = context.fileservers(&selected).await?;
+    if targets.is_empty() {
+        return Err(AdminError::bad_request("the database has no fileservers")
+            .hint("specify each with --fileserver NAME=RACK@URL")
+            .into());
+    }
+    Ok(targets)
+}
+
+/// Returns the agent keys that the registered agents trust, by fileserver name. They include
+/// fileservers that were added after the database's backup. Unreachable agents are skipped.
+async fn keys_from_registered_agents(
+    context: &InventoryContext,
+    gone: &[String],
+) -> anyhow::Result<HashMap<String, Vec<PublicKey>>> {
+    let mut targets = context.fileservers(&[]).await?;
+    targets.retain(|target| !gone.contains(&target.endpoint.name));
+    let requests = targets.iter().map(|target| {
+        context.agents.call(calls::GetTrustedKeys, &target.endpoint, scope::Fileserver, &Empty)
+    });
+    let mut keys: HashMap<String, Vec<PublicKey>> = HashMap::new();
+    for list in join_all(requests).await.into_iter().flatten() {
+        for (name, listed) in agent_keys(&list.components) {
+            let known = keys.entry(name).or_default();
+            known.retain(|key| !listed.contains(key));
+            known.extend(listed);
+        }
+    }
+    Ok(keys)
+}
+
+/// Returns the keys of the agents among `components`, by fileserver name.
+fn agent_keys(components: &[Component]) -> HashMap<String, Vec<PublicKey>> {
+    let agents = components.iter().filter(|component| component.role == Role::Agent);
+    agents.map(|agent| (agent.name.clone(), agent.keys())).collect()
+}
+
+/// Registers a fileserver and the components that its agent trusts, and returns them.
+async fn register(
+    context: &InventoryContext,
+    endpoint: &Endpoint,
+    rack: &str,
+) -> anyhow::Result<Vec<Component>> {
+    let Endpoint { name, url, .. } = endpoint;
+    let trusted =
+        context.agents.call(calls::GetTrustedKeys, endpoint, scope::Fileserver, &Empty).await;
+    let trusted = trusted.map_err(|error| AdminError::unavailable(error.to_string()))?.components;
+    let agent =
+        trusted.iter().find(|component| component.role == Role::Agent && component.name == *name);
+    let agent = agent.ok_or_else(|| {
+        AdminError::bad_request(format!("the agent at {url} does not know fileserver {name}"))
+    })?;
+    let id = fileservers::add(&context.db, name, rack, url, agent).await?;
+    // The whole disk is about to be scanned, so count its replicas now. Otherwise they would appear
+    // missing and be re-replicated before a controller checks it.
+    fileservers::mark_countable(&context.db, id).await?;
+    for component in &trusted {
+        restore_component(context, component).await?;
+    }
+    Ok(trusted)
+}
+
+/// Restores a component and its key. Agents are skipped, because they are added with their
+/// fileserver.
+async fn restore_component(
+    context: &InventoryContext,
+    component: &Component,
+) -> anyhow::Result<()> {
+    if component.role != Role::Agent {
+        components::add(&context.db, component).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,180 @@
+//! Tests of rebuilding a database that is behind the disks.
+
+use super::*;
+use trued_db::fileservers;
+use trued_db::scratch::ScratchDatabase;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::contents::{EpochsResponse, RemovalMarker, StoredReplica};
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::{Component, Role};
+use trued_model::id::FileserverId;
+use trued_model::key::PublicKey;
+use trued_model::wire::ReplicaIdentity;
+
+/// Returns the checksum that the refs have at `version`.
+const fn checksum(version: u8) -> Checksum {
+    Checksum { key: 1, sum: [version; 32] }
+}
+
+/// Creates four fileservers, and repositories at version 1 on the first three.
+async fn database(names: &[&str]) -> ScratchDatabase {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    for number in 1..=4 {
+        let name = format!("fs-{number}");
+        let public_key = PublicKey([number; 32]);
+        let id = name.clone();
+        let role = Role::Agent;
+        let agent = Component { id, name, role, public_key, next_public_key: None };
+        fileservers::add(db, &agent.name, &agent.name, "https://a", &agent).await.unwrap();
+    }
+    let on = [1, 2, 3].map(FileserverId);
+    for name in names {
+        let plan =
+            repositories::plan_import(db, name, ObjectFormat::Sha1, 3, ByteSize::new(1), &on).await;
+        let sizes = on.map(|id| (id, ByteSize::new(1)));
+        repositories::finish_import(db, plan.unwrap().id, &checksum(1), &sizes).await.unwrap();
+    }
+    scratch
+}
+
+/// Describes a repository with one replica per fileserver and version.
+fn on_disk(id: i64, name: &str, versions: &[(i64, u8)]) -> Scanned {
+    let repository = RepositoryId(id);
+    let replicas = versions.iter().map(|&(fileserver, version)| {
+        let identity = ReplicaIdentity {
+            repository,
+            name: name.to_owned(),
+            object_format: ObjectFormat::Sha1,
+            replication_factor: 3,
+            version: version.into(),
+        };
+        let stored = StoredReplica {
+            repository,
+            identity: Some(identity),
+            checksum: Some(checksum(version)),
+            problem: None,
+            bytes: ByteSize::new(1),
+            epochs: EpochsResponse::default(),
+            removal: None,
+        };
+        DiskReplica {
+            fileserver_id: FileserverId(fileserver),
+            fileserver: format!("fs-{fileserver}"),
+            stored,
+        }
+    });
+    (repository, replicas.collect())
+}
+
+const UNCHANGED: [(i64, u8); 3] = [(1, 1), (2, 1), (3, 1)];
+
+/// Applies one repository per batch.
+async fn run(
+    db: &Database,
+    disks: &[Scanned],
+    unscanned: Unscanned,
+    dry_run: bool,
+) -> RebuildReport {
+    let report = RebuildReport { dry_run, ..RebuildReport::default() };
+    let mut rebuilder = Rebuilder::new(db, unscanned, RepositoryId(0), report);
+    for scanned in disks {
+        rebuilder.apply(std::slice::from_ref(scanned), scanned.0).await.unwrap();
+    }
+    rebuilder.finish().await.unwrap()
+}
+
+/// Returns the name and version of every repository.
+async fn rows(db: &Database) -> Vec<String> {
+    let ids: Vec<_> = (1..10).map(RepositoryId).collect();
+    let mut rows = repositories::by_ids(db, &ids).await.unwrap();
+    rows.sort_by_key(|row| row.id);
+    rows.iter().map(|row| format!("{} v{}", row.name, row.version)).collect()
+}
+
+fn commands(report: &RebuildReport) -> Vec<&str> {
+    report.conflicts.iter().filter_map(|conflict| conflict.command.as_deref()).collect()
+}
+
+#[tokio::test]
+async fn applies_what_all_replicas_show_and_lists_the_rest() {
+    let scratch = database(&["a", "b", "pushed", "reused", "split", "purged"]).await;
+    let db = scratch.database();
+    let mut removed = on_disk(4, "reused", &UNCHANGED);
+    let changed_at = db.now().await.unwrap() + std::time::Duration::from_secs(1);
+    removed.1[0].stored.removal = Some(RemovalMarker { removed: true, changed_at, version: 1 });
+    let disks = [
+        on_disk(1, "b", &UNCHANGED),
+        on_disk(2, "a", &UNCHANGED),
+        on_disk(3, "pushed", &[(2, 5), (3, 5), (4, 5)]),
+        removed,
+        on_disk(5, "split", &[(1, 2), (2, 2), (4, 3)]),
+        on_disk(7, "reused", &UNCHANGED),
+    ];
+    let expected = [
+        "trued repo adopt split --fileserver fs-4 --reason restore",
+        "trued repo remove purged --reason purged",
+    ];
+    let before = rows(db).await;
+    for (dry_run, counts) in [(true, (1, 1, 2, 1)), (false, (1, 1, 2, 1)), (false, (0, 0, 0, 0))] {
+        let report = run(db, &disks, Unscanned::default(), dry_run).await;
+        let RebuildReport { repositories, rolled_forward, renamed, removed, .. } = report;
+        assert_eq!((repositories, rolled_forward, renamed, removed), counts, "{report:#?}");
+        assert_eq!(commands(&report), expected);
+        assert_eq!(rows(db).await == before, dry_run);
+    }
+    let after = ["b v1", "a v1", "pushed v5", "@4 v1", "split v1", "purged v1", "reused v1"];
+    assert_eq!(rows(db).await, after);
+    let split = repositories::replicas_of(db, &[RepositoryId(5)]).await.unwrap();
+    assert!(split.iter().any(|replica| replica.fileserver_id.0 == 4), "it can be adopted");
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn never_merges_two_repositories_that_share_an_id() {
+    let scratch = database(&["second"]).await;
+    let db = scratch.database();
+    // The database knows ID 1, but not ID 2.
+    let disks = [1, 2].map(|id| {
+        let (id, mut replicas) = on_disk(id, "second", &[(1, 1), (2, 1)]);
+        replicas.extend(on_disk(id.0, "first", &[(3, 5), (4, 5)]).1);
+        (id, replicas)
+    });
+    let report = run(db, &disks, Unscanned::default(), false).await;
+    let advice = commands(&report);
+    assert_eq!(advice.len(), 2, "{report:#?}");
+    assert_eq!(advice[0], "trued repo import DIRECTORY --name first");
+    assert!(advice[1].starts_with("trued repo import"), "{report:#?}");
+    assert_eq!(rows(db).await, ["second v1"]);
+    let replicas = repositories::replicas_of(db, &[RepositoryId(1)]).await.unwrap();
+    assert_eq!(replicas.len(), 3, "no replica of the other repository is recorded");
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn waits_for_an_unreachable_replica() {
+    let scratch = database(&["old"]).await;
+    let db = scratch.database();
+    let disks = [on_disk(1, "old", &[(1, 2), (2, 2)]), on_disk(2, "new", &[(1, 1), (2, 1)])];
+    let unscanned = Unscanned { names: ["fs-3".to_owned()].into(), ids: [FileserverId(3)].into() };
+    assert_eq!(commands(&run(db, &disks, unscanned, false).await), [REPEAT, REPEAT]);
+    assert_eq!(rows(db).await, ["old v1"]);
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn keeps_a_rename_and_an_undelete_that_the_disks_lack() {
+    let scratch = database(&["old"]).await;
+    let db = scratch.database();
+    let id = RepositoryId(1);
+    let mut stale = on_disk(1, "old", &UNCHANGED);
+    let changed_at = db.now().await.unwrap();
+    stale.1[0].stored.removal = Some(RemovalMarker { removed: true, changed_at, version: 1 });
+    repositories::remove(db, id).await.unwrap();
+    repositories::undelete(db, id, "new").await.unwrap();
+    let report = run(db, &[stale], Unscanned::default(), false).await;
+    assert_eq!(report.unresolved, 0);
+    assert_eq!(rows(db).await, ["new v1"]);
+    scratch.close().await;
+}

@@ -1,0 +1,298 @@
+//! Compares disks with the database without changing either.
+
+use super::{DiskCursor, InventoryContext};
+use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
+use trued_db::{inventory, repositories};
+use trued_model::contents::StoredReplica;
+use trued_model::fleet::{Replica, ReplicaState, Repository};
+use trued_model::id::{FileserverId, RepositoryId};
+
+/// Maximum number of differences in the report.
+pub const MAX_LISTED_DIFFERENCES: usize = 10_000;
+/// Rows per database query.
+const PAGE_SIZE: i64 = 1_000;
+/// Repositories that one query looks up by ID.
+const LOOKUP_BATCH_SIZE: usize = 1_000;
+
+/// Result of the comparison.
+#[derive(Debug, Default, Serialize)]
+pub struct InventoryVerifyReport {
+    /// Fileservers that were scanned.
+    pub fileservers: Vec<String>,
+    /// Number of replicas compared.
+    pub compared: u64,
+    /// Total number of differences.
+    pub different: u64,
+    /// The first differences, up to the listing limit.
+    pub differences: Vec<Difference>,
+}
+
+/// A replica whose state on disk differs from the database.
+#[derive(Debug, PartialEq, Eq, Serialize)]
+pub struct Difference {
+    pub fileserver: String,
+    pub repository: i64,
+    /// Repository name, or empty if it is unknown.
+    pub name: String,
+    /// One of `missing`, `untracked`, `checksum`, `corrupt`, `identity` or `database-behind`.
+    pub kind: &'static str,
+    /// The state in the database and the state on disk.
+    pub detail: String,
+}
+
+/// Compares the named fileservers, or all of them if `fileservers` is empty.
+pub async fn run(
+    context: &InventoryContext,
+    fileservers: &[String],
+) -> anyhow::Result<InventoryVerifyReport> {
+    let targets = context.fileservers(fileservers).await?;
+    let mut report = InventoryVerifyReport::default();
+    for target in targets {
+        report.fileservers.push(target.endpoint.name.clone());
+        compare(context, DiskCursor::new(target), &mut report).await?;
+    }
+    Ok(report)
+}
+
+/// Compares one disk, one page at a time.
+async fn compare(
+    context: &InventoryContext,
+    mut disk: DiskCursor,
+    report: &mut InventoryVerifyReport,
+) -> anyhow::Result<()> {
+    let mut after = RepositoryId(0);
+    loop {
+        disk.fill(&context.agents).await?;
+        let on_disk = disk.take();
+        // After the disk's last page, compare all remaining database rows.
+        let through = if disk.is_exhausted() { RepositoryId(i64::MAX) } else { disk.through };
+        let expected = expected_repositories(context, disk.target.id, after, through).await?;
+        let location = FileserverRef { fileserver: &disk.target.endpoint.name, id: disk.target.id };
+        compare_page(context, &location, &on_disk, &expected, report).await?;
+        if disk.is_exhausted() {
+            return Ok(());
+        }
+        after = through;
+    }
+}
+
+/// Returns the repositories that the database expects on a fileserver, with IDs in `(after,
+/// through]`.
+async fn expected_repositories(
+    context: &InventoryContext,
+    fileserver: FileserverId,
+    mut after: RepositoryId,
+    through: RepositoryId,
+) -> anyhow::Result<BTreeSet<RepositoryId>> {
+    let mut all = BTreeSet::new();
+    loop {
+        let page =
+            inventory::expected_repositories(&context.db, fileserver, after, PAGE_SIZE).await?;
+        let full = i64::try_from(page.len()).unwrap_or(0) >= PAGE_SIZE;
+        all.extend(page.iter().copied().filter(|id| *id <= through));
+        match page.last() {
+            Some(last) if full && *last < through => after = *last,
+            _ => return Ok(all),
+        }
+    }
+}
+
+/// Name and ID of the fileserver being compared.
+struct FileserverRef<'a> {
+    fileserver: &'a str,
+    id: FileserverId,
+}
+
+async fn compare_page(
+    context: &InventoryContext,
+    location: &FileserverRef<'_>,
+    on_disk: &[StoredReplica],
+    expected: &BTreeSet<RepositoryId>,
+    report: &mut InventoryVerifyReport,
+) -> anyhow::Result<()> {
+    let ids: BTreeSet<RepositoryId> =
+        on_disk.iter().map(|entry| entry.repository).chain(expected.iter().copied()).collect();
+    let ids: Vec<_> = ids.into_iter().collect();
+    for batch in ids.chunks(LOOKUP_BATCH_SIZE) {
+        let rows = repositories::by_ids(&context.db, batch).await?;
+        let rows: BTreeMap<_, _> = rows.into_iter().map(|row| (row.id, row)).collect();
+        let replicas = repositories::replicas_of(&context.db, batch).await?;
+        for id in batch {
+            let replica = replicas
+                .iter()
+                .find(|entry| entry.repository_id == *id && entry.fileserver_id == location.id);
+            let on_disk = on_disk.iter().find(|entry| entry.repository == *id);
+            report.compared += 1;
+            if let Some(Mismatch { kind, mut detail }) =
+                find_difference(rows.get(id), replica, on_disk)
+            {
+                let is_listed = report.differences.len() < MAX_LISTED_DIFFERENCES;
+                if is_listed
+                    && !rows.contains_key(id)
+                    && repositories::find_import(&context.db, *id).await?.is_some()
+                {
+                    detail = String::from("database: unfinished import; disk: a replica of it");
+                }
+                let name = rows.get(id).map(|row| row.name.clone());
+                let name = name
+                    .or_else(|| Some(on_disk?.identity.as_ref()?.name.clone()))
+                    .unwrap_or_default();
+                report.add(Difference {
+                    fileserver: location.fileserver.to_owned(),
+                    repository: id.0,
+                    name,
+                    kind,
+                    detail,
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+impl InventoryVerifyReport {
+    fn add(&mut self, difference: Difference) {
+        self.different += 1;
+        if self.differences.len() < MAX_LISTED_DIFFERENCES {
+            self.differences.push(difference);
+        }
+    }
+}
+
+/// The fields of a [`Difference`] that say how the replica differs.
+struct Mismatch {
+    kind: &'static str,
+    detail: String,
+}
+
+impl Mismatch {
+    const fn new(kind: &'static str, detail: String) -> Self {
+        Self { kind, detail }
+    }
+}
+
+/// Returns the most severe difference between the database and the disk.
+fn find_difference(
+    row: Option<&Repository>,
+    replica: Option<&Replica>,
+    on_disk: Option<&StoredReplica>,
+) -> Option<Mismatch> {
+    let recorded =
+        replica.filter(|entry| matches!(entry.state, ReplicaState::Live | ReplicaState::Leaving));
+    match (row, replica, on_disk) {
+        (_, _, None) => recorded.map(|entry| {
+            Mismatch::new("missing", format!("database: {}; disk: no replica", entry.state))
+        }),
+        (None, _, Some(_)) | (_, None, Some(_)) => {
+            Some(Mismatch::new("untracked", "database: no replica; disk: a replica".to_owned()))
+        }
+        (Some(row), Some(replica), Some(on_disk)) => content_difference(row, replica, on_disk),
+    }
+}
+
+fn content_difference(
+    row: &Repository,
+    replica: &Replica,
+    on_disk: &StoredReplica,
+) -> Option<Mismatch> {
+    let version = on_disk.identity.as_ref().map_or(0, |identity| identity.version);
+    if version > row.version {
+        return Some(Mismatch::new(
+            "database-behind",
+            format!("database: version {}; disk: version {version}", row.version),
+        ));
+    }
+    // A replica that is being created or removed has no expected content.
+    if !matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving) {
+        return None;
+    }
+    if on_disk.checksum.is_none() {
+        let cause = on_disk.problem.as_deref().unwrap_or("its refs cannot be read");
+        return replica
+            .checksum
+            .is_some()
+            .then(|| Mismatch::new("corrupt", format!("disk: {cause}")));
+    }
+    if on_disk.checksum != replica.checksum {
+        let recorded = if replica.in_sync { "in sync" } else { "not in sync" };
+        let actual = if on_disk.checksum == row.checksum {
+            "the authoritative refs"
+        } else {
+            "different refs"
+        };
+        return Some(Mismatch::new("checksum", format!("database: {recorded}; disk: {actual}")));
+    }
+    let disk_identity = on_disk.identity.as_ref();
+    let same = disk_identity.is_some_and(|disk_identity| {
+        disk_identity.name == row.name && disk_identity.object_format == row.object_format
+    });
+    (!same).then(|| {
+        let name = disk_identity
+            .map_or("no readable identity", |disk_identity| disk_identity.name.as_str());
+        Mismatch::new("identity", format!("database: {}; disk: {name}", row.name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::ByteSize;
+    use trued_model::checksum::Checksum;
+    use trued_model::contents::EpochsResponse;
+    use trued_model::wire::ReplicaIdentity;
+    use trued_planner::testing::{authoritative_checksum, repository};
+
+    fn on_disk(version: i64, checksum: Option<Checksum>) -> StoredReplica {
+        let row = repository(1, &[1]).repository;
+        let id = row.id;
+        let format = row.object_format;
+        let name = row.name;
+        let identity = ReplicaIdentity {
+            repository: id,
+            name,
+            object_format: format,
+            replication_factor: 3,
+            version,
+        };
+        let problem = None;
+        let epochs = EpochsResponse::default();
+        StoredReplica {
+            repository: id,
+            identity: Some(identity),
+            checksum,
+            problem,
+            bytes: ByteSize::new(1),
+            epochs,
+            removal: None,
+        }
+    }
+
+    fn kind(replica: Option<&Replica>, on_disk: Option<&StoredReplica>) -> Option<&'static str> {
+        let row = repository(1, &[1]).repository;
+        find_difference(Some(&row), replica, on_disk).map(|mismatch| mismatch.kind)
+    }
+
+    #[test]
+    fn reports_most_severe_difference() {
+        let replica = repository(1, &[1]).replicas.remove(0);
+        let matching = authoritative_checksum();
+        let other = Checksum { key: 1, sum: [9; 32] };
+        assert_eq!(kind(Some(&replica), Some(&on_disk(1, Some(matching)))), None);
+        assert_eq!(kind(Some(&replica), None), Some("missing"));
+        assert_eq!(kind(None, Some(&on_disk(1, Some(matching)))), Some("untracked"));
+        assert_eq!(
+            find_difference(None, None, Some(&on_disk(1, Some(matching)))).unwrap().kind,
+            "untracked"
+        );
+        assert_eq!(kind(Some(&replica), Some(&on_disk(1, Some(other)))), Some("checksum"));
+        assert_eq!(kind(Some(&replica), Some(&on_disk(1, None))), Some("corrupt"));
+        assert_eq!(kind(Some(&replica), Some(&on_disk(2, Some(other)))), Some("database-behind"));
+        let mut renamed = on_disk(1, Some(matching));
+        renamed.identity.as_mut().unwrap().name = "old".into();
+        assert_eq!(kind(Some(&replica), Some(&renamed)), Some("identity"));
+        let creating = Replica { state: ReplicaState::Creating, ..replica };
+        assert_eq!(kind(Some(&creating), Some(&on_disk(1, Some(other)))), None);
+        assert_eq!(kind(Some(&creating), None), None);
+    }
+}

@@ -1,0 +1,233 @@
+//! Forecasts when goals will be met, and identifies what blocks them or limits their rate.
+
+use crate::monitoring::liveness;
+use crate::reconciliation::limits;
+use crate::reconciliation::loaded_goals::load_overrides;
+use crate::state::Admin;
+use std::time::Duration;
+use trued_api_types::{GoalForecast, LimitDetails};
+use trued_db::report::trend::{self, FindingSample};
+use trued_db::{circuit_breakers, pauses};
+use trued_model::Timestamp;
+use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
+use trued_model::finding::{Deferral, STALLED_AFTER};
+use trued_model::forecast::{BacklogSample, Forecast, forecast};
+use trued_model::goal::GoalMode;
+use trued_model::grant::Role;
+use trued_model::step::Step;
+use trued_planner::Repair;
+
+pub(crate) mod throughput;
+
+/// Number of each goal's findings that are checked for blockers. Blocked findings outlast the
+/// others, so they soon appear in the sample.
+const SAMPLE_SIZE: i64 = 200;
+
+/// A goal may close no finding for this long without being considered stalled.
+const MIN_IDLE_TIME: Duration = Duration::from_mins(1);
+
+/// A goal's forecast with the facts that also apply to drains.
+#[derive(Debug)]
+pub(crate) struct Outlook {
+    pub(crate) forecast: GoalForecast,
+    /// Whether its repair adds or removes the replicas that a drain waits for.
+    pub(crate) serves_drains: bool,
+    /// Whether the goal is in observe mode. Its findings are then not part of the backlog.
+    pub(crate) is_observed: bool,
+    /// The limit that slows down its attempts once they are queued, if any.
+    pub(crate) throughput_limit: Option<String>,
+    /// The repair's limit on starts per minute, if more findings than that are open.
+    pub(crate) start_limit: Option<i64>,
+}
+
+/// Returns one row per goal whose findings are being repaired or are waiting.
+pub async fn rows(admin: &Admin, now: Timestamp) -> trued_db::Result<Vec<GoalForecast>> {
+    Ok(of_backlog(&outlooks(admin, now).await?))
+}
+
+/// Returns the forecasts of the goals whose findings are in the backlog.
+pub(crate) fn of_backlog(outlooks: &[Outlook]) -> Vec<GoalForecast> {
+    let repaired = outlooks.iter().filter(|outlook| !outlook.is_observed);
+    repaired.map(|outlook| outlook.forecast.clone()).collect()
+}
+
+pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<Vec<Outlook>> {
+    let db = &admin.db;
+    let goals = trend::recent_evaluations(db).await?;
+    if goals.is_empty() {
+        return Ok(Vec::new());
+    }
+    let entries = admin.goal_files.entries();
+    let overrides = load_overrides(db, &admin.config_overrides).await?;
+    let repairs = admin.limits.repairs.snapshot();
+    let mut throughput_limits = throughput::binding_limits(admin, now).await?;
+    let breakers = circuit_breakers::all(db).await?;
+    let pauses = pauses::all(db).await?;
+    let limits = limits::rows(admin).await?;
+    let workers = liveness::role_count(&liveness::components(admin, now).await?, Role::Worker);
+
+    let mut outlooks = Vec::new();
+    for (name, samples) in goals {
+        let entry = entries.iter().find(|entry| entry.name == name);
+        let goal = entry.and_then(|entry| entry.with_overrides(&overrides).running);
+        let goal = goal.as_deref();
+        if entry.is_some() && goal.is_none_or(|goal| goal.repair.is_none()) {
+            continue;
+        }
+        let is_observed = goal.is_some_and(|goal| goal.mode != GoalMode::Repair);
+        let repair = goal.and_then(|goal| repairs.get(goal.repair.as_deref()?));
+        let blocked = if is_observed {
+            Some("the goal is in observe mode".to_owned())
+        } else if workers.is_outage() {
+            Some("no worker is running".to_owned())
+        } else if pauses.iter().any(|pause| pause.goal() == Some(name.as_str())) {
+            Some("the goal is paused".to_owned())
+        } else {
+            blocker(&name, &trend::sample(db, &name, SAMPLE_SIZE).await?, &breakers)
+        };
+
+        // Last replicas are exempt from the limit.
+        let limited_repair = repair.filter(|_| goal.is_some_and(|goal| !goal.last_replicas));
+        let start_limit = limited_repair.and_then(|repair| starts_per_minute(repair, &limits));
+        let measured = measure(&samples, now).filter(|_| blocked.is_none());
+        let left = samples.last().map_or(0, |last| last.left);
+        let estimate =
+            measured.map(|found| start_limit.map_or(found, |limit| found.limited(left, limit)));
+
+        let deferral = trend::top_deferral(db, &name).await?;
+        // Faster attempts would not help findings that wait for the next minute's starts.
+        let waits_for_starts =
+            matches!(deferral, Some(Deferral::RepairAtLimit { per_minute: true, .. }));
+        let throughput_limit =
+            throughput_limits.remove(&name).filter(|_| !waits_for_starts && blocked.is_none());
+        let bottleneck = throughput_limit.clone().or_else(|| limit_name(deferral.as_ref()?));
+        outlooks.push(Outlook {
+            serves_drains: repair.is_some_and(serves_drains),
+            is_observed,
+            throughput_limit,
+            start_limit: start_limit.filter(|limit| left > *limit),
+            forecast: GoalForecast {
+                goal: name,
+                per_hour: estimate.map_or(0, |estimate| estimate.per_hour),
+                seconds: estimate.map(Forecast::seconds),
+                bottleneck,
+                blocked,
+            },
+        });
+    }
+    Ok(outlooks)
+}
+
+fn serves_drains(repair: &Repair) -> bool {
+    matches!(repair.step, Step::Replicate | Step::Remove | Step::MoveRemoved)
+        && !repair.is_relocation()
+}
+
+fn starts_per_minute(repair: &Repair, limits: &[LimitDetails]) -> Option<i64> {
+    let name = format!("{}.starts_per_minute", repair.name);
+    limits.iter().find(|limit| limit.name == name).map(|limit| limit.value)
+}
+
+/// Forecasts from the past rate. Returns `None` if no finding has closed for longer than the rest
+/// should take.
+fn measure(samples: &[BacklogSample], now: Timestamp) -> Option<Forecast> {
+    let interval =
+        if let [.., before, last] = samples { last.at.since(before.at) } else { Duration::ZERO };
+    let idle = now.since(samples.iter().rfind(|sample| sample.completed > 0)?.at);
+    forecast(samples, now, interval).filter(|estimate| {
+        idle <= estimate.remaining.clamp(MIN_IDLE_TIME, STALLED_AFTER) + interval
+    })
+}
+
+/// Returns why a goal will not be met at its past rate, given some of its findings.
+fn blocker(goal: &str, findings: &[FindingSample], breakers: &[CircuitBreaker]) -> Option<String> {
+    let mut tripped = breakers.iter().filter(|breaker| breaker.tripped);
+    let blocks_goal = |breaker: &&CircuitBreaker| {
+        breaker.goal() == Some(goal) || [START, PARTITIONED].contains(&breaker.name.as_str())
+    };
+    if let Some(breaker) = tripped.find(blocks_goal) {
+        return Some(format!("circuit breaker {} is tripped", breaker.name));
+    }
+    let blocks = |deferral: &&Deferral| match deferral {
+        // An approved breaker releases its findings gradually.
+        Deferral::BreakerTripped { name } => {
+            breakers.iter().any(|breaker| breaker.tripped && breaker.name == *name)
+        }
+        other => !other.is_transient(),
+    };
+    let mut deferrals = findings.iter().filter_map(|finding| finding.deferral.as_ref());
+    if let Some(deferral) = deferrals.find(blocks) {
+        Some(deferral.to_string())
+    } else if findings.iter().any(|finding| finding.is_failing) {
+        Some("attempts keep failing".to_owned())
+    } else if !findings.is_empty() && findings.iter().all(|finding| finding.is_ineffective) {
+        Some("attempts have had no effect".to_owned())
+    } else {
+        None
+    }
+}
+
+/// Returns the limit that most of the deferrals name, if any.
+pub(crate) fn bottleneck_limit<'a>(
+    deferrals: impl Iterator<Item = &'a Deferral>,
+) -> Option<String> {
+    let mut named: Vec<_> = deferrals.filter_map(limit_name).collect();
+    named.sort_unstable();
+    named.chunk_by(String::eq).max_by_key(|same| same.len())?.first().cloned()
+}
+
+/// Returns the limit that a deferral names, spelled as in `trued limits`, and where it applies.
+fn limit_name(deferral: &Deferral) -> Option<String> {
+    Some(match deferral {
+        Deferral::FileserverAtLimit { fileserver, .. } => format!("per_fileserver on {fileserver}"),
+        Deferral::RackAtLimit { rack, .. } => format!("per_rack on {rack}"),
+        Deferral::FleetAtLimit { .. } => "fleet.in_flight".to_owned(),
+        Deferral::RepairAtLimit { repair, per_minute: false, .. } => format!("{repair}.in_flight"),
+        Deferral::RepairAtLimit { repair, per_minute: true, .. } => {
+            format!("{repair}.starts_per_minute")
+        }
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_lasting_obstacles_block_a_forecast() {
+        let idle = FindingSample { deferral: None, is_failing: false, is_ineffective: false };
+        let waits = |deferral| FindingSample { deferral: Some(deferral), ..idle.clone() };
+        let blocks = |findings: &[FindingSample]| blocker("a", findings, &[]).is_some();
+        assert!(!blocks(&[]) && !blocks(&[waits(Deferral::FleetAtLimit { limit: 1 })]));
+        assert!(blocks(&[idle.clone(), waits(Deferral::NoSource)]));
+        assert!(blocks(&[idle.clone(), FindingSample { is_failing: true, ..idle.clone() }]));
+        let ineffective = FindingSample { is_ineffective: true, ..idle.clone() };
+        assert!(blocks(std::slice::from_ref(&ineffective)) && !blocks(&[ineffective, idle]));
+    }
+
+    #[test]
+    fn stalled_goal_has_no_forecast() {
+        let at = Timestamp::from_secs;
+        let sample =
+            |second, left, completed| BacklogSample { at: at(second), left, completed, added: 0 };
+        let mut samples = vec![sample(0, 30, 0), sample(5, 3, 27)];
+        assert!(measure(&samples, at(6)).is_some());
+        samples.extend((2..20).map(|index| sample(index * 5, 3, 0)));
+        assert!(forecast(&samples, at(96), Duration::from_secs(5)).is_some());
+        assert_eq!(measure(&samples, at(96)), None);
+    }
+
+    #[test]
+    fn names_bottleneck_limit_and_location() {
+        let at =
+            |per_minute| Deferral::RepairAtLimit { repair: "resync".into(), limit: 4, per_minute };
+        let at_limit = Deferral::FileserverAtLimit { fileserver: "fs-07".into(), limit: 2 };
+        assert_eq!(limit_name(&at_limit).as_deref(), Some("per_fileserver on fs-07"));
+        assert_eq!(limit_name(&at(false)).as_deref(), Some("resync.in_flight"));
+        assert_eq!(limit_name(&at(true)).as_deref(), Some("resync.starts_per_minute"));
+        assert_eq!(limit_name(&Deferral::NoSource), None);
+        let all = [at_limit.clone(), at(true), Deferral::NoSource, at_limit];
+        assert_eq!(bottleneck_limit(all.iter()).as_deref(), Some("per_fileserver on fs-07"));
+    }
+}

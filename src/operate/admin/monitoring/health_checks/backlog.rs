@@ -1,0 +1,99 @@
+//! Health checks for repairs that are stuck, failing, held or stalled.
+
+use super::{HealthInputs, Problem, summarize_names};
+use std::collections::BTreeMap;
+use trued_db::report::backlog::FAILING_AFTER;
+use trued_model::circuit_breaker::{PARTITIONED, START};
+use trued_model::finding::FindingState;
+use trued_model::humanize::format_count;
+
+pub(super) fn repository_stuck(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let stuck = inputs.backlog.of(FindingState::Stuck);
+    let need = if stuck == 1 {
+        "needs manual intervention: its repair has"
+    } else {
+        "need manual intervention: their repairs have"
+    };
+    let message = format!("{} {need} no effect", format_count(stuck, "finding"));
+    (stuck > 0)
+        .then(|| Problem::new(message, "trued backlog --state stuck, then trued why SUBJECT"))
+}
+
+/// Reports findings whose attempts keep failing. This includes routine work, which raises no other
+/// warning while it is retried.
+pub(super) fn repair_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let mut by_goal: BTreeMap<&str, i64> = BTreeMap::new();
+    for entry in inputs.backlog.goals.iter().filter(|entry| entry.failing > 0) {
+        *by_goal.entry(&entry.goal).or_default() += entry.failing;
+    }
+    let first = by_goal.keys().next()?;
+    let names = summarize_names(by_goal.keys().copied())?;
+    let findings = format_count(by_goal.values().sum::<i64>(), "finding");
+    Some(Problem::new(
+        format!("{names}: {FAILING_AFTER} or more attempts failed for {findings}"),
+        format!("trued backlog --goal {first}, then trued backlog show ID"),
+    ))
+}
+
+pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let tripped = || {
+        inputs.breakers.iter().filter(|breaker| {
+            breaker.tripped && breaker.name != PARTITIONED && breaker.name != START
+        })
+    };
+    let names = summarize_names(tripped().map(|breaker| breaker.name.as_str()))?;
+    let first = tripped().next()?;
+    let how = match first.goal() {
+        Some(goal) => format!("trued goal approve {goal} --reason …"),
+        None => format!("trued goal approve --breaker {} --reason …", first.name),
+    };
+    Some(Problem::new(
+        format!("circuit breaker {names} is blocking repairs: {}", first.reason),
+        format!("if this is expected: {how}"),
+    ))
+}
+
+pub(super) fn backlog_stalled(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let largest = inputs.stalled.iter().max_by_key(|repair| repair.ready)?;
+    let minutes = inputs.now.since(largest.since).as_secs() / 60;
+    let others = match inputs.stalled.len() {
+        1 => String::new(),
+        2 => "; 1 more repair is stalled".to_owned(),
+        count => format!("; {} more repairs are stalled", count - 1),
+    };
+    let cause = match (&largest.deferral_reason, largest.in_flight) {
+        (Some(deferral_reason), _) => format!("; most are deferred because {deferral_reason}"),
+        (None, 0) => "; no attempt was started: no controller is dispatching".to_owned(),
+        (None, 1) => "; its 1 attempt has not finished".to_owned(),
+        (None, count) => format!("; its {count} attempts have not finished"),
+    };
+    let goals = inputs.backlog.goals.iter().filter(|entry| entry.repair == largest.repair);
+    let limit = goals
+        .filter_map(|entry| inputs.forecasts.iter().find(|forecast| forecast.goal == entry.goal))
+        .find_map(|forecast| forecast.bottleneck.as_ref())
+        .map_or_else(String::new, |limit| format!("; limited by {limit}"));
+    let message = format!(
+        "no progress on {} ready for {} in {}{cause}{limit}{others}",
+        format_count(largest.ready, "finding"),
+        largest.repair,
+        format_count(minutes, "minute"),
+    );
+    let hint = match largest.in_flight {
+        0 => "run trued limits show, then check the controller logs",
+        _ => "check that a worker is running; trued attempts shows each attempt's worker and age",
+    };
+    Some(Problem::new(message, hint))
+}
+
+/// Reports findings whose attempts keep waiting for something. Waits are not failures, so nothing
+/// else would report one that never ends.
+pub(super) fn long_waits(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let waits = &inputs.backlog.long_waits;
+    let first = waits.keys().next()?;
+    let names = summarize_names(waits.keys().map(String::as_str))?;
+    let findings = format_count(waits.values().sum::<i64>(), "finding");
+    Some(Problem::new(
+        format!("{names}: {findings} could not be repaired for ten minutes"),
+        format!("trued backlog --goal {first} shows what the attempts wait for"),
+    ))
+}

@@ -1,0 +1,71 @@
+//! Health checks for the dependencies that a component can run without. One component may lack a
+//! mount or a credential that the others have, so each reports its own view.
+
+use super::{HealthInputs, Problem, summarize_names};
+use trued_db::components::DependencyErrors;
+
+pub(super) fn lfs_store_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let message = describe(inputs, "the LFS store", |errors| errors.lfs_store.as_deref())?;
+    Some(Problem::new(message, "restore access to lfs.url; no restart is needed"))
+}
+
+pub(super) fn backup_store_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let message = describe(inputs, "the backup store", |errors| errors.backup_store.as_deref())?;
+    Some(Problem::new(message, "restore access to backup.url; no restart is needed"))
+}
+
+pub(super) fn redis_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let message = match inputs.redis_error {
+        Some(error) => format!("Redis is not delivering notifications: {error}"),
+        None => describe(inputs, "Redis", |errors| errors.redis.as_deref())?,
+    };
+    let hint = "no work is lost: workers poll the database every queue.poll_interval";
+    Some(Problem::new(message, hint))
+}
+
+/// Names the components that cannot use a dependency, with the error of the first.
+fn describe(
+    inputs: &HealthInputs<'_>,
+    dependency: &str,
+    error_of: fn(&DependencyErrors) -> Option<&str>,
+) -> Option<String> {
+    let error = inputs.dependency_errors.iter().find_map(error_of)?;
+    let affected = inputs.dependency_errors.iter().filter(|errors| error_of(errors).is_some());
+    let names = summarize_names(affected.map(|errors| errors.component.as_str()))?;
+    Some(format!("{names} cannot use {dependency}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::facts;
+    use super::super::{BacklogCounts, report};
+    use super::*;
+
+    #[test]
+    fn a_dependency_that_one_component_cannot_use_is_a_warning() {
+        let errors = [
+            DependencyErrors {
+                component: "rt-1".into(),
+                lfs_store: Some("not mounted".into()),
+                ..DependencyErrors::default()
+            },
+            DependencyErrors {
+                component: "wrk-1".into(),
+                lfs_store: None,
+                backup_store: Some("denied".into()),
+                redis: Some("refused".into()),
+            },
+        ];
+        let none = BacklogCounts::default();
+        let health = report(&HealthInputs { dependency_errors: &errors, ..facts(&[], &none, &[]) });
+        assert_eq!(health.level, "HEALTH_WARN");
+        assert_eq!(health.codes, ["LFS_STORE_DOWN", "BACKUP_STORE_DOWN", "REDIS_DOWN"]);
+        let messages: Vec<_> = health.details.iter().map(|code| code.message.as_str()).collect();
+        let expected = [
+            "rt-1 cannot use the LFS store: not mounted",
+            "wrk-1 cannot use the backup store: denied",
+            "wrk-1 cannot use Redis: refused",
+        ];
+        assert_eq!(messages, expected);
+    }
+}

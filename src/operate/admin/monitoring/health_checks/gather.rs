@@ -1,0 +1,139 @@
+//! Reads the inputs of the health checks that take more than one query or need the loaded goals.
+
+use super::{MAX_NAMES, StalledRepair, most_findings};
+use crate::reconciliation::loaded_goals::load_overrides;
+use crate::state::Admin;
+use chrono::DateTime;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trued_db::report::backlog::ReadyBacklog;
+use trued_db::report::{self, BacklogCounts, activity, tally};
+use trued_db::{Database, Result};
+use trued_goals::library::GoalEntry;
+use trued_model::Timestamp;
+use trued_model::finding::STALLED_AFTER;
+use trued_model::goal::{GoalHealthCode, GoalStatus, SubjectKind};
+use trued_model::step::Step;
+
+/// A goal is overdue when this many scheduled evaluations are missing.
+const MISSED_EVALUATIONS: usize = 2;
+
+/// Time allowed for the last of them to start, in addition to the goal's own timeout.
+const GRACE_PERIOD: Duration = Duration::from_mins(1);
+
+/// Finds stalled repairs. If none is stalled, only recently finished attempts are queried.
+pub(crate) async fn stalled(
+    db: &Database,
+    backlog: &BacklogCounts,
+    now: Timestamp,
+) -> Result<Vec<StalledRepair>> {
+    let mut old = Vec::new();
+    for entry in backlog.ready.iter().filter(|ready| now.since(ready.since) > STALLED_AFTER) {
+        if !tally::is_progressing(db, &entry.repair, now - STALLED_AFTER).await? {
+            old.push(entry);
+        }
+    }
+    if old.is_empty() {
+        return Ok(Vec::new());
+    }
+    let in_flight = activity::in_flight(db).await?;
+    let mut stalled = Vec::new();
+    for ReadyBacklog { repair, count: ready, since } in old {
+        let in_flight =
+            in_flight.iter().find(|(name, _)| name == repair).map_or(0, |(_, count)| *count);
+        let deferral_reason = report::backlog::top_deferral(db, repair).await?;
+        stalled.push(StalledRepair {
+            repair: repair.clone(),
+            ready: *ready,
+            since: *since,
+            in_flight,
+            deferral_reason,
+        });
+    }
+    Ok(stalled)
+}
+
+/// Returns the names of goals that are overdue for evaluation, which their stored state does not
+/// show. Skips goals whose schedule this process does not know.
+pub(crate) async fn overdue_goals(
+    admin: &Admin,
+    states: &[GoalStatus],
+    now: Timestamp,
+) -> Result<Vec<String>> {
+    let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
+    let entries = admin.goal_files.entries();
+    let is_overdue = |status: &&GoalStatus| {
+        let entry = entries.iter().find(|entry| entry.name == status.goal);
+        let Some(goal) = entry.and_then(|entry| entry.with_overrides(&overrides).running) else {
+            return false;
+        };
+        let schedule = goal.schedule.as_ref().or(admin.default_schedule.as_ref());
+        schedule
+            .zip(status.evaluated_at)
+            .is_some_and(|(schedule, at)| is_late(schedule, at, now - goal.timeout))
+    };
+    Ok(states.iter().filter(is_overdue).map(|status| status.goal.clone()).collect())
+}
+
+/// Whether [`MISSED_EVALUATIONS`] evaluations have been due since `evaluated_at`.
+pub(super) fn is_late(schedule: &cron::Schedule, evaluated_at: Timestamp, now: Timestamp) -> bool {
+    let at = DateTime::from_timestamp_millis(evaluated_at.as_millis()).unwrap_or_default();
+    schedule
+        .after(&at)
+        .nth(MISSED_EVALUATIONS - 1)
+        .is_some_and(|due| Timestamp::from_millis(due.timestamp_millis()) + GRACE_PERIOD < now)
+}
+
+/// Returns the names of a few repositories for each unmet goal whose code is about repositories.
+pub(crate) async fn goal_examples(
+    db: &Database,
+    states: &[GoalStatus],
+    codes: &BTreeMap<String, GoalHealthCode>,
+) -> Result<BTreeMap<String, Vec<String>>> {
+    let mut examples = BTreeMap::new();
+    for status in states.iter().filter(|status| status.findings > 0) {
+        let subject = codes.get(&status.goal).and_then(|code| code.subject());
+        if subject == Some(SubjectKind::Repository) {
+            let limit = i64::try_from(MAX_NAMES).unwrap_or(1);
+            let rows = report::backlog::of_goal(db, &status.goal, limit).await?;
+            let names = rows.into_iter().filter_map(|(row, _)| row.repository);
+            examples.insert(status.goal.clone(), names.collect());
+        }
+    }
+    Ok(examples)
+}
+
+/// Returns the names of a few repositories that goals with the code `LFS_LOST` report.
+pub(crate) async fn lost_lfs_examples(
+    db: &Database,
+    goals: &[GoalStatus],
+    codes: &BTreeMap<String, GoalHealthCode>,
+) -> Result<Vec<String>> {
+    let Some(status) = most_findings(goals, codes, GoalHealthCode::LfsLost) else {
+        return Ok(Vec::new());
+    };
+    trued_db::lfs::reported_repositories(db, &status.goal, MAX_NAMES).await
+}
+
+/// Returns `(goal, repair)` pairs of running goals whose repair file is missing.
+pub(crate) fn missing_repair_files(admin: &Admin) -> Vec<(String, String)> {
+    let missing = admin.limits.repairs.deleted();
+    if missing.is_empty() {
+        return Vec::new();
+    }
+    let affected = |entry: &GoalEntry| {
+        let repair =
+            entry.running.as_ref()?.repair.as_ref().filter(|name| missing.contains(*name))?;
+        Some((entry.name.clone(), repair.clone()))
+    };
+    admin.goal_files.entries().iter().filter_map(affected).collect()
+}
+
+/// Returns the names of the repairs that add a missing replica or update a stale one.
+pub(crate) fn restoring_repairs(admin: &Admin) -> Vec<String> {
+    let repairs = admin.limits.repairs.snapshot();
+    let restoring = repairs.by_name.values().filter(|repair| {
+        matches!(repair.step, Step::Replicate | Step::Resync) && !repair.is_relocation()
+    });
+    restoring.map(|repair| repair.name.clone()).collect()
+}

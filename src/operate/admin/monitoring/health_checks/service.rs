@@ -1,0 +1,342 @@
+//! Health checks for the service that Git clients receive, and each code's impact and remedy.
+
+use super::{HealthInputs, MAX_NAMES, Problem, goal_raising, offline, summarize_names};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trued_api_types::RoleCount;
+use trued_db::pushes::RecentPushCounts;
+use trued_model::finding::FindingState;
+use trued_model::goal::GoalHealthCode;
+use trued_model::grant::Role;
+use trued_model::humanize::{
+    format_count, format_duration, format_list, format_list_with, format_number, pluralize,
+};
+use trued_model::report::RepositoryGroup;
+
+/// Minimum number of aborted pushes for `PUSHES_FAILING`. They must also be at least one in
+/// [`ABORTED_PUSH_RATIO`] of the finished pushes.
+const MIN_ABORTED_PUSHES: i64 = 5;
+const ABORTED_PUSH_RATIO: i64 = 50;
+
+const RESTART_HINT: &str = "restart it, or remove it with trued component revoke NAME";
+
+const NOT_QUEUED_YET: &str = "no repair is queued yet; re-replication is queued within seconds if \
+     one healthy replica is left, otherwise when fleet.grace ends";
+
+fn outage<'a>(inputs: &HealthInputs<'a>, role: Role) -> Option<&'a RoleCount> {
+    inputs.roles.iter().find(|count| count.role == role && count.is_outage())
+}
+
+pub(super) fn routers_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let names = summarize_names(outage(inputs, Role::Router)?.down.iter().map(String::as_str))?;
+    Some(Problem::new(
+        format!("no router is running: no heartbeat from {names}"),
+        "start a router and check its log",
+    ))
+}
+
+/// Reports the components that neither `FILESERVER_DOWN` nor `ROUTERS_DOWN` covers.
+pub(super) fn component_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let is_covered = |count: &RoleCount| {
+        count.role == Role::Agent || (count.role == Role::Router && count.is_outage())
+    };
+    let down: Vec<String> = inputs
+        .roles
+        .iter()
+        .filter(|count| !is_covered(count))
+        .flat_map(|count| count.down.iter().map(move |name| format!("{} {name}", count.role)))
+        .collect();
+    let names = summarize_names(down.iter().map(String::as_str))?;
+    Some(Problem::new(format!("no heartbeat from {names}"), RESTART_HINT))
+}
+
+pub(super) fn unavailable(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    check_group(&inputs.repositories?.unavailable, "no reachable, in-sync replica")
+}
+
+pub(super) fn read_only(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    check_group(&inputs.repositories?.read_only, "no write quorum")
+}
+
+fn check_group(group: &RepositoryGroup, condition: &str) -> Option<Problem> {
+    let example = group.examples.first()?;
+    let have = if group.count == 1 { "has" } else { "have" };
+    Some(Problem::new(
+        format!("{} {have} {condition}", format_repositories(group.count)),
+        format!("trued why {example}"),
+    ))
+}
+
+fn format_repositories(count: i64) -> String {
+    format!("{} {}", format_number(count), pluralize(count, "repository"))
+}
+
+/// Formats `a, b and 1,200 more`.
+fn format_examples(group: &RepositoryGroup) -> String {
+    let names = format_list(&group.examples, group.examples.len());
+    match group.count - i64::try_from(group.examples.len()).unwrap_or(0) {
+        ..=0 => names,
+        more => format!("{names} and {} more", format_number(more)),
+    }
+}
+
+/// Names the repositories of the goal that raises `code`.
+fn format_goal_examples(inputs: &HealthInputs<'_>, code: GoalHealthCode) -> Option<String> {
+    let status = goal_raising(inputs, code)?;
+    let examples = inputs.goal_examples.get(&status.goal).filter(|names| !names.is_empty())?;
+    Some(format_examples(&RepositoryGroup { count: status.findings, examples: examples.clone() }))
+}
+
+/// Whether every repository is known to be fully replicated.
+fn is_all_healthy(inputs: &HealthInputs<'_>) -> bool {
+    inputs.repositories.is_some_and(|counts| counts.healthy == counts.total())
+}
+
+/// Describes who is affected by a raised code.
+pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
+    Some(match code {
+        "ROUTERS_DOWN" => "every clone, fetch and push fails".to_owned(),
+        "COMPONENT_DOWN" => outage(inputs, Role::Worker).map(|_| "no repair can run".to_owned())?,
+        "LFS_STORE_DOWN" => "these components cannot transfer or back up LFS objects".to_owned(),
+        "BACKUP_STORE_DOWN" => "these workers write and verify no backups".to_owned(),
+        "DISK_FULL" => {
+            "pushes fail for repositories that have a majority of their replicas there; reads and \
+             ref deletions still work"
+                .to_owned()
+        }
+        "KEYS_OUTDATED" => "the agent rejects new components and trusts revoked ones".to_owned(),
+        "NO_REPLICA" => {
+            format!(
+                "no intact copy of {}",
+                format_goal_examples(inputs, GoalHealthCode::NoReplica)?
+            )
+        }
+        "LAST_REPLICA" => {
+            let names = format_goal_examples(inputs, GoalHealthCode::LastReplica)?;
+            format!("one more failure could lose {names}")
+        }
+        "REPOSITORY_UNAVAILABLE" => {
+            let names = format_examples(&inputs.repositories?.unavailable);
+            format!("reads and pushes fail for {names}")
+        }
+        "REPOSITORY_READ_ONLY" => {
+            format!("pushes fail for {}", format_examples(&inputs.repositories?.read_only))
+        }
+        "DATABASE_BEHIND" => {
+            let names = summarize_names(inputs.ahead_of_database.iter().map(String::as_str))?;
+            format!("pushes fail for {names}")
+        }
+        "FILESERVER_DOWN" | "FILESERVER_EMPTY" | "DISK_FAILING" if is_all_healthy(inputs) => {
+            "no repository is affected".to_owned()
+        }
+        "FILESERVER_DOWN" | "FILESERVER_EMPTY" | "DISK_FAILING" => {
+            let degraded = Some(&inputs.repositories?.degraded).filter(|group| group.count > 0)?;
+            // An in-doubt push can block a repository that counts as degraded.
+            let writable =
+                if inputs.ahead_of_database.is_empty() { " but still writable" } else { "" };
+            format!("degraded{writable}: {}", format_examples(degraded))
+        }
+        _ => return None,
+    })
+}
+
+/// Describes what trued is doing about a raised code.
+pub(super) fn action(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
+    match code {
+        "FILESERVER_DOWN" => grace_period(inputs)
+            .or_else(|| restoration(inputs))
+            .or_else(|| is_all_healthy(inputs).then(|| "no repair is needed".to_owned())),
+        "DISK_FAILING" => restoration(inputs),
+        // No repair is queued for a repository that is ahead of the database.
+        "REPOSITORY_READ_ONLY" if !inputs.ahead_of_database.is_empty() => restoration(inputs),
+        "REPOSITORY_READ_ONLY" => restoration(inputs).or_else(|| Some(NOT_QUEUED_YET.to_owned())),
+        "LAST_REPLICA" => {
+            restoration(inputs).or_else(|| Some("no repair is queued yet".to_owned()))
+        }
+        "REPOSITORY_UNAVAILABLE" => Some("no repair can start until a replica returns".to_owned()),
+        "REPAIR_FAILING" | "KEYS_OUTDATED" => Some("retrying".to_owned()),
+        _ => None,
+    }
+}
+
+/// Describes the wait for offline fileservers whose replicas still count.
+fn grace_period(inputs: &HealthInputs<'_>) -> Option<String> {
+    let counted = offline(inputs).into_iter().filter(|server| server.counts_for_replication);
+    let names = summarize_names(counted.map(|server| server.name.as_str()))?;
+    Some(format!("waiting for {names} until fleet.grace ends, then re-replicating"))
+}
+
+/// Describes the repairs that restore redundancy, if any are in the backlog.
+fn restoration(inputs: &HealthInputs<'_>) -> Option<String> {
+    let backlog = inputs.backlog.goals.iter();
+    let entries: Vec<_> =
+        backlog.filter(|entry| inputs.restoring_repairs.contains(&entry.repair)).collect();
+    if entries.is_empty() {
+        return None;
+    }
+    let total: i64 = entries.iter().map(|entry| entry.count).sum();
+    let running = entries.iter().filter(|entry| entry.state == FindingState::Running);
+    let running: i64 = running.map(|entry| entry.count).sum();
+    let forecasts: Vec<_> = entries
+        .iter()
+        .map(|entry| inputs.forecasts.iter().find(|forecast| forecast.goal == entry.goal))
+        .collect();
+    let blocked = forecasts.iter().flatten().find_map(|forecast| forecast.blocked.as_deref());
+    let times: Option<Vec<i64>> = forecasts.iter().map(|forecast| (*forecast)?.seconds).collect();
+    let outlook = match (blocked, times.and_then(|all| all.into_iter().max())) {
+        (Some(cause), _) => format!("; blocked: {cause}"),
+        (None, Some(seconds)) => {
+            format!(", done in ~{}", format_duration(Duration::from_secs(seconds.unsigned_abs())))
+        }
+        (None, None) => String::new(),
+    };
+    let queued = format_count(total - running, "repair");
+    Some(format!("restoring replicas: {queued} queued, {running} running{outlook}"))
+}
+
+pub(super) fn database_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let message = inputs.database_error?.to_owned();
+    let hint = "pushes fail until a server accepts writes, and clones continue for at least \
+         route_cache.max_stale; reconnection is automatic";
+    Some(Problem::new(message, hint))
+}
+
+/// Reports a high rate of aborted pushes.
+///
+/// Each client only sees its own retry message, so widespread failures must be reported here.
+pub(super) fn pushes_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let RecentPushCounts { closed: ended, aborted } = inputs.recent_pushes;
+    let message = format!(
+        "{aborted} of the last {ended} pushes were aborted: too few replicas voted or committed"
+    );
+    let hint = "run trued fileserver list, then check the router logs for replicas that fail to \
+         vote or commit";
+    (aborted >= MIN_ABORTED_PUSHES && aborted * ABORTED_PUSH_RATIO >= ended)
+        .then(|| Problem::new(message, hint))
+}
+
+/// Reports routers and agents that recently rejected Git clients, grouped by limit.
+pub(super) fn saturated(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let mut by_limit: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for (component, limit) in inputs.saturated {
+        by_limit.entry(limit).or_default().push(component);
+    }
+    let messages: Vec<String> = by_limit
+        .iter()
+        .map(|(limit, components)| format!("{}: {limit}", format_list(components, MAX_NAMES)))
+        .collect();
+    let hint = "Git requests were rejected: stop the client if its load is unexpected, or raise \
+         the limit";
+    (!messages.is_empty()).then(|| Problem::new(format_list_with(&messages, MAX_NAMES, "; "), hint))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::facts;
+    use super::super::{BacklogCounts, report};
+    use super::*;
+    use trued_api_types::GoalForecast;
+    use trued_db::report::GoalBacklog;
+    use trued_model::fleet::Health;
+    use trued_model::report::RepositoryCounts;
+
+    #[test]
+    fn losing_every_router_is_an_error() {
+        let none = BacklogCounts::default();
+        let health = |role, up| {
+            let roles = [RoleCount { role, up, down: vec!["a".into()] }];
+            report(&HealthInputs { roles: &roles, ..facts(&[], &none, &[]) })
+        };
+        let all = health(Role::Router, 0);
+        let one = health(Role::Router, 1);
+        assert_eq!(all.level, "HEALTH_ERR");
+        assert_eq!(all.codes, ["ROUTERS_DOWN"]);
+        assert_eq!(one.level, "HEALTH_WARN");
+        assert_eq!(one.codes, ["COMPONENT_DOWN"]);
+        assert_eq!(one.details[0].message, "no heartbeat from router a");
+        assert_eq!(health(Role::Worker, 0).details[0].impact.as_deref(), Some("no repair can run"));
+    }
+
+    #[test]
+    fn replaced_fileserver_affects_no_repository() {
+        let none = BacklogCounts::default();
+        let mut server = trued_planner::testing::fileserver(1, 1);
+        server.health = Health::Offline;
+        server.counts_for_replication = false;
+        let fileservers = [server];
+        let describe = |repositories: Option<&RepositoryCounts>| {
+            let inputs =
+                HealthInputs { repositories, fileservers: &fileservers, ..facts(&[], &none, &[]) };
+            let cause = report(&inputs).details.pop().unwrap();
+            assert_eq!(cause.code, "FILESERVER_DOWN");
+            (cause.impact, cause.action)
+        };
+        let healthy = RepositoryCounts { healthy: 5, ..RepositoryCounts::default() };
+        let (impact, action) = describe(Some(&healthy));
+        assert_eq!(impact.unwrap(), "no repository is affected");
+        assert_eq!(action.unwrap(), "no repair is needed");
+        let read_only = RepositoryGroup { count: 1, examples: vec!["a".into()] };
+        assert_eq!(describe(Some(&RepositoryCounts { read_only, ..healthy })), (None, None));
+        assert_eq!(describe(None), (None, None), "the counts are unknown");
+    }
+
+    #[test]
+    fn repository_ahead_of_database_is_never_called_writable() {
+        let none = BacklogCounts::default();
+        let ahead = ["demo".to_owned()];
+        let degraded = RepositoryGroup { count: 1, examples: ahead.to_vec() };
+        let counts = RepositoryCounts { degraded, ..RepositoryCounts::default() };
+        let current = HealthInputs { repositories: Some(&counts), ..facts(&[], &none, &[]) };
+        let behind = HealthInputs { ahead_of_database: &ahead, ..current };
+        assert_eq!(impact("DATABASE_BEHIND", &behind).unwrap(), "pushes fail for demo");
+        assert_eq!(impact("FILESERVER_DOWN", &behind).unwrap(), "degraded: demo");
+        let writable = impact("FILESERVER_DOWN", &current).unwrap();
+        assert_eq!(writable, "degraded but still writable: demo");
+    }
+
+    #[test]
+    fn unknown_counts_are_not_healthy() {
+        let none = BacklogCounts::default();
+        let unknown = HealthInputs { repositories: None, ..facts(&[], &none, &[]) };
+        assert_eq!(report(&unknown).level, "HEALTH_WARN");
+    }
+
+    #[test]
+    fn read_only_repositories_are_reported_with_their_repairs() {
+        let read_only = RepositoryGroup { count: 11, examples: vec!["a".into(), "k".into()] };
+        let counts = RepositoryCounts { read_only, ..RepositoryCounts::default() };
+        let none = BacklogCounts::default();
+        let idle = report(&HealthInputs { repositories: Some(&counts), ..facts(&[], &none, &[]) });
+        assert_eq!(idle.details[0].action.as_deref(), Some(NOT_QUEUED_YET));
+        let entry = |repair: &str, state, count| GoalBacklog {
+            goal: "g".into(),
+            repair: repair.into(),
+            state,
+            count,
+            failing: 0,
+        };
+        let goals = vec![
+            entry("copy", FindingState::Running, 2),
+            entry("copy", FindingState::Ready, 9),
+            entry("scrub", FindingState::Ready, 500),
+        ];
+        let backlog = BacklogCounts { goals, ..BacklogCounts::default() };
+        let cause = |forecast: GoalForecast| {
+            let mut health = report(&HealthInputs {
+                repositories: Some(&counts),
+                restoring_repairs: &["copy".to_owned()],
+                forecasts: &[GoalForecast { goal: "g".into(), ..forecast }],
+                ..facts(&[], &backlog, &[])
+            });
+            assert_eq!(health.level, "HEALTH_ERR");
+            health.details.remove(0)
+        };
+        let moving = cause(GoalForecast { seconds: Some(90), ..GoalForecast::default() });
+        assert_eq!(moving.message, "11 repositories have no write quorum");
+        assert_eq!(moving.impact.unwrap(), "pushes fail for a, k and 9 more");
+        let progress = "restoring replicas: 9 repairs queued, 2 running";
+        assert_eq!(moving.action.unwrap(), format!("{progress}, done in ~1m30s"));
+        let full = GoalForecast { blocked: Some("no space".into()), ..GoalForecast::default() };
+        assert_eq!(cause(full).action.unwrap(), format!("{progress}; blocked: no space"));
+    }
+}

@@ -1,0 +1,526 @@
+//! Tests for the conditions and messages of each health code.
+
+use super::gather::is_late;
+use super::{BacklogCounts, report, *};
+use std::sync::LazyLock;
+use std::time::Duration;
+use trued_model::Millis;
+use trued_model::circuit_breaker::{PARTITIONED, START};
+use trued_model::finding::{FindingState, STALLED_AFTER};
+
+/// The codes that the built-in goals declare.
+static BUILTIN_CODES: LazyLock<BTreeMap<String, GoalHealthCode>> = LazyLock::new(|| {
+    let goals = trued_goals::builtin::builtin_goals(trued_goals::SqlEngine::Sqlite).unwrap();
+    goals.into_iter().filter_map(|goal| Some((goal.name, goal.health?))).collect()
+});
+
+static NO_REPOSITORIES: LazyLock<RepositoryCounts> = LazyLock::new(RepositoryCounts::default);
+
+pub(crate) fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
+    GoalStatus {
+        goal: name.into(),
+        state,
+        findings,
+        is_lower_bound: false,
+        evaluated_at: Some(Timestamp::from_millis(1)),
+        finished_at: Some(Timestamp::from_millis(1)),
+        duration_ms: Some(Millis(2)),
+        error: None,
+        failures: 0,
+        file_error: None,
+        digest: None,
+        completed_digest: None,
+        rolled_back_digest: None,
+        rolled_back_at: None,
+    }
+}
+
+static NO_EXAMPLES: BTreeMap<String, Vec<String>> = BTreeMap::new();
+
+pub(crate) fn facts<'a>(
+    goals: &'a [GoalStatus],
+    backlog: &'a BacklogCounts,
+    breakers: &'a [CircuitBreaker],
+) -> HealthInputs<'a> {
+    HealthInputs {
+        goals,
+        goal_codes: &BUILTIN_CODES,
+        goal_examples: &NO_EXAMPLES,
+        backlog,
+        repositories: Some(&NO_REPOSITORIES),
+        roles: &[],
+        forecasts: &[],
+        restoring_repairs: &[],
+        key_errors: &[],
+        fileservers: &[],
+        drains: &[],
+        breakers,
+        unknown_replicas: &[],
+        ahead_of_database: &[],
+        lost_lfs: &[],
+        recent_pushes: RecentPushCounts::default(),
+        saturated: &[],
+        stalled: &[],
+        overdue_goals: &[],
+        invalid_overrides: &[],
+        repair_file_error: None,
+        missing_repair_files: &[],
+        database_error: None,
+        redis_error: None,
+        dependency_errors: &[],
+        pauses: &[],
+        now: Timestamp::EPOCH,
+    }
+}
+
+fn breaker(name: &str) -> CircuitBreaker {
+    let observation = trued_model::circuit_breaker::BreakerObservation {
+        cause: Some("120 of 130".into()),
+        at: Timestamp::EPOCH,
+        reset_count: 1,
+        reset_delay: Duration::ZERO,
+    };
+    trued_model::circuit_breaker::next_state(name, None, &observation).unwrap()
+}
+
+#[test]
+fn last_replica_is_error_and_stale_goal_is_warning() {
+    let empty_backlog = BacklogCounts::default();
+    let ok = report(&facts(&[goal("a", GoalState::Met, 0)], &empty_backlog, &[]));
+    assert_eq!(ok.level, "HEALTH_OK");
+    assert_eq!(ok.codes.len(), 0);
+    let stale = GoalStatus {
+        failures: 3,
+        error: Some("timed out".into()),
+        ..goal("a", GoalState::Unknown, 0)
+    };
+    let twice = GoalStatus { failures: 2, ..goal("a", GoalState::Unknown, 0) };
+    assert!(
+        report(&facts(&[twice], &empty_backlog, &[])).codes.is_empty(),
+        "stale only after three consecutive failures"
+    );
+    let warn = report(&facts(&[stale], &empty_backlog, &[]));
+    assert_eq!(warn.level, "HEALTH_WARN");
+    assert_eq!(warn.codes, ["GOAL_STALE"]);
+    let none_left =
+        report(&facts(&[goal("replicas-exist", GoalState::Unmet, 2)], &empty_backlog, &[]));
+    assert_eq!(none_left.level, "HEALTH_ERR");
+    assert_eq!(none_left.codes, ["NO_REPLICA"]);
+    let health = &none_left.details[0].message;
+    assert_eq!(health, "2 repositories have no healthy replica; no replica will be deleted");
+    assert!(warn.details[0].hint.starts_with("timed out; trued goal show a"), "{:?}", warn.details);
+    let last =
+        report(&facts(&[goal("last-replicas-safe", GoalState::Unmet, 1)], &empty_backlog, &[]));
+    assert_eq!(last.level, "HEALTH_ERR");
+}
+
+#[test]
+fn stalled_backlog_names_repair_and_bottleneck() {
+    let empty_backlog = BacklogCounts::default();
+    let waits = Some("repair resync is at its limit of 4 attempts".to_owned());
+    let item = StalledRepair {
+        repair: "resync".into(),
+        ready: 312,
+        since: Timestamp::EPOCH,
+        in_flight: 4,
+        deferral_reason: waits,
+    };
+    let health = |stalled: &[StalledRepair]| {
+        report(&HealthInputs {
+            stalled,
+            now: Timestamp::from_millis(14 * 60_000),
+            ..facts(&[], &empty_backlog, &[])
+        })
+        .details
+        .remove(0)
+    };
+    let first = health(std::slice::from_ref(&item));
+    assert_eq!(first.code, "BACKLOG_STALLED");
+    assert_eq!(
+        first.message,
+        "no progress on 312 findings ready for resync in 14 minutes; most are deferred because \
+         repair resync is at its limit of 4 attempts"
+    );
+    let idle = StalledRepair {
+        repair: "verify".into(),
+        ready: 999,
+        in_flight: 0,
+        deferral_reason: None,
+        ..item.clone()
+    };
+    let both = health(&[item, idle]);
+    assert!(
+        both.message.starts_with("no progress on 999 findings ready for verify"),
+        "{}",
+        both.message
+    );
+    assert!(
+        both.message.ends_with("no controller is dispatching; 1 more repair is stalled"),
+        "{}",
+        both.message
+    );
+    assert!(report(&facts(&[], &empty_backlog, &[])).codes.is_empty());
+}
+
+#[test]
+fn idle_drain_without_progress_is_stalled() {
+    let empty_backlog = BacklogCounts::default();
+    let drain = Drain {
+        id: trued_model::id::FileserverId(7),
+        name: "fs-07".into(),
+        health: trued_model::fleet::Health::Online,
+        since: Timestamp::EPOCH,
+        replicas: 9,
+        left: 3,
+        moved_at: Timestamp::EPOCH,
+        lost_at: None,
+        processes: 0,
+        seen_at: None,
+        working: false,
+    };
+    let raised = |drain: Drain, now| {
+        report(&HealthInputs { drains: &[drain], now, ..facts(&[], &empty_backlog, &[]) })
+            .details
+            .into_iter()
+            .map(|item| item.message)
+            .collect::<Vec<_>>()
+    };
+    let deadline = Timestamp::EPOCH + STALLED_AFTER;
+    let tick = Duration::from_millis(1);
+    let health = raised(drain.clone(), deadline + tick);
+    assert_eq!(health, ["fs-07: 3 replicas remaining, none moved for ten minutes"]);
+    assert!(raised(drain.clone(), deadline - tick).is_empty());
+    assert!(
+        raised(Drain { working: true, ..drain.clone() }, deadline + tick).is_empty(),
+        "copying a replica may take hours"
+    );
+    assert!(raised(Drain { left: 0, ..drain }, deadline + tick).is_empty());
+}
+
+#[test]
+fn tripped_breaker_reports_cause_and_approval_command() {
+    let empty_backlog = BacklogCounts::default();
+    let breakers = [breaker("goal:a"), breaker("offline")];
+    let health = report(&facts(&[], &empty_backlog, &breakers)).details.remove(0);
+    assert_eq!(health.code, "BREAKER_OPEN");
+    assert_eq!(health.message, "circuit breaker goal:a, offline is blocking repairs: 120 of 130");
+    assert_eq!(health.hint, "if this is expected: trued goal approve a --reason …");
+    let approved = CircuitBreaker {
+        tripped: false,
+        approved_at: Some(Timestamp::from_millis(1)),
+        ..breaker("goal:a")
+    };
+    assert!(report(&facts(&[], &empty_backlog, &[approved])).codes.is_empty());
+    let partitioned = report(&facts(&[], &empty_backlog, &[breaker(PARTITIONED)]));
+    assert_eq!(partitioned.level, "HEALTH_ERR");
+    assert_eq!(partitioned.codes, ["CONTROLLER_PARTITIONED"]);
+    assert!(
+        report(&facts(&[], &empty_backlog, &[breaker(START)])).codes.is_empty(),
+        "the startup delay is normal"
+    );
+}
+
+#[test]
+fn replica_ahead_of_database_is_error() {
+    let empty_backlog = BacklogCounts::default();
+    let lost = ["a/b".to_owned()];
+    let health =
+        report(&HealthInputs { ahead_of_database: &lost, ..facts(&[], &empty_backlog, &[]) });
+    assert_eq!(health.level, "HEALTH_ERR");
+    assert_eq!(health.codes, ["DATABASE_BEHIND"]);
+}
+
+#[test]
+fn database_down_explains_impact() {
+    let empty_backlog = BacklogCounts::default();
+    let health = report(&HealthInputs {
+        database_error: Some("it hangs"),
+        ..facts(&[], &empty_backlog, &[])
+    })
+    .details
+    .remove(0);
+    assert_eq!(health.code.as_str(), "DATABASE_DOWN");
+    assert_eq!(health.message.as_str(), "it hangs");
+    assert!(
+        health.hint.contains("clones continue for at least route_cache.max_stale"),
+        "{}",
+        health.hint
+    );
+}
+
+#[test]
+fn failing_pushes_are_reported_above_threshold() {
+    let empty_backlog = BacklogCounts::default();
+    let health = |aborted, ended| {
+        report(&HealthInputs {
+            recent_pushes: RecentPushCounts { closed: ended, aborted },
+            ..facts(&[], &empty_backlog, &[])
+        })
+    };
+    let failing = health(5, 250);
+    assert_eq!(failing.level, "HEALTH_WARN");
+    assert_eq!(failing.codes, ["PUSHES_FAILING"]);
+    let message = "5 of the last 250 pushes were aborted: too few replicas voted or committed";
+    assert_eq!(failing.details[0].message, message);
+    for (aborted, ended) in [(0, 0), (4, 4), (5, 251)] {
+        assert!(health(aborted, ended).codes.is_empty(), "{aborted} of {ended}");
+    }
+}
+
+#[test]
+fn unknown_replicas_raise_warning() {
+    let empty_backlog = BacklogCounts::default();
+    let unknown = [("fs-1".to_owned(), 2), ("fs-2".to_owned(), 1)];
+    let health =
+        report(&HealthInputs { unknown_replicas: &unknown, ..facts(&[], &empty_backlog, &[]) });
+    assert_eq!(health.level, "HEALTH_WARN");
+    assert_eq!(health.codes, ["UNKNOWN_REPOSITORY"]);
+    let message = "3 replicas of unknown repositories exist on fs-1, fs-2";
+    assert_eq!(health.details[0].message, message);
+}
+
+#[test]
+fn every_code_has_runbook_page() {
+    let runbook =
+        std::path::Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../..")).join("docs/runbook");
+    for code in ALL {
+        let text = std::fs::read_to_string(runbook.join(format!("{code}.md"))).expect(code);
+        for heading in ["## What it means", "## What to look at", "## What to do"] {
+            assert!(text.contains(heading), "{code} has no section {heading:?}");
+        }
+    }
+}
+
+#[test]
+fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
+    let empty_backlog = BacklogCounts::default();
+    let invalid_overrides = ["trued.toml:5: mode set for unknown goal".to_owned()];
+    let mute = |code: &str, until| Pause {
+        name: trued_db::pauses::health_code_key(code),
+        actor: "ann".into(),
+        reason: "known".into(),
+        until,
+        at: Timestamp::from_millis(1),
+    };
+    let goals = [goal("last-replicas-safe", GoalState::Met, 0)];
+    let health = |pauses: &[Pause]| {
+        report(&HealthInputs {
+            invalid_overrides: &invalid_overrides,
+            pauses,
+            ..facts(&goals, &empty_backlog, &[])
+        })
+    };
+    let quiet = health(&[
+        mute("OVERRIDE_INVALID", Some(Timestamp::from_millis(9))),
+        mute("REDIS_DOWN", Some(Timestamp::from_millis(9))),
+    ]);
+    assert_eq!(quiet.level, "HEALTH_OK");
+    assert_eq!(quiet.codes.len(), 0);
+    assert_eq!(quiet.details.len(), 0);
+    let muted_entry: Vec<_> =
+        quiet.muted.iter().map(|item| (item.code.as_str(), item.message.as_deref())).collect();
+    assert_eq!(
+        muted_entry,
+        [("OVERRIDE_INVALID", Some(invalid_overrides[0].as_str())), ("REDIS_DOWN", None)]
+    );
+    assert_eq!(
+        health(&[mute("OVERRIDE_INVALID", None)]).codes,
+        ["OVERRIDE_INVALID"],
+        "a mute needs an expiry"
+    );
+    for (name, code) in [("last-replicas-safe", "LAST_REPLICA"), ("replicas-exist", "NO_REPLICA")] {
+        let goals = [goal(name, GoalState::Unmet, 1)];
+        let pauses = [mute(code, Some(Timestamp::from_millis(9)))];
+        let unmuted =
+            report(&HealthInputs { pauses: &pauses, ..facts(&goals, &empty_backlog, &[]) });
+        assert_eq!(unmuted.level, "HEALTH_ERR");
+        assert_eq!(unmuted.codes, [code]);
+        assert!(unmuted.muted.is_empty());
+    }
+}
+
+#[test]
+fn replica_codes_name_their_repositories() {
+    let none = BacklogCounts::default();
+    for name in ["last-replicas-safe", "replicas-exist"] {
+        let goals = [goal(name, GoalState::Unmet, 5)];
+        let examples = BTreeMap::from([(name.to_owned(), vec!["a/b".to_owned(), "c".to_owned()])]);
+        let health =
+            report(&HealthInputs { goal_examples: &examples, ..facts(&goals, &none, &[]) });
+        let impact = health.details[0].impact.as_deref().unwrap();
+        assert!(impact.ends_with(" a/b, c and 3 more"), "{impact}");
+    }
+}
+
+#[test]
+fn wait_that_does_not_end_stalls_the_backlog() {
+    let backlog =
+        BacklogCounts { long_waits: [("a".to_owned(), 2)].into(), ..BacklogCounts::default() };
+    let health = report(&facts(&[], &backlog, &[]));
+    assert_eq!(health.codes, ["BACKLOG_STALLED"]);
+    assert_eq!(health.details[0].message, "a: 2 findings could not be repaired for ten minutes");
+}
+
+#[test]
+fn muting_one_goal_does_not_mute_others() {
+    let empty_backlog = BacklogCounts::default();
+    let mute = |goal: &str| Pause {
+        name: trued_db::pauses::health_code_key(&muted::goal_mute_name(goal)),
+        actor: "ann".into(),
+        reason: "known".into(),
+        until: Some(Timestamp::from_millis(9)),
+        at: Timestamp::from_millis(1),
+    };
+    let pauses = [mute("a"), mute("last-replicas-safe")];
+    let health = |goals: &[GoalStatus]| {
+        report(&HealthInputs { pauses: &pauses, ..facts(goals, &empty_backlog, &[]) })
+    };
+    let quiet = health(&[goal("a", GoalState::Unmet, 2)]);
+    assert_eq!(quiet.level, "HEALTH_OK");
+    assert_eq!(quiet.muted.len(), 1);
+    let muted_entry = &quiet.muted[0];
+    let actual = (muted_entry.code.as_str(), muted_entry.message.as_deref());
+    assert_eq!(actual, ("GOAL_UNMET:a", Some("a is unmet, 2 findings")));
+    assert_eq!(health(&[goal("a", GoalState::Met, 0)]).muted[0].message, None);
+    for unmuted in [goal("b", GoalState::Unmet, 1), goal("a", GoalState::Unknown, 0)] {
+        assert_eq!(health(&[unmuted]).level, "HEALTH_WARN");
+    }
+    assert_eq!(health(&[goal("last-replicas-safe", GoalState::Unmet, 1)]).level, "HEALTH_ERR");
+}
+
+#[test]
+fn overdue_depends_on_goal_schedule() {
+    let late = |schedule: &str, minutes: u64| {
+        let now = Timestamp::EPOCH + Duration::from_mins(minutes);
+        is_late(&trued_model::cron::parse(schedule).unwrap(), Timestamp::EPOCH, now)
+    };
+    assert!(!late("0 */2 * * * *", 5) && late("0 */2 * * * *", 6), "due after 2 and 4 minutes");
+    assert!(!late("0 0 3 * * *", 24 * 60) && late("0 0 3 * * *", 2 * 24 * 60));
+}
+
+#[test]
+fn codes_follow_the_header_and_not_the_name() {
+    let none = BacklogCounts::default();
+    let raising = || BUILTIN_CODES.iter().filter(|(_, code)| **code != GoalHealthCode::Routine);
+    assert_eq!(raising().count(), GoalHealthCode::ALL.len() - 1);
+    for (original, code) in raising() {
+        let goal_codes = &BTreeMap::from([("renamed".to_owned(), *code)]);
+        let details = |name: &str| {
+            let goals = [goal(name, GoalState::Unmet, 1)];
+            report(&HealthInputs { goal_codes, ..facts(&goals, &none, &[]) }).details
+        };
+        let raised = details("renamed").remove(0);
+        assert!(raised.code == code.as_str() && raised.hint.contains(" renamed"), "{raised:?}");
+        assert!(details(original).is_empty());
+    }
+}
+
+#[test]
+fn routine_findings_raise_no_warning() {
+    let none = BacklogCounts::default();
+    let level = |name| report(&facts(&[goal(name, GoalState::Unmet, 1)], &none, &[])).level;
+    for name in ["mirrors-fresh", "replicas-scrubbed", "replicas-packed", "backups-current"] {
+        assert_eq!(level(name), "HEALTH_OK", "{name}");
+    }
+    assert_eq!(level("mirrors-keep-up"), "HEALTH_WARN");
+}
+
+#[test]
+fn routine_work_warns_when_it_keeps_failing_or_is_stuck() {
+    let goals = [goal("backups-current", GoalState::Unmet, 5)];
+    let codes = |state, failing| {
+        let goal = "backups-current".to_owned();
+        let repair = "back-up".to_owned();
+        let backlog = BacklogCounts {
+            states: vec![(state, 5)],
+            goals: vec![trued_db::report::GoalBacklog { goal, repair, state, count: 5, failing }],
+            ..BacklogCounts::default()
+        };
+        report(&facts(&goals, &backlog, &[])).codes
+    };
+    assert!(codes(FindingState::Waiting, 0).is_empty());
+    assert_eq!(codes(FindingState::Waiting, 2), ["REPAIR_FAILING"]);
+    assert_eq!(codes(FindingState::Stuck, 0), ["REPOSITORY_STUCK"]);
+}
+
+#[test]
+fn no_replica_hint_points_to_goal_run() {
+    let none = BacklogCounts::default();
+    let health = report(&facts(&[goal("replicas-exist", GoalState::Unmet, 2)], &none, &[]))
+        .details
+        .remove(0);
+    assert_eq!(health.hint, "run trued goal run replicas-exist, then see the runbook");
+}
+
+#[test]
+fn overdue_goal_is_stale_even_if_met() {
+    let none = BacklogCounts::default();
+    let overdue = ["a".to_owned()];
+    let goals = [goal("a", GoalState::Met, 0)];
+    let health = report(&HealthInputs { overdue_goals: &overdue, ..facts(&goals, &none, &[]) });
+    assert_eq!(health.level, "HEALTH_WARN");
+    assert_eq!(health.codes, ["GOAL_STALE"]);
+    assert!(
+        health.details[0].message.starts_with("a: missed several scheduled evaluations"),
+        "{:?}",
+        health.details
+    );
+}
+
+#[test]
+fn low_headroom_is_a_mutable_warning() {
+    let none = BacklogCounts::default();
+    let health = |findings| {
+        let goals = [goal("headroom-remains", GoalState::Unmet, findings)];
+        report(&facts(&goals, &none, &[]))
+    };
+    let low = health(12);
+    assert_eq!(low.level, "HEALTH_WARN");
+    assert_eq!(low.codes, ["HEADROOM_LOW"]);
+    let message = "not enough spare capacity to survive a rack failure (affects 12 fileservers)";
+    assert_eq!(low.details[0].message, message);
+    assert!(health(0).codes.is_empty());
+    assert!(!super::muted::UNMUTABLE_CODES.contains(&"HEADROOM_LOW"));
+}
+
+#[test]
+fn invalid_file_reports_whether_previous_version_runs() {
+    let none = BacklogCounts::default();
+    let bad = |name: &str, digest: Option<&str>| GoalStatus {
+        file_error: Some(format!("goals/{name}.sql:7:12: no")),
+        digest: digest.map(str::to_owned),
+        ..goal(name, GoalState::Met, 0)
+    };
+    let health = |goals: &[GoalStatus]| report(&facts(goals, &none, &[])).details.remove(0);
+    let new = bad("new", None);
+    let old = bad("old", Some("d"));
+    let idle = "new: invalid file; no version is running";
+    let runs = "old: invalid file; using the previous version";
+    assert_eq!(health(std::slice::from_ref(&new)).message, idle);
+    assert_eq!(health(std::slice::from_ref(&old)).message, runs);
+    let both = health(&[old, new]);
+    assert_eq!(both.code.as_str(), "GOAL_INVALID");
+    assert_eq!(both.message, format!("{idle}; {runs}"));
+    let hint = "goals/old.sql:7:12: no; trued goal show old; docs/runbook/GOAL_INVALID.md";
+    assert_eq!(both.hint, hint);
+    let late = GoalStatus {
+        failures: 3,
+        error: Some("timed out".into()),
+        ..goal("a", GoalState::Unknown, 0)
+    };
+    let late = health(&[late]);
+    let hint = "timed out; trued goal show a; docs/runbook/GOAL_STALE.md";
+    assert_eq!(late.code.as_str(), "GOAL_STALE");
+    assert_eq!(late.hint.as_str(), hint);
+}
+
+#[test]
+fn saturation_warns_and_groups_components_by_limit() {
+    let none = BacklogCounts::default();
+    let saturated = [("fs-1", "a is reached"), ("fs-2", "a is reached"), ("rt-1", "b is reached")]
+        .map(|(component, limit)| (component.to_owned(), limit.to_owned()));
+    let health = report(&HealthInputs { saturated: &saturated, ..facts(&[], &none, &[]) });
+    assert_eq!(health.level, "HEALTH_WARN");
+    assert_eq!(health.codes, ["SATURATED"]);
+    assert_eq!(health.details[0].message, "fs-1, fs-2: a is reached; rt-1: b is reached");
+}

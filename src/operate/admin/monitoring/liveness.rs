@@ -1,0 +1,98 @@
+//! Decides from their heartbeats which controllers, workers and routers are up.
+
+use crate::state::Admin;
+use std::time::Duration;
+use trued_api_types::{ComponentStatus, RoleCount};
+use trued_db::components::{self, ComponentHeartbeat};
+use trued_model::Timestamp;
+use trued_model::fleet::{Fileserver, Health};
+use trued_model::grant::Role;
+
+/// Interval between the heartbeats of a controller, worker or router.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// After this long without a heartbeat, a component is down.
+pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Returns the status of every controller, worker and router.
+pub(crate) async fn components(
+    admin: &Admin,
+    now: Timestamp,
+) -> trued_db::Result<Vec<ComponentStatus>> {
+    Ok(component_statuses(components::heartbeats(&admin.db).await?, &admin.component_id, now))
+}
+
+fn component_statuses(
+    heartbeats: Vec<ComponentHeartbeat>,
+    own_id: &str,
+    now: Timestamp,
+) -> Vec<ComponentStatus> {
+    // While this controller cannot record its own heartbeat, the others cannot either.
+    let own = heartbeats.iter().find(|heartbeat| heartbeat.id == own_id);
+    let now = own.and_then(|own| own.seen_at).map_or(now, |at| now.min(at + HEARTBEAT_INTERVAL));
+    let status = |heartbeat: ComponentHeartbeat| {
+        let is_self = heartbeat.id == own_id;
+        ComponentStatus {
+            down: !is_self && heartbeat.seen_at.is_none_or(|at| now.since(at) > HEARTBEAT_TIMEOUT),
+            is_self,
+            name: heartbeat.id,
+            role: heartbeat.role,
+            seen_at: heartbeat.seen_at,
+        }
+    };
+    heartbeats.into_iter().map(status).collect()
+}
+
+/// Counts the controllers, routers or workers that are up and down.
+pub(crate) fn role_count(components: &[ComponentStatus], role: Role) -> RoleCount {
+    let members = components.iter().filter(|component| component.role == role);
+    count_members(role, members.map(|component| (&component.name, component.down)))
+}
+
+pub(crate) fn role_counts(
+    components: &[ComponentStatus],
+    fileservers: &[&Fileserver],
+) -> Vec<RoleCount> {
+    let agents = fileservers.iter().map(|server| (&server.name, server.health == Health::Offline));
+    [Role::Controller, Role::Router, Role::Worker]
+        .into_iter()
+        .map(|role| role_count(components, role))
+        .chain([count_members(Role::Agent, agents)])
+        .collect()
+}
+
+/// Counts `(name, is_down)` pairs.
+fn count_members<'a>(role: Role, members: impl Iterator<Item = (&'a String, bool)>) -> RoleCount {
+    let mut count = RoleCount { role, up: 0, down: Vec::new() };
+    for (name, is_down) in members {
+        if is_down {
+            count.down.push(name.clone());
+        } else {
+            count.up += 1;
+        }
+    }
+    count
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn component_is_down_without_recent_heartbeat() {
+        let is_down = |own: Option<i64>, other: Option<i64>| {
+            let heartbeats =
+                [("c-1", own), ("c-2", other)].map(|(id, seen_at)| ComponentHeartbeat {
+                    id: id.into(),
+                    role: Role::Controller,
+                    seen_at: seen_at.map(Timestamp::from_millis),
+                });
+            let all = component_statuses(heartbeats.into(), "c-1", Timestamp::from_secs(100));
+            assert!(all[0].is_self && !all[0].down);
+            all[1].down
+        };
+        assert!(!is_down(Some(99_000), Some(85_000)));
+        assert!(is_down(Some(99_000), Some(75_000)) && is_down(Some(99_000), None));
+        assert!(!is_down(Some(40_000), Some(38_000)), "the database accepted no heartbeat");
+    }
+}

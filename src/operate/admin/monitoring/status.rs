@@ -1,0 +1,242 @@
+//! Operation for the fleet status, including health codes.
+
+mod facts;
+mod notes;
+mod sections;
+
+use crate::error::AdminError;
+use crate::fleet::fileservers::summaries;
+use crate::monitoring::health_checks::{self, HealthInputs, gather};
+use crate::monitoring::{forecasts, liveness};
+use crate::reconciliation::goal_status::goal_summary;
+use crate::reconciliation::loaded_goals::find_running;
+use crate::reconciliation::loaded_goals::goal_codes;
+use crate::state::Admin;
+use crate::traffic::debug_rules;
+use facts::{ControlFacts, GoalFacts, RepositoryFacts};
+use sections::{
+    backlog_summary, backpressure, breaker_status, capacity, drain_summary, recent_traffic,
+};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trued_api_types::{
+    BacklogSummary, CapacitySummary, FileserverSummary, FleetStatus, TrafficSummary,
+};
+use trued_db::report::BacklogCounts;
+use trued_db::{components, fileservers, pushes};
+use trued_model::Timestamp;
+use trued_model::fleet::Fileserver;
+use trued_model::goal::GoalStatus;
+
+/// Timeout for reading the status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
+/// Number of retries after a broken connection. Every connection in the pool may be broken.
+const MAX_RETRIES: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Reads the fleet status. Returns a reduced status if the database is unreachable.
+pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
+    let db_error = admin.db.health().problem();
+    if admin.db.health().is_down() {
+        return Ok(status_without_database(admin, &db_error.unwrap_or_default()));
+    }
+    let reading = async {
+        // Retry if the connection broke mid-query. The next connection may work or may be broken
+        // too.
+        for _ in 0..MAX_RETRIES {
+            match read_all(admin, admin.db.health().problem().as_deref()).await {
+                Err(_) if admin.db.health().problem().is_none() => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                read => return read,
+            }
+        }
+        read_all(admin, None).await
+    };
+    match tokio::time::timeout(STATUS_TIMEOUT, reading).await {
+        Ok(Ok(status)) => Ok(status),
+        Ok(Err(problem)) => match admin.db.health().problem() {
+            Some(db_error) => Ok(status_without_database(admin, &db_error)),
+            None => Err(problem),
+        },
+        Err(_) => {
+            let db_error = admin.db.health().problem();
+            Ok(status_without_database(
+                admin,
+                db_error.as_deref().unwrap_or("the database did not respond in time"),
+            ))
+        }
+    }
+}
+
+/// Builds the status reported while the database is unavailable.
+fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
+    let redis = admin.redis_error();
+    let repairs = admin.limits.repairs.load_error();
+    let missing_files = gather::missing_repair_files(admin);
+    let inputs = HealthInputs {
+        goals: &[],
+        goal_codes: &BTreeMap::new(),
+        goal_examples: &BTreeMap::new(),
+        backlog: &BacklogCounts::default(),
+        repositories: None,
+        roles: &[],
+        forecasts: &[],
+        restoring_repairs: &[],
+        key_errors: &[],
+        fileservers: &[],
+        drains: &[],
+        breakers: &[],
+        unknown_replicas: &[],
+        ahead_of_database: &[],
+        lost_lfs: &[],
+        recent_pushes: pushes::RecentPushCounts::default(),
+        saturated: &[],
+        stalled: &[],
+        overdue_goals: &[],
+        invalid_overrides: &[],
+        repair_file_error: repairs.as_deref(),
+        missing_repair_files: &missing_files,
+        database_error: Some(db_error),
+        redis_error: redis.as_deref(),
+        dependency_errors: &[],
+        pauses: &[],
+        now: Timestamp::EPOCH,
+    };
+    FleetStatus {
+        fleet_id: admin.fleet.clone(),
+        roles: Vec::new(),
+        repositories: None,
+        capacity: CapacitySummary::default(),
+        traffic: TrafficSummary::default(),
+        goals: Vec::new(),
+        backlog: BacklogSummary::default(),
+        forecasts: Vec::new(),
+        fileservers: Vec::new(),
+        components: Vec::new(),
+        drains: Vec::new(),
+        breakers: Vec::new(),
+        backpressure: None,
+        health: health_checks::report(&inputs),
+        notes: Vec::new(),
+    }
+}
+
+async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, AdminError> {
+    admin.goal_files.reload().await;
+    let counts = admin.snapshot.backlog(&admin.db).await?;
+    let all = fileservers::active(&admin.db).await?;
+    let (status, details) =
+        tokio::join!(Box::pin(assess(admin, &counts, &all, db_error)), read_details(admin, &all));
+    let status = status?;
+    let Details { traffic, fileservers, notes } = details?;
+    Ok(FleetStatus { traffic, fileservers, notes, ..status })
+}
+
+/// The sections of the status that [`assess`] omits.
+struct Details {
+    traffic: TrafficSummary,
+    fileservers: Vec<FileserverSummary>,
+    notes: Vec<String>,
+}
+
+async fn read_details(admin: &Admin, all: &[Fileserver]) -> Result<Details, AdminError> {
+    let traffic = recent_traffic(&admin.db).await?;
+    let fileservers = summaries(admin, all).await?;
+    let rules = debug_rules::notes(admin).await?;
+    let notes = [rules, notes::of_process(admin), notes::vulnerable_git(all)].concat();
+    Ok(Details { traffic, fileservers, notes })
+}
+
+/// Builds the part of the status that the metrics share: everything except `traffic`,
+/// `fileservers` and `notes`.
+pub(crate) async fn assess(
+    admin: &Admin,
+    counts: &BacklogCounts,
+    all: &[Fileserver],
+    db_error: Option<&str>,
+) -> trued_db::Result<FleetStatus> {
+    let db = &admin.db;
+    let now = db.now().await?;
+    let entries = admin.goal_files.entries();
+    // One sequence of these queries would exceed `STATUS_TIMEOUT` on a slow database. Three groups
+    // run concurrently, which leaves most of the pool to the controller.
+    let (goal_facts, control_facts, repository_facts) = tokio::join!(
+        GoalFacts::read(admin, &entries, now),
+        ControlFacts::read(admin, now),
+        RepositoryFacts::read(admin, counts, now)
+    );
+    let GoalFacts { states, overdue, outlooks, invalid_overrides } = goal_facts?;
+    let ControlFacts { breakers, held, drains, pauses, components, key_errors, saturated } =
+        control_facts?;
+    let RepositoryFacts { repositories, unknown, ahead, recent_pushes, stalled } =
+        repository_facts?;
+
+    let dependency_errors =
+        components::dependency_errors(db, now - liveness::HEARTBEAT_TIMEOUT).await?;
+    let is_expected = |server: &&Fileserver| !health_checks::is_retired_or_lost(server, &drains);
+    let expected: Vec<&Fileserver> = all.iter().filter(is_expected).collect();
+    let roles = liveness::role_counts(&components, &expected);
+    let forecasts = forecasts::of_backlog(&outlooks);
+    let goal_codes = goal_codes(admin);
+    let lost_lfs = gather::lost_lfs_examples(db, &states, &goal_codes).await?;
+    let goal_examples = gather::goal_examples(db, &states, &goal_codes).await?;
+    let redis = admin.redis_error();
+    let repairs = admin.limits.repairs.load_error();
+    let missing_files = gather::missing_repair_files(admin);
+    let inputs = HealthInputs {
+        goals: &states,
+        goal_codes: &goal_codes,
+        goal_examples: &goal_examples,
+        backlog: counts,
+        repositories: repositories.as_ref(),
+        roles: &roles,
+        forecasts: &forecasts,
+        restoring_repairs: &gather::restoring_repairs(admin),
+        key_errors: &key_errors,
+        fileservers: all,
+        drains: &drains,
+        breakers: &breakers,
+        unknown_replicas: &unknown,
+        ahead_of_database: &ahead,
+        lost_lfs: &lost_lfs,
+        recent_pushes,
+        saturated: &saturated,
+        stalled: &stalled,
+        overdue_goals: &overdue,
+        invalid_overrides: &invalid_overrides,
+        repair_file_error: repairs.as_deref(),
+        missing_repair_files: &missing_files,
+        database_error: db_error,
+        redis_error: redis.as_deref(),
+        dependency_errors: &dependency_errors,
+        pauses: &pauses,
+        now,
+    };
+    let health = health_checks::report(&inputs);
+    let summary = |status: GoalStatus| {
+        let running_goal = find_running(&entries, &status.goal);
+        goal_summary(status, &pauses, running_goal)
+    };
+    Ok(FleetStatus {
+        fleet_id: admin.fleet.clone(),
+        goals: states.into_iter().map(summary).collect(),
+        roles,
+        repositories,
+        capacity: capacity(&expected),
+        traffic: TrafficSummary::default(),
+        backlog: backlog_summary(counts, &goal_codes, now),
+        forecasts,
+        fileservers: Vec::new(),
+        components,
+        drains: drains.iter().map(|drain| drain_summary(admin, drain, &outlooks, now)).collect(),
+        breakers: breakers
+            .into_iter()
+            .filter(|breaker| !breaker.is_reset())
+            .map(|breaker| breaker_status(breaker, &held))
+            .collect(),
+        backpressure: backpressure(admin),
+        health,
+        notes: Vec::new(),
+    })
+}

@@ -1,0 +1,95 @@
+//! The queries behind the fleet status, in three groups that run concurrently.
+
+use crate::monitoring::forecasts::{self, Outlook};
+use crate::monitoring::health_checks::{
+    KEY_ERROR_WINDOW, PUSH_FAILURE_WINDOW, SATURATION_WINDOW, StalledRepair, gather,
+};
+use crate::monitoring::liveness;
+use crate::reconciliation::goal_status::with_file_errors;
+use crate::reconciliation::overrides;
+use crate::state::Admin;
+use std::collections::BTreeMap;
+use trued_api_types::ComponentStatus;
+use trued_db::drains::{self, Drain};
+use trued_db::pauses::{self, Pause};
+use trued_db::pushes::{self, RecentPushCounts};
+use trued_db::report::BacklogCounts;
+use trued_db::{Result, circuit_breakers, components, goals, inventory};
+use trued_goals::library::GoalEntry;
+use trued_model::Timestamp;
+use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::goal::GoalStatus;
+use trued_model::report::RepositoryCounts;
+
+pub(super) struct GoalFacts {
+    pub(super) states: Vec<GoalStatus>,
+    pub(super) overdue: Vec<String>,
+    pub(super) outlooks: Vec<Outlook>,
+    pub(super) invalid_overrides: Vec<String>,
+}
+
+impl GoalFacts {
+    pub(super) async fn read(admin: &Admin, entries: &[GoalEntry], now: Timestamp) -> Result<Self> {
+        let states = with_file_errors(goals::states(&admin.db).await?, entries);
+        Ok(Self {
+            overdue: gather::overdue_goals(admin, &states, now).await?,
+            outlooks: forecasts::outlooks(admin, now).await?,
+            invalid_overrides: overrides::invalid_overrides(admin).await?,
+            states,
+        })
+    }
+}
+
+/// What operators have requested, and what components report about themselves.
+pub(super) struct ControlFacts {
+    pub(super) breakers: Vec<CircuitBreaker>,
+    /// The number of findings that each circuit breaker blocks.
+    pub(super) held: BTreeMap<String, i64>,
+    pub(super) drains: Vec<Drain>,
+    pub(super) pauses: Vec<Pause>,
+    pub(super) components: Vec<ComponentStatus>,
+    pub(super) key_errors: Vec<(String, String)>,
+    pub(super) saturated: Vec<(String, String)>,
+}
+
+impl ControlFacts {
+    pub(super) async fn read(admin: &Admin, now: Timestamp) -> Result<Self> {
+        let db = &admin.db;
+        Ok(Self {
+            breakers: circuit_breakers::all(db).await?,
+            held: circuit_breakers::held_counts(db).await?.into_iter().collect(),
+            drains: drains::all(db).await?,
+            pauses: pauses::all(db).await?,
+            components: liveness::components(admin, now).await?,
+            key_errors: components::key_errors(db, now - KEY_ERROR_WINDOW).await?,
+            saturated: components::saturated(db, now - SATURATION_WINDOW).await?,
+        })
+    }
+}
+
+pub(super) struct RepositoryFacts {
+    pub(super) repositories: Option<RepositoryCounts>,
+    /// Per fileserver, the number of replicas of unknown repositories.
+    pub(super) unknown: Vec<(String, i64)>,
+    /// Repositories with a replica that is ahead of the database.
+    pub(super) ahead: Vec<String>,
+    pub(super) recent_pushes: RecentPushCounts,
+    pub(super) stalled: Vec<StalledRepair>,
+}
+
+impl RepositoryFacts {
+    pub(super) async fn read(
+        admin: &Admin,
+        backlog: &BacklogCounts,
+        now: Timestamp,
+    ) -> Result<Self> {
+        let db = &admin.db;
+        Ok(Self {
+            repositories: admin.snapshot.repository_counts(db).await?,
+            unknown: inventory::count_unknown(db).await?,
+            ahead: pushes::repositories_ahead_of_database(db).await?,
+            recent_pushes: pushes::recent_counts(db, now - PUSH_FAILURE_WINDOW).await?,
+            stalled: gather::stalled(db, backlog, now).await?,
+        })
+    }
+}

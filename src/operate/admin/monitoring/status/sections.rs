@@ -1,0 +1,139 @@
+//! Builds the individual sections of the fleet status.
+
+use crate::fleet::drains::progress::{Progress, progress};
+use crate::monitoring::forecasts::Outlook;
+use crate::state::Admin;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use trued_api_types::{
+    BacklogSummary, BackpressureStatus, CapacitySummary, CircuitBreakerStatus, DrainSummary,
+    TrafficSummary,
+};
+use trued_db::Database;
+use trued_db::drains::Drain;
+use trued_db::report::traffic::{self, TrafficFilter};
+use trued_db::report::{BacklogCounts, tally};
+use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::finding::FindingState;
+use trued_model::fleet::{Fileserver, Health};
+use trued_model::forecast::Forecast;
+use trued_model::goal::GoalHealthCode;
+use trued_model::humanize::percent;
+use trued_model::report::{TrafficGroup, TrafficSort};
+use trued_model::{Millis, Timestamp};
+
+const MINUTE: Duration = Duration::from_mins(1);
+
+pub(super) fn capacity(fileservers: &[&Fileserver]) -> CapacitySummary {
+    let mut sum = CapacitySummary::default();
+    for server in fileservers.iter().filter(|server| server.health != Health::Offline) {
+        sum.total += server.capacity;
+        sum.used += server.disk_used;
+        sum.free += server.disk_free;
+        let utilization = percent(server.disk_used.as_i64(), server.capacity.as_i64());
+        sum.max_utilization = sum.max_utilization.max(utilization);
+    }
+    sum
+}
+
+/// Sums the traffic of the current minute and the one before it.
+pub(super) async fn recent_traffic(db: &Database) -> trued_db::Result<TrafficSummary> {
+    const MAX_OPERATIONS: i64 = 100;
+    let now = db.now().await?;
+    let since = now.floor(MINUTE) - MINUTE;
+    let pushes = tally::pushes_since(db, since).await?;
+    let mut sum =
+        TrafficSummary { period_ms: now.since(since).into(), pushes, ..TrafficSummary::default() };
+    let filter = TrafficFilter { since, fileserver: None, sort: TrafficSort::Requests };
+    for entry in traffic::heaviest(db, TrafficGroup::Operation, filter, MAX_OPERATIONS).await? {
+        sum.requests = sum.requests.saturating_add(entry.totals.requests);
+        sum.bytes += entry.totals.bytes;
+        sum.cache_hits = sum.cache_hits.saturating_add(entry.totals.cache_hits);
+        sum.shed = sum.shed.saturating_add(entry.totals.shed);
+    }
+    Ok(sum)
+}
+
+/// Returns the `sql` backpressure status while the controller is throttled.
+pub(super) fn backpressure(admin: &Admin) -> Option<BackpressureStatus> {
+    let rate_percent = admin.rate_percent.load(Ordering::Relaxed);
+    let db_health = admin.db.health();
+
+    (rate_percent < 100).then(|| BackpressureStatus {
+        name: "sql".to_owned(),
+        rate_percent,
+        round_trip_ms: db_health.round_trip.map(Millis::from),
+        lag_ms: db_health.replication_lag.into(),
+    })
+}
+
+pub(super) fn drain_summary(
+    admin: &Admin,
+    drain: &Drain,
+    outlooks: &[Outlook],
+    now: Timestamp,
+) -> DrainSummary {
+    let samples = admin.drain_history.samples(drain, now);
+    let Progress { percent, forecast } = progress(drain, &samples, outlooks, now);
+    DrainSummary {
+        name: drain.name.clone(),
+        percent,
+        left: drain.left,
+        seconds_left: forecast.map(Forecast::seconds),
+        processes: drain.processes,
+        lost: drain.lost_at.is_some(),
+    }
+}
+
+pub(super) fn breaker_status(
+    breaker: CircuitBreaker,
+    held: &BTreeMap<String, i64>,
+) -> CircuitBreakerStatus {
+    CircuitBreakerStatus {
+        held: held.get(&breaker.name).copied().unwrap_or(0),
+        name: breaker.name,
+        reason: breaker.reason,
+        since: breaker.since,
+        tripped: breaker.tripped,
+        approved_at: breaker.approved_at,
+    }
+}
+
+pub(super) fn backlog_summary(
+    counts: &BacklogCounts,
+    goal_codes: &BTreeMap<String, GoalHealthCode>,
+    now: Timestamp,
+) -> BacklogSummary {
+    let is_routine = |goal: &str| goal_codes.get(goal) == Some(&GoalHealthCode::Routine);
+    let routine = counts.goals.iter().filter(|entry| is_routine(&entry.goal));
+    BacklogSummary {
+        routine: routine.map(|entry| entry.count).sum(),
+        total: counts.total(),
+        waiting: counts.of(FindingState::Waiting),
+        ready: counts.of(FindingState::Ready),
+        running: counts.of(FindingState::Running),
+        held: counts.of(FindingState::Blocked),
+        stuck: counts.of(FindingState::Stuck),
+        oldest_seconds: counts.oldest.map(|oldest| Millis::from(now.since(oldest)).0 / 1_000),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // The reported total includes every open finding.
+    #[test]
+    fn backlog_total_includes_all_states() {
+        let states: Vec<_> =
+            FindingState::ALL.iter().copied().zip([1, 20, 300, 4_000, 50_000]).collect();
+        let counts = BacklogCounts { states, ..BacklogCounts::default() };
+        let summary = backlog_summary(&counts, &BTreeMap::new(), Timestamp::EPOCH);
+        assert_eq!(summary.total, 54_321);
+        assert_eq!(
+            summary.waiting + summary.ready + summary.running + summary.held + summary.stuck,
+            summary.total
+        );
+    }
+}

@@ -1,0 +1,12 @@
+//! Goals, their findings, and the attempts and limits of their repairs.
+
+pub mod backlog;
+pub mod circuit_breakers;
+pub(crate) mod goal_status;
+pub mod goal_tools;
+pub mod goals;
+pub mod limits;
+pub mod loaded_goals;
+pub mod overrides;
+pub mod why;
+pub mod work;

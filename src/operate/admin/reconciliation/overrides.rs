@@ -1,0 +1,379 @@
+//! Operations that pause goals and override their files at run time. Each change is stored in the
+//! database and audited.
+
+use crate::change::{Change, changed, unchanged};
+use crate::error::AdminError;
+use crate::expiry::{format_timestamp, resolve_expiry};
+use crate::monitoring::health_checks::muted;
+use crate::monitoring::mutes;
+use crate::reconciliation::goal_status::find_pause;
+use crate::reconciliation::loaded_goals::find_running;
+use crate::reconciliation::loaded_goals::{
+    find_goal, find_goal_status, header_values, load_overrides, running,
+};
+use crate::state::Admin;
+use serde_json::json;
+use trued_api_types::{
+    ChangeResponse, OverrideDetails, PauseGoalRequest, ResumeGoalRequest, SetOverridesRequest,
+};
+use trued_db::{DatabaseError, goal_overrides, pauses};
+use trued_goals::overrides::{self, GoalOverride};
+use trued_goals::value::Unit;
+use trued_goals::{Goal, header};
+use trued_model::operator::Operator;
+
+/// Maximum length in bytes of a reason or value.
+const MAX_TEXT_BYTES: usize = 500;
+
+/// Pauses a goal's repairs.
+pub async fn pause(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: PauseGoalRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let status = find_goal_status(admin, &name).await?;
+    let reason = validate_text("reason", &request.reason)?;
+    let until = resolve_expiry("a pause", admin.db.now().await?, request.until, request.for_ms)?;
+    let end = format_timestamp(until);
+    let entries = admin.goal_files.entries();
+    let goal = find_running(&entries, &name);
+    let note = no_repair_note(goal);
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
+    let preview = format!("goal {name} would be paused until {end}{note}");
+    let write = async {
+        let db = change.audited("goal.pause", &name, json!({ "until": until }));
+        pauses::put(&db, &pauses::goal_key(&name), &operator.name, reason, Some(until)).await?;
+        let running_version = match (&status.digest, &status.file_error) {
+            (Some(_), _) => "it is still evaluated".to_owned(),
+            (None, Some(error)) => format!("no version is running: {error}"),
+            (None, None) => "no version is running yet".to_owned(),
+        };
+        let message = format!("goal {name} is paused until {end}; {running_version}{note}");
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// For a goal without a repair, explains that pausing has no effect and how to mute its warning.
+fn no_repair_note(goal: Option<&Goal>) -> String {
+    let Some(goal) = goal.filter(|goal| goal.repair.is_none()) else { return String::new() };
+    let note =
+        "; it has no repair, so the pause has no effect and it still raises a warning while unmet";
+    if muted::unmutable_code(goal.health).is_some() {
+        return note.to_owned();
+    }
+    format!("{note}; mute it with {}", mutes::mute_command(&goal.name))
+}
+
+/// Resumes a paused goal.
+pub async fn resume(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: ResumeGoalRequest,
+) -> Result<ChangeResponse, AdminError> {
+    find_goal_status(admin, &name).await?;
+    let paused = find_pause(&pauses::all(&admin.db).await?, &name, None);
+    if paused.is_none() {
+        return Ok(unchanged(format!("goal {name} is not paused")));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = format!("goal {name} would be resumed");
+    let write = async {
+        let detail = json!({ "was": paused });
+        let db = change.audited("goal.resume", &name, detail);
+        pauses::end(&db, &pauses::goal_key(&name)).await?;
+        Ok(changed(format!("goal {name} is resumed")))
+    };
+    change.apply(preview, write).await
+}
+
+/// Overrides settings of a goal's file.
+///
+/// Overrides can be unset even if the goal's file is missing or invalid.
+pub async fn set(
+    admin: &Admin,
+    operator: Operator,
+    name: String,
+    request: SetOverridesRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let before = goal_overrides::all(&admin.db).await?;
+    let found = match find_goal(admin, &name).await {
+        // This process lists a deleted goal slightly longer than the database does. An override set
+        // then would apply to a future goal of the same name.
+        Ok(entry) if entry.file_missing => find_goal_status(admin, &name).await.map(|_| entry),
+        found => found,
+    };
+    let running = found.and_then(|entry| running(&entry).cloned());
+    let goal = match running {
+        Err(_) if request.set.is_empty() && before.iter().any(|setting| setting.goal == name) => {
+            None
+        }
+        running => Some(running?),
+    };
+    let reason = validate_text("reason", &request.reason)?;
+    if request.set.is_empty() && request.unset.is_empty() {
+        return Err(AdminError::bad_request("no overrides were given")
+            .hint("use --mode, --schedule, --breaker-threshold, --param or --unset"));
+    }
+    check_values(goal.as_deref(), &request.set)?;
+    let previous_value = |key: &str| {
+        let row = before.iter().find(|row| row.goal == name && row.name == key)?;
+        Some(row.value.clone())
+    };
+    if let Some(key) = request.unset.iter().find(|key| previous_value(key).is_none()) {
+        if let Some(goal) = &goal {
+            overrides::check_key(goal, key)
+                .map_err(|error| AdminError::bad_request(error.to_string()))?;
+        }
+        return Err(not_overridden_error(&name, key, &before));
+    }
+    let summary = describe_request(goal.as_deref(), &admin.config_overrides, &request);
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
+    let preview = format!("goal {name} would have {summary}");
+    let write = async {
+        for (key, value) in &request.set {
+            let detail = json!({ "name": key, "was": previous_value(key), "is": value });
+            let db = change.audited("goal.set", &name, detail);
+            goal_overrides::put(&db, &name, key, value, &operator.name, reason).await?;
+        }
+        for key in &request.unset {
+            let detail = json!({ "name": key, "was": previous_value(key), "is": null });
+            let db = change.audited("goal.unset", &name, detail);
+            goal_overrides::remove(&db, &name, key).await?;
+        }
+        // Evaluate now. Otherwise findings from the old value would look current until the next
+        // scheduled run.
+        admin.trigger.evaluate(Some(&name));
+        let follow_up = match goal {
+            Some(_) => {
+                format!("re-evaluating now: `trued goal evaluate {name}` waits for the result")
+            }
+            None => "no version is running".to_owned(),
+        };
+        let message = format!("goal {name} has {summary}; {follow_up}");
+        Ok(changed(message))
+    };
+    change.apply(preview, write).await
+}
+
+/// Validates new values by applying them in order to a copy of the goal.
+fn check_values(goal: Option<&Goal>, set: &[(String, String)]) -> Result<(), AdminError> {
+    let mut trial = goal.cloned();
+    for (key, value) in set {
+        validate_text("value", value)?;
+        let Some(goal) = trial.as_mut() else { continue };
+        overrides::apply_override(goal, key, value)
+            .map_err(|cause| invalid_override_error(goal, key, cause.to_string()))?;
+        if is_negative_quantity(goal, key, value) {
+            return Err(AdminError::bad_request(format!(
+                "{key}: \"{value}\" must not be negative"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Describes the values that a goal has once the request is applied.
+fn describe_request(
+    goal: Option<&Goal>,
+    configured: &[GoalOverride],
+    request: &SetOverridesRequest,
+) -> String {
+    let mut parts: Vec<_> =
+        request.set.iter().map(|(key, value)| format!("{key} = {value}")).collect();
+    if let Some(last) = parts.last_mut() {
+        let is_single = request.set.len() == 1;
+        last.push_str(if is_single { " until it is unset" } else { " until they are unset" });
+    }
+    parts.extend(request.unset.iter().map(|key| describe_fallback(goal, configured, key)));
+    parts.join(", ") + no_effect_note(goal, &request.set)
+}
+
+/// Builds the error for an invalid override, with a usage hint.
+fn invalid_override_error(goal: &Goal, key: &str, cause: String) -> AdminError {
+    let problem = AdminError::bad_request(cause);
+    let params: Vec<_> = goal.params.keys().collect();
+    match (key, params.as_slice()) {
+        ("mode", _) => problem.hint(
+            "`--mode observe` reports without repairing; `trued goal pause` suspends repairs \
+             temporarily; to remove the goal, delete its file and its fixture",
+        ),
+        (_, [only]) if key.strip_prefix("param.").is_some_and(|name| name != only.as_str()) => {
+            problem.hint(format!("use --param {only}=VALUE"))
+        }
+        _ => problem,
+    }
+}
+
+/// Whether the value is a negative size or duration.
+fn is_negative_quantity(goal: &Goal, key: &str, value: &str) -> bool {
+    let file_value = key.strip_prefix("param.").and_then(|name| header::param(&goal.text, name));
+    file_value.and_then(Unit::of).is_some() && value.trim_start().starts_with('-')
+}
+
+/// Describes the value that applies after an override is unset, and its origin.
+fn describe_fallback(goal: Option<&Goal>, configured: &[GoalOverride], key: &str) -> String {
+    let Some(goal) = goal else { return format!("no override for {key}") };
+    let is_applicable = |setting: &&GoalOverride| {
+        setting.goal == goal.name
+            && setting.name == key
+            && overrides::apply_override(&mut goal.clone(), key, &setting.value).is_ok()
+    };
+    if let Some(setting) = configured.iter().rfind(is_applicable) {
+        return format!("{key} = {} again, from {}", setting.value, setting.origin);
+    }
+    let file_value = match key.strip_prefix("param.") {
+        Some(param) => header::param(&goal.text, param).map(str::to_owned),
+        None => header_values(goal, key).pop(),
+    };
+    file_value.map_or_else(
+        || format!("the default {key} again"),
+        |value| format!("{key} = {value} again, from its file"),
+    )
+}
+
+/// Returns a note if repair settings are applied to a goal that has no repair.
+fn no_effect_note(goal: Option<&Goal>, set: &[(String, String)]) -> &'static str {
+    let affects_repairs =
+        |(key, value): &(String, String)| key == "breaker" || (key == "mode" && value == "repair");
+    if goal.is_some_and(|goal| goal.repair.is_none()) && set.iter().any(affects_repairs) {
+        "; it has no repair, so its findings remain report-only"
+    } else {
+        ""
+    }
+}
+
+fn not_overridden_error(name: &str, key: &str, all: &[goal_overrides::GoalOverride]) -> AdminError {
+    let set: Vec<_> = all
+        .iter()
+        .filter(|setting| setting.goal == name)
+        .map(|setting| setting.name.as_str())
+        .collect();
+    let hint = if set.is_empty() {
+        format!(
+            "it has no run-time overrides; `trued goal show {name}` shows the origin of each value"
+        )
+    } else {
+        format!("current overrides: {}", set.join(", "))
+    };
+    AdminError::bad_request(format!("{key} of goal {name} was not set at run time")).hint(hint)
+}
+
+/// Returns a message for each override that targets an unknown goal or has an invalid value.
+pub async fn invalid_overrides(admin: &Admin) -> Result<Vec<String>, DatabaseError> {
+    let entries = admin.goal_files.entries();
+    let names: Vec<_> = entries.iter().map(|entry| entry.name.as_str()).collect();
+    let goal = |name: &str| find_running(&entries, name);
+    let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
+    let mut invalid_overrides = overrides::unknown_goal_errors(&overrides, &names);
+    invalid_overrides.extend(overrides::invalid_override_errors(&overrides, goal));
+    Ok(invalid_overrides)
+}
+
+/// Returns one goal's overrides as listed by `show`.
+pub async fn override_details(
+    admin: &Admin,
+    goal: Option<&Goal>,
+    name: &str,
+) -> Result<Vec<OverrideDetails>, AdminError> {
+    let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
+    let goal_overrides: Vec<_> =
+        overrides.into_iter().filter(|setting| setting.goal == name).collect();
+    let override_details = goal_overrides.iter().enumerate().map(|(index, setting)| {
+        let later = goal_overrides[index + 1..].iter().find(|other| other.name == setting.name);
+        let validation_error = goal.and_then(|goal| {
+            overrides::apply_override(&mut goal.clone(), &setting.name, &setting.value).err()
+        });
+        let error = validation_error
+            .map(|error| error.to_string())
+            .or_else(|| later.map(|later| format!("superseded: {}", later.origin)));
+        OverrideDetails {
+            name: setting.name.clone(),
+            value: setting.value.clone(),
+            origin: setting.origin.clone(),
+            error,
+        }
+    });
+    Ok(override_details.collect())
+}
+
+/// Trims `text` and checks its length. `label` names it in the error.
+fn validate_text<'a>(label: &str, text: &'a str) -> Result<&'a str, AdminError> {
+    let text = text.trim();
+    if text.is_empty() || text.len() > MAX_TEXT_BYTES {
+        return Err(AdminError::bad_request(format!(
+            "the {label} must be 1 to {MAX_TEXT_BYTES} bytes long"
+        )));
+    }
+    Ok(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_goals::SqlEngine;
+
+    #[test]
+    fn notes_repair_settings_on_goal_without_repair() {
+        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT 'a' AS key;\n";
+        let listed = Goal::parse(std::path::Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
+        let repaired = Goal { repair: Some("mend".into()), ..listed.clone() };
+        let set = |key: &str, value: &str| [(key.to_owned(), value.to_owned())];
+        for affects_repairs in [set("breaker", "5"), set("mode", "repair")] {
+            assert!(no_effect_note(Some(&listed), &affects_repairs).contains("it has no repair"));
+            assert_eq!(no_effect_note(Some(&repaired), &affects_repairs), "");
+        }
+        assert_eq!(no_effect_note(Some(&listed), &set("mode", "observe")), "");
+    }
+
+    #[test]
+    fn invalid_override_gets_usage_hint() {
+        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- param: size = 1GiB\n--\n\
+                    SELECT 'a' AS key WHERE :size > 0;\n";
+        let goal = Goal::parse(std::path::Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
+        for (key, hint) in [("param.max", "use --param size=VALUE"), ("mode", "`--mode observe`")] {
+            let hinted =
+                invalid_override_error(&goal, key, "no".to_owned()).hint.unwrap_or_default();
+            assert!(hinted.contains(hint), "{key}: {hinted}");
+        }
+        assert_eq!(invalid_override_error(&goal, "param.size", "no".to_owned()).hint, None);
+        assert!(
+            is_negative_quantity(&goal, "param.size", "-1")
+                && !is_negative_quantity(&goal, "param.size", "0")
+        );
+        let past = resolve_expiry(
+            "a mute",
+            trued_model::Timestamp::from_secs(60),
+            Some(trued_model::Timestamp::from_millis(5)),
+            None,
+        )
+        .unwrap_err();
+        assert!(past.message.contains("it is 1970-01-01 00:01:00Z"), "{past:?}");
+    }
+
+    #[test]
+    fn unset_reports_fallback_value_and_origin() {
+        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- mode: observe\n\
+             -- param: size = 1GiB\n--\nSELECT 'a' AS key WHERE :size > 0;\n";
+        let goal = Goal::parse(std::path::Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
+        let summary = |key: &str| describe_fallback(Some(&goal), &[], key);
+        assert_eq!(summary("param.size"), "param.size = 1GiB again, from its file");
+        assert_eq!(summary("mode"), "mode = observe again, from its file");
+        assert_eq!(summary("breaker"), "the default breaker again");
+        let set = |value: &str, line: u32| GoalOverride {
+            goal: "x".into(),
+            name: "param.size".into(),
+            value: value.into(),
+            origin: format!("trued.toml:{line}"),
+        };
+        let configured = [set("2GiB", 3), set("soon", 4)];
+        let message = describe_fallback(Some(&goal), &configured, "param.size");
+        assert_eq!(
+            message, "param.size = 2GiB again, from trued.toml:3",
+            "an invalid override is ignored"
+        );
+        assert_eq!(describe_fallback(None, &configured, "mode"), "no override for mode");
+    }
+}

@@ -1,0 +1,73 @@
+//! What admin operations need from the replicas themselves.
+
+use futures::future::BoxFuture;
+use trued_model::fleet::Fileserver;
+use trued_model::id::RepositoryId;
+use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
+use trued_model::wire::push::{RefCommand, RefName};
+use trued_runtime::body::ByteStream;
+
+/// What became of one command of [`Storage::update_refs`].
+#[derive(Debug)]
+pub struct RefOutcome {
+    pub name: RefName,
+    /// Why the ref was left unchanged, if it was.
+    pub rejection: Option<String>,
+}
+
+/// Access to the replicas on the fileservers. Ref changes go through the same quorum vote as a
+/// push, and `actor` is recorded as the pusher.
+///
+/// This is a trait so that the API can be tested without agents.
+pub trait Storage: Send + Sync {
+    /// Returns the path of a replica. It is relative until the agent has reported its storage root.
+    fn replica_path(&self, fileserver: &Fileserver, id: RepositoryId) -> String;
+
+    /// Returns whether a repository has no refs.
+    fn is_empty(&self, id: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>>;
+
+    /// Returns whether each update from an old to a new object ID was forced, as far as one replica
+    /// can tell.
+    fn find_forced(
+        &self,
+        id: RepositoryId,
+        updates: Vec<(String, String)>,
+    ) -> BoxFuture<'_, Vec<Option<bool>>>;
+
+    /// Updates the refs that have their expected old values: all or none if `atomic`. The outcomes
+    /// are in the order of `commands`.
+    fn update_refs<'a>(
+        &'a self,
+        id: RepositoryId,
+        actor: &'a str,
+        commands: Vec<RefCommand>,
+        atomic: bool,
+    ) -> BoxFuture<'a, Result<Vec<RefOutcome>, RefUpdateError>>;
+
+    /// Points HEAD at `branch`, which is a full ref name.
+    fn set_head<'a>(
+        &'a self,
+        id: RepositoryId,
+        actor: &'a str,
+        branch: &'a str,
+    ) -> BoxFuture<'a, Result<(), RefUpdateError>>;
+
+    /// Fills an empty repository with refs and a pack of their objects.
+    fn populate<'a>(
+        &'a self,
+        id: RepositoryId,
+        actor: &'a str,
+        listing: RefListing,
+        pack: ByteStream,
+    ) -> BoxFuture<'a, Result<(), RefUpdateError>>;
+
+    /// Reverts pushes.
+    fn undo(
+        &self,
+        id: RepositoryId,
+        order: UndoOrder,
+    ) -> BoxFuture<'_, Result<UndoPlan, UndoError>>;
+
+    /// Records a removal or undelete on the fileservers. The controller retries failures.
+    fn deliver_removal_markers(&self, id: RepositoryId) -> BoxFuture<'_, ()>;
+}

@@ -1,0 +1,213 @@
+//! API types for fileservers.
+
+use crate::operation::operations;
+use crate::{ChangeResponse, FleetMembership};
+use serde::{Deserialize, Serialize};
+use trued_model::fleet::{DiskState, Health, Intent};
+use trued_model::humanize::percent;
+use trued_model::key::PublicKey;
+use trued_model::labels::Labels;
+use trued_model::{ByteSize, Millis, Timestamp};
+use utoipa::ToSchema;
+
+operations! {
+    enum FileserverOperation;
+
+    ListFileservers {
+        id: "fileservers_list",
+        summary: "List fileservers",
+        method: Get,
+        path: "/fileservers",
+        role: Viewer,
+        response: FileserverList,
+    }
+
+    AddFileserver {
+        id: "fileservers_add",
+        summary: "Add a fileserver",
+        method: Post,
+        path: "/fileservers",
+        role: Admin,
+        request: Json<AddFileserverRequest>,
+        response: FleetMembership,
+    }
+
+    GetFileserver(name: String) {
+        id: "fileservers_show",
+        summary: "Get a fileserver",
+        method: Get,
+        path: "/fileservers/{name}",
+        role: Viewer,
+        response: FileserverDetails,
+    }
+
+    SetIntent(name: String) {
+        id: "fileservers_set_intent",
+        summary: "Set a fileserver's intent",
+        method: Put,
+        path: "/fileservers/{name}/intent",
+        role: Operator,
+        request: Json<SetIntentRequest>,
+        response: ChangeResponse,
+    }
+
+    SetUrl(name: String) {
+        id: "fileservers_set_url",
+        summary: "Set the URL of a fileserver's agent",
+        method: Put,
+        path: "/fileservers/{name}/url",
+        role: Admin,
+        request: Json<SetUrlRequest>,
+        response: ChangeResponse,
+    }
+
+    SetWeight(name: String) {
+        id: "fileservers_set_weight",
+        summary: "Set a fileserver's placement weight",
+        method: Put,
+        path: "/fileservers/{name}/weight",
+        role: Operator,
+        request: Json<SetWeightRequest>,
+        response: ChangeResponse,
+    }
+}
+
+/// All fileservers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FileserverList {
+    /// Fileservers, sorted by name.
+    pub fileservers: Vec<FileserverSummary>,
+}
+
+/// Summary of a fileserver.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FileserverSummary {
+    /// Fileserver name.
+    pub name: String,
+    /// The fileserver's rack.
+    pub rack: String,
+    /// Desired state, set by operators.
+    pub intent: Intent,
+    /// Last observed health.
+    pub health: Health,
+    /// Whether its replicas count towards replication factors.
+    pub counts_for_replication: bool,
+    /// Number of replicas.
+    pub replicas: i64,
+    /// Bytes used.
+    pub disk_used: ByteSize,
+    /// Bytes available for new replicas.
+    pub disk_free: ByteSize,
+    /// Placement weight in percent. 100 is normal, and 0 means no new replicas.
+    pub weight: i64,
+    /// Labels, for goals to select on.
+    pub labels: Labels,
+}
+
+/// Full details of a fileserver.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FileserverDetails {
+    /// The fields shown in the list.
+    #[serde(flatten)]
+    pub row: FileserverSummary,
+    /// Number of open findings about the fileserver or its replicas.
+    #[serde(default)]
+    pub findings: i64,
+    /// URL of the agent.
+    pub url: String,
+    /// When its health last changed.
+    pub health_since: Timestamp,
+    /// Time spent offline, summed over flaps.
+    pub offline_ms: Millis,
+    /// Since when its storage root has differed from the one that held its replicas.
+    pub empty_since: Option<Timestamp>,
+    /// Usable capacity in bytes.
+    pub capacity: ByteSize,
+    /// The last reported condition of its disk.
+    pub disk_state: DiskState,
+    /// Load average, in thousandths.
+    pub load: i64,
+    /// Number of running Git processes.
+    pub processes: i64,
+    /// Number of reads that have been running for over a minute.
+    #[serde(default)]
+    pub long_reads: i64,
+    /// Version of the agent.
+    pub agent_version: Option<String>,
+    /// Version of git.
+    pub git_version: Option<String>,
+    /// When its last status was received.
+    pub seen_at: Option<Timestamp>,
+}
+
+impl FileserverDetails {
+    /// Returns disk utilization in percent.
+    pub fn utilization(&self) -> i64 {
+        percent(self.row.disk_used.as_i64(), self.capacity.as_i64())
+    }
+}
+
+/// Request to add a fileserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddFileserverRequest {
+    /// Fileserver name.
+    pub name: String,
+    /// The fileserver's rack.
+    pub rack: String,
+    /// URL of the fileserver's agent.
+    pub url: String,
+    /// The agent's public key. The CLI generates the key pair; the private key is never sent.
+    pub public_key: PublicKey,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to change a fileserver's intent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetIntentRequest {
+    /// The new intent.
+    pub intent: Intent,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to change the URL of a fileserver's agent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetUrlRequest {
+    /// URL of the fileserver's agent.
+    pub url: String,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Maximum placement weight of a fileserver, in percent.
+pub const MAX_WEIGHT: u32 = 1_000;
+
+/// Request to change a fileserver's placement weight.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetWeightRequest {
+    /// The new weight in percent, 0 to 1000. 100 is normal, and 0 means no new replicas.
+    pub weight: u32,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}

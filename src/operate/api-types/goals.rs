@@ -1,0 +1,212 @@
+//! API types for goals and their definitions.
+
+use crate::operation::operations;
+use crate::{GoalSummary, OverrideDetails};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use trued_model::finding::Violation;
+use trued_model::goal::Severity;
+use trued_model::goal_check::LintWarning;
+use trued_model::{Millis, Timestamp};
+use utoipa::ToSchema;
+
+operations! {
+    enum GoalOperation;
+
+    ListGoals {
+        id: "goals_list",
+        summary: "List goals and their states",
+        method: Get,
+        path: "/goals",
+        role: Viewer,
+        response: GoalList,
+    }
+
+    GetGoal(name: String) {
+        id: "goals_show",
+        summary: "Get a goal with its query",
+        method: Get,
+        path: "/goals/{name}",
+        role: Viewer,
+        response: GoalDetails,
+    }
+
+    CheckGoal {
+        id: "goals_check",
+        summary: "Check a goal file",
+        method: Post,
+        path: "/goals/check",
+        role: Viewer,
+        request: Json<CheckGoalRequest>,
+        response: CheckGoalResponse,
+    }
+
+    EvaluateGoals {
+        id: "goals_evaluate",
+        summary: "Evaluate goals immediately",
+        method: Post,
+        path: "/goals/evaluate",
+        role: Operator,
+        request: Json<EvaluateGoalsRequest>,
+        response: EvaluateGoalsResponse,
+    }
+
+    RunGoal(name: String) {
+        id: "goals_run",
+        summary: "List a goal's current violations",
+        method: Get,
+        path: "/goals/{name}/run",
+        role: Viewer,
+        request: Query<GoalRunQuery>,
+        response: GoalRun,
+    }
+}
+
+/// All goals.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct GoalList {
+    /// Goals, sorted by name.
+    pub goals: Vec<GoalDetails>,
+}
+
+/// A goal's state and definition.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct GoalDetails {
+    /// Current state.
+    #[serde(flatten)]
+    pub row: GoalSummary,
+    /// Number of consecutive failed evaluations.
+    pub failures: i64,
+    /// Start time of the last successful evaluation.
+    pub finished_at: Option<Timestamp>,
+    /// The goal's summary, with effective parameter values substituted.
+    pub summary: Option<String>,
+    /// Kind of subject that its rows identify.
+    pub subject: Option<String>,
+    /// Name of its repair.
+    pub repair: Option<String>,
+    /// Severity for alerting.
+    pub severity: Option<Severity>,
+    /// Evaluation schedule; null if the default applies.
+    pub schedule: Option<String>,
+    /// The default schedule, if it applies and is known. Only in `show`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_schedule: Option<String>,
+    /// Evaluation timeout.
+    pub timeout_ms: Option<Millis>,
+    /// Path of the goal file.
+    pub path: Option<String>,
+    /// The population that the goal checks, as declared in its file. Only in `show`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub population: Option<String>,
+    /// Parameters declared in the file, as `name = value`. Only in `show`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub params: Vec<String>,
+    /// The SQL query. Only in `show`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sql: Option<String>,
+    /// Full contents of the file. Only in `show`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
+    /// Overrides of the file; later entries take precedence. Only in `show`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settings: Vec<OverrideDetails>,
+    /// The running version, if it differs from the file on disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_version: Option<RunningVersion>,
+}
+
+/// The running version of a goal when it differs from the file on disk.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RunningVersion {
+    /// Digest of the running version's text.
+    pub digest: String,
+    /// Since when it has run in place of an edit that never finished an evaluation.
+    pub since: Option<Timestamp>,
+    /// Why the file on disk is not in use.
+    pub reason: String,
+    /// Whether this response describes the running version. If false, it describes the file on
+    /// disk, the only version this process has.
+    pub shown: bool,
+    /// Whether the file was deleted.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub without_file: bool,
+}
+
+/// Request to evaluate goals immediately.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EvaluateGoalsRequest {
+    /// Goal names. An empty list selects all goals.
+    pub goals: Vec<String>,
+}
+
+/// Acknowledgement of an evaluation request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct EvaluateGoalsResponse {
+    /// Database time of the request. Evaluations that start later satisfy it.
+    pub at: Timestamp,
+    /// Names of the goals to be evaluated.
+    pub goals: Vec<String>,
+}
+
+/// Request to check a goal file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CheckGoalRequest {
+    /// File path, used in messages and to derive the goal name.
+    pub path: String,
+    /// File contents.
+    pub text: String,
+}
+
+/// Result of checking a goal file.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct CheckGoalResponse {
+    /// The error; null if the file is valid.
+    pub problem: Option<String>,
+    /// Lint warnings.
+    #[serde(default)]
+    pub warnings: Vec<LintWarning>,
+    /// The query planner's cost estimate, if the database provides one.
+    #[serde(default)]
+    pub cost: Option<f64>,
+    /// The engine of the fleet's database: `sqlite` or `postgres`.
+    #[serde(default)]
+    pub engine: String,
+}
+
+/// Query parameters of a goal run.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct GoalRunQuery {
+    /// Maximum number of rows to return.
+    pub limit: Option<usize>,
+}
+
+/// A goal's current violations.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct GoalRun {
+    /// Goal name.
+    pub goal: String,
+    /// Value bound to `:now`.
+    pub now: Timestamp,
+    /// The first rows of the result.
+    pub rows: Vec<Violation>,
+    /// Display names, keyed by subject.
+    #[serde(default)]
+    pub names: BTreeMap<String, String>,
+    /// Total number of rows.
+    pub total: u64,
+    /// Whether the result exceeded the goal's row limit.
+    pub more: bool,
+    /// Lint warnings that suggest the query may return unintended rows.
+    #[serde(default)]
+    pub warnings: Vec<LintWarning>,
+    /// Overrides of the goal file.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub settings: Vec<OverrideDetails>,
+    /// The running version, if it differs from the file on disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub other_version: Option<RunningVersion>,
+}

@@ -1,0 +1,110 @@
+//! API types for health codes and mutes.
+
+use crate::operation::operations;
+use crate::{ChangeRequest, ChangeResponse};
+use serde::{Deserialize, Serialize};
+use trued_model::{Millis, Timestamp};
+use utoipa::ToSchema;
+
+operations! {
+    enum HealthOperation;
+
+    MuteHealthCode(name: String) {
+        id: "mutes_mute",
+        summary: "Mute a health code or unmet goal temporarily",
+        method: Post,
+        path: "/health/{name}/mute",
+        role: Operator,
+        request: Json<MuteRequest>,
+        response: ChangeResponse,
+    }
+
+    UnmuteHealthCode(name: String) {
+        id: "mutes_unmute",
+        summary: "Unmute a health code or unmet goal",
+        method: Post,
+        path: "/health/{name}/unmute",
+        role: Operator,
+        request: Json<ChangeRequest>,
+        response: ChangeResponse,
+    }
+}
+
+/// Overall health of the fleet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HealthReport {
+    /// `HEALTH_OK`, `HEALTH_WARN` or `HEALTH_ERR`.
+    pub level: String,
+    /// Raised codes, such as `GOAL_STALE`. Codes are stable.
+    pub codes: Vec<String>,
+    /// The raised codes with messages and hints.
+    #[serde(default)]
+    pub details: Vec<HealthCode>,
+    /// Muted codes and unmet-goal warnings. These are omitted from `codes` and `details`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub muted: Vec<MutedCode>,
+}
+
+/// A raised health code.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HealthCode {
+    /// The code. `docs/runbook/` has a page of the same name.
+    pub code: String,
+    /// Whether the code makes the level `HEALTH_ERR`.
+    #[serde(default)]
+    pub is_error: bool,
+    /// Description of the problem.
+    pub message: String,
+    /// Who is affected, if the message does not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub impact: Option<String>,
+    /// What trued is doing about it, if it repairs this kind of problem.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub action: Option<String>,
+    /// Suggested next step.
+    pub hint: String,
+}
+
+/// A muted health code or unmet-goal warning.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MutedCode {
+    /// The code, or `GOAL_UNMET:<goal>` for a goal's warning.
+    pub code: String,
+    /// Description of the problem; null if the code would not currently be raised.
+    pub message: Option<String>,
+    /// User who muted it.
+    pub by: String,
+    /// Reason for the mute.
+    pub reason: String,
+    /// When the mute expires.
+    pub until: Timestamp,
+    /// When the mute started.
+    pub since: Timestamp,
+}
+
+impl MutedCode {
+    /// Returns the web UI path of the goal or runbook page.
+    pub fn page(&self) -> String {
+        match self.code.split_once(':') {
+            Some((_, goal)) => format!("/goals/{goal}"),
+            None => format!("/help/runbook/{}", self.code),
+        }
+    }
+}
+
+/// Request to mute a health code or an unmet-goal warning.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MuteRequest {
+    /// When the mute expires.
+    #[serde(default)]
+    pub until: Option<Timestamp>,
+    /// Duration of the mute, as an alternative to `until`.
+    #[serde(default)]
+    pub for_ms: Option<Millis>,
+    /// Reason for the audit log.
+    pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}

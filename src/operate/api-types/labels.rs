@@ -1,0 +1,52 @@
+//! API types for the labels of fileservers and repositories.
+
+use crate::ChangeResponse;
+use crate::operation::operations;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use trued_model::labels::Labels;
+use utoipa::ToSchema;
+
+operations! {
+    enum LabelOperation;
+
+    LabelFileservers {
+        id: "labels_fileservers",
+        summary: "Set or remove labels of fileservers, all or none",
+        method: Post,
+        path: "/labels/fileservers",
+        role: Operator,
+        request: Json<LabelRequest>,
+        response: ChangeResponse,
+    }
+
+    LabelRepositories {
+        id: "labels_repositories",
+        summary: "Set or remove labels of repositories, all or none",
+        method: Post,
+        path: "/labels/repositories",
+        role: Operator,
+        request: Json<LabelRequest>,
+        response: ChangeResponse,
+    }
+}
+
+/// Request to change the labels of fileservers or repositories. Other labels are kept.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LabelRequest {
+    /// Names or IDs, at most 1000. Either all objects are changed or none.
+    pub names: Vec<String>,
+    /// Labels to add or overwrite.
+    #[serde(default)]
+    pub set: Labels,
+    /// Keys to remove, if present.
+    #[serde(default)]
+    pub remove: BTreeSet<String>,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}

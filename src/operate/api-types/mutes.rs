@@ -1,0 +1,26 @@
+//! Names under which health codes and unmet-goal warnings are muted.
+
+use trued_model::goal::GoalHealthCode;
+
+/// Codes that cannot be muted: a repository has at most one healthy replica, or the database that
+/// stores the mutes is down.
+pub const UNMUTABLE_CODES: &[&str] = &["DATABASE_DOWN", "NO_REPLICA", "LAST_REPLICA"];
+
+/// Pseudo-code for muting an unmet goal's warning, written `GOAL_UNMET:<goal>`. It is never raised.
+pub const UNMET: &str = "GOAL_UNMET";
+
+/// Returns the name under which a goal's unmet warning is muted.
+pub fn goal_mute_name(goal: &str) -> String {
+    format!("{UNMET}:{goal}")
+}
+
+/// Extracts the goal from `GOAL_UNMET:<goal>`. The prefix is case-insensitive.
+pub fn goal(name: &str) -> Option<&str> {
+    let (code, goal) = name.split_once(':')?;
+    code.eq_ignore_ascii_case(UNMET).then_some(goal)
+}
+
+/// Given a goal's health code, returns it if it prevents muting the goal's warning.
+pub fn unmutable_code(health: Option<GoalHealthCode>) -> Option<&'static str> {
+    health.map(GoalHealthCode::as_str).filter(|code| UNMUTABLE_CODES.contains(code))
+}

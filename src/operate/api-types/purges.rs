@@ -1,0 +1,86 @@
+//! API types for purging a repository's unreachable objects and LFS objects.
+
+use crate::ChangeResponse;
+use crate::operation::operations;
+use serde::{Deserialize, Serialize};
+use trued_model::Timestamp;
+use utoipa::ToSchema;
+
+operations! {
+    enum PurgeOperation;
+
+    PurgeUnreachable(name: String) {
+        id: "prunes_request",
+        summary: "Permanently delete unreachable objects",
+        method: Post,
+        path: "/repositories/{name}/purge-unreachable",
+        role: Admin,
+        request: Json<PurgeUnreachableRequest>,
+        response: ChangeResponse,
+    }
+
+    GetPurgeProgress(name: String) {
+        id: "prunes_progress",
+        summary: "Get the progress of the last purge",
+        method: Get,
+        path: "/repositories/{name}/purge-unreachable",
+        role: Viewer,
+        response: PurgeProgress,
+    }
+
+    PurgeLfs(name: String) {
+        id: "lfs_purge",
+        summary: "Permanently delete LFS objects",
+        method: Post,
+        path: "/repositories/{name}/purge-lfs",
+        role: Admin,
+        request: Json<PurgeLfsRequest>,
+        response: ChangeResponse,
+    }
+}
+
+/// Request to delete a repository's unreachable objects from every fileserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PurgeUnreachableRequest {
+    /// Reason for the audit log. Required.
+    pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to permanently delete LFS objects from a repository and its backups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PurgeLfsRequest {
+    /// 1 to 1,000 object IDs: SHA-256 hashes in lower-case hexadecimal.
+    pub oids: Vec<String>,
+    /// Reason for the audit log. Required.
+    pub reason: String,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Progress of a repository's latest purge of unreachable objects.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PurgeProgress {
+    /// Time of the request.
+    pub requested_at: Timestamp,
+    /// Fileservers that may still store the objects, by name.
+    pub remaining: Vec<PendingFileserver>,
+    /// Start times of the backup chains that may still store the objects, oldest first.
+    pub backup_chains: Vec<Timestamp>,
+}
+
+/// A fileserver that has not been purged yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PendingFileserver {
+    /// Fileserver name.
+    pub fileserver: String,
+    /// `queued`, `waiting for repair`, `no healthy replica`, `too few replicas` or `unavailable`.
+    pub state: String,
+    /// Whether it is known to store a replica, or a quarantined or orphaned one.
+    pub has_copy: bool,
+}

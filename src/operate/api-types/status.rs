@@ -1,0 +1,161 @@
+//! API types for the fleet status.
+
+use crate::operation::operations;
+use crate::{
+    CapacitySummary, ComponentStatus, DrainSummary, FileserverSummary, GoalForecast, GoalPause,
+    HealthReport, RoleCount, TrafficSummary,
+};
+use serde::{Deserialize, Serialize};
+use trued_model::goal::{GoalHealthCode, GoalState};
+use trued_model::report::RepositoryCounts;
+use trued_model::{Millis, Timestamp};
+use utoipa::ToSchema;
+
+operations! {
+    enum StatusOperation;
+
+    GetStatus {
+        id: "status_show",
+        summary: "Get the fleet status",
+        method: Get,
+        path: "/status",
+        role: Viewer,
+        response: FleetStatus,
+    }
+}
+
+/// Summary of the fleet's state.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct FleetStatus {
+    /// The fleet's ID, which also identifies its backups.
+    #[serde(default)]
+    pub fleet_id: String,
+    /// Components that are up and down, by role: controllers, routers, workers and agents.
+    #[serde(default)]
+    pub roles: Vec<RoleCount>,
+    /// Repositories by availability; null if unknown.
+    #[serde(default)]
+    pub repositories: Option<RepositoryCounts>,
+    /// Disk space.
+    #[serde(default)]
+    pub capacity: CapacitySummary,
+    /// Recent Git traffic.
+    #[serde(default)]
+    pub traffic: TrafficSummary,
+    /// State of each goal.
+    pub goals: Vec<GoalSummary>,
+    /// Counts of pending repair work.
+    pub backlog: BacklogSummary,
+    /// Estimates of when unmet goals will be met, based on recent progress.
+    #[serde(default)]
+    pub forecasts: Vec<GoalForecast>,
+    /// All fileservers.
+    pub fileservers: Vec<FileserverSummary>,
+    /// All controllers, workers and routers.
+    #[serde(default)]
+    pub components: Vec<ComponentStatus>,
+    /// Fileservers being evacuated.
+    #[serde(default)]
+    pub drains: Vec<DrainSummary>,
+    /// Circuit breakers that are tripped or were approved by an operator.
+    #[serde(default)]
+    pub breakers: Vec<CircuitBreakerStatus>,
+    /// Backpressure from a slow database; null if there is none.
+    #[serde(default)]
+    pub backpressure: Option<BackpressureStatus>,
+    /// Health level and raised codes.
+    pub health: HealthReport,
+    /// Warnings about the setup.
+    #[serde(default)]
+    pub notes: Vec<String>,
+}
+
+/// Automatic throttling of dispatch and evaluation while the database is slow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackpressureStatus {
+    /// Name of the backpressure source.
+    pub name: String,
+    /// This controller's current rate, in percent of normal.
+    pub rate_percent: u32,
+    /// Latest database round-trip time.
+    pub round_trip_ms: Option<Millis>,
+    /// Replication lag of the slowest standby.
+    pub lag_ms: Millis,
+}
+
+/// A circuit breaker.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CircuitBreakerStatus {
+    /// Circuit breaker name.
+    pub name: String,
+    /// The condition that tripped it.
+    pub reason: String,
+    /// When the condition was first observed.
+    pub since: Timestamp,
+    /// Whether it is blocking repairs. If false, an operator approved it until its cause clears.
+    pub tripped: bool,
+    /// When an operator approved it.
+    pub approved_at: Option<Timestamp>,
+    /// Number of findings it is blocking.
+    pub held: i64,
+}
+
+/// State of one goal.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct GoalSummary {
+    /// Goal name.
+    pub name: String,
+    /// Whether the goal is met, unmet or unknown.
+    pub state: GoalState,
+    /// Number of violations in the last evaluation.
+    pub findings: i64,
+    /// Whether the count is a lower bound because counting took too long.
+    pub is_lower_bound: bool,
+    /// When the last evaluation started.
+    pub evaluated_at: Option<Timestamp>,
+    /// Duration of the last evaluation.
+    pub duration_ms: Option<Millis>,
+    /// The evaluation error or, if there is none, the file error.
+    pub error: Option<String>,
+    /// Why the goal file is not in use. The last valid version runs instead, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub file_error: Option<String>,
+    /// Whether no version is running: the file is invalid and no valid version was loaded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_version: bool,
+    /// The health code that the goal raises while it has findings, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub health: Option<GoalHealthCode>,
+    /// The goal's pause, which blocks its repairs, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused: Option<GoalPause>,
+}
+
+impl GoalSummary {
+    /// Whether the goal's findings are routine work, which raises no warning.
+    pub fn is_routine(&self) -> bool {
+        self.health == Some(GoalHealthCode::Routine)
+    }
+}
+
+/// Backlog counts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BacklogSummary {
+    /// Open findings that need a repair.
+    pub total: i64,
+    /// Findings that are backing off or awaiting the next evaluation.
+    pub waiting: i64,
+    /// Findings that start as soon as limits allow.
+    pub ready: i64,
+    /// Findings with an active attempt.
+    pub running: i64,
+    /// Findings blocked by a circuit breaker or a pause.
+    pub held: i64,
+    /// Findings that need manual intervention.
+    pub stuck: i64,
+    /// The part of `total` that is routine work, such as scrubs and backups.
+    #[serde(default)]
+    pub routine: i64,
+    /// Age of the oldest finding; null if the backlog is empty.
+    pub oldest_seconds: Option<i64>,
+}

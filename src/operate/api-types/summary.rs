@@ -1,0 +1,80 @@
+//! API types for the fleet-wide totals in the status.
+
+use serde::{Deserialize, Serialize};
+use trued_model::grant::Role;
+use trued_model::humanize::percent;
+use trued_model::{ByteSize, Millis};
+use utoipa::ToSchema;
+
+/// How many components of one role are up and down.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RoleCount {
+    /// The role. `agent` stands for the fileservers, without retired and lost ones.
+    pub role: Role,
+    /// Number of components that respond.
+    pub up: i64,
+    /// Names of the components that do not respond.
+    pub down: Vec<String>,
+}
+
+impl RoleCount {
+    /// Returns the number of components of the role.
+    pub fn total(&self) -> i64 {
+        self.up.saturating_add(i64::try_from(self.down.len()).unwrap_or(i64::MAX))
+    }
+
+    /// Whether the role has components and all of them are down.
+    pub const fn is_outage(&self) -> bool {
+        self.up == 0 && !self.down.is_empty()
+    }
+}
+
+/// Disk space of the fileservers that are not offline, retired or lost.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct CapacitySummary {
+    /// Usable capacity in bytes.
+    pub total: ByteSize,
+    /// Bytes used.
+    pub used: ByteSize,
+    /// Bytes available for new replicas.
+    pub free: ByteSize,
+    /// Utilization of the fullest fileserver, in percent.
+    pub max_utilization: i64,
+}
+
+impl CapacitySummary {
+    /// Returns the fleet's utilization in percent.
+    pub fn utilization(&self) -> i64 {
+        percent(self.used.as_i64(), self.total.as_i64())
+    }
+}
+
+/// Git traffic of the last few minutes, from the view `traffic`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TrafficSummary {
+    /// Length of the period, which ends now.
+    pub period_ms: Millis,
+    /// Requests to fileservers.
+    pub requests: i64,
+    /// Bytes sent and received.
+    pub bytes: ByteSize,
+    /// Requests served from the fetch cache.
+    pub cache_hits: i64,
+    /// Requests that were shed because of overload.
+    pub shed: i64,
+    /// Finished pushes.
+    pub pushes: i64,
+}
+
+impl TrafficSummary {
+    /// Converts one of the totals to a rate per minute, rounded up.
+    pub fn per_minute(&self, total: i64) -> i64 {
+        let period = self.period_ms.0.max(1);
+        total.saturating_mul(60_000).saturating_add(period - 1) / period
+    }
+
+    /// Returns the percentage of requests served from the fetch cache, or `None` without requests.
+    pub fn cache_hit_percent(&self) -> Option<i64> {
+        (self.requests > 0).then(|| percent(self.cache_hits, self.requests))
+    }
+}

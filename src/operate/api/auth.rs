@@ -1,0 +1,313 @@
+//! Authentication and authorization by API token, session cookie or loopback connection.
+//!
+//! Every request passes through [`authenticate`], which rejects unauthenticated requests (except to
+//! [`PUBLIC_PATHS`]) and cross-site mutations. Each operation declares its required role in
+//! [`trued_api_types`]. Changes are audited under the [`Operator`]'s name.
+//!
+//! # Writing UI handlers
+//! - Extract a [`UiUser`] for the user, their role and whether they have a session to log out of.
+//!   Extract an [`Operator`] for the user alone.
+//! - A mutating form is a plain `<form method="post">` with a hidden `form_token` field
+//!   ([`csrf::FIELD`]) set to the visitor's CSRF token. [`authenticate`] rejects wrong tokens and
+//!   cross-site requests, so handlers need no further checks. The body limit is 1 MiB.
+//! - Pages require authentication by default: an unauthenticated browser is redirected to
+//!   `/login?next=PATH`. That page posts `token` and `next`, without `form_token`, to `POST
+//!   /login`, and is shown again with `?failed=1` if the token is invalid. Its assets are also
+//!   listed in [`PUBLIC_PATHS`].
+//! - To log out, post a form with its `form_token` to `POST /logout`.
+
+mod body;
+pub mod csrf;
+pub mod session;
+
+use super::error::ApiError;
+use super::state::ApiState;
+use super::ui::security_headers;
+use axum::body::Body;
+use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Redirect, Response};
+use body::buffer_and_validate;
+use session::{LoginFailed, session_cookie};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use trued_admin::access::secret;
+use trued_admin::error::check_role;
+use trued_db::tokens;
+use trued_model::client::Client;
+use trued_model::operator::{Operator, OperatorRole};
+use trued_runtime::body::{BodyDeadline, into_stream, with_recheck};
+use trued_runtime::listener::ClientAddress;
+use trued_runtime::memory::Account;
+use trued_runtime::origin;
+use trued_runtime::telemetry::LogLimit;
+
+/// Paths that need no authentication.
+pub const PUBLIC_PATHS: &[&str] = &[
+    "/livez",
+    "/readyz",
+    "/login",
+    security_headers::STYLE,
+    security_headers::SCRIPT,
+    security_headers::ICON,
+];
+
+/// Headers added by proxies. A request that has one is never treated as local.
+const PROXY_HEADERS: [&str; 4] = ["forwarded", "x-forwarded-for", "x-real-ip", "via"];
+
+/// Characters of a request's path that are logged. The client chooses the path.
+const MAX_LOGGED_PATH_CHARS: usize = 255;
+
+/// Authentication settings of the API listener.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AuthConfig {
+    /// Whether a local request without a token gets the admin role.
+    pub trusts_loopback: bool,
+    /// Whether browsers connect over TLS, directly or through a proxy. Marks cookies `Secure`.
+    pub secure: bool,
+}
+
+/// The authenticated user of a web UI request.
+#[derive(Debug, Clone)]
+pub struct UiUser {
+    /// The user's name and role.
+    pub operator: Operator,
+    /// CSRF token that the user's forms must send in [`csrf::FIELD`].
+    pub form_token: String,
+    /// Whether the user has a browser session and can therefore log out.
+    pub logged_in: bool,
+}
+
+/// How a request was authenticated.
+enum AuthMethod {
+    Token,
+    Cookie(String),
+    Loopback,
+}
+
+/// Middleware that authenticates a request and attaches its [`Operator`], or rejects it.
+pub async fn authenticate(State(api): State<ApiState>, request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    let is_mutation = !matches!(*request.method(), Method::GET | Method::HEAD);
+    if is_mutation && origin::is_cross_site(&request) {
+        return ApiError::forbidden("cross-site request rejected; nothing was changed")
+            .into_response();
+    }
+    let connection = request.extensions().get::<Account>().cloned().unwrap_or_default();
+    let mut memory = connection.empty();
+    if PUBLIC_PATHS.contains(&path) {
+        return match buffer_and_validate(request, BodyDeadline::default(), &mut memory).await {
+            Ok(request) => next.run(request).await,
+            Err(problem) => problem.into_response(),
+        };
+    }
+    let (operator, auth_method) = match identify(&api, request.headers(), is_local(&request)).await
+    {
+        Ok(Some(identity)) => identity,
+        Ok(None) => return unauthenticated_response(&request),
+        Err(problem) => return problem.into_response(),
+    };
+    let request = match auth_method {
+        AuthMethod::Token | AuthMethod::Cookie(_) if is_mutation => guard_body(&api, request),
+        _ => request,
+    };
+    if let Some(address) = request.extensions().get::<ClientAddress>()
+        && let Err(error) = connection.assign(&Client::new(&operator.name, address.network()))
+    {
+        return ApiError::from(error).into_response();
+    }
+    let logged_in = matches!(auth_method, AuthMethod::Cookie(_));
+    let form_token = match &auth_method {
+        AuthMethod::Cookie(cookie) => csrf::derive_token(cookie.as_bytes()),
+        // There is no session secret, so derive the token from the fleet key. Another site cannot
+        // read the page that contains it.
+        AuthMethod::Token | AuthMethod::Loopback => {
+            csrf::derive_token(&api.admin.checksum_key.secret)
+        }
+    };
+    let checked = match buffer_and_validate(request, BodyDeadline::default(), &mut memory).await {
+        Ok(request) => csrf::verify(request, &form_token).await,
+        Err(problem) => Err(problem),
+    };
+    let mut request = match checked {
+        Ok(request) => request,
+        Err(problem) => return problem.into_response(),
+    };
+    request.extensions_mut().insert(operator.clone());
+    request.extensions_mut().insert(UiUser { operator, form_token, logged_in });
+    next.run(request).await
+}
+
+/// Makes a request's body fail once its token or session is no longer valid. Otherwise a client
+/// could open a request, send it slowly, and make its change after a revocation.
+fn guard_body(api: &ApiState, request: Request) -> Request {
+    let api = api.clone();
+    let headers = Arc::new(request.headers().clone());
+    let check = move || {
+        let api = api.clone();
+        let headers = Arc::clone(&headers);
+        async move {
+            match identify(&api, &headers, false).await {
+                Ok(Some(_)) => Ok(()),
+                Ok(None) => Err(io::Error::other("the session has ended")),
+                Err(problem) => Err(io::Error::other(problem.body.message)),
+            }
+        }
+    };
+    request.map(|body| Body::from_stream(with_recheck(into_stream(body), check)))
+}
+
+/// Middleware that logs each request that is refused for its credentials or role, at a bounded
+/// rate.
+pub async fn log_denials(request: Request, next: Next) -> Response {
+    static DENIALS: LogLimit = LogLimit::new();
+    let client = request.extensions().get::<ClientAddress>().copied();
+    let path: String = request.uri().path().chars().take(MAX_LOGGED_PATH_CHARS).collect();
+    let response = next.run(request).await;
+    let message = match response.status() {
+        _ if response.extensions().get::<LoginFailed>().is_some() => "web login failed",
+        StatusCode::UNAUTHORIZED => "API request denied: no valid token",
+        StatusCode::FORBIDDEN => "API request denied: not permitted",
+        _ => return response,
+    };
+    if let Some(ClientAddress(client)) = client
+        && let Some(suppressed) = DENIALS.allow(client)
+    {
+        tracing::warn!(%client, path, suppressed, "{message}");
+    }
+    response
+}
+
+/// Middleware that rejects users whose role is below the route's required role.
+pub async fn require_role(
+    State(required): State<OperatorRole>,
+    Authenticated(operator): Authenticated,
+    request: Request,
+    next: Next,
+) -> Response {
+    match check_role(&operator, required) {
+        Ok(()) => next.run(request).await,
+        Err(error) => ApiError::from(error).into_response(),
+    }
+}
+
+/// Identifies the user by bearer token, session cookie or loopback connection, in that order.
+async fn identify(
+    api: &ApiState,
+    headers: &HeaderMap,
+    local: bool,
+) -> Result<Option<(Operator, AuthMethod)>, ApiError> {
+    if let Some(authorization) = headers.get(header::AUTHORIZATION) {
+        let authorization = authorization.to_str().ok().and_then(|text| text.split_once(' '));
+        let token = authorization
+            .filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer"))
+            .map(|(_, token)| token.trim());
+        let identity = match token.and_then(secret::hash) {
+            Some(hash) => tokens::authenticate(&api.admin.db, &hash).await?,
+            None => None,
+        };
+        let invalid_token = || ApiError::unauthorized("the token is invalid, expired or revoked");
+        return Ok(Some((identity.ok_or_else(invalid_token)?, AuthMethod::Token)));
+    }
+    // Browsers send a host's cookies to all its ports. An unknown cookie may belong to another
+    // fleet, so it is not an error.
+    if let Some(cookie) = session_cookie(headers)
+        && let Some(hash) = secret::hash(cookie)
+        && let Some(identity) = tokens::authenticate_session(&api.admin.db, &hash).await?
+    {
+        return Ok(Some((identity, AuthMethod::Cookie(cookie.to_owned()))));
+    }
+    let trusted = api.auth.trusts_loopback && local;
+    Ok(trusted.then(|| (Operator::local(), AuthMethod::Loopback)))
+}
+
+/// Whether the request comes from this machine. The host check defeats DNS rebinding; the header
+/// check excludes proxied requests.
+fn is_local(request: &Request) -> bool {
+    let peer = request.extensions().get::<ConnectInfo<SocketAddr>>();
+    let is_loopback_peer =
+        peer.is_some_and(|ConnectInfo(address)| address.ip().to_canonical().is_loopback());
+    let proxied = PROXY_HEADERS.iter().any(|name| request.headers().contains_key(*name));
+    is_loopback_peer && !proxied && origin::has_local_host(request, None)
+}
+
+/// Responds to an unauthenticated request: a login redirect for browsers, otherwise 401.
+fn unauthenticated_response(request: &Request) -> Response {
+    let uri = request.uri();
+    if *request.method() == Method::GET
+        && !uri.path().starts_with("/api/")
+        && security_headers::accepts_html(request.headers())
+    {
+        let next = uri.path_and_query().map_or("/", |path| path.as_str());
+        let next = percent_encoding::utf8_percent_encode(next, percent_encoding::NON_ALPHANUMERIC);
+        return Redirect::to(&format!("/login?next={next}")).into_response();
+    }
+    ApiError::unauthorized("authentication required")
+        .hint(
+            "send `Authorization: Bearer …`, or use --token-file FILE or TRUED_TOKEN with the \
+             CLI; create a token with `trued token create`",
+        )
+        .into_response()
+}
+
+/// Extracts the authenticated [`Operator`] of a request.
+#[derive(Debug, Clone)]
+pub struct Authenticated(pub Operator);
+
+impl<S: Sync> FromRequestParts<S> for Authenticated {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        parts
+            .extensions
+            .get()
+            .cloned()
+            .map(Self)
+            .ok_or_else(|| ApiError::unauthorized("authentication required"))
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for UiUser {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        parts
+            .extensions
+            .get()
+            .cloned()
+            .ok_or_else(|| ApiError::unauthorized("authentication required"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+
+    use axum::body::Body;
+
+    use super::*;
+
+    fn request_from(peer: &str, headers: &[(&str, &str)]) -> Request {
+        let request = headers
+            .iter()
+            .fold(Request::builder(), |request, (name, value)| request.header(*name, *value));
+        let peer: SocketAddr = peer.parse().unwrap();
+        request.extension(ConnectInfo(peer)).body(Body::empty()).unwrap()
+    }
+
+    #[test]
+    fn proxied_and_rebound_requests_are_not_local() {
+        for host in ["127.0.0.1:7080", "localhost:7080", "[::1]:7080", "trued.localhost"] {
+            assert!(is_local(&request_from("127.0.0.1:9", &[("host", host)])), "{host}");
+        }
+        assert!(is_local(&request_from("[::ffff:127.0.0.1]:9", &[])));
+        assert!(!is_local(&request_from("10.0.0.9:9", &[("host", "localhost")])));
+        assert!(!is_local(&request_from("127.0.0.1:9", &[("host", "evil.example:7080")])));
+        assert!(!is_local(&request_from(
+            "127.0.0.1:9",
+            &[("host", "localhost"), ("x-forwarded-for", "10.0.0.9")]
+        )));
+    }
+}

@@ -1,0 +1,114 @@
+//! Browser sessions. At login, a token is exchanged for a session cookie, so the browser never
+//! stores the token.
+
+use super::AuthConfig;
+use crate::error::ApiError;
+use crate::state::ApiState;
+use axum::extract::State;
+use axum::http::{HeaderMap, header};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use axum::{Extension, Form};
+use serde::Deserialize;
+use std::time::Duration;
+use trued_admin::access::secret;
+use trued_db::tokens;
+
+/// Response extension that marks the redirect after a failed login.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LoginFailed;
+
+const COOKIE: &str = "trued_login";
+
+const SESSION_TTL: Duration = Duration::from_hours(12);
+
+#[derive(Debug, Deserialize)]
+pub struct LoginForm {
+    token: String,
+    /// Local path to redirect to after login.
+    #[serde(default)]
+    next: String,
+}
+
+/// Returns the value of the session cookie, if present.
+pub(super) fn session_cookie(headers: &HeaderMap) -> Option<&str> {
+    let all = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
+    all.flat_map(|line| line.split(';'))
+        .find_map(|pair| pair.trim().strip_prefix(COOKIE)?.strip_prefix('='))
+}
+
+fn set_cookie_header(
+    auth: AuthConfig,
+    value: &str,
+    max_age: Duration,
+) -> [(header::HeaderName, String); 1] {
+    let max_age_seconds = max_age.as_secs();
+    let secure = if auth.secure { "; Secure" } else { "" };
+    let text = format!(
+        "{COOKIE}={value}; Path=/; HttpOnly; SameSite=Strict; Max-Age={max_age_seconds}{secure}"
+    );
+    [(header::SET_COOKIE, text)]
+}
+
+/// Returns `next` if it is a local path, otherwise `/`. Prevents open redirects.
+fn safe_redirect_target(next: &str) -> &str {
+    let is_local = next.starts_with('/')
+        && !next.starts_with("//")
+        && !next.contains(['\\', '\r', '\n', '\t']);
+    if is_local { next } else { "/" }
+}
+
+/// `POST /login`: takes a form with `token` and `next`. An invalid token redirects to the login
+/// page.
+pub async fn log_in(
+    State(api): State<ApiState>,
+    Form(form): Form<LoginForm>,
+) -> Result<Response, ApiError> {
+    let next = safe_redirect_target(&form.next);
+    let holder = match secret::hash(form.token.trim()) {
+        Some(hash) => tokens::authenticate(&api.admin.db, &hash).await?,
+        None => None,
+    };
+    let Some(holder) = holder else {
+        let next = percent_encoding::utf8_percent_encode(next, percent_encoding::NON_ALPHANUMERIC);
+        let retry = Redirect::to(&format!("/login?failed=1&next={next}"));
+        return Ok((Extension(LoginFailed), retry).into_response());
+    };
+    let cookie = secret::generate()?;
+    let hash = secret::hash(&cookie)
+        .ok_or_else(|| ApiError::failed("generated session cookie is malformed"))?;
+    tokens::create_session(&api.admin.db, &holder.name, &hash, SESSION_TTL).await?;
+    Ok((set_cookie_header(api.auth, &cookie, SESSION_TTL), Redirect::to(next)).into_response())
+}
+
+/// `POST /logout`: ends the session. Takes a form with its `form_token`.
+pub async fn log_out(
+    State(api): State<ApiState>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    if let Some(hash) = session_cookie(&headers).and_then(secret::hash) {
+        tokens::delete_session(&api.admin.db, &hash).await?;
+    }
+    Ok((set_cookie_header(api.auth, "", Duration::ZERO), Redirect::to("/login")).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn never_redirects_off_site() {
+        assert_eq!(safe_redirect_target("/backlog?goal=x"), "/backlog?goal=x");
+        for other in
+            ["", "https://evil.example", "//evil.example", "/\\evil.example", "/x\r\nset-cookie: a"]
+        {
+            assert_eq!(safe_redirect_target(other), "/", "{other:?}");
+        }
+    }
+
+    #[test]
+    fn finds_session_cookie_among_others() {
+        let mut headers = HeaderMap::new();
+        headers.insert(header::COOKIE, "a=b; trued_login=xyz; c=d".parse().unwrap());
+        assert_eq!(session_cookie(&headers), Some("xyz"));
+    }
+}

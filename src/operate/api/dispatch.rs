@@ -1,0 +1,200 @@
+//! Names the function of [`trued_admin`] that handles each operation.
+
+use super::endpoint::Endpoint;
+use trued_admin::access::{components, git_tokens, join, ssh_keys, tokens};
+use trued_admin::audit_log;
+use trued_admin::content::{
+    adopt, backups, compare, imports, lfs, mirrors, populate, purges, push_log, refs, removals,
+    repositories,
+};
+use trued_admin::fleet::{drains, fileservers, labels, maintenance_leases};
+use trued_admin::monitoring::{mutes, status};
+use trued_admin::reconciliation::{
+    backlog, circuit_breakers, goal_tools, goals, limits, overrides, why, work,
+};
+use trued_admin::traffic::{debug_rules, quotas, routing, top, webhooks};
+
+/// Expands to an exhaustive `match` on each area's enum, so the compiler reports an operation that
+/// is missing here.
+macro_rules! dispatch {
+    ($($area:ident { $($operation:ident => $handler:path,)+ })+) => {{
+        let mut endpoints = Vec::new();
+        $(for operation in trued_api_types::$area::ALL {
+            endpoints.push(match operation {
+                $(trued_api_types::$area::$operation => {
+                    Endpoint::new::<trued_api_types::$operation, _, _>($handler)
+                })+
+            });
+        })+
+        endpoints
+    }};
+}
+
+/// Returns every operation of the API with its handler.
+#[expect(clippy::too_many_lines, reason = "a table with one line per operation")]
+pub(crate) fn endpoints() -> Vec<Endpoint> {
+    dispatch! {
+        BackupOperation {
+            RequestBackup => backups::request,
+        }
+        ComponentOperation {
+            ListComponents => components::list,
+            AddComponent => components::add,
+            RevokeComponent => components::revoke,
+            RotateKey => components::rotate,
+        }
+        DebugRuleOperation {
+            ListDebugRules => debug_rules::list,
+            AddDebugRule => debug_rules::add,
+            RemoveDebugRule => debug_rules::remove,
+        }
+        DrainOperation {
+            ListDrains => drains::list,
+            EvacuateFileservers => drains::evacuate,
+            MarkLost => drains::lost,
+            AcceptEmpty => drains::accept_empty,
+            TakeMaintenanceLease => maintenance_leases::request,
+            ReleaseMaintenanceLeases => maintenance_leases::release,
+        }
+        FileserverOperation {
+            ListFileservers => fileservers::list,
+            AddFileserver => fileservers::add,
+            GetFileserver => fileservers::show,
+            SetIntent => fileservers::set_intent,
+            SetUrl => fileservers::set_url,
+            SetWeight => fileservers::set_weight,
+        }
+        GitTokenOperation {
+            ListGitTokens => git_tokens::list,
+            CreateGitToken => git_tokens::create,
+            RevokeGitToken => git_tokens::revoke,
+        }
+        GoalOperation {
+            ListGoals => goals::list,
+            GetGoal => goals::show,
+            CheckGoal => goals::check,
+            EvaluateGoals => goals::evaluate,
+            RunGoal => goals::run,
+        }
+        HealthOperation {
+            MuteHealthCode => mutes::mute,
+            UnmuteHealthCode => mutes::unmute,
+        }
+        HistoryOperation {
+            ListAuditLog => audit_log::list,
+            ListFinishedAttempts => work::ended,
+            ListRepositoryPushes => push_log::list,
+            ListPushes => push_log::list_all,
+            UndoPush => push_log::undo::one,
+            UndoPushes => push_log::undo::many,
+        }
+        ImportOperation {
+            PlanImport => imports::plan,
+            FinishImport => imports::finish,
+            AbandonImport => imports::abandon,
+            PopulateRepository => populate::populate,
+            CompareRefs => compare::compare,
+        }
+        JoinTokenOperation {
+            ListJoinTokens => join::list_tokens,
+            CreateJoinToken => join::create_token,
+            RevokeJoinToken => join::revoke_token,
+        }
+        LabelOperation {
+            LabelFileservers => labels::change_fileservers,
+            LabelRepositories => labels::change_repositories,
+        }
+        LfsOperation {
+            UploadLfsObject => lfs::upload,
+            FindMissingLfsObjects => lfs::missing,
+        }
+        MirrorOperation {
+            ListMirrors => mirrors::list,
+            AddMirror => mirrors::add,
+            GetMirror => mirrors::show,
+            SetMirror => mirrors::set,
+            SyncMirror => mirrors::sync,
+            RemoveMirror => mirrors::remove,
+        }
+        OverrideOperation {
+            DiffGoal => goal_tools::diff,
+            ExplainGoal => goal_tools::explain,
+            ListEvaluations => goal_tools::history,
+            PauseGoal => overrides::pause,
+            ResumeGoal => overrides::resume,
+            SetOverrides => overrides::set,
+        }
+        PurgeOperation {
+            PurgeUnreachable => purges::request,
+            GetPurgeProgress => purges::progress,
+            PurgeLfs => lfs::purge,
+        }
+        QuotaOperation {
+            ListQuotas => quotas::list,
+            SetQuota => quotas::set,
+            UnsetQuota => quotas::unset,
+        }
+        RefOperation {
+            SetHead => refs::set_head,
+            UpdateRefs => refs::change,
+        }
+        RemovalOperation {
+            RemoveRepository => removals::remove,
+            UndeleteRepository => removals::undelete,
+            RenameRepository => removals::rename,
+            AdoptReplica => adopt::adopt,
+        }
+        RepositoryOperation {
+            ListRepositories => repositories::list,
+            GetRepository => repositories::show,
+            ListLaggingReplicas => repositories::lagging,
+            ScrubRepository => repositories::scrub,
+            SetReplicationFactor => repositories::set_replication_factor,
+            GetDefaultReplicationFactor => repositories::default_replication_factor,
+            SetDefaultReplicationFactor => repositories::set_default_replication_factor,
+        }
+        RoutingOperation {
+            GetRoutingRules => routing::show,
+            SetRoutingRules => routing::set,
+            ExplainRoute => routing::explain,
+            IssueRouteOverride => routing::issue_override,
+        }
+        SshKeyOperation {
+            ListSshKeys => ssh_keys::list,
+            AddSshKey => ssh_keys::add,
+            RemoveSshKey => ssh_keys::remove,
+        }
+        StatusOperation {
+            GetStatus => status::read,
+        }
+        TokenOperation {
+            ListTokens => tokens::list,
+            CreateToken => tokens::create,
+            RevokeToken => tokens::revoke,
+        }
+        TrafficOperation {
+            GetTraffic => top::report,
+        }
+        WebhookOperation {
+            UnsubscribeWebhook => webhooks::unsubscribe,
+        }
+        SubjectOperation {
+            ExplainSubject => why::show,
+        }
+        WorkOperation {
+            ListBacklog => backlog::list,
+            ListBacklogIds => work::ids,
+            GetFinding => work::show,
+            RetryFindings => work::retry,
+            CancelFindings => work::cancel,
+            BumpFindings => work::bump,
+            ListAttempts => work::attempts,
+            CancelAttempt => work::cancel_attempt,
+            ListRepairs => work::repairs,
+            GetRepair => work::repair,
+            ListLimits => limits::list,
+            SetLimit => limits::set,
+            ApproveBreakers => circuit_breakers::approve,
+        }
+    }
+}

@@ -1,0 +1,25 @@
+//! State shared by all handlers.
+
+use super::auth::AuthConfig;
+use axum::extract::FromRef;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use trued_admin::Admin;
+use trued_admin::monitoring::sampler::MetricsSampler;
+
+/// Shared state of the API handlers. Cheap to clone.
+#[derive(Clone)]
+pub struct ApiState {
+    pub admin: Admin,
+    /// Fills the metrics that come from the database.
+    pub sampler: Arc<MetricsSampler>,
+    pub auth: AuthConfig,
+    /// Cancelled when shutdown is requested, while requests are still served.
+    pub shutdown_requested: CancellationToken,
+}
+
+impl FromRef<ApiState> for Admin {
+    fn from_ref(api: &ApiState) -> Self {
+        api.admin.clone()
+    }
+}

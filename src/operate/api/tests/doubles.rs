@@ -1,0 +1,92 @@
+//! Stand-ins for the agents and the goal files.
+
+use futures::future::BoxFuture;
+use std::sync::Arc;
+use trued_admin::GoalFiles;
+use trued_admin::storage::{RefOutcome, Storage};
+use trued_goals::library::GoalEntry;
+use trued_model::fleet::Fileserver;
+use trued_model::id::RepositoryId;
+use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
+use trued_model::wire::push::RefCommand;
+use trued_runtime::body::ByteStream;
+
+/// Returns goal files that never change.
+pub(super) fn fixed_goals(entries: Vec<GoalEntry>) -> Arc<dyn GoalFiles> {
+    Arc::new(FixedGoals(entries))
+}
+
+struct FixedGoals(Vec<GoalEntry>);
+
+impl GoalFiles for FixedGoals {
+    fn entries(&self) -> Vec<GoalEntry> {
+        self.0.clone()
+    }
+
+    fn reload(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+}
+
+/// Accepts every change and stores nothing. Every repository has refs.
+pub(super) struct AcceptingStorage;
+
+impl Storage for AcceptingStorage {
+    fn replica_path(&self, fileserver: &Fileserver, id: RepositoryId) -> String {
+        format!("{}/{id}.git", fileserver.root.as_deref().unwrap_or_default())
+    }
+
+    fn is_empty(&self, _: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>> {
+        Box::pin(async { Ok(false) })
+    }
+
+    fn find_forced(
+        &self,
+        _: RepositoryId,
+        _: Vec<(String, String)>,
+    ) -> BoxFuture<'_, Vec<Option<bool>>> {
+        Box::pin(async { Vec::new() })
+    }
+
+    fn update_refs<'a>(
+        &'a self,
+        _: RepositoryId,
+        _: &'a str,
+        commands: Vec<RefCommand>,
+        _: bool,
+    ) -> BoxFuture<'a, Result<Vec<RefOutcome>, RefUpdateError>> {
+        Box::pin(async move {
+            Ok(commands
+                .into_iter()
+                .map(|command| RefOutcome { name: command.name, rejection: None })
+                .collect())
+        })
+    }
+
+    fn set_head<'a>(
+        &'a self,
+        _: RepositoryId,
+        _: &'a str,
+        _: &'a str,
+    ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn populate<'a>(
+        &'a self,
+        _: RepositoryId,
+        _: &'a str,
+        _: RefListing,
+        _: ByteStream,
+    ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn undo(&self, _: RepositoryId, _: UndoOrder) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
+        Box::pin(async { Ok(UndoPlan::default()) })
+    }
+
+    fn deliver_removal_markers(&self, _: RepositoryId) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+}

@@ -1,0 +1,148 @@
+//! Tests of join tokens and of the join listener.
+
+use super::*;
+use trued_admin::access::join::{join, pinned_keys};
+use trued_api_types::{FleetMembership, JoinRequest, JoiningFileserver};
+use trued_testkit::mtls::identity;
+
+/// Key seed of the controller `c-1`.
+const CONTROLLER: u8 = 100;
+
+async fn fleet() -> ApiFixture {
+    let fixture = fixture().await;
+    let controller = component("c-1", Role::Controller, CONTROLLER);
+    components::add(&fixture.api.admin.db, &controller).await.unwrap();
+    fixture
+}
+
+async fn create_token(fixture: &ApiFixture, name: &str, role: Role) -> String {
+    let request = json!({ "name": name, "role": role, "max_uses": 1, "ttl_ms": 3_600_000 });
+    let (status, created) = fixture.send("POST", "/api/v1/join-tokens", Some(request)).await;
+    assert_eq!(status, StatusCode::OK, "{created}");
+    created["token"].as_str().unwrap().to_owned()
+}
+
+fn request(token: &str, name: &str, role: Role) -> JoinRequest {
+    let location = JoiningFileserver { rack: "r1".into(), url: "https://fs:7090".into() };
+    let fileserver = (role == Role::Agent).then_some(location);
+    JoinRequest { token: token.to_owned(), name: name.to_owned(), role, fileserver, fleet: None }
+}
+
+/// Joins with the key of `seed`. Returns the message of a refusal.
+async fn join_as(
+    fixture: &ApiFixture,
+    seed: u8,
+    request: JoinRequest,
+) -> Result<FleetMembership, String> {
+    let joined = join(&fixture.api.admin, identity(seed).public_key(), request).await;
+    joined.map_err(|error| error.message)
+}
+
+#[tokio::test]
+async fn retry_takes_no_use_and_only_agents_get_the_checksum_key() {
+    let fixture = fleet().await;
+    for (seed, name, role) in [(1, "fs-1", Role::Agent), (2, "w-1", Role::Worker)] {
+        let token = create_token(&fixture, name, role).await;
+        for _ in 0..2 {
+            let joined = join_as(&fixture, seed, request(&token, name, role)).await.unwrap();
+            assert!(joined.components.contains(&component(name, role, seed)));
+            assert_eq!(joined.checksum_key.is_some(), role == Role::Agent);
+        }
+        let (_, listed) = fixture.send("GET", "/api/v1/join-tokens", None).await;
+        assert_eq!(listed["join_tokens"].as_array().unwrap().last().unwrap()["uses"], 1);
+        let (_, audit) = fixture.send("GET", "/api/v1/audit?action=component.join", None).await;
+        assert_eq!(audit["changes"].as_array().unwrap().len(), usize::from(seed));
+        assert_eq!(audit["changes"][0]["actor"], format!("join-token:{name}"));
+        assert!(!format!("{listed}{audit}").contains(&token));
+    }
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn refusals_name_their_cause_and_change_nothing() {
+    let fixture = fleet().await;
+    let db = &fixture.api.admin.db;
+    let used = create_token(&fixture, "used", Role::Worker).await;
+    join_as(&fixture, 1, request(&used, "w-1", Role::Worker)).await.unwrap();
+    let revoked = create_token(&fixture, "revoked", Role::Worker).await;
+    fixture
+        .send("POST", "/api/v1/join-tokens/revoked/revoke", Some(json!({ "reason": "x" })))
+        .await;
+    let valid = create_token(&fixture, "valid", Role::Agent).await;
+    let at = |url: &str| JoinRequest {
+        fileserver: Some(JoiningFileserver { rack: "r1".into(), url: url.to_owned() }),
+        ..request(&valid, "fs-1", Role::Agent)
+    };
+    let before = components::list(db).await.unwrap();
+    for (seed, refused, expected) in [
+        (2, request(&valid[..valid.len() - 1], "fs-1", Role::Agent), "is not known to this fleet"),
+        (2, request(&used, "w-2", Role::Worker), "join token used has no uses left"),
+        (2, request(&used, "w-1", Role::Worker), "join token used has no uses left"),
+        (2, request(&revoked, "w-2", Role::Worker), "join token revoked was revoked"),
+        (2, request(&valid, "c-2", Role::Controller), "is for role agent, not controller"),
+        (2, request(&valid, "w-1", Role::Agent), "never replaces a component"),
+        (1, request(&valid, "w-1", Role::Agent), "has already joined as w-1"),
+        (2, request(&valid, "FS 1", Role::Agent), "is not a valid name"),
+        (2, JoinRequest { fileserver: None, ..at("") }, "needs a rack and a URL"),
+        (2, JoinRequest { fleet: Some("other".into()), ..at("https://fs") }, "to another fleet"),
+        (2, at("https://fs:0"), "invalid agent URL"),
+        (2, at("https://fs\n"), "invalid agent URL"),
+    ] {
+        let message = join_as(&fixture, seed, refused).await.unwrap_err();
+        assert!(message.contains(expected), "{message}");
+    }
+    assert_eq!(components::list(db).await.unwrap(), before);
+    join_as(&fixture, 2, request(&valid, "fs-1", Role::Agent)).await.expect("no use was taken");
+    for (rack, url) in [("r2", "https://fs:7090"), ("r1", "https://fs:7091")] {
+        let fileserver = Some(JoiningFileserver { rack: rack.into(), url: url.into() });
+        let message = join_as(&fixture, 2, JoinRequest { fileserver, ..at("") }).await.unwrap_err();
+        assert!(message.ends_with("joined in rack r1 with the URL https://fs:7090"), "{message}");
+    }
+    let repeated = JoinRequest { fleet: Some(FLEET.into()), ..at("https://fs:7090/") };
+    join_as(&fixture, 2, repeated).await.expect("the location is the same");
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn token_pins_every_current_and_next_controller_key() {
+    let fixture = fleet().await;
+    let db = &fixture.api.admin.db;
+    for (name, role, seed) in
+        [("c-2", Role::Controller, 2), ("c-3", Role::Controller, 3), ("w-1", Role::Worker, 4)]
+    {
+        components::add(db, &component(name, role, seed)).await.unwrap();
+    }
+    components::rotate(db, "c-2", identity(5).public_key(), components::OldKey::Keep)
+        .await
+        .unwrap();
+    components::revoke(db, "c-3").await.unwrap();
+    let pinned = pinned_keys(&create_token(&fixture, "t", Role::Router).await).unwrap();
+    assert_eq!(pinned, [CONTROLLER, 2, 5].map(|seed| identity(seed).public_key()));
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn listener_registers_the_tls_key_and_serves_nothing_else() {
+    let fixture = fleet().await;
+    let token = create_token(&fixture, "t", Role::Worker).await;
+    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("https://{}", socket.local_addr().unwrap());
+    let tasks = trued_runtime::shutdown::Shutdown::new();
+    crate::join::start(socket, &identity(CONTROLLER), fixture.api.admin.clone(), &tasks).unwrap();
+    let builder = identity(7).client_builder(&pinned_keys(&token).unwrap()).unwrap();
+    let client = builder.build().unwrap();
+
+    let api = client.get(format!("{url}/api/v1/status")).send().await.unwrap();
+    assert_eq!(api.status(), StatusCode::NOT_FOUND);
+    let send = |name: &str| {
+        client.post(format!("{url}/join")).json(&request(&token, name, Role::Worker)).send()
+    };
+    // The server may close the connection before the client has read the response.
+    if let Ok(oversized) = send(&"w".repeat(20_000)).await {
+        assert!(oversized.text().await.unwrap_or_default().len() < 1_000);
+    }
+    let joined: FleetMembership = send("w-1").await.unwrap().json().await.unwrap();
+    assert!(joined.components.contains(&component("w-1", Role::Worker, 7)));
+    tasks.finish(std::time::Duration::from_secs(30)).await;
+    fixture.scratch.close().await;
+}

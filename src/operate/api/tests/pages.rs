@@ -1,0 +1,168 @@
+//! Tests the content of the goal, search, fileserver and repository pages, on both database
+//! engines.
+
+use super::ApiFixture;
+use super::dry_runs::{RUNNING_GOAL, entry, fixtures};
+use super::replicas::import_repository;
+use crate::tests::doubles::fixed_goals;
+use axum::http::StatusCode;
+use std::path::Path;
+use std::sync::Arc;
+use trued_db::goals::{self, GoalRegistration};
+use trued_db::mirrors::{self, MirrorSettings};
+use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry};
+use trued_db::testing::backlog::SyntheticBacklog;
+use trued_db::{backups, components, repositories};
+use trued_goals::Goal;
+use trued_model::checksum::{Checksum, RefTarget};
+use trued_model::grant::Role;
+use trued_model::id::FileserverId;
+use trued_model::wire::push::{RefCommand, RefName};
+use trued_testkit::mtls::component;
+
+/// Returns a page's HTML.
+pub(super) async fn get(fixture: &ApiFixture, path: &str) -> String {
+    let (status, page) = fixture.send("GET", path, None).await;
+    assert_eq!(status, StatusCode::OK, "{path}: {page}");
+    page.as_str().unwrap().to_owned()
+}
+
+/// Returns the section whose heading has this ID.
+pub(super) fn section<'a>(page: &'a str, id: &str) -> &'a str {
+    let (_, rest) = page.split_once(&format!("<h2 id=\"{id}\">")).expect(page);
+    rest.split("</section>").next().unwrap()
+}
+
+/// Installs the goal that owns the findings of a [`SyntheticBacklog`].
+async fn install_goal(fixture: &mut ApiFixture) {
+    let text = RUNNING_GOAL.replace("copies-are-many", "copies-suffice").replace("few", "<b>");
+    let engine = fixture.api.admin.source.engine();
+    let goal = Arc::new(Goal::parse(Path::new("copies-suffice.sql"), &text, engine).unwrap());
+    let registration = GoalRegistration {
+        goal: goal.name.clone(),
+        digest: Some(goal.digest.clone()),
+        definition: Some(Arc::clone(&goal.text)),
+        file_error: None,
+        rolled_back_digest: None,
+    };
+    goals::register(&fixture.api.admin.db, &[registration]).await.unwrap();
+    fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
+}
+
+#[tokio::test]
+async fn goal_page_leads_with_query_and_rows() {
+    for mut fixture in fixtures().await {
+        install_goal(&mut fixture).await;
+        let backlog = SyntheticBacklog { fileservers: 9, open: 40, due: 40 };
+        backlog.fill(&fixture.api.admin.db).await.unwrap();
+        let page = get(&fixture, "/goals/copies-suffice").await;
+        let headings = page.split("<h2 id=\"").skip(1).filter_map(|rest| rest.split('"').next());
+        assert_eq!(headings.take(2).collect::<Vec<_>>(), ["query", "rows"]);
+        let query = section(&page, "query");
+        assert!(query.contains("<span class=\"sql-keyword\">SELECT</span> id "), "{query}");
+        assert!(query.contains("sql-literal") && !query.contains("<b>"), "{query}");
+        let rows = section(&page, "rows");
+        assert_eq!(rows.matches("data-l=\"countable\">2<").count(), 25, "{rows}");
+        assert!(rows.contains(">crowd/1<"), "{rows}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn search_finds_every_kind_and_is_bounded() {
+    for mut fixture in fixtures().await {
+        install_goal(&mut fixture).await;
+        let db = &fixture.api.admin.db;
+        SyntheticBacklog { fileservers: 9, open: 1, due: 30 }.fill(db).await.unwrap();
+        components::enroll(db, &component("edge-router", Role::Router, 50)).await.unwrap();
+        let search = async |text: &str| -> Vec<String> {
+            let page = get(&fixture, &format!("/search?q={text}")).await;
+            let main = page.split_once("<main").unwrap().1;
+            let names = main.split("</a></li>").filter_map(|item| item.rsplit('>').next());
+            names.take(main.matches("</a></li>").count()).map(str::to_owned).collect()
+        };
+        assert_eq!(search("crowd/3").await, ["crowd/3", "crowd/30"]);
+        assert_eq!(search("FS-9").await, ["fs-9"], "the agent is not listed separately");
+        assert_eq!(search("suffice").await, ["copies-suffice"]);
+        assert_eq!(search("edge").await, ["edge-router"]);
+        assert_eq!(search("crowd").await.len(), 20);
+        for text in ["", "%00", "%25", "rowd", "%3Cb%3E"] {
+            assert!(search(text).await.is_empty(), "{text}");
+        }
+        let page = get(&fixture, "/search?q=crowd").await;
+        assert!(page.contains("after=crowd%2F27\">More repositories"), "{page}");
+        // The list continues even if the prefix is a repository's whole name.
+        let rest = get(&fixture, "/repositories?name=crowd/2&after=crowd/27").await;
+        assert!(rest.contains(">crowd/28<") && !rest.contains(">crowd/3<"), "{rest}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn fileserver_page_lists_each_replica_once() {
+    for fixture in fixtures().await {
+        // Each fileserver stores two of every three repositories.
+        let backlog = SyntheticBacklog { fileservers: 3, open: 1, due: 90 };
+        backlog.fill(&fixture.api.admin.db).await.unwrap();
+        let page = get(&fixture, "/fileservers/fs-1").await;
+        let first = section(&page, "replicas");
+        let after = first.split_once("?after=").unwrap().1.split('#').next().unwrap();
+        let page = get(&fixture, &format!("/fileservers/fs-1?after={after}")).await;
+        let second = section(&page, "replicas");
+        assert_eq!([first, second].map(|rows| rows.matches(">crowd/").count()), [50, 10]);
+        assert!(!second.contains("?after="), "{second}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn repository_page_shows_push_log_mirror_and_backups() {
+    for fixture in fixtures().await {
+        fixture.add_fileservers(3).await;
+        import_repository(&fixture, "a").await;
+        let page = get(&fixture, "/repositories/a").await;
+        assert!(section(&page, "backups").contains("disabled") && !page.contains("Mirror"));
+        let db = &fixture.api.admin.db;
+        let repository = repositories::by_name(db, "a").await.unwrap().unwrap();
+        let id = repository.id;
+        let command = RefCommand {
+            name: RefName(b"refs/heads/main".to_vec()),
+            old: None,
+            new: Some(RefTarget::Object("ab".repeat(20))),
+        };
+        let request = OpenPushRequest {
+            repository: id,
+            router: "rt-1",
+            base_version: repository.version,
+            push: PushEntry { pusher: "alice", commands: &[command] },
+            batched: &[],
+            new: Checksum { key: 1, sum: [8; 32] },
+            ready: &[1, 2, 3].map(FileserverId),
+            lease: std::time::Duration::from_mins(1),
+            min_epoch: 0,
+        };
+        let OpenOutcome::Open(push) = pushes::open(db, &request).await.unwrap() else {
+            panic!("the push was not opened");
+        };
+        backups::publish_store(db, Some("/backups")).await.unwrap();
+        backups::request(db, id, backups::BackupKind::Incremental).await.unwrap();
+        let url = "https://example.com/a.git";
+        let settings = MirrorSettings {
+            url,
+            refs: "refs/heads/*",
+            interval: std::time::Duration::from_mins(5),
+            credentials: None,
+        };
+        mirrors::set(db, id, settings).await.unwrap();
+        mirrors::record_error(db, id, "connection refused").await.unwrap();
+        let page = get(&fixture, "/repositories/a").await;
+        let mirror = section(&page, "mirror");
+        assert!(mirror.contains(url) && mirror.contains("failed: connection refused"), "{mirror}");
+        assert!(section(&page, "backups").contains("next backup due"), "{page}");
+        let log = section(&page, "pushes");
+        assert!(log.contains("alice") && log.contains("(new) → ababababab<"), "{log}");
+        let older = get(&fixture, &format!("/repositories/a?before={}", push.id)).await;
+        assert!(!older.contains("alice"), "{older}");
+        fixture.scratch.close().await;
+    }
+}

@@ -1,0 +1,352 @@
+//! Tests how circuit breakers, approvals and other conditions are reported, on both database
+//! engines.
+
+use super::ApiFixture;
+use super::dry_runs::{entry, fixtures};
+use crate::tests::doubles::fixed_goals;
+use axum::http::StatusCode;
+use serde_json::{Value, json};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams};
+use trued_db::{circuit_breakers, components, fileservers};
+use trued_goals::Goal;
+use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
+use trued_model::cron;
+use trued_model::finding::{PlanHints, Subject, Violation};
+use trued_model::fleet::Health;
+use trued_model::grant::Role;
+use trued_model::id::RepositoryId;
+use trued_model::{Millis, Timestamp};
+use trued_planner::RepairSet;
+use trued_testkit::mtls::component;
+
+/// A goal with a repair and the default circuit breaker.
+const MATCH_ALL_GOAL: &str = "\
+-- goal: everything-is-wrong
+-- summary: Somebody meant something else.
+-- subject: repository
+-- repair: re-replicate
+
+SELECT id AS repository_id FROM repositories WHERE true
+";
+
+/// Merges one violation for each of the given number of repositories, as a controller does.
+pub(super) async fn merge(fixture: &ApiFixture, goal: &Goal, count: i64) {
+    merge_subjects(fixture, goal, (1..=count).map(|id| Subject::Repository(RepositoryId(id))))
+        .await;
+}
+
+async fn merge_subjects(
+    fixture: &ApiFixture,
+    goal: &Goal,
+    subjects: impl Iterator<Item = Subject>,
+) {
+    let db = &fixture.api.admin.db;
+    let into = MergeParams {
+        goal: goal.name.clone(),
+        digest: goal.digest.clone(),
+        subject: goal.subject,
+        repair: goal.repair.clone(),
+        last_replicas: false,
+        started_at: db.now().await.unwrap(),
+        lag: std::time::Duration::ZERO,
+        backoff: vec![std::time::Duration::ZERO],
+        stuck_after: 3,
+        max_findings: 1_000,
+        required_evaluations: 1,
+        breaker: goal.circuit_breaker.limit().map(|bound| BreakerCheck { bound, population: None }),
+        step: None,
+    };
+    let row = |subject| Violation {
+        subject,
+        priority: 100,
+        reason: None,
+        hints: PlanHints::default(),
+        evidence: serde_json::Map::new(),
+    };
+    let mut merge = FindingMerge::new(db, into);
+    merge.add(&subjects.map(row).collect::<Vec<_>>()).await.unwrap();
+    merge.finish(Duration::from_millis(1)).await.unwrap();
+}
+
+async fn status(fixture: &ApiFixture) -> Value {
+    let (code, status) = fixture.send("GET", "/api/v1/status", None).await;
+    assert_eq!(code, StatusCode::OK, "{status}");
+    status
+}
+
+fn raises(status: &Value, code: &str) -> bool {
+    status["health"]["codes"].as_array().unwrap().contains(&json!(code))
+}
+
+#[tokio::test]
+async fn no_forecast_while_awaiting_approval() {
+    for fixture in fixtures().await {
+        let path = Path::new("goals/everything-is-wrong.sql");
+        let engine = fixture.api.admin.source.engine();
+        let goal = Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap();
+        for left in [300, 250, 200] {
+            merge(&fixture, &goal, left).await;
+        }
+        let forecast_seconds = async || {
+            let rows = trued_admin::monitoring::forecasts::rows(
+                &fixture.api.admin,
+                fixture.api.admin.db.now().await.unwrap(),
+            )
+            .await;
+            rows.unwrap()[0].seconds
+        };
+        assert_eq!(forecast_seconds().await, None);
+        circuit_breakers::approve(
+            &fixture.api.admin.db,
+            &[format!("goal:{}", goal.name)],
+            "local",
+            "it is so",
+        )
+        .await
+        .unwrap();
+        assert!(forecast_seconds().await.is_some());
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn forecast_respects_the_start_limit() {
+    let mut fixture = super::fixture().await;
+    let path = Path::new("goals/everything-is-wrong.sql");
+    let engine = fixture.api.admin.source.engine();
+    let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
+    fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
+    let limit = json!({ "value": "3", "reason": "slow disks", "dry_run": false });
+    let path = "/api/v1/limits/re-replicate.starts_per_minute";
+    assert_eq!(fixture.send("PUT", path, Some(limit)).await.0, StatusCode::OK);
+    for left in [33, 30, 27] {
+        // Evaluations need distinct timestamps to have a rate.
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        merge(&fixture, &goal, left).await;
+    }
+    let forecast = &status(&fixture).await["forecasts"][0];
+    assert!(forecast["seconds"].as_i64().unwrap() >= 9 * 60, "{forecast}");
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn status_and_metrics_agree_about_an_outage() {
+    for fixture in fixtures().await {
+        let db = &fixture.api.admin.db;
+        fixture.add_fileservers(3).await;
+        let plan = fixture.plan("app").await;
+        let finish = format!("/api/v1/imports/{}/finish", plan.id);
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7]))).await;
+        let degraded = status(&fixture).await;
+        assert_eq!(degraded["repositories"]["degraded"]["examples"], json!(["app"]), "{degraded}");
+        let holder = &plan.replicas[0].to.name;
+        let all = fileservers::all(db).await.unwrap();
+        let offline = fileservers::HealthAssessment {
+            id: all.iter().find(|server| server.name == *holder).unwrap().id,
+            health: Health::Offline,
+            health_since: Timestamp::from_millis(1),
+            offline_ms: Millis::ZERO,
+            counts: true,
+            empty_since: None,
+        };
+        fileservers::record_assessments(db, &[offline]).await.unwrap();
+        components::add(db, &component("rt-1", Role::Router, 9)).await.unwrap();
+        components::record_key_update(db, "fs-3", Some("disk full")).await.unwrap();
+        let health = status(&fixture).await["health"].clone();
+        let codes = ["ROUTERS_DOWN", "REPOSITORY_READ_ONLY", "FILESERVER_DOWN", "KEYS_OUTDATED"];
+        assert_eq!(health["level"], json!("HEALTH_ERR"));
+        assert_eq!(health["codes"], json!(codes));
+        assert_eq!(health["details"][1]["impact"], "pushes fail for app");
+        let waiting = format!("waiting for {holder} until fleet.grace ends, then re-replicating");
+        assert_eq!(health["details"][2]["action"], waiting);
+        let (_, shown) = fixture.send("GET", "/api/v1/repositories/app", None).await;
+        assert_eq!(shown["availability"], "read-only");
+        let (_, metrics) = fixture.send("GET", "/metrics", None).await;
+        for line in [
+            "trued_repositories{availability=\"read-only\"} 1",
+            "trued_components{role=\"router\",state=\"down\"} 1",
+            "trued_health_code{code=\"ROUTERS_DOWN\"} 1",
+        ] {
+            assert!(metrics.as_str().unwrap().contains(line), "{line}: {metrics}");
+        }
+        components::record_heartbeat(db, "rt-1", components::Heartbeat::First).await.unwrap();
+        components::record_key_update(db, "fs-3", None).await.unwrap();
+        assert_eq!(status(&fixture).await["health"]["codes"], json!(codes[1..3]));
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn tripped_breaker_is_reported_and_approval_is_audited() {
+    for fixture in fixtures().await {
+        fixture.add_fileservers(3).await;
+        let plan = fixture.plan("a").await;
+        let finish = format!("/api/v1/imports/{}/finish", plan.id);
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        let path = Path::new("goals/everything-is-wrong.sql");
+        let engine = fixture.api.admin.source.engine();
+        let goal = Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap();
+        merge(&fixture, &goal, 100).await;
+        let before = status(&fixture).await;
+        assert!(before["breakers"] == json!([]) && !raises(&before, "BREAKER_OPEN"), "{before}");
+        merge(&fixture, &goal, 101).await;
+        let tripped = status(&fixture).await;
+        let breaker = &tripped["breakers"][0];
+        assert_eq!(breaker["name"], json!("goal:everything-is-wrong"), "{tripped}");
+        assert_eq!(breaker["tripped"], json!(true), "{tripped}");
+        assert_eq!(breaker["held"], json!(101), "{tripped}");
+        assert!(raises(&tripped, "BREAKER_OPEN") && tripped["backlog"]["held"] == 101, "{tripped}");
+        let (_, why) = fixture.send("GET", "/api/v1/why?subject=a", None).await;
+        assert!(
+            why.to_string().contains("blocked by circuit breaker goal:everything-is-wrong"),
+            "{why}"
+        );
+        let request = json!({ "goal": goal.name, "reason": "it is so", "dry_run": false });
+        let (code, changed) = fixture.send("POST", "/api/v1/breakers/approve", Some(request)).await;
+        assert_eq!(code, StatusCode::OK, "{changed}");
+        assert_eq!(changed["changed"], json!(true), "{changed}");
+        assert_eq!(circuit_breakers::release(&fixture.api.admin.db, 1_000).await.unwrap(), 101);
+        let released = status(&fixture).await;
+        assert!(
+            !raises(&released, "BREAKER_OPEN") && released["backlog"]["held"] == 0,
+            "{released}"
+        );
+        assert_eq!(released["breakers"][0]["tripped"], false, "{released}");
+        let (_, audit) = fixture.send("GET", "/api/v1/audit?action=breaker.approve", None).await;
+        assert_eq!(audit["changes"].as_array().unwrap().len(), 1, "{audit}");
+        let entry = &audit["changes"][0];
+        assert_eq!(entry["actor"], json!("local"), "{audit}");
+        assert_eq!(entry["action"], json!("breaker.approve"), "{audit}");
+        assert_eq!(entry["subject"], breaker["name"], "{audit}");
+        assert_eq!(entry["reason"], json!("it is so"), "{audit}");
+        assert!(
+            entry["detail"].to_string().contains("101 unexplained findings"),
+            "the audit entry records the cause: {audit}"
+        );
+        fixture.scratch.close().await;
+    }
+}
+
+// The controller's stored partition state is reported to operators.
+#[tokio::test]
+async fn partitioned_controller_raises_health_code() {
+    for fixture in fixtures().await {
+        assert!(!raises(&status(&fixture).await, "CONTROLLER_PARTITIONED"));
+        let observation = BreakerObservation {
+            cause: Some("4 of 4 fell silent".into()),
+            at: Timestamp::from_millis(1),
+            reset_count: 3,
+            reset_delay: Duration::ZERO,
+        };
+        circuit_breakers::observe(&fixture.api.admin.db, &[(PARTITIONED.to_owned(), observation)])
+            .await
+            .unwrap();
+        let partitioned = status(&fixture).await;
+        assert!(
+            raises(&partitioned, "CONTROLLER_PARTITIONED")
+                && partitioned["health"]["level"] == "HEALTH_ERR",
+            "{partitioned}"
+        );
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn invalid_repair_file_is_reported_until_fixed() {
+    for fixture in fixtures().await {
+        let repairs = &fixture.api.admin.limits.repairs;
+        repairs.set_load_error(Some("repairs/trim.toml:7: no".into()));
+        let wrong = status(&fixture).await;
+        assert!(raises(&wrong, "REPAIR_INVALID"), "{wrong}");
+        repairs.set_load_error(None);
+        assert!(!raises(&status(&fixture).await, "REPAIR_INVALID"));
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn missing_repair_file_is_reported_before_restart() {
+    for mut fixture in fixtures().await {
+        let path = Path::new("goals/everything-is-wrong.sql");
+        let engine = fixture.api.admin.source.engine();
+        let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
+        fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
+        let repairs = fixture.api.admin.limits.repairs.clone();
+        let all = repairs.snapshot();
+        let without = |name: &str| {
+            let mut left = RepairSet::clone(&all);
+            left.by_name.remove(name);
+            left
+        };
+        repairs.update(&without("trim"));
+        assert!(!raises(&status(&fixture).await, "REPAIR_INVALID"), "no goal uses this repair");
+        repairs.update(&without("re-replicate"));
+        let after_deletion = status(&fixture).await;
+        assert!(raises(&after_deletion, "REPAIR_INVALID"), "{after_deletion}");
+        assert!(
+            after_deletion["health"].to_string().contains("everything-is-wrong"),
+            "{after_deletion}"
+        );
+        repairs.update(&all);
+        assert!(!raises(&status(&fixture).await, "REPAIR_INVALID"), "the file was restored");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn goal_is_unevaluated_for_newer_repository() {
+    for mut fixture in fixtures().await {
+        fixture.add_fileservers(3).await;
+        let path = Path::new("goals/everything-is-wrong.sql");
+        let engine = fixture.api.admin.source.engine();
+        let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
+        fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
+        let default_schedule = cron::parse("0 */2 * * * *").unwrap();
+        fixture.api.admin.default_schedule = Some(default_schedule);
+        merge(&fixture, &goal, 0).await;
+        // The clock has millisecond resolution.
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        let plan = fixture.plan("a").await;
+        let finish = format!("/api/v1/imports/{}/finish", plan.id);
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        let (_, why) = fixture.send("GET", "/api/v1/why?subject=a", None).await;
+        let result = &why["goals"][0];
+        assert_eq!(result["state"], json!("met"), "{why}");
+        assert_eq!(result["not_evaluated"], json!(true), "{why}");
+        let wait = result["due_at"].as_i64().unwrap() - why["now"].as_i64().unwrap();
+        assert!((1..=120_000).contains(&wait), "{why}");
+        merge(&fixture, &goal, 0).await;
+        let (_, why) = fixture.send("GET", "/api/v1/why?subject=a", None).await;
+        assert!(why["goals"][0].get("not_evaluated").is_none(), "{why}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn why_reports_key_subjects() {
+    let text =
+        "-- goal: backups-work\n-- summary: They do.\n-- subject: key\n\nSELECT 'db 1' AS key;";
+    for fixture in fixtures().await {
+        let path = Path::new("goals/backups-work.sql");
+        let engine = fixture.api.admin.source.engine();
+        let goal = Goal::parse(path, text, engine).unwrap();
+        let request = async |key: &str| {
+            fixture.send("GET", &format!("/api/v1/why?subject=key:{key}"), None).await
+        };
+        merge_subjects(&fixture, &goal, std::iter::once(Subject::Key("db 1".into()))).await;
+        let (code, why) = request("db%201").await;
+        assert_eq!(code, StatusCode::OK, "{why}");
+        assert_eq!(why["subject"], json!("key db 1"), "{why}");
+        let result = &why["goals"][0];
+        assert_eq!(result["goal"], "backups-work", "{why}");
+        assert_eq!(result["findings"][0]["subject"], "key:db 1", "{why}");
+        merge_subjects(&fixture, &goal, std::iter::empty()).await;
+        let (_, why) = request("db%201").await;
+        assert_eq!(why["closed"][0]["goal"], "backups-work", "{why}");
+        assert_eq!(request("db%202").await.0, StatusCode::NOT_FOUND);
+        fixture.scratch.close().await;
+    }
+}

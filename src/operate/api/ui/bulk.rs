@@ -1,0 +1,199 @@
+//! Bulk actions on findings: preview the count, then apply the action to exactly those findings.
+//!
+//! The confirmation carries the count and a digest of the IDs. If the filter matches a different
+//! set by then, nothing is changed and a new preview is shown.
+
+use super::backlog::BacklogParams;
+use super::layout::{PageResult, url_with_query};
+use super::outcome::{BackLink, ConfirmationForm, done, render_confirmation};
+use crate::auth::UiUser;
+use crate::error::ApiError;
+use axum::Form;
+use axum::extract::State;
+use serde::Deserialize;
+use trued_admin::Admin;
+use trued_admin::reconciliation::work;
+use trued_api_types::{BacklogQuery, BulkActionRequest, ChangeResponse};
+use trued_model::humanize::{format_count, format_number};
+
+/// Number of findings per admin operation.
+const BATCH_SIZE: usize = 10_000;
+
+/// Fields of the bulk action forms.
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub struct BulkForm {
+    verb: String,
+    reason: String,
+    /// ID of a single finding to act on, instead of a filter.
+    id: Option<i64>,
+    goal: String,
+    state: String,
+    fileserver: String,
+    /// The count that the user typed to confirm.
+    confirm: String,
+    /// Digest of the previewed finding IDs.
+    counted: String,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum BulkAction {
+    Retry,
+    Cancel,
+    Bump,
+}
+
+impl BulkAction {
+    fn parse(verb: &str) -> Result<Self, ApiError> {
+        match verb {
+            "retry" => Ok(Self::Retry),
+            "cancel" => Ok(Self::Cancel),
+            "bump" => Ok(Self::Bump),
+            _ => Err(ApiError::bad_request("unknown action; expected retry, cancel or bump")),
+        }
+    }
+
+    const fn preview_text(self) -> &'static str {
+        match self {
+            Self::Retry => "findings match; those that are stuck or backing off would be retried",
+            Self::Cancel => {
+                "findings match; their attempts would be cancelled and none would start for an hour"
+            }
+            Self::Bump => "findings match; they would get the highest priority",
+        }
+    }
+
+    const fn result_text(self) -> &'static str {
+        match self {
+            Self::Retry => "retried",
+            Self::Cancel => "cancelled; no new attempts for an hour",
+            Self::Bump => "raised to the highest priority",
+        }
+    }
+
+    const fn no_change_text(self) -> &'static str {
+        match self {
+            Self::Retry => "no matching finding was stuck or backing off",
+            Self::Cancel | Self::Bump => "no matching finding was still open",
+        }
+    }
+}
+
+/// `POST /backlog/bulk`
+pub async fn submit(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Form(form): Form<BulkForm>,
+) -> PageResult {
+    let action = BulkAction::parse(&form.verb)?;
+    if let Some(id) = form.id {
+        let affected = apply_in_batches(&admin, &user, action, &form.reason, &[id], "").await?;
+        let message = if affected == 1 {
+            format!("finding {id}: {}", action.result_text())
+        } else {
+            action.no_change_text().to_owned()
+        };
+        return done(
+            &user,
+            ChangeResponse { message, changed: affected > 0 },
+            BackLink::new(format!("/backlog/{id}"), "the finding"),
+        );
+    }
+    let filter = BacklogParams {
+        goal: form.goal.clone(),
+        state: form.state.clone(),
+        fileserver: form.fileserver.clone(),
+        after: String::new(),
+    };
+    let ids = matching_ids(&admin, &filter).await?;
+    let digest = digest(&ids);
+    let back = BackLink::new(url_with_query("/backlog", &filter.pairs()), "the backlog");
+    let typed: String = form.confirm.chars().filter(char::is_ascii_digit).collect();
+    if ids.is_empty() || (form.counted == digest && typed == ids.len().to_string()) {
+        let filter_text = filter.pairs().map(|(name, value)| format!("{name}={value}")).join(" ");
+        let affected =
+            apply_in_batches(&admin, &user, action, &form.reason, &ids, &filter_text).await?;
+        let total = format_count(ids.len(), "finding");
+        let message = if affected == 0 {
+            action.no_change_text().to_owned()
+        } else {
+            format!("{} of {total}: {}", format_number(as_i64(affected)), action.result_text())
+        };
+        return done(&user, ChangeResponse { message, changed: affected > 0 }, back);
+    }
+    let changed = if form.counted.is_empty() || form.counted == digest {
+        ""
+    } else {
+        "The matching findings have changed; nothing was applied. "
+    };
+    let message =
+        format!("{changed}{} {}.", format_number(as_i64(ids.len() as u64)), action.preview_text());
+    let fields = vec![
+        ("verb", form.verb),
+        ("reason", form.reason),
+        ("goal", form.goal),
+        ("state", form.state),
+        ("fileserver", form.fileserver),
+        ("counted", digest),
+    ];
+    let confirm = ids.len().to_string();
+    render_confirmation(
+        &user,
+        message,
+        ConfirmationForm { action: "/backlog/bulk".into(), verb: "Apply", confirm, fields },
+        back,
+    )
+}
+
+/// Returns the IDs of all findings that match the filter.
+async fn matching_ids(admin: &Admin, filter: &BacklogParams) -> Result<Vec<i64>, ApiError> {
+    let mut all = Vec::new();
+    let mut after = None;
+    loop {
+        let page = work::ids(admin, BacklogQuery { after, ..filter.to_query() }).await?;
+        all.extend(page.ids);
+        match page.next {
+            Some(next) => after = Some(next.to_string()),
+            None => return Ok(all),
+        }
+    }
+}
+
+async fn apply_in_batches(
+    admin: &Admin,
+    user: &UiUser,
+    action: BulkAction,
+    reason: &str,
+    ids: &[i64],
+    filter: &str,
+) -> Result<u64, ApiError> {
+    let mut affected = 0;
+    for ids in ids.chunks(BATCH_SIZE) {
+        let request = BulkActionRequest {
+            ids: ids.to_vec(),
+            reason: reason.to_owned(),
+            filter: filter.into(),
+            ..BulkActionRequest::default()
+        };
+        let operator = user.operator.clone();
+        let response = match action {
+            BulkAction::Retry => work::retry(admin, operator, request).await?,
+            BulkAction::Cancel => work::cancel(admin, operator, request).await?,
+            BulkAction::Bump => work::bump(admin, operator, request).await?,
+        };
+        affected += response.moved;
+    }
+    Ok(affected)
+}
+
+fn digest(ids: &[i64]) -> String {
+    let mut hasher = blake3::Hasher::new();
+    for id in ids {
+        hasher.update(&id.to_le_bytes());
+    }
+    hasher.finalize().to_hex().to_string()
+}
+
+fn as_i64(count: u64) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}

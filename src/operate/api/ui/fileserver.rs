@@ -1,0 +1,150 @@
+//! The fileserver page: disk usage, open findings, evacuation progress, replicas and the intent
+//! form.
+
+use super::attempts::SubjectNames;
+use super::filters;
+use super::layout::{PageLayout, PageResult, page, url_encode};
+use super::outcome::{BackLink, ConfirmationForm, done, render_confirmation};
+use crate::auth::UiUser;
+use crate::error::ApiError;
+use askama::Template;
+use axum::Form;
+use axum::extract::{Path, Query, State};
+use serde::Deserialize;
+use trued_admin::fleet::fileservers::{self, ReplicaPage};
+use trued_admin::reconciliation::why;
+use trued_admin::{Admin, lookup};
+use trued_api_types::{
+    DrainDetails, FileserverDetails, SetIntentRequest, SubjectGoalResult, SubjectQuery,
+    SubjectReport,
+};
+use trued_model::fleet::Intent;
+use trued_model::goal::GoalState;
+use trued_model::humanize::percent;
+use trued_model::id::RepositoryId;
+use trued_model::keyword::UnknownKeyword;
+use trued_model::report::BacklogRow;
+
+/// Maximum number of open findings shown. The backlog page lists all of them.
+const MAX_FINDINGS_SHOWN: usize = 20;
+/// Replicas per page.
+const PAGE_SIZE: i64 = 50;
+
+/// Pagination of the replica list.
+#[derive(Debug, Deserialize)]
+pub struct ReplicaListParams {
+    /// The last repository ID of the previous page.
+    #[serde(default)]
+    after: i64,
+}
+
+#[derive(Template)]
+#[template(path = "fileserver.html")]
+struct FileserverPage {
+    layout: PageLayout,
+    open: Vec<BacklogRow>,
+    more: bool,
+    unknown: String,
+    names: SubjectNames,
+    drain: Option<DrainDetails>,
+    percent: i64,
+    stored: ReplicaPage,
+    fileserver: FileserverDetails,
+    report: SubjectReport,
+}
+
+/// `GET /fileservers/{name}?after=`
+pub async fn show(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+    Query(params): Query<ReplicaListParams>,
+) -> PageResult {
+    let server = lookup::find_fileserver(&admin, &name).await?;
+    let stored =
+        fileservers::replica_page(&admin, &server, RepositoryId(params.after), PAGE_SIZE).await?;
+    let subject = format!("fileserver:{}", server.id);
+    let mut report = why::show(&admin, SubjectQuery { subject }).await?;
+    let fileserver = report
+        .fileserver
+        .take()
+        .ok_or_else(|| ApiError::not_found("the fileserver was removed during the request"))?;
+    let drain = report.evacuation.take();
+    let moved = drain.as_ref().map_or(0, |drain| drain.replicas - drain.left);
+    let mut open = open_findings(&report);
+    let more = open.len() > MAX_FINDINGS_SHOWN;
+    open.truncate(MAX_FINDINGS_SHOWN);
+    page(&FileserverPage {
+        layout: PageLayout::new("/fileservers", &user),
+        open,
+        more,
+        unknown: unknown_goals(&report),
+        names: SubjectNames::load(&admin, &report.attempts).await?,
+        percent: drain
+            .as_ref()
+            .map_or(0, |drain| if drain.left == 0 { 100 } else { percent(moved, drain.replicas) }),
+        drain,
+        stored,
+        fileserver,
+        report,
+    })
+}
+
+/// Returns a subject's open findings, most urgent first.
+pub fn open_findings(report: &SubjectReport) -> Vec<BacklogRow> {
+    let mut open: Vec<BacklogRow> =
+        report.goals.iter().flat_map(|result| result.findings.iter().cloned()).collect();
+    open.sort_by_key(|row| (std::cmp::Reverse(row.priority), row.id));
+    open
+}
+
+/// Lists the goals whose result for a subject is unknown.
+pub fn unknown_goals(report: &SubjectReport) -> String {
+    let is_unknown = |result: &&SubjectGoalResult| {
+        result.state == GoalState::Unknown || result.unknown_reason.is_some()
+    };
+    let unknown = report.goals.iter().filter(is_unknown);
+    unknown.map(|result| result.goal.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+#[derive(Debug, Deserialize)]
+pub struct IntentForm {
+    intent: String,
+    reason: String,
+    /// The fileserver name, typed as confirmation.
+    #[serde(default)]
+    confirm: Option<String>,
+}
+
+/// `POST /fileservers/{name}/intent`: shows a preview with the feasibility check before applying
+/// the change.
+pub async fn set_intent(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+    Form(form): Form<IntentForm>,
+) -> PageResult {
+    let intent: Intent = form
+        .intent
+        .parse()
+        .map_err(|error: UnknownKeyword| ApiError::bad_request(error.to_string()))?;
+    let action = format!("/fileservers/{}", url_encode(&name));
+    let back = BackLink::new(action.clone(), &name);
+    let confirmed = form.confirm.as_deref().map(str::trim) == Some(name.as_str());
+    let is_unchanged = lookup::find_fileserver(&admin, &name).await?.intent == intent;
+    let request =
+        SetIntentRequest { intent, reason: Some(form.reason.clone()), dry_run: !confirmed };
+    let changed =
+        fileservers::set_intent(&admin, user.operator.clone(), name.clone(), request).await?;
+    if confirmed || is_unchanged {
+        return done(&user, changed, back);
+    }
+    let fields = vec![("intent", form.intent), ("reason", form.reason)];
+    let next = ConfirmationForm {
+        action: format!("{action}/intent"),
+        verb: "Apply",
+        confirm: name.clone(),
+        fields,
+    };
+    render_confirmation(&user, changed.message, next, back)
+}

@@ -1,0 +1,202 @@
+//! Pages that show fileservers by rack, as a tile map and as a table.
+
+use super::filters;
+use super::layout::{PageLayout, PageResult, page};
+use crate::auth::UiUser;
+use askama::Template;
+use axum::extract::{Query, State};
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use trued_admin::Admin;
+use trued_admin::fleet::fileservers;
+use trued_api_types::FileserverDetails;
+use trued_model::ByteSize;
+use trued_model::fleet::{Health, Intent};
+use trued_model::humanize::{format_count, format_number, percent};
+
+/// Selects the attribute that colours the map.
+#[derive(Debug, Deserialize)]
+pub struct FleetMapParams {
+    #[serde(default)]
+    by: String,
+}
+
+#[derive(Template)]
+#[template(path = "fleet.html")]
+struct FleetMapPage {
+    layout: PageLayout,
+    summary: String,
+    by: String,
+    legend: &'static [(&'static str, &'static str)],
+    racks: Vec<RackTiles>,
+}
+
+/// One rack of the fleet map.
+struct RackTiles {
+    name: String,
+    utilization: i64,
+    tiles: Vec<Tile>,
+}
+
+/// One fileserver of the fleet map. `tone` is its CSS class.
+struct Tile {
+    name: String,
+    tone: &'static str,
+    label: String,
+    utilization: i64,
+}
+
+#[derive(Template)]
+#[template(path = "fileservers.html")]
+struct FileserversPage {
+    layout: PageLayout,
+    summary: String,
+    racks: Vec<RackGroup>,
+    /// Load that fills a bar, in thousandths. Uses the highest load because machine capacity is
+    /// unknown.
+    busiest: i64,
+}
+
+impl FileserversPage {
+    /// Returns the load as a percentage of the busiest fileserver's.
+    fn load(&self, server: &FileserverDetails) -> i64 {
+        percent(server.load, self.busiest)
+    }
+}
+
+/// The fileservers of a rack, sorted by name.
+struct RackGroup {
+    name: String,
+    servers: Vec<FileserverDetails>,
+}
+
+/// `GET /fleet?by=`
+pub async fn map(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Query(params): Query<FleetMapParams>,
+) -> PageResult {
+    let all = fileservers::all(&admin).await?;
+    let by = if matches!(params.by.as_str(), "fill" | "backlog") {
+        params.by
+    } else {
+        "health".to_owned()
+    };
+    let busiest = all.iter().map(|server| server.findings).max().unwrap_or(0);
+    let racks = group_by_rack(&all).into_iter().map(|rack| RackTiles {
+        utilization: utilization(&rack.servers),
+        tiles: rack.servers.iter().map(|server| tile(server, &by, busiest)).collect(),
+        name: rack.name,
+    });
+    let racks = racks.collect();
+    page(&FleetMapPage {
+        layout: PageLayout::new("/fleet", &user),
+        summary: fleet_summary(&all),
+        legend: legend(&by),
+        by,
+        racks,
+    })
+}
+
+/// `GET /fileservers`
+pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
+    let all = fileservers::all(&admin).await?;
+    // Use a load of at least 1.0, so that an idle fleet shows no full bar.
+    let busiest = all.iter().map(|server| server.load).fold(1_000, i64::max);
+    page(&FileserversPage {
+        busiest,
+        layout: PageLayout::new("/fileservers", &user),
+        summary: fleet_summary(&all),
+        racks: group_by_rack(&all),
+    })
+}
+
+fn group_by_rack(all: &[FileserverDetails]) -> Vec<RackGroup> {
+    let mut racks: BTreeMap<&str, Vec<FileserverDetails>> = BTreeMap::new();
+    for server in all {
+        racks.entry(&server.row.rack).or_default().push(server.clone());
+    }
+    racks.into_iter().map(|(name, servers)| RackGroup { name: name.to_owned(), servers }).collect()
+}
+
+fn fleet_summary(all: &[FileserverDetails]) -> String {
+    let online = all.iter().filter(|server| server.row.health == Health::Online).count();
+    let racks = group_by_rack(all).len();
+    format!(
+        "{online} of {} online, in {}, {} % full.",
+        format_count(all.len(), "fileserver"),
+        format_count(racks, "rack"),
+        utilization(all)
+    )
+}
+
+/// Returns the combined disk utilization in percent.
+fn utilization(all: &[FileserverDetails]) -> i64 {
+    let used: ByteSize = all.iter().map(|server| server.row.disk_used).sum();
+    let capacity: ByteSize = all.iter().map(|server| server.capacity).sum();
+    percent(used.as_i64(), capacity.as_i64())
+}
+
+/// Returns the CSS class and label of each legend entry.
+fn legend(by: &str) -> &'static [(&'static str, &'static str)] {
+    match by {
+        "fill" => &[
+            ("fill-0", "below 50 %"),
+            ("fill-1", "below 75 %"),
+            ("fill-2", "below 90 %"),
+            ("fill-3", "90 % or more"),
+        ],
+        "backlog" => {
+            &[("fill-0", "no findings"), ("fill-1", "few"), ("fill-2", "many"), ("fill-3", "most")]
+        }
+        _ => &[("good", "online"), ("warn", "suspect or draining"), ("bad", "offline")],
+    }
+}
+
+fn tile(server: &FileserverDetails, by: &str, busiest: i64) -> Tile {
+    let utilization = server.utilization();
+    let intent = if server.row.intent == Intent::Serve {
+        String::new()
+    } else {
+        format!(", {}", server.row.intent)
+    };
+    let (tone, label) = match by {
+        "fill" => (colour_class(utilization, [50, 75, 90]), format!("{utilization} % full")),
+        "backlog" => {
+            let share =
+                if server.findings == 0 { 0 } else { percent(server.findings, busiest).max(1) };
+            (
+                colour_class(share, [1, 33, 67]),
+                format!("{} findings", format_number(server.findings)),
+            )
+        }
+        _ => match (server.row.health, server.row.intent) {
+            (Health::Offline, _) => ("bad", format!("✕ offline{intent}")),
+            (Health::Suspect, _) => ("warn", format!("! suspect{intent}")),
+            (Health::Online, Intent::Serve) => ("good", "✓ online".to_owned()),
+            (Health::Online, _) => ("warn", format!("! online{intent}")),
+        },
+    };
+    Tile { name: server.row.name.clone(), tone, label, utilization }
+}
+
+/// Picks one of four colour classes by threshold.
+fn colour_class(value: i64, thresholds: [i64; 3]) -> &'static str {
+    const CLASSES: [&str; 4] = ["fill-0", "fill-1", "fill-2", "fill-3"];
+    let reached = thresholds.iter().filter(|threshold| value >= **threshold).count();
+    CLASSES[reached]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn picks_tile_colour_by_threshold() {
+        assert_eq!(
+            [0, 50, 89, 90].map(|value| colour_class(value, [50, 75, 90])),
+            ["fill-0", "fill-1", "fill-2", "fill-3"]
+        );
+        assert_eq!([percent(1, 0), percent(i64::MAX, i64::MAX), percent(1, 3)], [100, 100, 33]);
+    }
+}

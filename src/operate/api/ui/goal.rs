@@ -1,0 +1,360 @@
+//! The goal list and the goal page: query, current rows, history, edit preview and action forms.
+
+use super::chart::{Chart, Series, Shape, Unit};
+use super::finding::display_value;
+use super::highlight::highlight;
+use super::layout::{PageLayout, PageResult, non_empty, page, url_encode};
+use super::outcome::{BackLink, done};
+use super::{filters, help};
+use crate::auth::UiUser;
+use crate::error::ApiError;
+use askama::Template;
+use axum::Form;
+use axum::extract::{Path, State};
+use serde::Deserialize;
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use trued_admin::Admin;
+use trued_admin::reconciliation::{backlog, circuit_breakers, goal_tools, goals, overrides};
+use trued_api_types::{
+    ApproveRequest, ChangeResponse, DiffGoalRequest, EvaluateGoalsRequest, GoalDetails, GoalDiff,
+    GoalHistory, GoalList, GoalPlan, HistoryQuery, PauseGoalRequest, ResumeGoalRequest,
+    SetOverridesRequest, needs_attention,
+};
+use trued_model::goal::GoalState;
+use trued_model::goal_check::GoalDiffRow;
+use trued_model::humanize::format_count;
+use trued_model::report::{BacklogRow, EvaluationRow};
+use trued_model::{Millis, Timestamp};
+
+/// Number of evaluations in the chart: over half a day at one every two minutes.
+const CHART_EVALUATIONS: i64 = 500;
+/// Maximum number of the query's rows shown.
+const MAX_ROWS_SHOWN: i64 = 25;
+/// Maximum number of evidence columns shown. The finding page has the others.
+const MAX_COLUMNS_SHOWN: usize = 6;
+/// Maximum number of differences shown.
+const MAX_DIFF_ROWS: usize = 50;
+
+/// The name and value of an evidence column.
+type Cell = (String, String);
+
+#[derive(Template)]
+#[template(path = "goal.html")]
+struct GoalPage {
+    layout: PageLayout,
+    documented: bool,
+    sql: Vec<(&'static str, String)>,
+    /// Names of the evidence columns.
+    columns: Vec<String>,
+    /// Each finding with a cell for each of `columns`.
+    rows: Vec<(BacklogRow, Vec<Cell>)>,
+    /// Whether the goal has more rows than are shown.
+    partial: bool,
+    chart: Option<Chart>,
+    history: GoalHistory,
+    goal: GoalDetails,
+}
+
+/// `GET /goals/{name}`
+pub async fn show(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+) -> PageResult {
+    let goal = goals::show(&admin, name.clone()).await?;
+    let query = HistoryQuery { before: None, limit: Some(CHART_EVALUATIONS) };
+    let history = goal_tools::history(&admin, name.clone(), query).await?;
+    let found = backlog::sample(&admin, &name, MAX_ROWS_SHOWN).await?;
+    let columns: BTreeSet<&String> = found
+        .iter()
+        .filter_map(|(_, evidence)| evidence.as_object())
+        .flat_map(serde_json::Map::keys)
+        .collect();
+    let columns: Vec<String> = columns.into_iter().take(MAX_COLUMNS_SHOWN).cloned().collect();
+    let cells = |evidence: &serde_json::Value| -> Vec<Cell> {
+        columns.iter().map(|column| (column.clone(), display_value(&evidence[column]))).collect()
+    };
+    let rows: Vec<_> = found.into_iter().map(|(row, evidence)| (row, cells(&evidence))).collect();
+    page(&GoalPage {
+        layout: PageLayout::new("/goals", &user),
+        documented: help::page_exists(&format!("goals/{name}")),
+        sql: highlight(goal.sql.as_deref().unwrap_or_default(), admin.source.engine()),
+        partial: i64::try_from(rows.len()).is_ok_and(|shown| shown < goal.row.findings),
+        columns,
+        rows,
+        chart: chart(&history),
+        history,
+        goal,
+    })
+}
+
+#[derive(Template)]
+#[template(path = "explain.html")]
+struct ExplainPage {
+    layout: PageLayout,
+    plan: GoalPlan,
+}
+
+/// `GET /goals/{name}/explain`
+pub async fn explain(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+) -> PageResult {
+    let plan = goal_tools::explain(&admin, name).await?;
+    page(&ExplainPage { layout: PageLayout::new("/goals", &user), plan })
+}
+
+/// Fields of the goal editor form.
+#[derive(Debug, Deserialize)]
+pub struct GoalEditForm {
+    text: String,
+}
+
+struct DiffRow {
+    /// `added`, `removed` or `changed`.
+    change: &'static str,
+    subject_name: String,
+    row: GoalDiffRow,
+}
+
+#[derive(Template)]
+#[template(path = "diff.html")]
+struct DiffPage {
+    layout: PageLayout,
+    name: String,
+    text: String,
+    rows: Vec<DiffRow>,
+    diff: GoalDiff,
+}
+
+/// `POST /goals/{name}/diff`: previews an edit without changing anything.
+pub async fn diff(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+    Form(edit): Form<GoalEditForm>,
+) -> PageResult {
+    // Browsers submit CRLF line endings.
+    let text = edit.text.replace("\r\n", "\n");
+    let request = DiffGoalRequest {
+        path: format!("{name}.sql"),
+        text: text.clone(),
+        limit: Some(MAX_DIFF_ROWS),
+    };
+    let mut diff = goal_tools::diff(&admin, request).await?;
+    let mut rows = Vec::new();
+    for row in std::mem::take(&mut diff.rows) {
+        let subject_id = row.subject.to_string();
+        let subject_name = diff.names.get(&subject_id).cloned().unwrap_or(subject_id);
+        let change = match row.sign {
+            '+' => "added",
+            '-' => "removed",
+            _ => "changed",
+        };
+        rows.push(DiffRow { change, subject_name, row });
+    }
+    page(&DiffPage { layout: PageLayout::new("/goals", &user), name, text, rows, diff })
+}
+
+/// Fields of the goal action forms. Each form uses a subset.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct GoalActionForm {
+    reason: String,
+    minutes: i64,
+    name: String,
+    value: String,
+}
+
+fn back_link(name: &str) -> BackLink {
+    BackLink::new(format!("/goals/{}", url_encode(name)), name)
+}
+
+/// `POST /goals/{name}/pause`
+pub async fn pause(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+    Form(form): Form<GoalActionForm>,
+) -> PageResult {
+    let for_ms = Some(Millis(form.minutes.saturating_mul(60_000)));
+    let request = PauseGoalRequest { until: None, for_ms, reason: form.reason, dry_run: false };
+    let changed = overrides::pause(&admin, user.operator.clone(), name.clone(), request).await?;
+    done(&user, changed, back_link(&name))
+}
+
+/// `POST /goals/{name}/resume`
+pub async fn resume(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+    Form(form): Form<GoalActionForm>,
+) -> PageResult {
+    let request = ResumeGoalRequest { reason: non_empty(form.reason.trim()), dry_run: false };
+    let changed = overrides::resume(&admin, user.operator.clone(), name.clone(), request).await?;
+    done(&user, changed, back_link(&name))
+}
+
+/// `POST /goals/{name}/approve`
+pub async fn approve(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+    Form(form): Form<GoalActionForm>,
+) -> PageResult {
+    let request = ApproveRequest {
+        goal: Some(name.clone()),
+        breaker: None,
+        reason: form.reason,
+        dry_run: false,
+    };
+    let changed = circuit_breakers::approve(&admin, user.operator.clone(), request).await?;
+    done(&user, changed, back_link(&name))
+}
+
+/// `POST /goals/{name}/evaluate`
+pub async fn evaluate(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+) -> PageResult {
+    let request = EvaluateGoalsRequest { goals: vec![name.clone()] };
+    goals::evaluate(&admin, request).await?;
+    let message = format!("evaluation of goal {name} requested; its page shows when it last ran");
+    done(&user, ChangeResponse { message, changed: true }, back_link(&name))
+}
+
+/// `POST /goals/{name}/settings`
+pub async fn set(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Path(name): Path<String>,
+    Form(form): Form<GoalActionForm>,
+) -> PageResult {
+    let key = form.name.trim().to_owned();
+    if key.is_empty() {
+        return Err(ApiError::bad_request("the setting name is required")
+            .hint("mode, schedule, breaker, param.NAME"));
+    }
+    let mut request = SetOverridesRequest { reason: form.reason, ..SetOverridesRequest::default() };
+    match non_empty(form.value.trim()) {
+        Some(value) => request.set.push((key, value)),
+        None => request.unset.push(key),
+    }
+    let changed = overrides::set(&admin, user.operator.clone(), name.clone(), request).await?;
+    done(&user, changed, back_link(&name))
+}
+
+/// Builds the chart. Returns `None` if there are fewer than two evaluations or none succeeded.
+fn chart(history: &GoalHistory) -> Option<Chart> {
+    let mut rows: Vec<&EvaluationRow> = history.evaluations.iter().rev().collect();
+    rows.sort_by_key(|row| row.started_at);
+    let counts = || rows.iter().filter(|row| row.error.is_none()).map(|row| row.findings);
+    let now = counts().next_back()?;
+    let peak = counts().max()?;
+    if rows.len() < 2 {
+        return None;
+    }
+    let mut summary = format!(
+        "{} now; peak of {peak} in {}",
+        format_count(now, "finding"),
+        format_count(rows.len(), "evaluation")
+    );
+    let failures = rows.len() - counts().count();
+    if failures > 0 {
+        let _ = write!(summary, ", of which {failures} failed");
+    }
+    let findings = rows.iter().map(|row| row.error.is_none().then_some(row.findings)).collect();
+    let failed = rows.iter().map(|row| row.error.is_some().then_some(0)).collect();
+    Some(Chart {
+        id: "findings",
+        title: "Findings",
+        summary,
+        unit: Unit::Count,
+        times: rows.iter().map(|row| row.started_at).collect(),
+        series: vec![
+            Series { label: "findings", colour: "amber", shape: Shape::Steps, values: findings },
+            Series { label: "failed", colour: "red", shape: Shape::Points, values: failed },
+        ],
+    })
+}
+
+#[derive(Template)]
+#[template(path = "goals.html")]
+struct GoalsPage {
+    layout: PageLayout,
+    now: Timestamp,
+    list: GoalList,
+}
+
+/// `GET /goals`
+pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
+    let now = admin.db.now().await?;
+    let mut list = goals::list(&admin).await?;
+    list.goals.sort_by_key(|goal| (urgency(goal), goal.row.name.clone()));
+    page(&GoalsPage { layout: PageLayout::new("/goals", &user), now, list })
+}
+
+/// Sort key of the goal list. Lower values are more urgent.
+fn urgency(goal: &GoalDetails) -> u8 {
+    match goal.row.state {
+        GoalState::Unknown => 0,
+        _ if goal.row.error.is_some() => 1,
+        GoalState::Unmet => 2,
+        GoalState::Met if needs_attention(&goal.row) => 3,
+        GoalState::Met => 4,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn row(millis: i64, findings: i64, error: Option<&str>) -> EvaluationRow {
+        let error = error.map(str::to_owned);
+        EvaluationRow {
+            id: millis,
+            started_at: Timestamp::from_millis(millis),
+            duration_ms: Millis(1),
+            findings,
+            opened: 0,
+            closed: 0,
+            changed: 0,
+            error,
+        }
+    }
+
+    fn chart_for(evaluations: Vec<EvaluationRow>) -> Option<Chart> {
+        chart(&GoalHistory {
+            goal: "a".into(),
+            now: Timestamp::EPOCH,
+            evaluations,
+            next: None,
+            note: None,
+        })
+    }
+
+    #[test]
+    fn draws_steps_and_marks_failures() {
+        let chart = chart_for(vec![
+            row(400, 0, None),
+            row(300, 0, Some("timeout")),
+            row(200, 10, None),
+            row(0, 5, None),
+        ]);
+        let chart = chart.unwrap();
+        assert_eq!(chart.times, [0, 200, 300, 400].map(Timestamp::from_millis));
+        assert_eq!(chart.series[0].values, [Some(5), Some(10), None, Some(0)]);
+        assert_eq!(chart.series[1].values, [None, None, Some(0), None]);
+        assert_eq!(chart.summary, "0 findings now; peak of 10 in 4 evaluations, of which 1 failed");
+    }
+
+    #[test]
+    fn needs_two_evaluations() {
+        assert!(chart_for(vec![]).is_none());
+        assert!(chart_for(vec![row(1, 1, None)]).is_none());
+        assert!(chart_for(vec![row(2, 0, Some("x")), row(1, 0, Some("x"))]).is_none());
+    }
+}

@@ -1,0 +1,290 @@
+//! The overview page: health and its causes first, then the fleet's totals, trends and events.
+
+use super::chart::Chart;
+use super::components::{RoleSummary, roles};
+use super::filters;
+use super::layout::{PageLayout, PageResult, page};
+use crate::auth::UiUser;
+use askama::Template;
+use axum::extract::State;
+use std::cmp::Reverse;
+use std::fmt::Write as _;
+use std::time::Duration;
+use trued_admin::Admin;
+use trued_admin::monitoring::status;
+use trued_admin::monitoring::trends::{self, NotableEvent, Timed};
+use trued_admin::reconciliation::backlog;
+use trued_api_types::{
+    BacklogForecast, BacklogQuery, BacklogSummary, FileserverSummary, FleetStatus, GoalForecast,
+    GoalSummary, needs_attention,
+};
+use trued_model::Timestamp;
+use trued_model::finding::FindingState;
+use trued_model::fleet::{Availability, Health};
+use trued_model::goal::GoalState;
+use trued_model::humanize::{format_count, format_duration, format_number, percent};
+use trued_model::report::{BacklogRow, RepositoryCounts};
+
+/// Maximum number of findings shown. The backlog page lists all of them.
+const MAX_FINDINGS_SHOWN: i64 = 5;
+/// Maximum number of fileservers shown.
+const MAX_FILESERVERS_SHOWN: usize = 8;
+
+#[derive(Template)]
+#[template(path = "overview.html")]
+struct OverviewPage {
+    layout: PageLayout,
+    headline: Headline,
+    /// `None` while the database is down, when only the health is known.
+    dashboard: Option<Dashboard>,
+    status: FleetStatus,
+}
+
+/// The data below the health section that the status does not contain.
+struct Dashboard {
+    now: Timestamp,
+    charts: [Chart; 3],
+    events: Vec<Timed<NotableEvent>>,
+    urgent: Vec<BacklogRow>,
+}
+
+/// The status banner at the top of the page.
+#[derive(Debug, PartialEq, Eq)]
+struct Headline {
+    tone: &'static str,
+    sign: &'static str,
+    title: &'static str,
+    subtitle: String,
+}
+
+/// One part of a total.
+struct Part {
+    label: &'static str,
+    /// The CSS class of its segment.
+    tone: &'static str,
+    count: i64,
+}
+
+/// A [`Part`] with its segment of a bar, in thousandths of the width.
+#[derive(Debug, PartialEq, Eq)]
+struct Share {
+    label: &'static str,
+    tone: &'static str,
+    count: i64,
+    from: i64,
+    width: i64,
+}
+
+/// `GET /`
+pub async fn show(State(admin): State<Admin>, user: UiUser) -> PageResult {
+    let mut status = status::read(&admin).await?;
+    status.health.details.sort_by_key(|cause| !cause.is_error);
+    let dashboard = if status.health.codes.iter().any(|code| code == "DATABASE_DOWN") {
+        None
+    } else {
+        let trends = trends::read(&admin).await?;
+        let urgent = if status.backlog.total > 0 {
+            let query = BacklogQuery { limit: Some(MAX_FINDINGS_SHOWN), ..BacklogQuery::default() };
+            backlog::list(&admin, query).await?.findings
+        } else {
+            Vec::new()
+        };
+        let charts =
+            [Chart::requests(&trends), Chart::cache_hits(&trends), Chart::backlog(&trends)];
+        Some(Dashboard { now: trends.now, charts, events: trends.events, urgent })
+    };
+    let layout = PageLayout::new("/", &user);
+    page(&OverviewPage { layout, headline: headline(&status), dashboard, status })
+}
+
+impl OverviewPage {
+    fn roles(&self) -> Vec<RoleSummary<'_>> {
+        roles(&self.status.roles)
+    }
+
+    fn forecast(&self) -> Option<BacklogForecast> {
+        BacklogForecast::of(&self.status)
+    }
+
+    /// Returns the goals that are not met or need attention, each with its time remaining.
+    fn notable_goals(&self) -> Vec<(&GoalSummary, String)> {
+        let is_notable = |goal: &&GoalSummary| {
+            goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal)
+        };
+        let goals = self.status.goals.iter().filter(is_notable);
+        goals.map(|goal| (goal, format_eta(goal, &self.status.forecasts))).collect()
+    }
+
+    /// Returns some fileservers, unresponsive ones first and then the fullest. Each has its used
+    /// space as a percentage of used and free space.
+    fn notable_fileservers(&self) -> Vec<(&FileserverSummary, i64)> {
+        let used = |row: &FileserverSummary| {
+            percent(row.disk_used.as_i64(), (row.disk_used + row.disk_free).as_i64())
+        };
+        let mut all: Vec<_> = self.status.fileservers.iter().map(|row| (row, used(row))).collect();
+        all.sort_by_key(|(row, used)| (row.health == Health::Online, Reverse(*used)));
+        all.truncate(MAX_FILESERVERS_SHOWN);
+        all
+    }
+}
+
+fn headline(status: &FleetStatus) -> Headline {
+    let subtitle = subtitle(status);
+    match status.health.level.as_str() {
+        "HEALTH_OK" => Headline { tone: "good", sign: "✓", title: "Healthy", subtitle },
+        "HEALTH_ERR" => Headline { tone: "bad", sign: "✕", title: "Action required", subtitle },
+        _ if !status.health.codes.is_empty() => {
+            Headline { tone: "warn", sign: "!", title: "Attention needed", subtitle }
+        }
+        _ => Headline { tone: "warn", sign: "▸", title: "Repairs in progress", subtitle },
+    }
+}
+
+fn subtitle(status: &FleetStatus) -> String {
+    let (routine, unmet): (Vec<_>, Vec<_>) = status
+        .goals
+        .iter()
+        .filter(|goal| goal.state != GoalState::Met)
+        .partition(|goal| goal.is_routine() && goal.state == GoalState::Unmet);
+    let backlog = &status.backlog;
+    let mut subtitle = match (unmet.len(), status.goals.len()) {
+        // A met goal is no reassurance beside a problem, such as an outage in its grace period.
+        (0, all) if all == 0 || !status.health.codes.is_empty() => String::new(),
+        (0, _) if !routine.is_empty() => "Only routine work is due.".to_owned(),
+        (0, all) => format!("All {} are met.", format_count(all, "goal")),
+        (unmet, all) => {
+            format!(
+                "{unmet} of {} {} not met.",
+                format_count(all, "goal"),
+                if unmet == 1 { "is" } else { "are" }
+            )
+        }
+    };
+    if backlog.total > backlog.routine {
+        let open = format_number(backlog.total);
+        let running = format_number(backlog.running);
+        let _ = match BacklogForecast::of(status).and_then(|forecast| forecast.seconds) {
+            Some(seconds) => {
+                let eta = format_duration(Duration::from_secs(seconds.unsigned_abs()));
+                write!(subtitle, " {open} to repair, {running} running; about {eta} remaining.")
+            }
+            None => write!(subtitle, " {open} to repair, {running} running; no estimate yet."),
+        };
+    } else if status.traffic.requests > 0 {
+        let rate = |total, noun| format_count(status.traffic.per_minute(total), noun);
+        let requests = rate(status.traffic.requests, "request");
+        let pushes = rate(status.traffic.pushes, "push");
+        let _ = write!(subtitle, " Serving {requests} and {pushes} a minute.");
+    }
+    if backlog.stuck > 0 {
+        let need = if backlog.stuck == 1 { "needs" } else { "need" };
+        let _ = write!(
+            subtitle,
+            " {} {need} manual intervention.",
+            format_count(backlog.stuck, "finding")
+        );
+    }
+    subtitle
+}
+
+/// Formats the estimated time until a goal's findings are closed.
+fn format_eta(goal: &GoalSummary, forecasts: &[GoalForecast]) -> String {
+    let Some(forecast) = forecasts.iter().find(|forecast| forecast.goal == goal.name) else {
+        return String::new();
+    };
+    if let Some(cause) = &forecast.blocked {
+        return format!("blocked: {cause}");
+    }
+    let bottleneck = forecast
+        .bottleneck
+        .as_ref()
+        .map_or_else(String::new, |limit| format!("; bottleneck: {limit}"));
+    match forecast.seconds {
+        Some(seconds) => {
+            format!("~{}{bottleneck}", format_duration(Duration::from_secs(seconds.unsigned_abs())))
+        }
+        None => format!("no estimate{bottleneck}"),
+    }
+}
+
+fn backlog_shares(backlog: &BacklogSummary) -> Vec<Share> {
+    let part = |state: FindingState, tone, count| Part { label: state.as_str(), tone, count };
+    let mut all = shares(&[
+        part(FindingState::Running, "busy", backlog.running),
+        part(FindingState::Ready, "ready", backlog.ready),
+        part(FindingState::Waiting, "plain", backlog.waiting),
+        part(FindingState::Blocked, "warn", backlog.held),
+        part(FindingState::Stuck, "bad", backlog.stuck),
+    ]);
+    all.retain(|share| share.count > 0);
+    all
+}
+
+fn repository_shares(counts: &RepositoryCounts) -> Vec<Share> {
+    let part = |availability: Availability, tone| Part {
+        label: availability.as_str(),
+        tone,
+        count: counts.of(availability),
+    };
+    shares(&[
+        part(Availability::Healthy, "good"),
+        part(Availability::Degraded, "warn"),
+        part(Availability::ReadOnly, "severe"),
+        part(Availability::Unavailable, "bad"),
+    ])
+}
+
+/// Divides a bar among parts. Every part that is not empty gets a visible width.
+fn shares(parts: &[Part]) -> Vec<Share> {
+    const BAR_WIDTH: i64 = 1_000;
+    const MIN_WIDTH: i64 = 20;
+    let total: i64 = parts.iter().map(|part| part.count).sum();
+    let reserved: i64 = parts.iter().filter(|part| part.count > 0).map(|_| MIN_WIDTH).sum();
+    let mut shares = Vec::new();
+    let mut from = 0;
+    for &Part { label, tone, count } in parts {
+        let width = if count > 0 { MIN_WIDTH + count * (BAR_WIDTH - reserved) / total } else { 0 };
+        shares.push(Share { label, tone, count, from, width });
+        from += width;
+    }
+    shares
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_stuck_finding_is_visible_in_bar() {
+        let part = |label, count| Part { label, tone: "", count };
+        let all = shares(&[part("running", 350_000), part("held", 0), part("stuck", 1)]);
+        let segments: Vec<_> = all.iter().map(|share| (share.from, share.width)).collect();
+        assert_eq!(segments, [(0, 979), (979, 0), (979, 20)]);
+        assert_eq!(shares(&[part("running", 0)])[0].width, 0);
+    }
+
+    #[test]
+    fn forecast_names_bottleneck() {
+        let goal = GoalSummary {
+            name: "replicas-suffice".into(),
+            state: GoalState::Unmet,
+            findings: 3,
+            is_lower_bound: false,
+            evaluated_at: None,
+            duration_ms: None,
+            error: None,
+            file_error: None,
+            no_version: false,
+            health: None,
+            paused: None,
+        };
+        let forecast = GoalForecast {
+            goal: goal.name.clone(),
+            seconds: Some(4_980),
+            bottleneck: Some("per_fileserver on fs-07".into()),
+            ..GoalForecast::default()
+        };
+        assert_eq!(format_eta(&goal, &[forecast]), "~1h23m; bottleneck: per_fileserver on fs-07");
+        assert_eq!(format_eta(&goal, &[]), "");
+    }
+}

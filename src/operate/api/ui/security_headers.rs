@@ -1,0 +1,126 @@
+//! Middleware that adds security headers to all responses and renders errors as HTML for browsers.
+//! Also serves the embedded stylesheet, script and icon.
+
+use super::filters;
+use super::layout::PageLayout;
+use crate::error::{self, ApiError};
+use askama::Template;
+use axum::body::to_bytes;
+use axum::extract::Request;
+use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
+use axum::middleware::Next;
+use axum::response::{Html, IntoResponse, Response};
+use trued_api_types::ErrorBody;
+
+/// URL path of the stylesheet.
+pub const STYLE: &str = "/assets/pages.css";
+/// URL path of the script.
+pub const SCRIPT: &str = "/assets/pages.js";
+/// URL path of the icon.
+pub const ICON: &str = "/assets/icon.svg";
+
+/// Content security policy: no external resources, inline scripts or styles, framing or cross-site
+/// form targets.
+const CSP: &str = "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; \
+                   connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+
+/// Maximum size in bytes of an error body.
+const MAX_ERROR_BYTES: usize = 64 * 1024;
+
+/// The error page.
+#[derive(Template)]
+#[template(path = "problem.html")]
+struct ErrorPage {
+    layout: PageLayout,
+    title: &'static str,
+    problem: ErrorBody,
+}
+
+/// Adds the security headers, and renders an error as HTML if the client accepts it.
+pub async fn apply(request: Request, next: Next) -> Response {
+    let wants_page = !request.uri().path().starts_with("/api/") && accepts_html(request.headers());
+    let mut response = next.run(request).await;
+    if wants_page && (response.status().is_client_error() || response.status().is_server_error()) {
+        response = error_page(response).await;
+    }
+    let headers = response.headers_mut();
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, CSP),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "same-origin"),
+        (header::X_FRAME_OPTIONS, "DENY"),
+        (HeaderName::from_static("cross-origin-opener-policy"), "same-origin"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    // Responses are time-sensitive and specific to the user.
+    headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Whether the client accepts HTML.
+pub fn accepts_html(headers: &HeaderMap) -> bool {
+    headers
+        .get(header::ACCEPT)
+        .and_then(|accept| accept.to_str().ok())
+        .is_some_and(|accept| accept.contains("text/html"))
+}
+
+/// Renders an error response as a page with the same status.
+async fn error_page(response: Response) -> Response {
+    let status = response.status();
+    let body = error::normalize_rejection(response).await.into_body();
+    let bytes = to_bytes(body, MAX_ERROR_BYTES).await.unwrap_or_default();
+    let problem =
+        serde_json::from_slice(&bytes).unwrap_or_else(|_| ApiError::failed("unknown error").body);
+    let error_page = ErrorPage { layout: PageLayout::default(), title: title(&problem), problem };
+    match error_page.render() {
+        Ok(text) => (status, Html(text)).into_response(),
+        Err(error) => (status, error.to_string()).into_response(),
+    }
+}
+
+fn title(problem: &ErrorBody) -> &'static str {
+    match problem.code.as_str() {
+        "not-found" => "Not found",
+        "bad-request" => "Invalid request",
+        "refused" => "Request rejected",
+        "unsafe" => "This would put data at risk",
+        "unavailable" => "Service unavailable",
+        "forbidden" | "unauthorized" => "Access denied",
+        _ => "Internal error",
+    }
+}
+
+/// `GET /assets/pages.css`
+pub async fn style() -> impl IntoResponse {
+    let text = concat!(
+        include_str!("assets/uplot-1.6.32/uPlot.min.css"),
+        include_str!("assets/pages.css"),
+    );
+    asset("text/css; charset=utf-8", text)
+}
+
+/// `GET /assets/pages.js`
+pub async fn script() -> impl IntoResponse {
+    // The uPlot files are unmodified copies from its npm package.
+    let text = concat!(
+        include_str!("assets/pages.js"),
+        "/*! uPlot 1.6.32\n",
+        include_str!("assets/uplot-1.6.32/LICENSE"),
+        "\n*/\n",
+        include_str!("assets/uplot-1.6.32/uPlot.iife.min.js"),
+        include_str!("assets/charts.js"),
+    );
+    asset("text/javascript; charset=utf-8", text)
+}
+
+/// `GET /assets/icon.svg`
+pub async fn icon() -> impl IntoResponse {
+    asset("image/svg+xml", include_str!("assets/icon.svg"))
+}
+
+/// Serves an asset with a short cache lifetime. Pages change between versions and are never cached.
+fn asset(content_type: &'static str, text: &'static str) -> impl IntoResponse {
+    ([(header::CONTENT_TYPE, content_type), (header::CACHE_CONTROL, "max-age=300")], text)
+}

@@ -1,0 +1,54 @@
+//! Rejects blank argument values in every command.
+//!
+//! A blank value usually comes from an unset shell variable. Treating it as absent would widen a
+//! filter to everything.
+
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Command};
+
+/// An empty `--prefix` is the default, and commands validate `--reason` themselves.
+const MAY_BE_BLANK: [&str; 2] = ["prefix", "reason"];
+
+/// Returns a usage error for the first empty or whitespace-only value on the command line.
+pub(super) fn reject(command: &mut Command, matches: &ArgMatches) -> Result<(), clap::Error> {
+    let blank = command.get_arguments().find(|argument| {
+        let id = argument.get_id().as_str();
+        let mut values = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
+        values.any(|value| value.to_string_lossy().trim().is_empty())
+            && matches.value_source(id) == Some(ValueSource::CommandLine)
+            && !MAY_BE_BLANK.contains(&id)
+    });
+    if let Some(argument) = blank {
+        let message = format!("the value of '{argument}' must not be blank; nothing was changed");
+        return Err(command.error(ErrorKind::InvalidValue, message));
+    }
+    let Some((name, matches)) = matches.subcommand() else { return Ok(()) };
+    command.find_subcommand_mut(name).map_or(Ok(()), |command| reject(command, matches))
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::commands::parse;
+
+    #[test]
+    fn blank_filters_and_names_are_usage_errors() {
+        for line in [
+            "trued backlog cancel --reason t --yes --goal",
+            "trued backlog retry --reason t --yes --goal g --fileserver",
+            "trued backlog bump --reason t --yes --fileserver",
+            "trued backlog --goal",
+            "trued audit --actor",
+            "trued inventory import --fileserver",
+            "trued fileserver evacuate fs-1",
+            "trued repo scrub",
+        ] {
+            let with = |value| parse(line.split(' ').chain([value]).map(Into::into));
+            assert!(with("x").is_ok(), "{line}");
+            for blank in ["", " ", "\t\n"] {
+                let error = with(blank).unwrap_err().to_string();
+                assert!(error.contains("must not be blank"), "{line}: {error}");
+            }
+        }
+    }
+}

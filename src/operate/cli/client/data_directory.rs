@@ -1,0 +1,80 @@
+//! Finds the API of the fleet that `trued up` runs in a data directory.
+
+use crate::failure::{CliError, Exit};
+use rustix::fs::{FlockOperation, flock};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use trued_server::local::UpFile;
+
+/// Reads the API URL that a running `trued up` recorded in its data directory.
+pub(super) fn api_url(data: &Path) -> anyhow::Result<String> {
+    let path = UpFile::path(data);
+    let text = std::fs::read_to_string(&path).map_err(|_| no_fleet_error(data))?;
+    let file: UpFile = serde_json::from_str(&text)
+        .map_err(|error| CliError::new(Exit::Failed, format!("{}: {error}", path.display())))?;
+    if is_stale_up_file(data) {
+        let message =
+            format!("no fleet is running in {}: its `trued up` was killed", data.display());
+        return Err(CliError::new(Exit::Unreachable, message)
+            .hint("run `trued up` to resume with the existing data")
+            .into());
+    }
+    Ok(file.url)
+}
+
+fn no_fleet_error(data: &Path) -> CliError {
+    let hint = if UpFile::path(Path::new("")).is_file() {
+        "the current directory is a data directory: pass --data .".to_owned()
+    } else if let Some(found) = ancestor_data_directory(data) {
+        format!(
+            "found a data directory at {}: pass it with --data, or run this command in its parent",
+            found.display()
+        )
+    } else {
+        "run this command in the directory that contains `trued-data`, or pass --data or --url; \
+         for `trued serve`, set TRUED_URL=http://127.0.0.1:7080 or its address; start a local \
+         fleet with `trued up`"
+            .to_owned()
+    };
+    let detail = if data.is_dir() { "" } else { ": no such directory" };
+    let message = format!("no fleet is running in {}{detail}", data.display());
+    CliError::new(Exit::Unreachable, message).hint(hint)
+}
+
+/// Whether `up.json` was left by a `trued up` that has died. Another fleet may be using its address
+/// by now.
+fn is_stale_up_file(data: &Path) -> bool {
+    // If the lock file is missing or unreadable, try the address anyway.
+    let Ok(lock) = File::open(data.join("lock")) else { return false };
+    flock(&lock, FlockOperation::NonBlockingLockShared).is_ok()
+}
+
+/// Searches the ancestors of the working directory for a data directory with this name.
+fn ancestor_data_directory(data: &Path) -> Option<PathBuf> {
+    let cwd = std::env::current_dir().ok().filter(|_| data.is_relative())?;
+    let name = data.file_name()?;
+    cwd.ancestors()
+        .skip(1)
+        .map(|ancestor| ancestor.join(name))
+        .find(|path| UpFile::path(path).is_file())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::failure::exit_code_of;
+
+    #[test]
+    fn rejects_up_file_of_killed_process() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        std::fs::write(UpFile::path(data), r#"{"url":"http://127.0.0.1:1","pid":1}"#).unwrap();
+        assert_eq!(api_url(data).unwrap(), "http://127.0.0.1:1");
+        let lock = File::create(data.join("lock")).unwrap();
+        let error = api_url(data).unwrap_err();
+        assert_eq!(exit_code_of(&error), Exit::Unreachable);
+        assert!(error.to_string().ends_with("its `trued up` was killed"), "{error}");
+        flock(&lock, FlockOperation::LockExclusive).unwrap();
+        assert_eq!(api_url(data).unwrap(), "http://127.0.0.1:1");
+    }
+}

@@ -1,0 +1,420 @@
+//! The top-level commands, their groups in `trued --help` and their dispatch. Each command's module
+//! has its arguments, subcommands, examples and implementation.
+
+mod attempts;
+mod audit;
+mod backlog;
+mod backup;
+mod component;
+mod config;
+mod daemon;
+mod debug_rule;
+mod fileserver;
+mod git_token;
+mod goal;
+mod health;
+mod init;
+mod inventory;
+mod join_token;
+mod label;
+mod limits;
+mod manual;
+mod migrate;
+mod mirror;
+mod quota;
+mod repair;
+mod repo;
+mod route;
+mod ssh_key;
+mod status;
+mod token;
+mod top;
+mod up;
+mod webhook;
+mod why;
+
+use crate::args::{self, GlobalArgs};
+use crate::failure::Exit;
+use crate::{help, output, settings};
+use clap::{CommandFactory as _, Parser, Subcommand};
+use std::ffi::OsString;
+use tracing::Level;
+use trued_runtime::telemetry;
+
+/// Headings of `trued --help` and their commands, in display order.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Everyday commands", &["status", "why", "repo", "fileserver", "goal", "backlog", "up"]),
+    ("Monitor the fleet", &["top", "health", "audit"]),
+    ("Control repairs", &["repair", "attempts", "limits"]),
+    ("Copy and recover data", &["mirror", "backup", "inventory"]),
+    ("Manage Git traffic", &["quota", "route", "debug-rule", "webhook"]),
+    ("Manage access", &["token", "git-token", "ssh-key"]),
+    ("Set up a fleet", &["init", "migrate", "config", "join-token", "component"]),
+    ("Run a component", &["serve", "worker", "router", "agent"]),
+    ("Set up your shell", &["completions", "man"]),
+];
+
+/// Self-healing storage for Git.
+#[derive(Debug, Parser)]
+#[command(name = "trued", version, propagate_version = true, max_term_width = 100)]
+pub struct Arguments {
+    #[command(flatten)]
+    pub global: GlobalArgs,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Run a whole fleet on this machine: controller, worker, router and agents.
+    Up(up::UpArgs),
+    /// Run a controller, with the API and the web UI.
+    Serve(daemon::ServeArgs),
+    /// Run a worker, which executes repairs.
+    Worker(daemon::WorkerArgs),
+    /// Run a router, which serves Git clients over HTTP and SSH.
+    Router(daemon::RouterArgs),
+    /// Run a fileserver agent.
+    Agent(daemon::AgentArgs),
+    /// Create a fleet: its schema, first controller, admin token and join tokens.
+    Init(init::InitArgs),
+    /// Create or upgrade the database schema.
+    Migrate(migrate::MigrateArgs),
+    /// Compare the disks with the database, or rebuild the database from them.
+    Inventory(inventory::InventoryCommand),
+    /// Manage controllers, workers and routers, and rotate keys.
+    Component(component::ComponentCommand),
+    /// Show the audit log.
+    Audit(audit::AuditArgs),
+    /// Manage API tokens.
+    Token(token::TokenCommand),
+    /// Manage the tokens of Git clients.
+    GitToken(git_token::GitTokenCommand),
+    /// Manage the tokens with which components join the fleet.
+    JoinToken(join_token::JoinTokenCommand),
+    /// Manage the SSH keys of Git clients.
+    SshKey(ssh_key::SshKeyCommand),
+    /// Unsubscribe a removed webhook from push events.
+    Webhook(webhook::WebhookCommand),
+    /// Create, import, inspect, change and remove repositories.
+    Repo(repo::RepoCommand),
+    /// Manage read-only mirrors of remote repositories.
+    Mirror(mirror::MirrorCommand),
+    /// List, request and restore backups of repositories.
+    Backup(backup::BackupCommand),
+    /// Add, inspect, quiesce, evacuate and retire fileservers.
+    Fileserver(fileserver::FileserverCommand),
+    /// Write, test, inspect, pause and override goals.
+    ///
+    /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml. The goal
+    /// and its findings disappear ten minutes later.
+    Goal(goal::GoalCommand),
+    /// Inspect repairs and their effective limits.
+    Repair(repair::RepairCommand),
+    /// List and manage open findings that need a repair.
+    Backlog(backlog::BacklogArgs),
+    /// List or cancel queued and running attempts.
+    Attempts(attempts::AttemptsArgs),
+    /// Show limits and their sources, or override them at run time.
+    Limits(limits::LimitsCommand),
+    /// Show or override the quotas of repositories, users and addresses.
+    Quota(quota::QuotaCommand),
+    /// Show, set or explain the rules that choose a replica for each read.
+    Route(route::RouteCommand),
+    /// Log, delay or fail a share of reads for a limited time.
+    DebugRule(debug_rule::DebugRuleCommand),
+    /// Explain what is wrong with a repository, replica or fileserver.
+    Why(why::WhyArgs),
+    /// Show the health of the fleet.
+    ///
+    /// Exit code 3: findings are open; 7: a goal is unknown.
+    Status(status::StatusArgs),
+    /// Show the repositories, users and addresses with the most Git traffic.
+    ///
+    /// SHARE is the row's part of the total, by the sort key. CPU is the CPU time of git, CACHED
+    /// the requests that the fetch cache served, and WAIT the total time in the admission queue.
+    /// A request counts when it ends, and a push counts once per replica.
+    Top(top::TopArgs),
+    /// Mute or unmute health codes. `trued status` shows the active codes.
+    Health(health::HealthCommand),
+    /// Check or show the configuration, or export the built-in goals and repairs.
+    Config(config::ConfigCommand),
+    /// Print a shell completion script.
+    Completions(manual::CompletionsArgs),
+    /// Print or write manual pages.
+    Man(manual::ManArgs),
+}
+
+/// Returns the tree of all commands, with their help.
+pub fn definition() -> clap::Command {
+    help::group_commands(Arguments::command(), GROUPS)
+}
+
+/// Parses a command line. A request for help or the version is also an error.
+pub fn parse(line: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {
+    args::parse(definition(), line)
+}
+
+/// Hides what this process and its children create from other users, including scratch clones and
+/// the files that git writes. Keeps a umask that already denies others all access.
+fn restrict_umask() {
+    use rustix::fs::Mode;
+    let inherited = rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    if inherited.contains(Mode::RWXO) {
+        rustix::process::umask(inherited);
+    }
+}
+
+impl Command {
+    /// Returns the service name for traces. Only long-running commands have one.
+    const fn service_name(&self) -> Option<&'static str> {
+        match self {
+            Self::Up(_) => Some("trued"),
+            Self::Serve(_) => Some("trued-controller"),
+            Self::Worker(_) => Some("trued-worker"),
+            Self::Router(_) => Some("trued-router"),
+            Self::Agent(_) => Some("trued-agent"),
+            _ => None,
+        }
+    }
+
+    /// Whether it writes only files that are meant for other users: definitions and manuals.
+    const fn writes_public_files(&self) -> bool {
+        matches!(self, Self::Config(_) | Self::Goal(_) | Self::Repair(_) | Self::Man(_))
+    }
+}
+
+fn init_telemetry(global: &GlobalArgs, command: &Command) -> anyhow::Result<()> {
+    let service_name = command.service_name();
+    let human_readable = matches!(command, Command::Up(_));
+    // Short commands and `up` print their own output, so they log only problems.
+    let is_daemon = service_name.is_some() && !human_readable;
+    let level = global.log_level.unwrap_or(if is_daemon { Level::INFO } else { Level::WARN });
+    let mut traces = None;
+    if let Some(name) = service_name
+        && let Some(collector) = settings::trace_collector(global)
+    {
+        traces = Some(telemetry::traces::layer(&collector.url, &collector.roots, name)?);
+    }
+    let events =
+        if human_readable { telemetry::EventOutput::Stdout } else { telemetry::EventOutput::Log };
+    telemetry::init(global.log_format.into(), level, events, traces)?;
+    Ok(())
+}
+
+pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
+    let Arguments { global, command } = arguments;
+    if !command.writes_public_files() {
+        restrict_umask();
+    }
+    init_telemetry(&global, &command)?;
+    let is_long_running = command.service_name().is_some();
+    let exit = match command {
+        Command::Up(args) => Box::pin(up::run(&global, args)).await,
+        Command::Serve(args) => daemon::serve(&global, args).await,
+        Command::Worker(args) => daemon::worker(&global, args).await,
+        Command::Router(args) => daemon::router(&global, args).await,
+        Command::Agent(args) => daemon::agent(&global, args).await,
+        Command::Init(args) => Box::pin(init::run(&global, args)).await,
+        Command::JoinToken(args) => join_token::run(&global, args).await,
+        Command::Migrate(args) => migrate::run(&global, args).await,
+        Command::Inventory(args) => inventory::run(&global, args).await,
+        Command::Component(args) => component::run(&global, args).await,
+        Command::Audit(args) => audit::run(&global, args).await,
+        Command::Token(args) => token::run(&global, args).await,
+        Command::GitToken(args) => git_token::run(&global, args).await,
+        Command::SshKey(args) => ssh_key::run(&global, args).await,
+        Command::Webhook(args) => webhook::run(&global, args).await,
+        Command::Repo(args) => repo::run(&global, args).await,
+        Command::Mirror(args) => Box::pin(mirror::run(&global, args)).await,
+        Command::Backup(args) => Box::pin(backup::run(&global, args)).await,
+        Command::Fileserver(args) => fileserver::run(&global, args).await,
+        Command::Goal(args) => goal::run(&global, args).await,
+        Command::Repair(args) => repair::run(&global, args).await,
+        Command::Backlog(args) => backlog::run(&global, args).await,
+        Command::Attempts(args) => attempts::run(&global, args).await,
+        Command::Limits(args) => limits::run(&global, args).await,
+        Command::Quota(args) => quota::run(&global, args).await,
+        Command::Route(args) => route::run(&global, args).await,
+        Command::DebugRule(args) => debug_rule::run(&global, args).await,
+        Command::Why(args) => why::run(&global, &args).await,
+        Command::Status(args) => status::run(&global, &args).await,
+        Command::Top(args) => top::run(&global, &args).await,
+        Command::Health(args) => health::run(&global, args).await,
+        Command::Config(args) => config::run(&global, &args).await,
+        Command::Completions(args) => Ok(manual::completions(args.shell)),
+        Command::Man(args) => manual::run(&args.command, args.directory.as_deref()),
+    }?;
+    // Long-running commands print only status to stdout, so a failed write does not fail them.
+    if !is_long_running {
+        output::check_written()?;
+    }
+    Ok(exit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(line: &str) -> Result<Arguments, clap::Error> {
+        Arguments::try_parse_from(line.split_whitespace())
+    }
+
+    #[test]
+    fn help_describes_the_product_instead_of_the_crate() {
+        let about = Arguments::command().get_about().unwrap().to_string();
+        assert!(about.starts_with("Self-healing"), "{about}");
+    }
+
+    #[test]
+    fn command_definitions_are_valid() {
+        Arguments::command().debug_assert();
+    }
+
+    #[test]
+    fn suggests_similar_commands_and_flags() {
+        let error = parse("trued statu").unwrap_err().to_string();
+        assert!(error.contains("status"), "{error}");
+        let error = parse("trued up --fileserver 3").unwrap_err().to_string();
+        assert!(error.contains("--fileservers"), "{error}");
+    }
+
+    #[test]
+    fn rejects_invalid_values_while_parsing() {
+        for invalid in [
+            "trued up --grace soon",
+            "trued up --log-level loud",
+            "trued up --fileservers 0",
+            "trued up --capacity much",
+            "trued backlog --state asleep",
+            "trued backlog retry --state asleep --reason x",
+            "trued backlog bump 7 --priority 1000 --reason x",
+            "trued limits set re-replicate.in_flight",
+            "trued repo create x --object-format md5",
+            "trued serve --worker --credentials x",
+        ] {
+            assert!(parse(invalid).is_err(), "{invalid}");
+        }
+        let schedule = ["trued", "up", "--schedule", "*/5 * * * *"];
+        let error = Arguments::try_parse_from(schedule).unwrap_err().to_string();
+        assert!(error.contains("seconds come first"), "{error}");
+    }
+
+    #[test]
+    fn invalid_value_error_describes_expected_format() {
+        for (invalid, expected) in [
+            ("trued up --listen 7080", "\"7080\" is not an address such as 127.0.0.1:7080"),
+            ("trued up --router-listen localhost:1", "\"localhost:1\" is not an address such as"),
+            ("trued repo set-replicas x four", "\"four\" is not a whole number from 1 to"),
+            ("trued repo create x --replicas 0", "\"0\" is not a whole number from 1 to"),
+        ] {
+            let error = parse(invalid).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn pause_error_lists_all_missing_flags() {
+        let error = parse("trued goal pause x").unwrap_err().to_string();
+        assert!(
+            ["--reason", "--for", "--until"].iter().all(|flag| error.contains(flag)),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn durations_need_a_unit_and_timestamps_need_rfc_3339() {
+        let pause = |flag: &str| parse(&format!("trued goal pause x --reason y {flag}"));
+        assert!(pause("--for 4h").is_ok() && pause("--until 2026-12-20T23:00:00+01:00").is_ok());
+        for duration in ["4", "4H", "4hours"] {
+            assert!(pause(&format!("--for {duration}")).is_err(), "{duration}");
+        }
+        for timestamp in ["23:00", "tomorrow", "2026-12-24", "2026-12-20T23:00:00"] {
+            let error = pause(&format!("--until {timestamp}")).unwrap_err().to_string();
+            assert!(error.contains("expected an RFC 3339 timestamp"), "{error}");
+        }
+    }
+
+    #[test]
+    fn accepts_global_flags_before_or_after_command() {
+        assert!(parse("trued --url http://127.0.0.1:1 status -o json").is_ok());
+        assert!(parse("trued status -o json --url http://127.0.0.1:1").is_ok());
+        assert!(parse("trued up --data ./d --no-respawn").is_ok());
+    }
+
+    /// Returns every named flag below `command`, with the path of its command.
+    fn flags(command: &clap::Command, path: &str) -> Vec<(String, clap::Arg)> {
+        let own = command.get_arguments().filter(|flag| !flag.is_positional());
+        let below = command
+            .get_subcommands()
+            .flat_map(|child| flags(child, &format!("{path} {}", child.get_name())));
+        own.map(|flag| (path.to_owned(), flag.clone())).chain(below).collect()
+    }
+
+    #[test]
+    fn no_flag_shadows_a_global_flag() {
+        let (globals, locals): (Vec<_>, Vec<_>) = flags(&Arguments::command(), "trued")
+            .into_iter()
+            .partition(|(_, flag)| flag.is_global_set());
+        for (path, flag) in &locals {
+            // clap also replaces a global flag that has the same ID.
+            let shadows = globals.iter().any(|(_, global)| {
+                global.get_id() == flag.get_id()
+                    || global.get_long() == flag.get_long()
+                    || flag.get_short().is_some_and(|short| global.get_short() == Some(short))
+            });
+            assert!(!shadows, "`{path}` redefines the global flag {}", flag.get_id());
+        }
+    }
+
+    #[test]
+    fn each_flag_takes_one_kind_of_value() {
+        let mut first_uses = std::collections::BTreeMap::new();
+        for (path, flag) in flags(&Arguments::command(), "trued") {
+            let names = flag.get_value_names().filter(|_| flag.get_action().takes_values());
+            let value = names.map(|names| names[0].to_string());
+            let long = flag.get_long().unwrap().to_owned();
+            let (first, expected) =
+                first_uses.entry(long.clone()).or_insert_with(|| (path.clone(), value.clone()));
+            assert_eq!(value, *expected, "--{long} differs between `{path}` and `{first}`");
+        }
+    }
+
+    #[test]
+    fn help_lists_global_flags_under_their_own_heading() {
+        let mut root = definition();
+        root.build();
+        for path in help::runnable_commands() {
+            let find = |command: &clap::Command, word| command.find_subcommand(word).cloned();
+            let mut words = path.split(' ');
+            let top = find(&root, words.next().unwrap()).unwrap();
+            let mut command = words.fold(top, |parent, word| find(&parent, word).unwrap());
+            let help = command.render_help().to_string();
+            let (own, global) = help.split_once("\nGlobal options:\n").expect(&path);
+            for flag in ["--url <URL>", "--config <FILE>", "--log-level <LEVEL>"] {
+                assert!(global.contains(flag) && !own.contains(flag), "{path}: {help}");
+            }
+            assert!(!global.contains("--dry-run "), "{path}: {help}");
+        }
+    }
+
+    #[test]
+    fn every_command_is_in_one_group() {
+        let root = definition();
+        let mut defined: Vec<_> = root.get_subcommands().map(clap::Command::get_name).collect();
+        let mut grouped: Vec<_> =
+            GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        defined.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, defined, "update GROUPS in commands.rs");
+    }
+
+    #[test]
+    fn help_starts_with_status_and_has_one_line_per_command() {
+        let help = definition().render_help().to_string();
+        assert!(help.contains("<COMMAND>\n\nEveryday commands:\n  status "), "{help}");
+        for line in help.lines() {
+            assert!(line.chars().count() <= 100, "shorten the first paragraph: {line}");
+        }
+    }
+}

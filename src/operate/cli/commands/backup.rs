@@ -1,0 +1,171 @@
+//! `trued backup`. Listing and restoring read the backup store directly, so they need nothing from
+//! the fleet that wrote it.
+
+mod list;
+mod restore;
+
+use crate::args::{ChangeArgs, GlobalArgs};
+use crate::client::ApiClient;
+use crate::failure::{CliError, Exit};
+use crate::help::examples;
+use crate::output;
+use crate::settings::{self, Flag};
+use clap::{Args, Subcommand};
+use restore::RestoreArgs;
+use trued_api_types::{BackupRequest, RequestBackup};
+use trued_backup::{BackupError, ListedPoint, RepositoryBackup};
+use trued_model::Timestamp;
+use trued_object_store::Store;
+
+#[derive(Debug, Args)]
+pub struct BackupCommand {
+    #[command(subcommand)]
+    pub subcommand: BackupSubcommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum BackupSubcommand {
+    /// Back up a repository without the usual delay. `trued repo show` reports the result.
+    #[command(after_help = examples(&["trued backup now team/site --full"]))]
+    Now {
+        /// Repository name.
+        name: String,
+        /// Start a new chain with a full backup.
+        #[arg(long)]
+        full: bool,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// List the repositories in the backup store, or the backup points of one. Needs no fleet.
+    ///
+    /// Checks manifests only. Exit code 1: one of them is corrupt.
+    #[command(after_help = examples(&["trued backup list team/site --from s3://backups/trued"]))]
+    List {
+        /// Current or former repository name.
+        name: Option<String>,
+        #[command(flatten)]
+        source: BackupSourceArgs,
+        /// Maximum number of repositories.
+        #[arg(long, default_value_t = 1000, value_name = "N", conflicts_with = "name")]
+        limit: usize,
+    },
+    /// Restore one repository or all from the backup store. Never overwrites a repository.
+    ///
+    /// Each repository is verified in a temporary directory (TMPDIR) and then imported; --dry-run
+    /// stops after the verification. Run the command again to resume.
+    #[command(after_help = examples(&[
+        "trued backup restore team/site --at 2026-03-01T08:00:00Z --name team/old",
+        "trued backup restore --all --from s3://backups/trued",
+    ]))]
+    Restore(RestoreArgs),
+}
+
+/// Selects the backups to read.
+#[derive(Debug, Args)]
+pub struct BackupSourceArgs {
+    /// Backup store: an absolute directory path or `s3://BUCKET/PREFIX`. Defaults to backup.url.
+    #[arg(long, value_name = "URL")]
+    pub from: Option<String>,
+    /// ID of the fleet that wrote the backups, if the store has several.
+    #[arg(long, value_name = "ID")]
+    pub fleet: Option<String>,
+}
+
+pub async fn run(global: &GlobalArgs, args: BackupCommand) -> anyhow::Result<Exit> {
+    match args.subcommand {
+        BackupSubcommand::Now { name, full, change } => {
+            let request = BackupRequest { full, reason: change.reason, dry_run: change.dry_run };
+            let response =
+                ApiClient::new(global)?.call_with(RequestBackup::new(&name), &request).await?;
+            output::print_change(global.output, &response)
+        }
+        BackupSubcommand::List { name: Some(name), source, .. } => {
+            list::points(global, &Source::open(global, &source).await?, &name).await
+        }
+        BackupSubcommand::List { name: None, source, limit } => {
+            list::repositories(global, &Source::open(global, &source).await?, limit).await
+        }
+        BackupSubcommand::Restore(args) => Box::pin(restore::run(global, &args)).await,
+    }
+}
+
+/// A backup store and the fleets to read from it.
+struct Source {
+    store: Store,
+    fleets: Vec<String>,
+}
+
+impl Source {
+    async fn open(global: &GlobalArgs, args: &BackupSourceArgs) -> anyhow::Result<Self> {
+        let config =
+            settings::load(global, &[Flag::new("--from", "backup.url", args.from.clone())])?;
+        let store = trued_server::stores::backup_store(&config)?.ok_or_else(|| {
+            CliError::usage("no backup store is configured").hint("pass --from or set backup.url")
+        })?;
+        let mut fleets = trued_backup::fleets(&store).await?;
+        if let Some(fleet) = &args.fleet {
+            if !fleets.contains(fleet) {
+                let message = format!("{} has no backups of fleet {fleet}", store.url());
+                return Err(CliError::usage(message).hint(LIST_HINT).into());
+            }
+            fleets = vec![fleet.clone()];
+        }
+        Ok(Self { store, fleets })
+    }
+
+    /// Returns the repositories that have had `name` and have a point at or before `until`.
+    async fn find(&self, name: &str, until: Timestamp) -> Result<Vec<History>, BackupError> {
+        let mut found = Vec::new();
+        for backup in trued_backup::find(&self.store, name).await? {
+            if self.fleets.contains(&backup.fleet) {
+                found.extend(History::read(backup, until).await?);
+            }
+        }
+        Ok(found)
+    }
+
+    fn not_found(&self, what: &str) -> CliError {
+        CliError::usage(format!("{} has no matching backup of {what}", self.store.url()))
+            .hint(LIST_HINT)
+    }
+}
+
+const LIST_HINT: &str = "`trued backup list [NAME]` shows the fleets, repositories and points";
+
+/// A repository's backups up to some time.
+struct History {
+    backup: RepositoryBackup,
+    /// Oldest first.
+    points: Vec<ListedPoint>,
+    /// The last of `points`.
+    newest: ListedPoint,
+    /// The name in the newest readable manifest.
+    name: Option<String>,
+    /// Whether a newer manifest than that one is corrupt.
+    corrupt: bool,
+    /// Whether the repository is removed now.
+    removed: bool,
+}
+
+impl History {
+    /// Returns `None` if there is no point at or before `until`.
+    async fn read(backup: RepositoryBackup, until: Timestamp) -> Result<Option<Self>, BackupError> {
+        let mut points = backup.points().await?;
+        points.retain(|point| point.id.created_at <= until);
+        let Some(&newest) = points.last() else { return Ok(None) };
+        let mut name = None;
+        let mut corrupt = false;
+        for point in points.iter().rev().filter(|point| point.complete) {
+            match backup.manifest(point.id).await {
+                Ok(manifest) => {
+                    name = Some(manifest.info.name);
+                    break;
+                }
+                Err(BackupError::Corrupt { .. }) => corrupt = true,
+                Err(error) => return Err(error),
+            }
+        }
+        let removed = backup.is_removed().await?;
+        Ok(Some(Self { backup, points, newest, name, corrupt, removed }))
+    }
+}

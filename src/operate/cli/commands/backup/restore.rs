@@ -1,0 +1,507 @@
+//! `trued backup restore`. Each repository is assembled and verified locally, imported, and then
+//! given its labels and LFS objects. Every step can be repeated, so a rerun resumes.
+
+use super::{BackupSourceArgs, History, LIST_HINT, Source};
+use crate::args::{
+    ChangeArgs, GlobalArgs, OutputFormat, parse_replication_factor, parse_timestamp,
+};
+use crate::client::ApiClient;
+use crate::commands::repo::import;
+use crate::failure::{CliError, Exit, exit_code_of, format_chain};
+use crate::{lfs, output, settings};
+use anyhow::{Context as _, bail};
+use clap::Args;
+use futures::{StreamExt as _, stream};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tempfile::TempDir;
+use trued_api_types::{
+    CompareQuery, CompareRefs, GetRepository, GetStatus, LabelRepositories, LabelRequest,
+    ListRepositories, MAX_PAGE_SIZE, RepositoryDetails, RepositoryQuery,
+};
+use trued_backup::{BackupError, ListedPoint, Manifest, PointId, PointLfs, RepositoryBackup};
+use trued_git::Git;
+use trued_model::id::RepositoryId;
+use trued_model::{ByteSize, Timestamp};
+use trued_object_store::lfs::{LfsObject, LfsOid};
+
+#[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "independent command-line flags")]
+pub struct RestoreArgs {
+    /// Current or former repository name.
+    #[arg(value_name = "NAME", required_unless_present = "all")]
+    pub repository: Option<String>,
+    /// Restore all repositories of a fleet.
+    #[arg(long, conflicts_with_all = ["repository", "name", "id", "point"])]
+    pub all: bool,
+    #[command(flatten)]
+    pub source: BackupSourceArgs,
+    /// Repository ID in the backup, if several repositories have had the name.
+    #[arg(long, value_name = "ID")]
+    pub id: Option<i64>,
+    /// Restore this backup point instead of the newest.
+    #[arg(long, value_name = "POINT", conflicts_with = "at")]
+    pub point: Option<PointId>,
+    /// Restore the last backup point up to this time, such as 2026-03-01T08:00:00Z.
+    #[arg(long, value_name = "TIME", value_parser = parse_end_of_second)]
+    pub at: Option<Timestamp>,
+    /// Name of the restored repository. Defaults to NAME.
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Also restore repositories that were removed.
+    #[arg(long)]
+    pub include_removed: bool,
+    /// If a point is corrupt or incomplete, restore the newest intact point before it.
+    #[arg(long)]
+    pub fall_back: bool,
+    /// Restore a point without its damaged LFS objects, and list them. The exit code is then 1.
+    #[arg(long)]
+    pub skip_damaged_lfs: bool,
+    /// Replication factor. Defaults to the one in the backup.
+    #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
+    pub replicas: Option<u32>,
+    /// Number of repositories to restore at the same time.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
+    #[arg(value_name = "N")]
+    pub jobs: u8,
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// Rounds up, so that the time that a listing shows for a point selects that point.
+fn parse_end_of_second(text: &str) -> Result<Timestamp, &'static str> {
+    let second = parse_timestamp(text)?.floor(Duration::from_secs(1));
+    Ok(second + Duration::from_millis(999))
+}
+
+/// What happened to one repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
+enum Outcome {
+    Restored,
+    /// A dry run found an intact point.
+    Verified,
+    /// It already had the point's refs.
+    Exists,
+    /// Some of its LFS objects are not in the backup, or are damaged there.
+    Partial,
+    /// It was removed, or has no point up to the requested time.
+    Skipped,
+    Failed,
+}
+
+/// An outcome, and its explanation for the operator.
+struct Conclusion {
+    outcome: Outcome,
+    message: String,
+}
+
+/// The repositories that the arguments select.
+struct Selection {
+    fleet: String,
+    ids: Vec<RepositoryId>,
+}
+
+/// The result for one repository.
+#[derive(Serialize)]
+struct Report {
+    /// The ID in the backup.
+    repository_id: RepositoryId,
+    /// `None` if no manifest is readable.
+    name: Option<String>,
+    outcome: Outcome,
+    message: String,
+    /// Whether all of its points are later than the requested time.
+    #[serde(skip)]
+    too_early: bool,
+}
+
+/// State shared by all restores of one command.
+struct Restorer<'a> {
+    args: &'a RestoreArgs,
+    client: ApiClient,
+    git: Git,
+    git_memory: Option<ByteSize>,
+    source: Source,
+    /// Later points are ignored.
+    until: Timestamp,
+    /// Names that must not be restored because this fleet has removed them.
+    removed_names: BTreeSet<String>,
+    /// The repositories in the store's name index. Read only for `--all`.
+    indexed: BTreeSet<RepositoryId>,
+}
+
+/// A verified point and the local repository that contains it.
+struct Assembled {
+    point: PointId,
+    directory: TempDir,
+    /// Why the requested point is unusable, if this is an earlier one.
+    damage: Option<String>,
+}
+
+pub(super) async fn run(global: &GlobalArgs, args: &RestoreArgs) -> anyhow::Result<Exit> {
+    let git_home = tempfile::tempdir().context("creating a temporary directory")?;
+    let source = Source::open(global, &args.source).await?;
+    let client = ApiClient::new(global)?;
+    let git_memory = settings::git_memory(global);
+    let mut restorer = Restorer {
+        args,
+        source,
+        removed_names: removed_names(&client, args).await?,
+        indexed: BTreeSet::new(),
+        client,
+        git: Git::find(git_home.path())?.with_memory_limit(git_memory),
+        git_memory,
+        until: args.point.map(|point| point.created_at).or(args.at).unwrap_or(Timestamp::MAX),
+    };
+    let Selection { fleet, ids } = restorer.select().await?;
+    restore_all(global, &restorer, &fleet, ids).await
+}
+
+/// Restores the repositories concurrently, and reports each as it finishes.
+async fn restore_all(
+    global: &GlobalArgs,
+    restorer: &Restorer<'_>,
+    fleet: &str,
+    ids: Vec<RepositoryId>,
+) -> anyhow::Result<Exit> {
+    let pending = stream::iter(ids).map(|id| Box::pin(restorer.restore_and_report(fleet, id)));
+    let mut pending = pending.buffer_unordered(restorer.args.jobs.into());
+    let mut reports = Vec::new();
+    let mut total = 0_u64;
+    let mut failed = 0_u64;
+    let mut nothing_matches = true;
+    while let Some(report) = pending.next().await {
+        let Some(report) = report? else { continue };
+        total += 1;
+        nothing_matches &= report.too_early;
+        let id = report.repository_id;
+        let name = report.name.clone().unwrap_or_else(|| format!("repository {id}"));
+        let outcome = format!("{:?}", report.outcome).to_lowercase();
+        let line = format!("{outcome} {name}: {}", report.message);
+        if matches!(report.outcome, Outcome::Failed | Outcome::Partial) {
+            failed += 1;
+            eprintln!("{}", output::escape_control_chars(&line));
+        } else if global.output == OutputFormat::Table {
+            output::line(&line);
+        }
+        if global.output != OutputFormat::Table {
+            reports.push(report);
+        }
+    }
+    if nothing_matches {
+        return Err(restorer.source.not_found("any repository").into());
+    }
+    if global.output != OutputFormat::Table {
+        let value = serde_json::json!({ "fleet": fleet, "restores": reports });
+        output::print_value(global.output, &value, String::new)?;
+    }
+    if failed > 0 {
+        eprintln!("{failed} of {total} were not fully restored");
+        return Ok(Exit::Failed);
+    }
+    Ok(Exit::Done)
+}
+
+/// Lists the removals that the backup may not know: recent ones, and those in a restored fleet.
+async fn removed_names(client: &ApiClient, args: &RestoreArgs) -> anyhow::Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    let mut next = (!args.include_removed && args.name.is_none()).then(|| "0".to_owned());
+    while let Some(after) = next {
+        let limit = Some(MAX_PAGE_SIZE);
+        let query = RepositoryQuery { after, limit, removed: true, under_replicated: false };
+        let page = client.call_with(ListRepositories, &query).await?;
+        names.extend(page.repositories.into_iter().map(|repository| repository.name));
+        next = page.next;
+    }
+    Ok(names)
+}
+
+/// Chooses the repository that `name` stands for, among those of one fleet that have had it.
+fn holder_of(name: &str, holders: Vec<History>) -> Option<History> {
+    holders.into_iter().max_by_key(|history| {
+        // An unreadable name counts as a match, so that corruption never selects an older holder.
+        let has_name = history.name.as_deref().is_none_or(|current| current == name);
+        (has_name, !history.removed, history.newest.id)
+    })
+}
+
+/// Explains that `--at` precedes all `points`. Returns `None` if there are none.
+fn describe_too_early<'a>(points: impl Iterator<Item = &'a ListedPoint>) -> Option<String> {
+    let oldest = points.min_by_key(|point| (!point.complete, point.id))?.id;
+    let time = output::format_timestamp(oldest.created_at, trued_runtime::clock::now());
+    Some(format!("--at is earlier than its oldest point, {oldest} of {time}"))
+}
+
+impl Restorer<'_> {
+    /// Narrows the source to one fleet, and chooses among its repositories.
+    async fn select(&mut self) -> anyhow::Result<Selection> {
+        let args = self.args;
+        let source = &mut self.source;
+        let mut chosen = None;
+        if let Some(name) = &args.repository {
+            let mut found = source.find(name, self.until).await?;
+            found.retain(|history| {
+                args.id.is_none_or(|id| id == history.backup.id.0)
+                    && args.point.is_none_or(|point| point == history.newest.id)
+            });
+            if found.is_empty() && args.at.is_some() {
+                let mut later = source.find(name, Timestamp::MAX).await?;
+                later.retain(|history| args.id.is_none_or(|id| id == history.backup.id.0));
+                if let Some(why) = describe_too_early(later.iter().flat_map(|found| &found.points))
+                {
+                    let message = format!("no matching backup of {name}: {why}");
+                    return Err(CliError::usage(message).hint(LIST_HINT).into());
+                }
+            }
+            source.fleets.retain(|fleet| found.iter().any(|other| other.backup.fleet == *fleet));
+            chosen = Some(holder_of(name, found).ok_or_else(|| source.not_found(name))?.backup.id);
+        } else if source.fleets.len() > 1 {
+            // The new fleet may already be writing its own backups to this store.
+            let status = self.client.call(GetStatus).await?;
+            source.fleets.retain(|fleet| *fleet != status.fleet_id);
+        }
+        let fleet = match source.fleets.as_slice() {
+            [] => return Err(source.not_found("any repository").into()),
+            [fleet] => fleet.clone(),
+            several => {
+                let several = several.join(", ");
+                let message =
+                    format!("several fleets have backups; pass --fleet with one of {several}");
+                return Err(CliError::usage(message).hint(LIST_HINT).into());
+            }
+        };
+        eprintln!("restoring from the backups of fleet {fleet} in {}", source.store.url());
+        if let Some(id) = chosen {
+            return Ok(Selection { fleet, ids: vec![id] });
+        }
+        self.indexed = trued_backup::indexed(&source.store, &fleet).await?;
+        let mut ids = self.indexed.clone();
+        ids.extend(trued_backup::repositories(&source.store, &fleet).await?);
+        Ok(Selection { fleet, ids: ids.into_iter().collect() })
+    }
+
+    /// Reads all points of a repository that has none up to the requested time. Returns `None` if
+    /// they have expired, and fails if they were lost.
+    async fn later_history(&self, backup: &RepositoryBackup) -> anyhow::Result<Option<History>> {
+        let later = History::read(backup.clone(), Timestamp::MAX).await?;
+        if later.is_none()
+            && (self.indexed.contains(&backup.id) || backup.has_lfs_objects().await?)
+            && !backup.is_removed().await?
+        {
+            let path = format!("{}/{}", backup.fleet, backup.id);
+            bail!(
+                "the store has other data of it but no backup point; recover \
+                 backups/{path}/points, or accept the loss by deleting backups/{path} and \
+                 backup-names/*/{path}, which contains its name"
+            );
+        }
+        Ok(later)
+    }
+
+    /// Returns `None` if the repository's backups have expired. Fails only if the other
+    /// repositories would fail too.
+    async fn restore_and_report(
+        &self,
+        fleet: &str,
+        id: RepositoryId,
+    ) -> anyhow::Result<Option<Report>> {
+        let backup = RepositoryBackup::new(self.source.store.clone(), fleet, id);
+        let mut name = self.args.name.clone().or_else(|| self.args.repository.clone());
+        let mut too_early = false;
+        let result = match History::read(backup.clone(), self.until).await {
+            Ok(None) => match self.later_history(&backup).await {
+                Ok(None) => return Ok(None),
+                Ok(Some(later)) => {
+                    too_early = true;
+                    name = name.or(later.name);
+                    let message = describe_too_early(later.points.iter()).unwrap_or_default();
+                    Ok(Conclusion { outcome: Outcome::Skipped, message })
+                }
+                Err(error) => Err(error),
+            },
+            Ok(Some(history)) => {
+                name = name.or_else(|| history.name.clone());
+                self.restore(&history, name.as_deref()).await
+            }
+            Err(error) => Err(error.into()),
+        };
+        let Conclusion { mut outcome, message } = match result {
+            Ok(conclusion) => conclusion,
+            Err(error) if exit_code_of(&error) == Exit::Unreachable => return Err(error),
+            Err(error) => Conclusion { outcome: Outcome::Failed, message: format_chain(&error) },
+        };
+        // Only `--all` may skip a repository. One that was requested by name must be restored.
+        if outcome == Outcome::Skipped && !self.args.all {
+            outcome = Outcome::Failed;
+        }
+        Ok(Some(Report { repository_id: id, name, outcome, message, too_early }))
+    }
+
+    async fn restore(&self, history: &History, name: Option<&str>) -> anyhow::Result<Conclusion> {
+        let args = self.args;
+        let backup = &history.backup;
+        let skip_removed = || Conclusion {
+            outcome: Outcome::Skipped,
+            message: "it was removed; see --include-removed".to_owned(),
+        };
+        if history.removed && !args.include_removed {
+            return Ok(skip_removed());
+        }
+        let name = name.context("none of its backup points is complete and intact")?;
+        if args.all
+            && let Some(holder) = holder_of(name, self.source.find(name, self.until).await?)
+            && holder.backup.id != backup.id
+        {
+            let holder = holder.backup.id;
+            let id = backup.id;
+            bail!("repository {holder} took its name; restore it alone, with --id {id} and --name");
+        }
+        let existing = match self.client.call(GetRepository::new(name)).await {
+            Ok(existing) => Some(existing),
+            Err(error) if exit_code_of(&error) == Exit::Usage => None,
+            Err(error) => return Err(error),
+        };
+        if existing.is_none() && self.removed_names.contains(name) {
+            return Ok(skip_removed());
+        }
+        // A rerun does not download the repositories that it has already imported.
+        let assembled = if existing.is_none() || args.fall_back || !history.newest.complete {
+            Some(self.assemble(history).await?)
+        } else {
+            None
+        };
+        let point = assembled.as_ref().map_or(history.newest.id, |assembled| assembled.point);
+        let manifest = backup.manifest(point).await?;
+        let outcome = match assembled.as_ref().filter(|_| existing.is_none()) {
+            None => {
+                self.check_same_refs(backup, &manifest, name).await?;
+                Outcome::Exists
+            }
+            Some(Assembled { directory, .. }) => {
+                let replicas = args.replicas.unwrap_or(manifest.info.replication_factor);
+                let path = directory.path();
+                Box::pin(import::import_local(
+                    &self.client,
+                    path,
+                    name,
+                    Some(replicas),
+                    &args.change,
+                    self.git_memory,
+                ))
+                .await?;
+                if args.change.dry_run { Outcome::Verified } else { Outcome::Restored }
+            }
+        };
+        let PointLfs { mut objects, missing } = backup.point_lfs(point).await?;
+        let mut lost: BTreeSet<LfsOid> = missing.into_iter().collect();
+        let is_lfs_verified = assembled.is_some() && !args.skip_damaged_lfs;
+        if !is_lfs_verified {
+            lost.extend(backup.damaged_lfs(point).await?.into_iter().map(|(oid, _)| oid));
+        }
+        if !args.change.dry_run {
+            objects.retain(|(object, _)| !lost.contains(&object.oid));
+            let completed =
+                self.complete(backup, manifest, name, existing.as_ref(), &objects).await;
+            completed.context("its refs are restored, but its labels or LFS objects are not")?;
+        }
+        let time = output::format_timestamp(point.created_at, trued_runtime::clock::now());
+        let damage = assembled.and_then(|assembled| assembled.damage);
+        let damage = damage.map_or_else(String::new, |why| format!("; fell back because {why}"));
+        let message = format!("repository {}, point {point} of {time}{damage}", backup.id);
+        if lost.is_empty() {
+            return Ok(Conclusion { outcome, message });
+        }
+        let lost = lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+        let message = format!("{message}; push these missing or damaged LFS objects again: {lost}");
+        Ok(Conclusion { outcome: Outcome::Partial, message })
+    }
+
+    /// Assembles the newest point. If it is damaged, finds the newest intact one, and returns that
+    /// only with `--fall-back`.
+    async fn assemble(&self, history: &History) -> anyhow::Result<Assembled> {
+        let newest = history.newest;
+        let mut damage = (!newest.complete)
+            .then(|| format!("backup point {} is incomplete or still being written", newest.id));
+        let mut corrupt: Option<PointId> = None;
+        for point in history.points.iter().rev().filter(|point| point.complete) {
+            let point = point.id;
+            if corrupt.is_some_and(|corrupt| corrupt.chain == point.chain && corrupt <= point) {
+                continue;
+            }
+            let directory = tempfile::tempdir().context("creating a temporary directory")?;
+            let mut checked = history.backup.assemble_git(&self.git, point, directory.path()).await;
+            let mut hint = "";
+            if checked.is_ok() && !self.args.skip_damaged_lfs {
+                checked = history.backup.check_lfs(point).await;
+                hint = " (--skip-damaged-lfs restores everything else)";
+            }
+            match checked {
+                Ok(()) => match damage {
+                    Some(damage) if !self.args.fall_back => {
+                        let now = trued_runtime::clock::now();
+                        let time = output::format_timestamp(point.created_at, now);
+                        bail!(
+                            "{damage}; the newest intact point is {point} of {time}: restore it \
+                             with --point or --fall-back"
+                        );
+                    }
+                    damage => return Ok(Assembled { point, directory, damage }),
+                },
+                Err(error) => {
+                    let BackupError::Corrupt { point, .. } = error else {
+                        return Err(error.into());
+                    };
+                    damage.get_or_insert_with(|| format!("{error}{hint}"));
+                    corrupt = Some(point);
+                }
+            }
+        }
+        bail!("{}; no earlier point is intact", damage.unwrap_or_default())
+    }
+
+    /// Fails unless the existing repository has exactly the point's refs.
+    async fn check_same_refs(
+        &self,
+        backup: &RepositoryBackup,
+        manifest: &Manifest,
+        name: &str,
+    ) -> anyhow::Result<()> {
+        let query = CompareQuery { object_format: manifest.info.object_format };
+        let refs = backup.refs(manifest).await?.to_text();
+        let compared = self.client.upload(CompareRefs::new(name), &query, refs.into()).await?;
+        if !compared.same {
+            bail!("it already exists with different content; restore it under another --name");
+        }
+        Ok(())
+    }
+
+    /// Adds the LFS objects, and the labels that the repository lacks.
+    async fn complete(
+        &self,
+        backup: &RepositoryBackup,
+        manifest: Manifest,
+        name: &str,
+        existing: Option<&RepositoryDetails>,
+        objects: &[(LfsObject, PointId)],
+    ) -> anyhow::Result<()> {
+        let mut set = manifest.info.labels;
+        set.0.retain(|key, _| existing.is_none_or(|found| !found.labels.0.contains_key(key)));
+        if !set.is_empty() {
+            let request = LabelRequest {
+                names: vec![name.to_owned()],
+                set,
+                remove: BTreeSet::new(),
+                reason: self.args.change.reason.clone(),
+                dry_run: false,
+            };
+            self.client.call_with(LabelRepositories, &request).await?;
+        }
+        for (object, _) in objects {
+            let body = backup.lfs_object(object).await?;
+            lfs::upload(&self.client, name, object, Some(backup.id), body).await?;
+        }
+        Ok(())
+    }
+}

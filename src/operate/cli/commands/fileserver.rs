@@ -1,0 +1,353 @@
+//! `trued fileserver`: lists, shows and adds fileservers, and changes their settings.
+
+pub(super) mod drain;
+
+use crate::args::{ChangeArgs, GlobalArgs};
+use crate::client::ApiClient;
+use crate::commands::label;
+use crate::commands::label::LabelArgs;
+use crate::failure::{CliError, Exit};
+use crate::help::examples;
+use crate::output::{
+    self, format_number, format_optional_timestamp, format_rounded_size, format_timestamp, yes_no,
+};
+use crate::settings;
+use clap::{Args, Subcommand};
+use drain::{AcceptEmptyArgs, EvacuateArgs, LostArgs, OkToStopArgs, QuiesceArgs};
+use trued_admin::validate::{check_name, normalize_url};
+use trued_api_types::{
+    AddFileserver, AddFileserverRequest, FileserverDetails, FileserverSummary, FleetMembership,
+    GetFileserver, LabelFileservers, ListFileservers, MAX_WEIGHT, SetIntent, SetIntentRequest,
+    SetUrl, SetUrlRequest, SetWeight, SetWeightRequest,
+};
+use trued_db::audit::AuditEvent;
+use trued_db::{components, fileservers};
+use trued_model::Timestamp;
+use trued_model::fleet::Intent;
+use trued_model::grant::Role;
+use trued_model::operator::Operator;
+use trued_model::settings::value;
+use trued_runtime::clock;
+use trued_server::{credentials, database};
+
+#[derive(Debug, Args)]
+pub struct FileserverCommand {
+    #[command(subcommand)]
+    pub subcommand: FileserverSubcommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum FileserverSubcommand {
+    /// List fileservers.
+    #[command(after_help = examples(&["trued fileserver list"]))]
+    List,
+    /// Show a fileserver.
+    #[command(after_help = examples(&["trued fileserver show fs-07"]))]
+    Show {
+        /// Fileserver name or ID.
+        name: String,
+    },
+    /// Add a fileserver and print its agent's credentials file. Keep the file secret.
+    ///
+    /// Only for an agent that cannot use --join, for example because it cannot write the file.
+    #[command(after_help = examples(&[
+        "trued fileserver add fs-09 --rack r3 --agent-url https://10.0.0.9:7100 > fs-09.json",
+    ]))]
+    Add {
+        /// Fileserver name.
+        name: String,
+        /// Rack that the fileserver is in.
+        #[arg(long)]
+        rack: String,
+        /// Agent URL, such as <https://10.0.0.7:7100>.
+        #[arg(long, value_name = "URL")]
+        agent_url: String,
+        /// Write directly to this database, bypassing the API.
+        #[arg(long, value_name = "URL")]
+        database_url: Option<String>,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Change the URL of a fileserver's agent.
+    #[command(after_help = examples(&[
+        "trued fileserver set fs-09 --agent-url https://10.0.1.9:7100 --reason 'new address'",
+    ]))]
+    Set {
+        /// Fileserver name or ID.
+        name: String,
+        /// Agent URL, such as <https://10.0.0.7:7100>.
+        #[arg(long, value_name = "URL")]
+        agent_url: String,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Set or remove labels, which goals can select on.
+    #[command(after_help = examples(&["trued fileserver label fs-07 fs-08 disk=hdd old-key-"]))]
+    Label(LabelArgs),
+    /// Set how strongly a fileserver is preferred for new replicas. Its existing replicas stay.
+    #[command(after_help = examples(&["trued fileserver weight fs-07 50 --reason 'slow disk'"]))]
+    Weight {
+        /// Fileserver name or ID.
+        name: String,
+        /// Weight from 0 to 1000. 100 is normal, and 0 means no new replicas.
+        #[arg(value_parser = parse_weight)]
+        percent: u32,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Put a fileserver in service for new replicas, reads and pushes.
+    #[command(after_help = examples(&["trued fileserver serve fs-07 --reason 'disk replaced'"]))]
+    Serve {
+        /// Fileserver name or ID.
+        name: String,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Stop giving a fileserver new work. Its replicas stay and still count.
+    #[command(after_help = examples(&[
+        "trued fileserver quiesce fs-07 --wait --reason 'kernel upgrade'",
+    ]))]
+    Quiesce(QuiesceArgs),
+    /// Drain fileservers. Their replicas stop counting, are re-replicated elsewhere and are then
+    /// removed.
+    #[command(after_help = examples(&[
+        "trued fileserver evacuate fs-07 --watch --reason 'end of life'",
+    ]))]
+    Evacuate(EvacuateArgs),
+    /// Remove a fileserver from the fleet. Fails while it still stores replicas.
+    #[command(after_help = examples(&["trued fileserver retire fs-07 --reason 'evacuated'"]))]
+    Retire {
+        /// Fileserver name or ID.
+        name: String,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Declare a fileserver permanently lost. Each replica record is dropped once enough other
+    /// replicas exist.
+    #[command(after_help = examples(&["trued fileserver lost fs-07 --reason 'disk failure'"]))]
+    Lost(LostArgs),
+    /// Confirm a disk replacement and rebuild its replicas.
+    #[command(after_help = examples(&[
+        "trued fileserver accept-empty fs-07 --reason 'disk replaced'",
+    ]))]
+    AcceptEmpty(AcceptEmptyArgs),
+    /// Check whether fileservers can stop together without any repository losing quorum. Exit code
+    /// 4 if not.
+    #[command(after_help = examples(&["trued fileserver ok-to-stop fs-01 fs-02 --for 10m"]))]
+    OkToStop(OkToStopArgs),
+}
+
+fn parse_weight(text: &str) -> Result<u32, String> {
+    value::count(text, 0, MAX_WEIGHT)
+}
+
+pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result<Exit> {
+    match args.subcommand {
+        FileserverSubcommand::List => list(global).await,
+        FileserverSubcommand::Show { name } => show(global, &name).await,
+        FileserverSubcommand::Add { name, rack, agent_url, database_url, change } => {
+            let new = NewFileserver { name, rack, url: agent_url.trim_end_matches('/').to_owned() };
+            add(global, new, database_url, change).await
+        }
+        FileserverSubcommand::Set { name, agent_url, change } => {
+            set_url(global, &name, agent_url, change).await
+        }
+        FileserverSubcommand::Label(args) => label::run(global, LabelFileservers, args).await,
+        FileserverSubcommand::Weight { name, percent, change } => {
+            set_weight(global, &name, percent, change).await
+        }
+        FileserverSubcommand::Serve { name, change } => {
+            set_intent(global, &name, Intent::Serve, change).await
+        }
+        FileserverSubcommand::Retire { name, change } => {
+            set_intent(global, &name, Intent::Retire, change).await
+        }
+        FileserverSubcommand::Quiesce(args) => drain::quiesce(global, args).await,
+        FileserverSubcommand::Evacuate(args) => drain::evacuate(global, args).await,
+        FileserverSubcommand::Lost(args) => drain::lost(global, args).await,
+        FileserverSubcommand::AcceptEmpty(args) => drain::accept_empty(global, args).await,
+        FileserverSubcommand::OkToStop(args) => drain::ok_to_stop(global, args).await,
+    }
+}
+
+async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
+    let list = ApiClient::new(global)?.call(ListFileservers).await?;
+    output::print_value(global.output, &list, || {
+        let columns = [
+            "NAME", "RACK", "INTENT", "HEALTH", "COUNTED", "REPLICAS", "USED", "FREE", "WEIGHT",
+            "LABELS",
+        ];
+        output::table(&columns, list.fileservers.iter().map(table_row))
+    })?;
+    Ok(Exit::Done)
+}
+
+fn table_row(row: &FileserverSummary) -> Vec<String> {
+    vec![
+        row.name.clone(),
+        row.rack.clone(),
+        row.intent.to_string(),
+        row.health.to_string(),
+        yes_no(row.counts_for_replication).to_owned(),
+        format_number(row.replicas),
+        format_rounded_size(row.disk_used),
+        format_rounded_size(row.disk_free),
+        row.weight.to_string(),
+        row.labels.to_string(),
+    ]
+}
+
+async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
+    let fileserver = ApiClient::new(global)?.call(GetFileserver::new(name)).await?;
+    output::print_value(global.output, &fileserver, || render(&fileserver, clock::now()))?;
+    Ok(Exit::Done)
+}
+
+fn render(fileserver: &FileserverDetails, now: Timestamp) -> String {
+    let row = &fileserver.row;
+    let mut lines = vec![
+        format!("name     {}", row.name),
+        format!("rack     {}", row.rack),
+        format!("agent    {}", fileserver.url),
+        format!("intent   {}", row.intent),
+        format!("weight   {}", row.weight),
+        format!("labels   {}", row.labels),
+        format!("health   {} since {}", row.health, format_timestamp(fileserver.health_since, now)),
+        format!("seen     {}", format_optional_timestamp(fileserver.seen_at, now)),
+        format!("counted  {}", yes_no(row.counts_for_replication)),
+        format!("replicas {}", format_number(row.replicas)),
+        format!(
+            "disk     {} used, {} free, of {} ({})",
+            format_rounded_size(row.disk_used),
+            format_rounded_size(row.disk_free),
+            format_rounded_size(fileserver.capacity),
+            fileserver.disk_state
+        ),
+        format!("git      {} processes", fileserver.processes),
+        format!(
+            "versions trued {}, git {}",
+            fileserver.agent_version.as_deref().unwrap_or("-"),
+            fileserver.git_version.as_deref().unwrap_or("-")
+        ),
+    ];
+    if let Some(since) = fileserver.empty_since {
+        let since = format_timestamp(since, now);
+        lines.push(format!(
+            "EMPTY    its storage root is not the one that held its replicas, since {since}"
+        ));
+    }
+    lines.join("\n")
+}
+
+/// A fileserver to add. `url` is its agent's URL.
+struct NewFileserver {
+    name: String,
+    rack: String,
+    url: String,
+}
+
+async fn add(
+    global: &GlobalArgs,
+    new: NewFileserver,
+    database_url: Option<String>,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let (component, secret) = credentials::new_component(&new.name, Role::Agent)?;
+    let database_url =
+        database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
+    let membership: FleetMembership = if let Some(url) = database_url {
+        let agent_url = check_name("a fileserver", &new.name)
+            .and_then(|()| normalize_url(&new.url))
+            .map_err(|problem| CliError::usage(problem.message))?;
+        let (db, fleet) = database::open_current(&url).await?;
+        if !change.dry_run {
+            let detail = serde_json::json!({ "rack": new.rack, "url": agent_url });
+            let reason = change.reason.as_deref();
+            let subject = new.name.as_str();
+            let audit_entry = AuditEvent {
+                actor: Operator::LOCAL,
+                action: "fileserver.add",
+                subject,
+                reason,
+                detail,
+            };
+            fileservers::enroll(
+                &db.with_audit(&audit_entry),
+                &new.name,
+                &new.rack,
+                agent_url,
+                &component,
+            )
+            .await?;
+        }
+        let components = components::list(&db).await?;
+        FleetMembership {
+            fleet: fleet.fleet_id,
+            components,
+            checksum_key: Some(fleet.checksum_key),
+        }
+    } else {
+        let request = AddFileserverRequest {
+            name: new.name.clone(),
+            rack: new.rack.clone(),
+            url: new.url.clone(),
+            public_key: component.public_key,
+            reason: change.reason,
+            dry_run: change.dry_run,
+        };
+        ApiClient::new(global)?.call_with(AddFileserver, &request).await?
+    };
+    if change.dry_run {
+        output::print_message(
+            global.output,
+            &format!("fileserver {} would be added to rack {}", new.name, new.rack),
+        )?;
+        return Ok(Exit::Done);
+    }
+    let credentials = credentials::assemble(
+        membership.fleet,
+        component,
+        secret,
+        membership.components,
+        membership.checksum_key,
+    );
+    output::line(&serde_json::to_string_pretty(&credentials)?);
+    eprintln!(
+        "these are the agent credentials for {}; keep them secret, they are shown only once",
+        new.name
+    );
+    Ok(Exit::Done)
+}
+
+async fn set_url(
+    global: &GlobalArgs,
+    name: &str,
+    url: String,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = SetUrlRequest { url, reason: change.reason, dry_run: change.dry_run };
+    let changed = ApiClient::new(global)?.call_with(SetUrl::new(name), &request).await?;
+    output::print_change(global.output, &changed)
+}
+
+async fn set_weight(
+    global: &GlobalArgs,
+    name: &str,
+    weight: u32,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = SetWeightRequest { weight, reason: change.reason, dry_run: change.dry_run };
+    let changed = ApiClient::new(global)?.call_with(SetWeight::new(name), &request).await?;
+    output::print_change(global.output, &changed)
+}
+
+async fn set_intent(
+    global: &GlobalArgs,
+    name: &str,
+    intent: Intent,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = SetIntentRequest { intent, reason: change.reason, dry_run: change.dry_run };
+    let changed = ApiClient::new(global)?.call_with(SetIntent::new(name), &request).await?;
+    output::print_change(global.output, &changed)
+}

@@ -1,0 +1,154 @@
+//! `trued goal check`: parses a goal, prepares and plans its query on the real engine, and lints
+//! it.
+
+use super::files;
+use crate::args::{GlobalArgs, OutputFormat};
+use crate::client::ApiClient;
+use crate::failure::{CliError, Exit};
+use crate::{output, settings};
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+use trued_admin::reconciliation::goals::check_response;
+use trued_api_types::{CheckGoal, CheckGoalRequest, CheckGoalResponse};
+use trued_goals::builtin::FILES;
+use trued_goals::library;
+use trued_goals::lint::RULES;
+use trued_model::goal_check::LintWarning;
+use trued_server::{database, goal_evaluator};
+
+#[derive(Serialize)]
+struct GoalCheckOutcome {
+    file: String,
+    valid: bool,
+    /// Whether this is a built-in goal.
+    builtin: bool,
+    #[serde(flatten)]
+    checked: CheckGoalResponse,
+}
+
+/// Checks goals by file or name, or all goals in the directory if none is given. A file is skipped
+/// with a note if the fleet's engine uses another variant of its goal.
+pub async fn run(
+    global: &GlobalArgs,
+    files: &[PathBuf],
+    database_url: Option<String>,
+) -> anyhow::Result<Exit> {
+    let database_url =
+        database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
+    let (paths, _directory) = files::resolve_arguments(global, files)?;
+    let mut outcomes = Vec::new();
+    for file in &paths {
+        let text = read(file).await?;
+        let checked = if let Some(url) = &database_url {
+            check_on_database(global, url, file, &text).await?
+        } else {
+            let request = CheckGoalRequest { path: file.display().to_string(), text };
+            ApiClient::new(global)?.call_with(CheckGoal, &request).await?
+        };
+        if files::is_superseded(file, &checked.engine) {
+            eprintln!("note: skipped {}: {} uses another variant", file.display(), checked.engine);
+            continue;
+        }
+        print_diagnostics(&checked);
+        let builtin = is_builtin(file);
+        let valid = checked.problem.is_none();
+        if builtin && (!valid || !checked.warnings.is_empty()) {
+            eprintln!("note: {} is a built-in goal", file.display());
+        }
+        outcomes.push(GoalCheckOutcome {
+            file: file.display().to_string(),
+            valid,
+            builtin,
+            checked,
+        });
+    }
+    if outcomes.is_empty() {
+        eprintln!("no goals were checked");
+    }
+    let failed = outcomes.is_empty() || outcomes.iter().any(|outcome| !outcome.valid);
+    if global.output == OutputFormat::Table {
+        for outcome in outcomes.iter().filter(|outcome| outcome.valid) {
+            let cost =
+                outcome.checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
+            let builtin = if outcome.builtin { " (built-in)" } else { "" };
+            output::line(&format!("{}: ok{cost}{builtin}", outcome.file));
+        }
+    } else {
+        output::print_value(global.output, &serde_json::json!({ "files": outcomes }), String::new)?;
+    }
+    Ok(if failed { Exit::Failed } else { Exit::Done })
+}
+
+/// Whether the file has the name of a built-in goal. Built-in and custom goals share a directory.
+fn is_builtin(file: &Path) -> bool {
+    file.file_name().is_some_and(|name| FILES.iter().any(|(builtin, _)| name == *builtin))
+}
+
+/// Prints the error and lint warnings to stderr.
+pub fn print_diagnostics(checked: &CheckGoalResponse) {
+    checked.problem.iter().for_each(|problem| eprintln!("{problem}"));
+    for warning in &checked.warnings {
+        eprintln!("{}", format_warning(warning));
+    }
+}
+
+/// Formats a lint warning with its rationale and fix.
+pub fn format_warning(warning: &LintWarning) -> String {
+    format!(
+        "{} (warning: {})\n  why: {}\n  fix: {}",
+        warning.message, warning.id, warning.rationale, warning.fix
+    )
+}
+
+pub fn list_rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
+    output::print_value(global.output, &serde_json::json!({ "rules": RULES }), || {
+        let rows = RULES.iter().map(|rule| {
+            let level = if rule.safety { "error" } else { "warning" };
+            vec![
+                rule.id.to_owned(),
+                level.to_owned(),
+                rule.rationale.to_owned(),
+                rule.fix.to_owned(),
+            ]
+        });
+        output::table(&["RULE", "LEVEL", "RATIONALE", "FIX"], rows)
+    })?;
+    Ok(Exit::Done)
+}
+
+pub async fn read(file: &Path) -> anyhow::Result<String> {
+    files::validate_path(file)?;
+    let text = library::read_text(file).await;
+    text.map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
+}
+
+async fn check_on_database(
+    global: &GlobalArgs,
+    url: &str,
+    file: &Path,
+    text: &str,
+) -> anyhow::Result<CheckGoalResponse> {
+    let config = settings::load(global, &[])?;
+    let db = database::open_existing(url).await?;
+    let source = goal_evaluator::build(&config, &db).await?;
+    let repairs = settings::repairs(global)?;
+    let repair_subjects = repairs.subjects();
+    let result = match library::check(file, text, &source, &repair_subjects).await {
+        Err(problem) if !problem.is_definition_error => {
+            return Err(CliError::new(Exit::Unreachable, problem.message).into());
+        }
+        result => result.map_err(|problem| problem.message),
+    };
+    Ok(check_response(&source, result))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn recognizes_builtin_goal_files() {
+        assert!(is_builtin(Path::new("trued-data/goals/racks-differ.sql")));
+        assert!(!is_builtin(Path::new("trued-data/goals/repositories-are-small.sql")));
+    }
+}

@@ -1,0 +1,140 @@
+//! `trued goal approve`, `pause`, `resume` and `set`: change how an active goal runs.
+
+use crate::args::{ChangeArgs, GlobalArgs, validate_schedule};
+use crate::client::ApiClient;
+use crate::command_hint::command;
+use crate::failure::{CliError, Exit};
+use crate::output;
+use clap::Args;
+use trued_api_types::{
+    ApproveBreakers, ApproveRequest, PauseGoal, PauseGoalRequest, ResumeGoal, ResumeGoalRequest,
+    SetOverrides, SetOverridesRequest,
+};
+
+/// Overrides for the settings in a goal's file.
+#[derive(Debug, Clone, Default, Args)]
+#[group(required = true, multiple = true)]
+pub struct GoalOverrideArgs {
+    /// Whether to repair findings or only observe them.
+    #[arg(long, value_name = "repair|observe")]
+    pub mode: Option<String>,
+    /// Evaluation schedule, as a cron expression with seconds, in UTC.
+    #[arg(long, value_parser = validate_schedule, value_name = "CRON")]
+    pub schedule: Option<String>,
+    /// Circuit breaker threshold: a count or percentage of findings above which new repairs are
+    /// blocked, or none.
+    #[arg(long = "breaker-threshold", value_name = "THRESHOLD")]
+    pub breaker: Option<String>,
+    /// Override a parameter of the goal; may be repeated.
+    #[arg(long = "param", value_name = "NAME=VALUE", value_parser = validate_param)]
+    pub params: Vec<String>,
+    /// Remove an override: mode, schedule, breaker or param.NAME; may be repeated.
+    #[arg(long, value_name = "KEY")]
+    pub unset: Vec<String>,
+}
+
+impl GoalOverrideArgs {
+    pub(super) fn into_request(
+        self,
+        reason: String,
+        dry_run: bool,
+    ) -> Result<SetOverridesRequest, CliError> {
+        let mut set = Vec::new();
+        for (key, value) in
+            [("mode", self.mode), ("schedule", self.schedule), ("breaker", self.breaker)]
+        {
+            set.extend(value.map(|value| (key.to_owned(), value)));
+        }
+        set.extend(parse_params(&self.params)?);
+        Ok(SetOverridesRequest { set, unset: self.unset, reason, dry_run })
+    }
+}
+
+fn validate_param(text: &str) -> Result<String, String> {
+    text.split_once('=').map(|_| text.to_owned()).ok_or_else(|| "expected NAME=VALUE".to_owned())
+}
+
+/// Parses `--param` values into override keys and values, rejecting duplicates.
+fn parse_params(arguments: &[String]) -> Result<Vec<(String, String)>, CliError> {
+    let mut params: Vec<(String, String)> = Vec::new();
+    for (name, value) in arguments.iter().filter_map(|argument| argument.split_once('=')) {
+        let name = name.trim();
+        let value = value.trim();
+        let key = format!("param.{}", name.strip_prefix("param.").unwrap_or(name));
+        if value.is_empty() {
+            return Err(CliError::usage(format!("{key} has no value"))
+                .hint(format!("to remove the override, use --unset {key}")));
+        }
+        if params.iter().any(|(other, _)| *other == key) {
+            return Err(CliError::usage(format!("{key} was given two values")));
+        }
+        params.push((key, value.to_owned()));
+    }
+    Ok(params)
+}
+
+pub(super) async fn approve(
+    global: &GlobalArgs,
+    goal: Option<String>,
+    breaker: Option<String>,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let reason =
+        change.reason.ok_or_else(|| CliError::missing_reason("approving requires --reason"))?;
+    let request = ApproveRequest { goal, breaker, reason, dry_run: change.dry_run };
+    let changed = ApiClient::new(global)?.call_with(ApproveBreakers, &request).await?;
+    output::print_change(global.output, &changed)
+}
+
+pub(super) async fn pause(
+    global: &GlobalArgs,
+    name: &str,
+    request: &PauseGoalRequest,
+) -> anyhow::Result<Exit> {
+    let changed = ApiClient::new(global)?.call_with(PauseGoal::new(name), request).await?;
+    let exit = output::print_change(global.output, &changed)?;
+    if changed.changed {
+        eprintln!("`{}` ends the pause early", command(global, &format!("goal resume {name}")));
+    }
+    Ok(exit)
+}
+
+pub(super) async fn resume(
+    global: &GlobalArgs,
+    name: &str,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = ResumeGoalRequest { reason: change.reason, dry_run: change.dry_run };
+    output::print_change(
+        global.output,
+        &ApiClient::new(global)?.call_with(ResumeGoal::new(name), &request).await?,
+    )
+}
+
+pub(super) async fn set(
+    global: &GlobalArgs,
+    name: &str,
+    request: &SetOverridesRequest,
+) -> anyhow::Result<Exit> {
+    let changed = ApiClient::new(global)?.call_with(SetOverrides::new(name), request).await?;
+    output::print_change(global.output, &changed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn params_accept_prefix_and_require_one_value() {
+        let parse = |arguments: &[&str]| {
+            parse_params(
+                &arguments.iter().map(|argument| (*argument).to_owned()).collect::<Vec<_>>(),
+            )
+        };
+        let size = vec![("param.size".to_owned(), "1B".to_owned())];
+        assert_eq!(parse(&["size=1B"]), Ok(size.clone()));
+        assert_eq!(parse(&["param.size = 1B"]), Ok(size));
+        assert!(parse(&["size=1B", "size=2B"]).unwrap_err().message.contains("two values"));
+        assert!(parse(&["size="]).unwrap_err().hint.unwrap().ends_with("--unset param.size"));
+    }
+}

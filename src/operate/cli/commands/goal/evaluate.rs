@@ -1,0 +1,221 @@
+//! `trued goal run`, which only reads, and `trued goal evaluate`, which updates the findings.
+
+use super::check;
+use super::show::{format_overrides, goals_table, warn_version_mismatch};
+use crate::args::{GlobalArgs, OutputFormat};
+use crate::client::ApiClient;
+use crate::command_hint::command;
+use crate::deadline::Deadline;
+use crate::failure::{CliError, Exit};
+use crate::output;
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use trued_api_types::{
+    EvaluateGoals, EvaluateGoalsRequest, GetGoal, GetStatus, GoalRun, GoalRunQuery, GoalSummary,
+    RunGoal,
+};
+use trued_model::finding::{DUPLICATE_SUBJECT_HINT, PlanHints, Subject, Violation};
+use trued_model::goal::GoalState;
+use trued_model::{ByteSize, Millis};
+
+/// Interval between checks for whether an evaluation has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The result of `trued goal run` with its duration.
+#[derive(Serialize)]
+struct TimedGoalRun<'a> {
+    #[serde(flatten)]
+    run: &'a GoalRun,
+    duration_ms: Millis,
+}
+
+pub(super) async fn run_query(
+    global: &GlobalArgs,
+    name: &str,
+    limit: usize,
+) -> anyhow::Result<Exit> {
+    let query = GoalRunQuery { limit: Some(limit) };
+    let started = Instant::now();
+    let run =
+        ApiClient::new(global)?.with_long_timeout().call_with(RunGoal::new(name), &query).await?;
+    let duration_ms = Millis::from(started.elapsed());
+    // A table header without rows would look like truncated output.
+    if global.output != OutputFormat::Table || !run.rows.is_empty() {
+        output::print_value(global.output, &TimedGoalRun { run: &run, duration_ms }, || {
+            let columns = ["SUBJECT", "PRIO", "REASON", "EVIDENCE"];
+            output::table(&columns, run.rows.iter().map(|row| table_row(row, &run)))
+        })?;
+    }
+    let more = if run.more { "at least " } else { "" };
+    let rows =
+        if run.total == 0 { "no violations".to_owned() } else { output::counted(run.total, "row") };
+    eprintln!("{name} returned {more}{rows} in {} ms", duration_ms.0);
+    for line in format_overrides(&run.settings) {
+        eprintln!("{line}");
+    }
+    run.warnings.iter().for_each(|warning| eprintln!("{}", check::format_warning(warning)));
+    if let Some(subject) = first_duplicate_subject(&run.rows).map(ToString::to_string) {
+        let subject = run.names.get(&subject).unwrap_or(&subject);
+        eprintln!(
+            "warning: {subject} is returned twice, which fails an evaluation: \
+             {DUPLICATE_SUBJECT_HINT}"
+        );
+    }
+    warn_version_mismatch(name, run.other_version.as_ref());
+    Ok(if run.total > 0 { Exit::Open } else { Exit::Done })
+}
+
+/// Returns the first subject that appears more than once.
+fn first_duplicate_subject(rows: &[Violation]) -> Option<&Subject> {
+    let mut seen = BTreeSet::new();
+    rows.iter().map(|row| &row.subject).find(|subject| !seen.insert(*subject))
+}
+
+fn table_row(row: &Violation, run: &GoalRun) -> Vec<String> {
+    let subject = row.subject.to_string();
+    // Show the repair planning hints as evidence.
+    let PlanHints { source_id, destination_id, bytes, path, .. } = &row.hints;
+    let number = |name: &str, value: Option<i64>| value.map(|value| format!("{name}={value}"));
+    let mut evidence: Vec<_> =
+        row.evidence.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    evidence.extend(number("bytes", bytes.map(ByteSize::as_i64)));
+    evidence.extend(number("source_id", source_id.map(|id| id.0)));
+    evidence.extend(number("destination_id", destination_id.map(|id| id.0)));
+    evidence.extend(path.iter().map(|path| format!("path={path}")));
+    vec![
+        run.names.get(&subject).cloned().unwrap_or(subject),
+        row.priority.to_string(),
+        row.reason.clone().unwrap_or_default(),
+        evidence.join(" "),
+    ]
+}
+
+pub(super) async fn evaluate(
+    global: &GlobalArgs,
+    names: &[String],
+    timeout: Duration,
+) -> anyhow::Result<Exit> {
+    let client = ApiClient::new(global)?;
+    let accepted =
+        client.call_with(EvaluateGoals, &EvaluateGoalsRequest { goals: names.to_vec() }).await?;
+    let deadline = Deadline::after(Some(timeout));
+    let goals = loop {
+        let status = client.call(GetStatus).await?;
+        let requested: Vec<_> =
+            status.goals.into_iter().filter(|goal| accepted.goals.contains(&goal.name)).collect();
+        // A goal without an active version is never evaluated; its state is already unknown.
+        let is_finished = |goal: &GoalSummary| {
+            goal.no_version || goal.evaluated_at.is_some_and(|at| at >= accepted.at)
+        };
+        if requested.iter().all(is_finished) {
+            break requested;
+        }
+        if deadline.has_passed() {
+            return Err(CliError::new(
+                Exit::TimedOut,
+                "timed out waiting for the evaluation, which continues",
+            )
+            .hint("`trued status` shows when it has finished")
+            .into());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    let list = serde_json::json!({ "goals": goals });
+    output::print_value(global.output, &list, || goals_table(goals.iter()))?;
+    for name in names {
+        // The evaluation has finished, so failing to fetch the overrides must not fail the command.
+        let shown = client.call(GetGoal::new(name.as_str())).await.ok();
+        for line in shown.map(|shown| format_overrides(&shown.settings)).unwrap_or_default() {
+            eprintln!("{name}: {line}");
+        }
+    }
+    if let Some(found) = goals.iter().find(|goal| goal.findings > 0) {
+        eprintln!("`{}` shows its findings", command(global, &format!("goal run {}", found.name)));
+    }
+    // The user probably wants to test an edit. The table truncates errors, so print the file error
+    // in full.
+    let invalid_files: Vec<_> =
+        goals.iter().filter_map(|goal| Some((&goal.name, goal.file_error.as_ref()?))).collect();
+    for (name, error) in &invalid_files {
+        eprintln!("{name}: the current file was not evaluated: {error}");
+    }
+    Ok(if invalid_files.is_empty() { exit_code(&goals) } else { Exit::Unknown })
+}
+
+fn exit_code(goals: &[GoalSummary]) -> Exit {
+    // The state of a goal without an active version is out of date.
+    if goals.iter().any(|goal| goal.no_version || goal.state == GoalState::Unknown) {
+        return Exit::Unknown;
+    }
+    if goals.iter().any(|goal| goal.state == GoalState::Unmet) { Exit::Open } else { Exit::Done }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn goal(state: GoalState, no_version: bool) -> GoalSummary {
+        GoalSummary {
+            name: "a".into(),
+            state,
+            findings: 0,
+            is_lower_bound: false,
+            evaluated_at: None,
+            duration_ms: None,
+            error: None,
+            file_error: None,
+            no_version,
+            health: None,
+            paused: None,
+        }
+    }
+
+    #[test]
+    fn finds_duplicate_subject() {
+        let row = |key: &str| Violation {
+            subject: Subject::Key(key.to_owned()),
+            priority: 100,
+            reason: None,
+            hints: PlanHints::default(),
+            evidence: serde_json::Map::new(),
+        };
+        assert_eq!(first_duplicate_subject(&[row("a"), row("b")]), None);
+        assert_eq!(
+            first_duplicate_subject(&[row("a"), row("b"), row("a")]),
+            Some(&Subject::Key("a".to_owned()))
+        );
+    }
+
+    #[test]
+    fn shows_hints_with_evidence() {
+        let row = Violation {
+            subject: Subject::Key("a".to_owned()),
+            priority: 100,
+            reason: None,
+            hints: PlanHints {
+                bytes: Some(ByteSize::new(7)),
+                path: Some("q".into()),
+                ..PlanHints::default()
+            },
+            evidence: serde_json::Map::from_iter([("age".to_owned(), 3.into())]),
+        };
+        let run =
+            serde_json::json!({ "goal": "x", "now": 1, "rows": [], "total": 1, "more": false });
+        let run: GoalRun = serde_json::from_value(run).unwrap();
+        assert_eq!(table_row(&row, &run)[3], "age=3 bytes=7 path=q");
+    }
+
+    #[test]
+    fn goal_without_active_version_exits_unknown() {
+        assert_eq!(
+            exit_code(&[goal(GoalState::Met, true), goal(GoalState::Unmet, false)]),
+            Exit::Unknown
+        );
+        assert_eq!(
+            exit_code(&[goal(GoalState::Met, false), goal(GoalState::Unmet, false)]),
+            Exit::Open
+        );
+        assert_eq!(exit_code(&[goal(GoalState::Met, false)]), Exit::Done);
+    }
+}

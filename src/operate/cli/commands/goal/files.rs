@@ -1,0 +1,361 @@
+//! Locates the local goals directory and resolves goal names and paths from the command line.
+
+use super::GoalSubcommand;
+use crate::args::GlobalArgs;
+use crate::failure::CliError;
+use crate::settings;
+use anyhow::Context as _;
+use std::path::{Path, PathBuf};
+use tempfile::TempDir;
+use trued_goals::file::{is_valid_name, stem};
+use trued_goals::library;
+use trued_model::humanize;
+
+/// Maximum number of goal names listed in a hint.
+const MAX_LISTED_GOALS: usize = 40;
+
+pub enum GoalDirectory {
+    /// The configured directory, or the one in the data directory.
+    Local(PathBuf),
+    /// A temporary copy of the built-in goals and their fixtures.
+    Builtin(TempDir),
+}
+
+impl std::ops::Deref for GoalDirectory {
+    type Target = Path;
+
+    fn deref(&self) -> &Path {
+        match self {
+            Self::Local(path) => path,
+            Self::Builtin(directory) => directory.path(),
+        }
+    }
+}
+
+/// Returns `goals.directory`, else the goals in the data directory, else the built-in goals.
+pub fn directory(global: &GlobalArgs) -> anyhow::Result<GoalDirectory> {
+    let config = settings::load(global, &[])?;
+    let data_goals = Some(global.data.join("goals")).filter(|path| path.is_dir());
+    if let Some(path) = config.goals.directory.or(data_goals) {
+        return Ok(GoalDirectory::Local(path));
+    }
+    let copy = TempDir::with_prefix("built-in-goals-").context("creating a temporary directory")?;
+    library::write_builtin(copy.path()).context("copying the built-in goals")?;
+    Ok(GoalDirectory::Builtin(copy))
+}
+
+/// Returns the directory for new goals, which may not exist.
+pub fn editable_directory(global: &GlobalArgs) -> anyhow::Result<PathBuf> {
+    let config = settings::load(global, &[])?;
+    Ok(config.goals.directory.unwrap_or_else(|| global.data.join("goals")))
+}
+
+/// Returns the goal files in a directory, sorted by path.
+pub fn list(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut all: Vec<_> = std::fs::read_dir(directory)
+        .map_err(|error| match error.kind() {
+            std::io::ErrorKind::NotFound => missing_directory_error(directory),
+            _ => CliError::usage(format!("goals directory {}: {error}", directory.display())),
+        })?
+        .filter_map(|entry| Some(entry.ok()?.path()))
+        .filter(|path| !path.is_dir() && library::is_goal_file(path))
+        .collect();
+    all.sort();
+    Ok(all)
+}
+
+/// Whether the file applies to `engine`. A generic file applies unless an engine-specific variant
+/// exists.
+pub fn applies_to_engine(path: &Path, engine: &str) -> bool {
+    match stem(path) {
+        Some((_, Some(only))) => only.as_str() == engine,
+        Some((name, None)) => !path.with_file_name(format!("{name}.{engine}.sql")).is_file(),
+        None => false,
+    }
+}
+
+/// Whether `engine` uses another file of the same goal instead of this one.
+pub fn is_superseded(path: &Path, engine: &str) -> bool {
+    let Some((name, _)) = stem(path) else { return false };
+    let usable = [format!("{name}.{engine}.sql"), format!("{name}.sql")];
+    !applies_to_engine(path, engine)
+        && usable.iter().any(|file| path.with_file_name(file).is_file())
+}
+
+fn missing_directory_error(directory: &Path) -> CliError {
+    CliError::usage(format!("goals directory {} does not exist", directory.display())).hint(
+        "run this command in the directory that contains `trued-data`, pass --data DIR, or set \
+         `goals.directory` in the configuration",
+    )
+}
+
+pub fn find_by_name(directory: &Path, name: &str) -> Option<PathBuf> {
+    let variants = ["sql", "sqlite.sql", "postgres.sql"]
+        .map(|extension| directory.join(format!("{name}.{extension}")));
+    variants.into_iter().find(|path| path.is_file())
+}
+
+#[derive(Debug)]
+pub struct NewGoalPaths {
+    pub file: PathBuf,
+    pub fixture: PathBuf,
+}
+
+/// Fails if a goal or fixture already has the name.
+pub fn paths_for_new_goal(directory: &Path, name: &str) -> Result<NewGoalPaths, CliError> {
+    if !directory.is_dir() {
+        return Err(missing_directory_error(directory));
+    }
+    let fixture = directory.join("tests").join(format!("{name}.toml"));
+    if let Some(existing) = find_by_name(directory, name) {
+        return Err(already_exists_error(&existing));
+    }
+    if fixture.exists() {
+        return Err(already_exists_error(&fixture));
+    }
+    Ok(NewGoalPaths { file: directory.join(format!("{name}.sql")), fixture })
+}
+
+pub fn already_exists_error(path: &Path) -> CliError {
+    CliError::usage(format!("{} already exists", path.display()))
+        .hint("edit it, or choose another name for the new goal")
+}
+
+/// Resolves a goal name or path to a file.
+pub fn resolve(directory: &Path, goal: &str) -> anyhow::Result<PathBuf> {
+    let path = Path::new(goal);
+    let has_extension = path.extension().is_some_and(|kind| kind == "sql" || kind == "toml");
+    if has_extension || goal.contains('/') {
+        validate_path(path)?;
+        return Ok(path.to_owned());
+    }
+    if !directory.is_dir() {
+        return Err(missing_directory_error(directory).into());
+    }
+    find_by_name(directory, goal).ok_or_else(|| {
+        let message = format!("no goal \"{goal}\" in {}", directory.display());
+        CliError::usage(message).hint(available_goals_hint(&goal_names(directory))).into()
+    })
+}
+
+/// Resolves arguments that may each be a file or a goal name; no arguments mean all goals. The
+/// paths are valid for as long as the returned directory is.
+pub fn resolve_arguments(
+    global: &GlobalArgs,
+    files: &[PathBuf],
+) -> anyhow::Result<(Vec<PathBuf>, Option<GoalDirectory>)> {
+    fn as_name(file: &Path) -> Option<&str> {
+        file.to_str().filter(|name| !name.contains(['/', '.']) && !file.exists())
+    }
+    if !files.is_empty() && files.iter().all(|file| as_name(file).is_none()) {
+        return Ok((files.to_vec(), None));
+    }
+    let goals = directory(global)?;
+    let mut paths = if files.is_empty() { list(&goals)? } else { Vec::new() };
+    for file in files {
+        paths.push(as_name(file).map_or_else(|| Ok(file.clone()), |name| resolve(&goals, name))?);
+    }
+    Ok((paths, Some(goals)))
+}
+
+/// Checks that `path` is an existing goal file.
+pub fn validate_path(path: &Path) -> Result<(), CliError> {
+    if !path.exists() {
+        return Err(CliError::usage(format!("no such file: {}", path.display())));
+    }
+    if path.is_dir() || !library::is_goal_file(path) {
+        return Err(CliError::usage(format!(
+            "{} is not a goal file: expected NAME.sql",
+            path.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Rejects paths for subcommands that take the name of an active goal.
+pub fn validate_goal_names(subcommand: &GoalSubcommand) -> Result<(), CliError> {
+    match subcommand {
+        GoalSubcommand::New { name, .. } => validate_new_name(name),
+        GoalSubcommand::Show { name }
+        | GoalSubcommand::Run { name, .. }
+        | GoalSubcommand::Explain { name }
+        | GoalSubcommand::History { name, .. }
+        | GoalSubcommand::Pause { name, .. }
+        | GoalSubcommand::Resume { name, .. }
+        | GoalSubcommand::Set { name, .. } => reject_path(name),
+        GoalSubcommand::Evaluate { names, .. } => {
+            names.iter().try_for_each(|name| reject_path(name))
+        }
+        GoalSubcommand::List
+        | GoalSubcommand::Check { .. }
+        | GoalSubcommand::Approve { .. }
+        | GoalSubcommand::Diff { .. }
+        | GoalSubcommand::Test { .. } => Ok(()),
+    }
+}
+
+/// Validates the name of a new goal, which is also used for its files.
+fn validate_new_name(name: &str) -> Result<(), CliError> {
+    if is_valid_name(name) {
+        return Ok(());
+    }
+    Err(CliError::usage(format!(
+        "invalid goal name \"{name}\": use lower-case letters, digits and -, without a file \
+         extension"
+    )))
+}
+
+fn reject_path(name: &str) -> Result<(), CliError> {
+    if !name.contains(['/', '.']) {
+        return Ok(());
+    }
+    Err(CliError::usage(format!("{name} is a path; pass the goal name instead")).hint(
+        "this command works on goals that the fleet has loaded; `trued goal check` and `diff` \
+             take files",
+    ))
+}
+
+/// Returns the sorted names of the goals in a directory.
+fn goal_names(directory: &Path) -> Vec<String> {
+    let files = list(directory).unwrap_or_default();
+    let mut names: Vec<_> =
+        files.iter().filter_map(|path| Some(stem(path)?.0.to_owned())).collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+fn available_goals_hint(known: &[String]) -> String {
+    let alternatives = "use --data DIR for another data directory, or pass a file";
+    if known.is_empty() {
+        format!("the directory has no goals; {alternatives}")
+    } else {
+        format!(
+            "available goals: {}; {alternatives}",
+            humanize::format_list(known, MAX_LISTED_GOALS)
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn goals() -> tempfile::TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        for name in
+            ["racks-differ.sql", "replicas-match.sql", "replicas-match.postgres.sql", ".hidden.sql"]
+        {
+            std::fs::write(directory.path().join(name), "").unwrap();
+        }
+        directory
+    }
+
+    #[test]
+    fn unknown_name_lists_available_goals() {
+        let goals = goals();
+        assert_eq!(
+            resolve(goals.path(), "racks-differ").unwrap(),
+            goals.path().join("racks-differ.sql")
+        );
+        let error = resolve(goals.path(), "replicas-mach").unwrap_err();
+        let failure = error.downcast_ref::<CliError>().unwrap();
+        assert_eq!(
+            failure.message,
+            format!("no goal \"replicas-mach\" in {}", goals.path().display())
+        );
+        let hint = failure.hint.as_deref().unwrap();
+        assert!(
+            hint.starts_with("available goals: racks-differ, replicas-match; use --data DIR"),
+            "{hint}"
+        );
+    }
+
+    #[test]
+    fn variant_is_skipped_only_if_another_file_applies() {
+        let goals = goals();
+        let skipped = |file: &str, engine| is_superseded(&goals.path().join(file), engine);
+        assert!(skipped("replicas-match.sql", "postgres"));
+        assert!(skipped("replicas-match.postgres.sql", "sqlite"));
+        assert!(!skipped("replicas-match.sql", "sqlite"));
+        assert!(!skipped("alone.postgres.sql", "sqlite"), "the controller reports this file");
+    }
+
+    #[test]
+    fn new_goal_does_not_overwrite_files() {
+        let goals = goals();
+        std::fs::create_dir(goals.path().join("tests")).unwrap();
+        let fixture = goals.path().join("tests/left.toml");
+        std::fs::write(&fixture, "").unwrap();
+        for (name, existing) in
+            [("racks-differ", goals.path().join("racks-differ.sql")), ("left", fixture)]
+        {
+            let expected = paths_for_new_goal(goals.path(), name).unwrap_err().message;
+            assert_eq!(expected, format!("{} already exists", existing.display()));
+        }
+        let free = paths_for_new_goal(goals.path(), "new").unwrap();
+        assert_eq!(free.file, goals.path().join("new.sql"));
+        assert_eq!(free.fixture, goals.path().join("tests/new.toml"));
+        assert!(
+            paths_for_new_goal(&goals.path().join("zorkmid"), "new")
+                .unwrap_err()
+                .message
+                .contains("does not exist")
+        );
+    }
+
+    #[test]
+    fn reports_missing_goals_directory() {
+        let goals = goals();
+        let none = goals.path().join("zorkmid");
+        for error in [resolve(&none, "racks-differ").unwrap_err(), list(&none).unwrap_err()] {
+            let failure = error.downcast_ref::<CliError>().unwrap();
+            assert_eq!(
+                failure.message,
+                format!("goals directory {} does not exist", none.display())
+            );
+            assert!(failure.hint.as_deref().unwrap().contains("--data DIR"), "{failure:?}");
+        }
+    }
+
+    #[test]
+    fn rejects_paths_that_are_not_goal_files() {
+        let goals = goals();
+        assert_eq!(validate_path(&goals.path().join("racks-differ.sql")), Ok(()));
+        let fixture = goals.path().join("racks-differ.toml");
+        let missing = goals.path().join("missing.sql");
+        std::fs::write(&fixture, "").unwrap();
+        for path in [fixture.as_path(), goals.path()] {
+            let expected = format!("{} is not a goal file: expected NAME.sql", path.display());
+            assert_eq!(validate_path(path).unwrap_err().message, expected);
+            assert!(resolve(goals.path(), path.to_str().unwrap()).is_err());
+        }
+        assert_eq!(
+            validate_path(&missing).unwrap_err().message,
+            format!("no such file: {}", missing.display())
+        );
+    }
+
+    #[test]
+    fn rejects_invalid_new_name() {
+        for name in ["Repos-Are-Small.sql", "goals/repos_are_small.sql", "repos are small", "größe"]
+        {
+            assert!(
+                validate_new_name(name).unwrap_err().message.starts_with("invalid goal name"),
+                "{name}"
+            );
+        }
+        assert!(validate_new_name("repos-are-small").is_ok());
+    }
+
+    #[test]
+    fn rejects_path_where_name_is_expected() {
+        for path in ["goals/racks-differ.sql", "racks-differ.sql", "goals/tests/racks-differ.toml"]
+        {
+            let failure = reject_path(path).unwrap_err();
+            assert_eq!(failure.message, format!("{path} is a path; pass the goal name instead"));
+        }
+        assert!(reject_path("racks-differ").is_ok());
+        assert!(reject_path("nobody-has-this").is_ok(), "the API reports unknown goal names");
+    }
+}

@@ -1,0 +1,171 @@
+//! `trued goal new`: writes a goal file and fixture from a template.
+
+use super::{check, files};
+use crate::args::{GlobalArgs, OutputFormat};
+use crate::client::ApiClient;
+use crate::command_hint::command;
+use crate::failure::{CliError, Exit};
+use crate::output;
+use anyhow::Context as _;
+use clap::Args;
+use serde::Serialize;
+use std::path::Path;
+use trued_api_types::{CheckGoal, CheckGoalRequest, GetGoal, OverrideDetails};
+use trued_goals::builtin::write_new;
+use trued_goals::header;
+use trued_goals::template::GoalTemplate;
+use trued_model::goal::SubjectKind;
+use trued_model::goal_check::LintWarning;
+
+#[derive(Debug, Args)]
+pub struct NewGoalArgs {
+    /// Subject of each row: repository, replica or fileserver.
+    #[arg(long = "subject-kind", default_value = "repository", value_name = "KIND")]
+    pub subject: SubjectKind,
+    /// Print the files without writing them.
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// The files that were written, or would be in a dry run.
+#[derive(Serialize)]
+struct NewGoalOutcome<'a> {
+    written: bool,
+    files: [NewFile<'a>; 2],
+    warnings: &'a [LintWarning],
+}
+
+#[derive(Serialize)]
+struct NewFile<'a> {
+    path: String,
+    text: &'a str,
+}
+
+/// Generates and writes the goal file and fixture.
+pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow::Result<Exit> {
+    let template = GoalTemplate::new(name, args.subject).ok_or_else(|| {
+        CliError::usage("there is no template for goals about keys; write the goal by hand")
+            .hint("see the `subject: key` recipes in docs/how-to/write-a-goal.md")
+    })?;
+    let files::NewGoalPaths { file, fixture } =
+        files::paths_for_new_goal(&files::editable_directory(global)?, name)?;
+    let request =
+        CheckGoalRequest { path: file.display().to_string(), text: template.goal.clone() };
+    let client = ApiClient::new(global)?;
+    let checked = client.call_with(CheckGoal, &request).await?;
+    check::print_diagnostics(&checked);
+    if checked.problem.is_some() {
+        eprintln!("nothing was written");
+        return Ok(Exit::Failed);
+    }
+    // A lookup failure is expected for a new name.
+    let old = client.call(GetGoal::new(name)).await.ok();
+    if let Some(leftover) =
+        old.and_then(|old| leftover_overrides_warning(global, name, &old.settings))
+    {
+        eprintln!("warning: {leftover}");
+    }
+    if !args.dry_run {
+        // The fleet loads a goal as soon as its file appears, so write the fixture first.
+        write(&fixture, &template.fixture)?;
+        write(&file, &template.goal)?;
+    }
+    let new = |path: &Path, text| NewFile { path: path.display().to_string(), text };
+    let outcome = NewGoalOutcome {
+        written: !args.dry_run,
+        files: [new(&file, &template.goal), new(&fixture, &template.fixture)],
+        warnings: &checked.warnings,
+    };
+    output::print_value(global.output, &outcome, || render(&outcome))?;
+    if outcome.written && global.output == OutputFormat::Table {
+        eprintln!("{}", next_steps(global, name, &template.goal));
+    }
+    Ok(Exit::Done)
+}
+
+/// Formats the next steps. `goal` is the text of the goal file.
+fn next_steps(global: &GlobalArgs, name: &str, goal: &str) -> String {
+    let [test, evaluate] =
+        ["test", "evaluate"].map(|verb| command(global, &format!("goal {verb} {name}")));
+    format!(
+        "Edit the condition and the fixture, then run `{test}`.\n\
+         The goal is evaluated as soon as it is loaded, and then {}.\n\
+         `{evaluate}` evaluates it now.",
+        describe_schedule(goal)
+    )
+}
+
+fn describe_schedule(text: &str) -> String {
+    let lines = header::read(text).map(|header| header.lines).unwrap_or_default();
+    match lines.iter().find(|line| line.key == "schedule") {
+        // A generated goal has its own schedule only if it scans a table that grows with the fleet.
+        Some(line) => {
+            format!("nightly: `{}` (UTC; at most once an hour for a large table)", line.value)
+        }
+        None => "on the default schedule".to_owned(),
+    }
+}
+
+/// Warns about overrides left by a deleted goal of the same name, which would apply to the new
+/// goal.
+fn leftover_overrides_warning(
+    global: &GlobalArgs,
+    name: &str,
+    settings: &[OverrideDetails],
+) -> Option<String> {
+    let first = settings.first()?;
+    let all: Vec<_> =
+        settings.iter().map(|setting| format!("{} = {}", setting.name, setting.value)).collect();
+    let unset = command(global, &format!("goal set {name} --unset {} --reason TEXT", first.name));
+    Some(format!(
+        "overrides of a deleted goal with this name still apply: {}; remove them with `{unset}`",
+        all.join(", ")
+    ))
+}
+
+fn write(path: &Path, text: &str) -> anyhow::Result<()> {
+    let is_new = write_new(path, text).with_context(|| format!("writing {}", path.display()))?;
+    if is_new { Ok(()) } else { Err(files::already_exists_error(path).into()) }
+}
+
+fn render(outcome: &NewGoalOutcome<'_>) -> String {
+    let [goal, fixture] = &outcome.files;
+    if outcome.written {
+        format!("wrote {}\nwrote {}", goal.path, fixture.path)
+    } else {
+        format!("{}:\n{}\n{}:\n{}", goal.path, goal.text, fixture.path, fixture.text.trim_end())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::Arguments;
+    use clap::Parser as _;
+
+    #[test]
+    fn next_steps_end_with_evaluate_command() {
+        let arguments =
+            Arguments::try_parse_from(["trued", "--data", "/srv/d", "goal", "list"]).unwrap();
+        let text = "-- goal: disks-have-room\n-- schedule:    0 15 3 * * *\nSELECT 1\n";
+        let message = next_steps(&arguments.global, "disks-have-room", text);
+        assert!(
+            message.ends_with(
+                "\n`trued --data /srv/d goal evaluate disks-have-room` evaluates it now."
+            ),
+            "{message}"
+        );
+        let nightly =
+            "as soon as it is loaded, and then nightly: `0 15 3 * * *` (UTC; at most once an hour";
+        assert!(message.contains(nightly) && message.lines().count() == 3, "{message}");
+        let default_message = next_steps(
+            &arguments.global,
+            "disks-have-room",
+            "-- goal: disks-have-room\nSELECT 1\n",
+        );
+        assert!(
+            default_message.contains("and then on the default schedule.\n"),
+            "{default_message}"
+        );
+    }
+}

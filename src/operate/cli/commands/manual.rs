@@ -1,0 +1,84 @@
+//! `trued completions` and `trued man`. Both are generated from the command definitions.
+
+use crate::failure::{CliError, Exit};
+use crate::help::examples;
+use crate::{commands, output};
+use anyhow::Context as _;
+use clap::Args;
+use clap_complete::Shell;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, Args)]
+#[command(after_help = examples(&["trued completions bash > /etc/bash_completion.d/trued"]))]
+pub struct CompletionsArgs {
+    /// Shell to generate the script for.
+    pub shell: Shell,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = examples(&["trued man goal check | man -l -"]))]
+pub struct ManArgs {
+    /// The command, such as `goal check`.
+    #[arg(value_name = "COMMAND")]
+    pub command: Vec<String>,
+    /// Write one page per command to this directory.
+    #[arg(long, value_name = "DIR", conflicts_with = "command")]
+    pub directory: Option<PathBuf>,
+}
+
+/// Prints the completion script for a shell.
+pub fn completions(shell: Shell) -> Exit {
+    let mut text = Vec::new();
+    clap_complete::generate(shell, &mut commands::definition(), "trued", &mut text);
+    output::raw_line(String::from_utf8_lossy(&text).trim_end());
+    Exit::Done
+}
+
+/// Prints one manual page, or writes all pages to `directory`.
+pub fn run(command_path: &[String], directory: Option<&Path>) -> anyhow::Result<Exit> {
+    let mut command = commands::definition();
+    command.build();
+    if let Some(directory) = directory {
+        let context = || format!("writing manual pages to {}", directory.display());
+        std::fs::create_dir_all(directory).with_context(context)?;
+        clap_mangen::generate_to(command, directory).with_context(context)?;
+        return Ok(Exit::Done);
+    }
+    let mut name = "trued".to_owned();
+    for word in command_path.iter().flat_map(|argument| argument.split_whitespace()) {
+        let subcommand = command.find_subcommand(word).cloned();
+        command = subcommand.ok_or_else(|| {
+            let known: Vec<_> = command.get_subcommands().map(clap::Command::get_name).collect();
+            let failure =
+                CliError::usage(format!("`{}` has no command {word}", name.replace('-', " ")));
+            if known.is_empty() {
+                failure
+            } else {
+                failure.hint(format!("available commands: {}", known.join(", ")))
+            }
+        })?;
+        name = format!("{name}-{word}");
+    }
+    let mut page = Vec::new();
+    clap_mangen::Man::new(command.name(name)).render(&mut page)?;
+    output::raw_line(String::from_utf8_lossy(&page).trim_end());
+    Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn generates_a_page_for_every_command() {
+        let directory = tempfile::tempdir().unwrap();
+        run(&[], Some(directory.path())).unwrap();
+        for path in crate::help::runnable_commands() {
+            let page = directory.path().join(format!("trued-{}.1", path.replace(' ', "-")));
+            let text = std::fs::read_to_string(&page).expect(&path);
+            assert!(text.contains("Example:"), "{path}: {text}");
+        }
+        let error = run(&["goal chek".to_owned()], None).unwrap_err().to_string();
+        assert_eq!(error, "`trued goal` has no command chek");
+    }
+}

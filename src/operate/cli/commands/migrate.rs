@@ -1,0 +1,127 @@
+//! `trued migrate`: applies or checks the schema migrations.
+
+use crate::args::GlobalArgs;
+use crate::failure::Exit;
+use crate::help::examples;
+use crate::output;
+use crate::settings::{self, Flag};
+use clap::Args;
+use serde::Serialize;
+use trued_config::Config;
+use trued_db::goals_role::RoleStatus;
+use trued_db::{Database, SchemaState, dashboards_role};
+use trued_model::humanize::format_count;
+use trued_server::database::{
+    ensure_fleet, ensure_goals_role, newer_schema_error, open, open_existing, require_url,
+};
+
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    "trued migrate --database-url postgres://trued@db.example/trued",
+]))]
+pub struct MigrateArgs {
+    /// Database URL.
+    #[arg(long, value_name = "URL")]
+    pub database_url: Option<String>,
+    /// Only report the schema status; create no file. Exit code 1: migrations are pending; 2: the
+    /// schema is missing or from a newer trued.
+    #[arg(long)]
+    pub check: bool,
+}
+
+pub async fn run(global: &GlobalArgs, args: MigrateArgs) -> anyhow::Result<Exit> {
+    let flags = [Flag::database_url(args.database_url.as_deref())];
+    let config = settings::load(global, &flags)?;
+    let url = require_url(config.database.url.clone())?;
+    if args.check {
+        // `--check` must not create the database file.
+        return check(global, &open_existing(&url).await?).await;
+    }
+    let db = open(&url).await?;
+    let migration = apply(&db, &config).await?;
+    output::print_value(global.output, &migration, || migration.message.clone())?;
+    db.close().await;
+    Ok(Exit::Done)
+}
+
+#[derive(Serialize)]
+pub(crate) struct Migration {
+    /// Number of migrations applied.
+    applied: usize,
+    pub fleet: String,
+    /// Description of the schema and the database roles.
+    pub message: String,
+}
+
+/// Applies pending migrations, and creates the fleet ID and the database roles if they are missing.
+pub(crate) async fn apply(db: &Database, config: &Config) -> anyhow::Result<Migration> {
+    let applied = db.migrate().await?;
+    let fleet = ensure_fleet(db).await?;
+    let schema = match applied {
+        0 => "the schema is up to date".to_owned(),
+        count => format!("applied {}", format_count(count, "migration")),
+    };
+    let mut lines = vec![format!("{schema}; fleet {}", fleet.fleet_id)];
+    lines.extend(describe_goals_role(&ensure_goals_role(db, config).await?));
+    lines.extend(describe_dashboards_role(&dashboards_role::ensure(db).await?));
+    Ok(Migration { applied, fleet: fleet.fleet_id, message: lines.join("\n") })
+}
+
+fn describe_dashboards_role(status: &RoleStatus) -> Option<String> {
+    match status {
+        RoleStatus::Unsupported | RoleStatus::Outdated { .. } => None,
+        RoleStatus::Ready { role, .. } => Some(format!(
+            "dashboards read the views in docs/reference/views.md as role {role}; set its \
+             password: ALTER ROLE {role} PASSWORD '…'"
+        )),
+        RoleStatus::Unavailable { reason } => Some(format!(
+            "cannot create a role for dashboards: {reason}; run `trued migrate` as a role that \
+             can create roles"
+        )),
+    }
+}
+
+fn describe_goals_role(status: &RoleStatus) -> Vec<String> {
+    match status {
+        RoleStatus::Unsupported => Vec::new(),
+        RoleStatus::Ready { role, extra_privileges } if extra_privileges.is_empty() => {
+            vec![format!("goals run as role {role}, which can read only the published tables")]
+        }
+        RoleStatus::Ready { role, extra_privileges } => {
+            let mut lines = vec![format!(
+                "goals run as role {role}; run `trued migrate` as a superuser to revoke its \
+                 remaining privileges:"
+            )];
+            lines.extend(extra_privileges.iter().map(|privilege| format!("  {privilege}")));
+            lines
+        }
+        RoleStatus::Outdated { role, reason } => vec![format!(
+            "goals still run as role {role}, but its read privileges could not be updated: \
+             {reason}; run `trued migrate` as the role that owns the tables"
+        )],
+        RoleStatus::Unavailable { reason } => vec![format!(
+            "goals have no dedicated role and run read-only as the main role: {reason}; run \
+             `trued migrate` as a role that can create roles, or set database.goals_url"
+        )],
+    }
+}
+
+async fn check(global: &GlobalArgs, db: &Database) -> anyhow::Result<Exit> {
+    let state = db.schema().await?;
+    db.close().await;
+    match state {
+        SchemaState::Current => {
+            output::print_message(global.output, "the schema is up to date")?;
+            Ok(Exit::Done)
+        }
+        SchemaState::Behind(count) => {
+            let migrations = if count == 1 { "migration is" } else { "migrations are" };
+            let message = format!("{count} {migrations} pending; apply them with `trued migrate`");
+            output::print_message(global.output, &message)?;
+            Ok(Exit::Failed)
+        }
+        SchemaState::Incompatible { found, known } | SchemaState::Ahead { found, known } => {
+            Err(newer_schema_error(found, known).into())
+        }
+    }
+}

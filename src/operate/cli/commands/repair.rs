@@ -1,0 +1,201 @@
+//! `trued repair`: lists repairs with their effective limits and validates repair files.
+
+use crate::args::GlobalArgs;
+use crate::client::ApiClient;
+use crate::failure::Exit;
+use crate::help::examples;
+use crate::output::{self, format_duration};
+use crate::settings::repair_files;
+use clap::{Args, Subcommand};
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use trued_api_types::{GetRepair, LimitSource, ListRepairs, RepairDetails};
+use trued_model::humanize::format_count;
+use trued_planner::{Repair, library};
+
+#[derive(Debug, Args)]
+pub struct RepairCommand {
+    #[command(subcommand)]
+    pub subcommand: RepairSubcommand,
+}
+
+#[derive(Debug, Subcommand)]
+pub enum RepairSubcommand {
+    /// List repairs.
+    #[command(after_help = examples(&["trued repair list"]))]
+    List,
+    /// Show a repair and its limits.
+    #[command(after_help = examples(&["trued repair show re-replicate"]))]
+    Show {
+        /// Repair name.
+        name: String,
+    },
+    /// Validate repair files. Defaults to those in `repairs.directory`, else those in the data
+    /// directory, else the built-in repairs. Exit code 1 if a file is invalid.
+    #[command(after_help = examples(&["trued repair check repairs/resync.toml"]))]
+    Check {
+        /// Repair files.
+        #[arg(value_name = "FILE")]
+        files: Vec<PathBuf>,
+    },
+}
+
+pub async fn run(global: &GlobalArgs, args: RepairCommand) -> anyhow::Result<Exit> {
+    match args.subcommand {
+        RepairSubcommand::List => list(global).await,
+        RepairSubcommand::Show { name } => show(global, &name).await,
+        RepairSubcommand::Check { files } => check(global, files),
+    }
+}
+
+async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
+    let list = ApiClient::new(global)?.call(ListRepairs).await?;
+    output::print_value(global.output, &list, || {
+        let columns = [
+            "REPAIR",
+            "SUBJECT",
+            "STEP",
+            "IN FLIGHT",
+            "PER FILESERVER",
+            "PER RACK",
+            "PER MINUTE",
+            "SUMMARY",
+        ];
+        output::table(&columns, list.repairs.iter().map(table_row))
+    })?;
+    Ok(Exit::Done)
+}
+
+fn table_row(row: &RepairDetails) -> Vec<String> {
+    vec![
+        row.name.clone(),
+        row.subject.clone(),
+        row.step.clone(),
+        format!("{} of {}", row.in_flight, format_limit(row, "in_flight")),
+        format_limit(row, "per_fileserver"),
+        format_limit(row, "per_rack"),
+        format_limit(row, "starts_per_minute"),
+        row.summary.clone(),
+    ]
+}
+
+/// Formats an effective limit, with `*` if it was overridden at run time.
+fn format_limit(row: &RepairDetails, key: &str) -> String {
+    let name = format!("{}.{key}", row.name);
+    let result = row.limits.iter().find(|limit| limit.name == name);
+    result.map_or_else(String::new, |limit| {
+        let mark = if limit.owner == LimitSource::RunTime { "*" } else { "" };
+        format!("{}{mark}", limit.value)
+    })
+}
+
+async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
+    let row = ApiClient::new(global)?.call(GetRepair::new(name)).await?;
+    output::print_value(global.output, &row, || render(&row))?;
+    Ok(Exit::Done)
+}
+
+fn render(row: &RepairDetails) -> String {
+    let mut text = format!("REPAIR      {}: {}\n", row.name, row.summary);
+    let step = if row.exec.is_empty() { row.step.clone() } else { row.exec.join(" ") };
+    let _ = writeln!(text, "ACTION      {step} on a {}; {} in flight", row.subject, row.in_flight);
+    let _ = writeln!(
+        text,
+        "DEADLINE    {} plus {} per GiB",
+        format_duration(row.deadline_ms.to_duration()),
+        format_duration(row.per_gib_ms.to_duration())
+    );
+    let _ = writeln!(
+        text,
+        "RETRY       after {} to {}",
+        format_duration(row.first_ms.to_duration()),
+        format_duration(row.max_ms.to_duration())
+    );
+    let lock = row.lock_after;
+    let stuck = row.stuck_after;
+    let _ = writeln!(
+        text,
+        "ESCALATION  write lock after {} without effect, stuck after {stuck}",
+        format_count(lock, "attempt")
+    );
+    let _ = writeln!(text, "LIMITS");
+    for limit in &row.limits {
+        let _ = writeln!(
+            text,
+            "  {} = {} ({}; allowed: {})",
+            limit.name, limit.value, limit.owner, limit.allowed
+        );
+    }
+    text
+}
+
+/// Validates each file separately, so that all errors are reported in one run.
+fn check(global: &GlobalArgs, files: Vec<PathBuf>) -> anyhow::Result<Exit> {
+    let files = if files.is_empty() { repair_files(global)? } else { Some(files) };
+    let results = parse_all(files.as_deref());
+    let json: Vec<_> = results
+        .iter()
+        .map(|(file, result)| {
+            let problem = result.as_ref().err();
+            serde_json::json!({ "file": file, "valid": result.is_ok(), "problem": problem })
+        })
+        .collect();
+    output::print_value(global.output, &serde_json::json!({ "files": json }), || {
+        let line = |(file, result): &(String, Result<Repair, String>)| match result {
+            Ok(repair) => format!("{file}: ok: {}", repair.summary),
+            Err(message) => message.clone(),
+        };
+        results.iter().map(line).collect::<Vec<_>>().join("\n")
+    })?;
+    let valid = results.iter().all(|(_, result)| result.is_ok());
+    Ok(if valid { Exit::Done } else { Exit::Failed })
+}
+
+/// Parses the files, or the built-in repairs for `None`. Returns each file's name and result.
+fn parse_all(files: Option<&[PathBuf]>) -> Vec<(String, Result<Repair, String>)> {
+    if let Some(files) = files {
+        return files.iter().map(|file| (file.display().to_string(), parse_file(file))).collect();
+    }
+    let builtin = library::SHIPPED.iter().map(|&(name, text)| {
+        let file = format!("built-in/{name}.toml");
+        let result = Repair::parse(name, &file, text).map_err(|error| error.to_string());
+        (file, result)
+    });
+    builtin.collect()
+}
+
+fn parse_file(file: &Path) -> Result<Repair, String> {
+    let name = file.file_stem().unwrap_or_default().to_string_lossy();
+    let text = library::read(file).map_err(|error| format!("{}: {error}", file.display()))?;
+    Repair::parse(&name, &file.display().to_string(), &text).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn check_defaults_to_the_builtin_repairs() {
+        let results = parse_all(None);
+        assert_eq!(results.len(), library::SHIPPED.len());
+        assert!(results.iter().all(|(_, result)| result.is_ok()), "{results:?}");
+    }
+
+    #[test]
+    fn check_reports_location_and_suggestion() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("verify.toml");
+        let valid = include_str!("../../../../repairs/verify.toml");
+        std::fs::write(&file, valid).unwrap();
+        assert_eq!(parse_file(&file).unwrap().name, "verify");
+        std::fs::write(&file, valid.replace("per_rack", "per_rak")).unwrap();
+        let message = parse_file(&file).unwrap_err();
+        assert!(
+            message.contains("verify.toml:") && message.contains("did you mean per_rack?"),
+            "{message}"
+        );
+        std::fs::write(&file, valid.replace("\"verify\"", "\"verfy\"")).unwrap();
+        let message = parse_file(&file).unwrap_err();
+        assert!(message.contains("did you mean verify?"), "{message}");
+    }
+}

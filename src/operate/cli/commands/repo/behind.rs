@@ -1,0 +1,42 @@
+//! `trued repo list --behind`: the replicas that are out of sync.
+
+use super::PAGE_SIZE;
+use crate::args::GlobalArgs;
+use crate::client::ApiClient;
+use crate::failure::Exit;
+use crate::output::{self, format_duration};
+use trued_api_types::{LaggingReplicaList, ListLaggingReplicas, PageQuery};
+use trued_model::report::LaggingReplicaRow;
+
+/// Prints up to `limit` lagging replicas.
+pub(super) async fn list(global: &GlobalArgs, limit: usize) -> anyhow::Result<Exit> {
+    let client = ApiClient::new(global)?;
+    let mut all = LaggingReplicaList { replicas: Vec::new(), next: Some(String::new()) };
+    while let Some(after) = all.next.take_if(|_| all.replicas.len() < limit) {
+        let size = PAGE_SIZE.min(limit - all.replicas.len());
+        let query = PageQuery { after, limit: Some(size.try_into()?) };
+        let page = client.call_with(ListLaggingReplicas, &query).await?;
+        all.replicas.extend(page.replicas);
+        all.next = page.next;
+    }
+    output::print_value(global.output, &all, || {
+        let columns = ["REPOSITORY", "FILESERVER", "HEALTH", "VERSION", "BEHIND", "LAG"];
+        output::table(&columns, all.replicas.iter().map(table_row))
+    })?;
+    if all.next.is_some() {
+        eprintln!("more replicas are behind; raise --limit to show them");
+    }
+    Ok(if all.replicas.is_empty() { Exit::Done } else { Exit::Open })
+}
+
+fn table_row(row: &LaggingReplicaRow) -> Vec<String> {
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+    vec![
+        row.repository.clone(),
+        row.fileserver.clone(),
+        row.fileserver_health.clone(),
+        or_dash(row.version.map(|version| version.to_string())),
+        or_dash(row.versions_behind.map(|count| count.to_string())),
+        or_dash(row.lag_ms.map(|lag| format_duration(lag.to_duration()))),
+    ]
+}

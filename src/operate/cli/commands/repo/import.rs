@@ -1,0 +1,575 @@
+//! `trued repo import` and `create`. The API plans the placement, the content goes directly to the
+//! agents, and their receipts go back to the API.
+//!
+//! The source is read once and streamed to all agents concurrently. A stalled agent is dropped. The
+//! import continues while a quorum remains, and missing replicas become findings. Running the
+//! command again resumes the import. An unusable source is rejected without affecting the others.
+//!
+//! A URL is cloned to a temporary directory first. LFS objects are copied last.
+
+mod lfs;
+mod outcome;
+mod progress;
+mod remote;
+
+use crate::args::{ChangeArgs, GlobalArgs, OutputFormat, parse_replication_factor};
+use crate::client::ApiClient;
+use crate::failure::{CliError, Exit, exit_code_of, format_chain};
+use crate::output::{self, format_rounded_size};
+use crate::settings;
+use axum::body::Body;
+use clap::Args;
+use futures::stream::BoxStream;
+use outcome::{ImportOutcome, OutcomeKind};
+use progress::ImportProgress;
+use remote::RemoteAccess;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use trued_admin::upload::source::{self, ImportSource, RefSnapshot};
+use trued_admin::upload::{self, ImportRetryState, Replan, UploadProgress as _, find, stream};
+use trued_api_types::{
+    AbandonImport, ChangeResponse, CompareQuery, CompareRefs, CompareResponse, FinishImport,
+    FinishImportRequest, GetRepository, ImportPlan, ImportTarget, PlanImport, PlanImportRequest,
+    PopulateQuery, PopulateRepository, RepositoryDetails,
+};
+use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
+use trued_model::humanize::format_count;
+use trued_rpc::{CallError, Importer};
+use trued_upstream::lfs::find_pointers;
+use trued_upstream::{Upstream, UpstreamUrl};
+
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    /// HTTP, HTTPS or SSH URLs, local repositories, or directories that contain them. Symlinks
+    /// inside directories are reported, and followed only if listed here.
+    #[arg(required = true, value_name = "SOURCE")]
+    pub paths: Vec<PathBuf>,
+    /// Name for a single repository. Defaults to its path below the SOURCE directory, or to the
+    /// last segment of SOURCE, without .git. Two repositories with the same name are both rejected.
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Prefix for each name.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub prefix: String,
+    /// User name for HTTP sources. Defaults to git.
+    #[arg(long, value_name = "NAME")]
+    pub source_user: Option<String>,
+    /// File that contains the password or token for all HTTP sources. Defaults to the value of
+    /// `TRUED_SOURCE_TOKEN`, if set.
+    #[arg(long, value_name = "FILE")]
+    pub source_token_file: Option<PathBuf>,
+    /// Do not copy Git LFS objects.
+    #[arg(long)]
+    pub skip_lfs: bool,
+    /// Replication factor. Defaults to the value of `trued repo default-replicas`.
+    #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
+    pub replicas: Option<u32>,
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// State shared by all imports of one command.
+struct ImportSession<'a> {
+    client: ApiClient,
+    importer: Importer,
+    git: &'a source::SourceGit,
+    replicas: Option<u32>,
+    change: &'a ChangeArgs,
+    skip_lfs: bool,
+}
+
+/// Imports one local repository as `name`, without its LFS objects. Prints only progress.
+pub(crate) async fn import_local(
+    client: &ApiClient,
+    path: &Path,
+    name: &str,
+    replicas: Option<u32>,
+    change: &ChangeArgs,
+    git_memory: Option<ByteSize>,
+) -> anyhow::Result<()> {
+    let client = client.clone();
+    let importer = Importer::new()?;
+    let git = source::SourceGit::new()?.with_memory_limit(git_memory);
+    let session = ImportSession { client, importer, git: &git, replicas, change, skip_lfs: true };
+    session.import_path(path, name, None).await?;
+    Ok(())
+}
+
+/// Imports the given URLs and all repositories under the given paths. A rejected or skipped
+/// source, or a missing LFS object, does not stop the others, and only sets exit code 1.
+pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> {
+    let remote::Sources { paths, urls } = remote::split_sources(&args.paths)?;
+    let git = source::SourceGit::new()?.with_memory_limit(settings::git_memory(global));
+    // Git has its own process group, so a signal would leave it and its clone behind.
+    let result = tokio::select! {
+        biased;
+        Ok(()) = remote::interrupted(), if !urls.is_empty() => {
+            Err(CliError::new(Exit::Failed, "interrupted; repeat the command to resume").into())
+        }
+        result = Box::pin(import_all(global, &args, &git, &paths, &urls)) => result,
+    };
+    // The wait is limited because a persistent SSH connection can keep git's stderr open.
+    let _ = tokio::time::timeout(Duration::from_secs(5), git.git().wait_for_reaper()).await;
+    result
+}
+
+async fn import_all(
+    global: &GlobalArgs,
+    args: &ImportArgs,
+    git: &source::SourceGit,
+    paths: &[PathBuf],
+    urls: &[UpstreamUrl],
+) -> anyhow::Result<Exit> {
+    let find::FoundRepositories { repositories, skipped } = find::search(paths)?;
+    let local = repositories.iter().cloned();
+    let remote = urls.iter().map(|url| find::NamedSource {
+        path: PathBuf::from(url.as_str()),
+        name: url.default_name().to_owned(),
+    });
+    let full_name = |name| format!("{}{}", args.prefix, args.name.clone().unwrap_or(name));
+    let named: Vec<_> = local
+        .chain(remote)
+        .map(|source| find::NamedSource { path: source.path, name: full_name(source.name) })
+        .collect();
+    if args.name.is_some() && named.len() > 1 {
+        let message =
+            format!("--name requires a single repository, but {} were found", named.len());
+        return Err(CliError::usage(message).into());
+    }
+    let imports = ImportSession {
+        client: ApiClient::new(global)?,
+        importer: Importer::new()?,
+        git,
+        replicas: args.replicas,
+        change: &args.change,
+        skip_lfs: args.skip_lfs,
+    };
+    let access = (!urls.is_empty()).then(|| RemoteAccess::new(global, args, git)).transpose()?;
+    let collisions = find::name_collisions(&named);
+    let mut outcomes = Vec::new();
+    for find::SkippedPath { path, reason } in skipped {
+        let outcome =
+            ImportOutcome::refused(&path, "", &CliError::new(Exit::Failed, reason).into());
+        if global.output == OutputFormat::Table {
+            outcome.print();
+        }
+        outcomes.push(outcome);
+    }
+    let mut api_error = None;
+    for (index, find::NamedSource { path, name }) in named.iter().enumerate() {
+        // `named` lists the local repositories first, and then the URLs.
+        let url = index.checked_sub(repositories.len()).and_then(|index| urls.get(index));
+        let outcome = if let Some(other) = collisions.get(path.as_path()) {
+            Err(name_collision_error(name, other).into())
+        } else if let Some(url) = url
+            && let Some(access) = &access
+        {
+            imports.import_url(url, name, access).await
+        } else {
+            imports.import_path(path, name, None).await
+        };
+        let outcome = match outcome {
+            Ok(outcome) => outcome,
+            // The API is unreachable, so the remaining sources would fail too.
+            Err(error) if exit_code_of(&error) == Exit::Unreachable => {
+                api_error = Some(error);
+                break;
+            }
+            Err(error) => ImportOutcome::refused(path, name, &error),
+        };
+        if global.output == OutputFormat::Table {
+            outcome.print();
+        }
+        outcomes.push(outcome);
+    }
+    report(global, &outcomes, api_error)
+}
+
+/// Prints the summary and chooses the exit code. `api_error` is what ended the imports early.
+fn report(
+    global: &GlobalArgs,
+    outcomes: &[ImportOutcome],
+    api_error: Option<anyhow::Error>,
+) -> anyhow::Result<Exit> {
+    let failed = outcomes.iter().filter(|entry| entry.outcome == OutcomeKind::Refused).count();
+    // Report the completed imports even if the API became unreachable afterwards.
+    if global.output != OutputFormat::Table && (api_error.is_none() || !outcomes.is_empty()) {
+        output::print_value(
+            global.output,
+            &serde_json::json!({ "imports": outcomes }),
+            String::new,
+        )?;
+    }
+    if let Some(error) = api_error {
+        return Err(error);
+    }
+    if failed > 0 {
+        eprintln!("{failed} of {} were rejected", outcomes.len());
+        return Ok(Exit::Failed);
+    }
+    let is_complete = outcomes.iter().all(|entry| entry.warning.is_none());
+    Ok(if is_complete { Exit::Done } else { Exit::Failed })
+}
+
+/// Creates an empty repository by importing empty content.
+pub async fn create(
+    global: &GlobalArgs,
+    name: &str,
+    format: ObjectFormat,
+    replication_factor: Option<u32>,
+    change: &ChangeArgs,
+) -> anyhow::Result<Exit> {
+    if let Some(created) = create_empty(global, name, format, replication_factor, change).await? {
+        output::print_value(global.output, &created, || super::render(&created))?;
+    }
+    Ok(Exit::Done)
+}
+
+/// Creates an empty repository and returns it. A dry run prints the plan instead.
+pub(crate) async fn create_empty(
+    global: &GlobalArgs,
+    name: &str,
+    format: ObjectFormat,
+    replication_factor: Option<u32>,
+    change: &ChangeArgs,
+) -> anyhow::Result<Option<RepositoryDetails>> {
+    let client = ApiClient::new(global)?;
+    let importer = Importer::new()?;
+    let content = RefSnapshot::empty(format);
+    let name = name.to_owned();
+    let dry_run = change.dry_run;
+    let request = PlanImportRequest {
+        name,
+        object_format: format,
+        replication_factor,
+        bytes: ByteSize::ZERO,
+        client_key: importer.public_key(),
+        full: Vec::new(),
+        dry_run,
+    };
+    let mut plan = client.call_with(PlanImport, &request).await?;
+    if dry_run {
+        output::print_message(
+            global.output,
+            &format!("{} would be created on {}", request.name, format_planned_fileservers(&plan)),
+        )?;
+        return Ok(None);
+    }
+    let mut retry_state = ImportRetryState::from(request);
+    let repository = loop {
+        let all: Vec<_> = plan.replicas.iter().collect();
+        match publish_and_finish(&client, &importer, &plan, &content, &all, change.reason.clone())
+            .await
+        {
+            Ok(repository) => break repository,
+            Err(error) => plan = replan(&client, &mut retry_state, error).await?,
+        }
+    };
+    Ok(Some(repository))
+}
+
+impl ImportSession<'_> {
+    async fn import_url(
+        &self,
+        url: &UpstreamUrl,
+        name: &str,
+        access: &RemoteAccess,
+    ) -> anyhow::Result<ImportOutcome> {
+        // Report an unreachable API or a rejected API token before a long download.
+        let empty = RefSnapshot::empty(ObjectFormat::Sha1);
+        self.compare(name, &empty).await?;
+        eprintln!("{name}: cloning {url}");
+        let (upstream, clone) = access.clone_mirror(url).await?;
+        let outcome = self.import_path(clone.path(), name, Some(&upstream)).await?;
+        Ok(ImportOutcome { source: url.to_string(), ..outcome })
+    }
+
+    /// Imports a local repository. Its LFS objects come from `upstream`, if it is a clone of one.
+    async fn import_path(
+        &self,
+        path: &Path,
+        name: &str,
+        upstream: Option<&Upstream>,
+    ) -> anyhow::Result<ImportOutcome> {
+        let source = ImportSource::open(self.git, path).await?;
+        let content = source.content().await?;
+        let imported = self.import(path, name, &source, &content).await?;
+        if self.skip_lfs || self.change.dry_run {
+            return Ok(imported);
+        }
+        let copied = self.copy_lfs(name, source.directory(), &content.tips, upstream).await;
+        let warning = copied.err().map(|error| {
+            format!(
+                "LFS objects were left behind: {}. Repeat the import to copy them, or pass \
+                 --skip-lfs",
+                output::escape_control_chars(&format_chain(&error))
+            )
+        });
+        if let Some(warning) = &warning {
+            eprintln!("warning: {name}: {warning}");
+        }
+        Ok(ImportOutcome { warning, ..imported })
+    }
+
+    async fn copy_lfs(
+        &self,
+        name: &str,
+        directory: &Path,
+        tips: &[String],
+        upstream: Option<&Upstream>,
+    ) -> anyhow::Result<()> {
+        let objects = find_pointers(self.git.git(), directory, tips, &[], &|| {}).await?;
+        let objects = crate::lfs::missing(&self.client, name, &objects).await?;
+        if !objects.is_empty() {
+            eprintln!("{name}: copying {}", format_count(objects.len(), "LFS object"));
+        }
+        Box::pin(lfs::copy(&self.client, name, &objects, directory, upstream)).await
+    }
+
+    async fn import(
+        &self,
+        path: &Path,
+        name: &str,
+        source: &ImportSource,
+        content: &RefSnapshot,
+    ) -> anyhow::Result<ImportOutcome> {
+        match self.compare_existing(name, content).await? {
+            ExistingRepository::Absent => {}
+            ExistingRepository::Same => {
+                let message = "already exists with the same content".to_owned();
+                return Ok(ImportOutcome::new(path, name, OutcomeKind::Exists, message));
+            }
+            ExistingRepository::Empty => return self.populate(path, name, source, content).await,
+        }
+        let request = PlanImportRequest {
+            name: name.to_owned(),
+            object_format: content.format,
+            replication_factor: self.replicas,
+            bytes: source.bytes(),
+            client_key: self.importer.public_key(),
+            full: Vec::new(),
+            dry_run: self.change.dry_run,
+        };
+        let mut plan = self.client.call_with(PlanImport, &request).await?;
+        let size = format_rounded_size(source.bytes());
+        let message = format!("{size}, on {}", format_planned_fileservers(&plan));
+        let planned = ImportOutcome {
+            replicas: plan.replicas.len(),
+            replication_factor: plan.replication_factor,
+            ..ImportOutcome::new(path, name, OutcomeKind::Planned, message)
+        };
+        if self.change.dry_run {
+            return Ok(planned);
+        }
+        let mut retry_state = ImportRetryState::from(request);
+        let progress = ImportProgress::new(name, source.bytes());
+        let repository = loop {
+            match self.upload_and_publish(source, content, &plan, &progress).await {
+                Ok(repository) => break repository,
+                Err(error) => {
+                    plan = replan(&self.client, &mut retry_state, error).await?;
+                }
+            }
+        };
+        progress.finish();
+        Ok(ImportOutcome {
+            outcome: OutcomeKind::Imported,
+            id: Some(repository.id),
+            replicas: repository.replicas.len(),
+            eligible_fileservers: u32::try_from(plan.replicas.len()).ok(),
+            message: format_replica_fileservers(&repository),
+            ..planned
+        })
+    }
+
+    /// Streams a source to the planned fileservers and publishes the replicas.
+    async fn upload_and_publish(
+        &self,
+        source: &ImportSource,
+        content: &RefSnapshot,
+        plan: &ImportPlan,
+        progress: &ImportProgress,
+    ) -> anyhow::Result<RepositoryDetails> {
+        let staged = match stream::to_all(source, content, plan, &self.importer, progress).await {
+            Ok(staged) => staged,
+            Err(error) => {
+                self.abandon_if_corrupt(plan, &error).await?;
+                return Err(error);
+            }
+        };
+        progress.phase("publishing");
+        publish_and_finish(
+            &self.client,
+            &self.importer,
+            plan,
+            content,
+            &staged,
+            self.change.reason.clone(),
+        )
+        .await
+    }
+
+    /// Abandons the plan if the source is corrupt. After any other error the import can be resumed.
+    async fn abandon_if_corrupt(
+        &self,
+        plan: &ImportPlan,
+        error: &anyhow::Error,
+    ) -> anyhow::Result<()> {
+        if error.is::<stream::CorruptSourceError>() {
+            self.client.call(AbandonImport::new(plan.id)).await?;
+        }
+        Ok(())
+    }
+
+    /// Fills an existing empty repository. Its replicas vote on the change as on a push.
+    async fn populate(
+        &self,
+        path: &Path,
+        name: &str,
+        source: &ImportSource,
+        content: &RefSnapshot,
+    ) -> anyhow::Result<ImportOutcome> {
+        let size = format_rounded_size(source.bytes());
+        let message = format!("{size}, into the existing empty repository");
+        let planned = ImportOutcome::new(path, name, OutcomeKind::Planned, message);
+        if self.change.dry_run {
+            return Ok(planned);
+        }
+        let progress = ImportProgress::new(name, source.bytes());
+        let call =
+            async |chunks: BoxStream<'static, stream::Chunk>| -> anyhow::Result<ChangeResponse> {
+                let query = PopulateQuery {
+                    object_format: content.format,
+                    refs: content.text.len(),
+                    reason: self.change.reason.clone(),
+                };
+                self.client
+                    .upload(PopulateRepository::new(name), &query, Body::from_stream(chunks))
+                    .await
+            };
+        stream::to_one(source, content, &progress, call).await?;
+        progress.finish();
+        let repository = self.client.call(GetRepository::new(name)).await?;
+        Ok(ImportOutcome {
+            outcome: OutcomeKind::Populated,
+            id: Some(repository.id),
+            replicas: repository.replicas.len(),
+            replication_factor: repository.replication_factor,
+            message: format_replica_fileservers(&repository),
+            ..planned
+        })
+    }
+
+    async fn compare(&self, name: &str, content: &RefSnapshot) -> anyhow::Result<CompareResponse> {
+        let query = CompareQuery { object_format: content.format };
+        let text = content.text.clone();
+        self.client.upload(CompareRefs::new(name), &query, text.into()).await
+    }
+
+    /// Compares the source with an existing repository of the same name.
+    async fn compare_existing(
+        &self,
+        name: &str,
+        content: &RefSnapshot,
+    ) -> anyhow::Result<ExistingRepository> {
+        let compared = self.compare(name, content).await?;
+        if !compared.exists {
+            return Ok(ExistingRepository::Absent);
+        }
+        if !compared.same {
+            return match compared.object_format {
+                Some(existing_format) if compared.is_empty && existing_format != content.format => {
+                    Err(format_mismatch_error(name, existing_format, content.format).into())
+                }
+                _ if compared.is_empty => Ok(ExistingRepository::Empty),
+                _ => Err(content_mismatch_error(name).into()),
+            };
+        }
+        Ok(ExistingRepository::Same)
+    }
+}
+
+/// State of the repository that has the target name.
+enum ExistingRepository {
+    Absent,
+    /// It exists with the same content.
+    Same,
+    /// It exists and is empty.
+    Empty,
+}
+
+fn name_collision_error(name: &str, other: &Path) -> CliError {
+    let message = format!(
+        "{} would also be named {name}; import their parent directory, or import them separately \
+         with --name or --prefix",
+        other.display()
+    );
+    CliError::new(Exit::Failed, message)
+}
+
+fn content_mismatch_error(name: &str) -> CliError {
+    CliError::new(
+        Exit::Failed,
+        format!("repository {name:?} already exists with different content"),
+    )
+}
+
+fn format_mismatch_error(
+    name: &str,
+    existing_format: ObjectFormat,
+    source_format: ObjectFormat,
+) -> CliError {
+    let message = format!(
+        "repository {name:?} already exists with object format {existing_format}, not \
+         {source_format}"
+    );
+    CliError::new(Exit::Failed, message)
+}
+
+fn format_planned_fileservers(plan: &ImportPlan) -> String {
+    plan.replicas
+        .iter()
+        .map(|replica| format!("{} ({})", replica.to.name, replica.rack))
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+fn format_replica_fileservers(repository: &RepositoryDetails) -> String {
+    repository
+        .replicas
+        .iter()
+        .map(|replica| format!("{} ({})", replica.fileserver, replica.rack))
+        .collect::<Vec<_>>()
+        .join(", ")
+}
+
+/// Has the agents publish their staged replicas, and submits their receipts to the API.
+async fn publish_and_finish(
+    client: &ApiClient,
+    importer: &Importer,
+    plan: &ImportPlan,
+    content: &RefSnapshot,
+    replicas: &[&ImportTarget],
+    reason: Option<String>,
+) -> anyhow::Result<RepositoryDetails> {
+    let report = |fileserver: &str, error: &CallError| {
+        eprintln!("{}: {fileserver}: {error}", plan.name);
+    };
+    let receipts = upload::publish(importer, plan, content, replicas, report).await?;
+    client.call_with(FinishImport::new(plan.id), &FinishImportRequest { receipts, reason }).await
+}
+
+/// Requests a new plan after a failed upload. Returns the original error if that cannot help.
+async fn replan(
+    client: &ApiClient,
+    state: &mut ImportRetryState,
+    error: anyhow::Error,
+) -> anyhow::Result<ImportPlan> {
+    let Replan { abandon, failure } = state.after_failure(error)?;
+    if let Some(id) = abandon {
+        client.call(AbandonImport::new(id)).await?;
+    }
+    // The original error already explains why no other fileservers are available.
+    client.call_with(PlanImport, &state.plan).await.map_err(|_| failure.into())
+}

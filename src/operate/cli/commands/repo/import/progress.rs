@@ -1,0 +1,66 @@
+//! Shows the progress of an upload: a bar on a terminal, otherwise one line per phase.
+
+use crate::output::format_rounded_size;
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use std::io::IsTerminal as _;
+use trued_admin::upload::UploadProgress;
+use trued_model::ByteSize;
+
+#[derive(Debug)]
+pub struct ImportProgress {
+    name: String,
+    bar: ProgressBar,
+    /// Whether to print lines instead of a bar, because stderr is not a terminal.
+    plain: bool,
+}
+
+impl ImportProgress {
+    /// Starts the display. `total` is an estimate.
+    pub fn new(name: &str, total: ByteSize) -> Self {
+        let plain = !std::io::stderr().is_terminal();
+        let target =
+            if plain { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+        let bar = ProgressBar::with_draw_target(Some(total.as_u64()), target);
+        let style = ProgressStyle::with_template(
+            "{prefix} {bar:24} {bytes}/{total_bytes} {bytes_per_sec} {eta} {msg}",
+        );
+        if let Ok(style) = style {
+            bar.set_style(style);
+        }
+        bar.set_prefix(name.to_owned());
+        if plain {
+            eprintln!("{name}: about {} to copy", format_rounded_size(total));
+        }
+        Self { name: name.to_owned(), bar, plain }
+    }
+
+    pub fn finish(&self) {
+        self.bar.finish_and_clear();
+    }
+}
+
+impl UploadProgress for ImportProgress {
+    fn set_sent(&self, bytes: u64) {
+        if self.bar.length().is_some_and(|length| length < bytes) {
+            self.bar.set_length(bytes);
+        }
+        self.bar.set_position(bytes);
+    }
+
+    fn phase(&self, phase: &str) {
+        self.bar.set_message(phase.to_owned());
+        if self.plain {
+            eprintln!("{}: {phase}", self.name);
+        }
+    }
+
+    fn warn(&self, text: &str) {
+        self.bar.suspend(|| eprintln!("{}: {text}", self.name));
+    }
+}
+
+impl Drop for ImportProgress {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
+    }
+}

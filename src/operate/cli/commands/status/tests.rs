@@ -1,0 +1,489 @@
+//! Tests for the output, layout and exit code of `trued status`.
+
+use super::*;
+use trued_api_types::{
+    BacklogSummary, CapacitySummary, FileserverSummary, GoalPause, HealthReport, TrafficSummary,
+};
+use trued_model::fleet::{Health, Intent};
+use trued_model::goal::GoalHealthCode;
+use trued_model::grant::Role;
+use trued_model::labels::Labels;
+use trued_model::report::{RepositoryCounts, RepositoryGroup};
+
+fn render(status: &FleetStatus, now: Timestamp) -> String {
+    super::render(status, now, Extent::OneScreen, &|arguments| format!("trued {arguments}"))
+}
+
+fn status() -> FleetStatus {
+    let goal = |name: &str, state, findings, error: Option<&str>| GoalSummary {
+        name: name.into(),
+        state,
+        findings,
+        is_lower_bound: findings > 2,
+        evaluated_at: Some(Timestamp::from_secs(1)),
+        duration_ms: Some(Millis(2)),
+        error: error.map(Into::into),
+        file_error: None,
+        no_version: false,
+        health: None,
+        paused: None,
+    };
+    let server = |name: &str, health, counts| FileserverSummary {
+        name: name.into(),
+        rack: "rack-1".into(),
+        intent: Intent::Serve,
+        health,
+        counts_for_replication: counts,
+        replicas: 1_200,
+        disk_used: ByteSize::new(1),
+        disk_free: ByteSize::new(2),
+        weight: 100,
+        labels: Labels::default(),
+    };
+    FleetStatus {
+        fleet_id: String::new(),
+        roles: vec![
+            RoleCount { role: Role::Router, up: 1, down: vec![] },
+            RoleCount { role: Role::Agent, up: 1, down: vec!["fs-2".into()] },
+        ],
+        repositories: Some(RepositoryCounts {
+            counted_at: Timestamp::from_secs(39),
+            healthy: 5,
+            degraded: RepositoryGroup { count: 1_200, examples: vec![] },
+            ..RepositoryCounts::default()
+        }),
+        capacity: CapacitySummary {
+            total: ByteSize::new(100),
+            used: ByteSize::new(25),
+            free: ByteSize::new(65),
+            max_utilization: 25,
+        },
+        traffic: TrafficSummary {
+            period_ms: Millis(120_000),
+            requests: 400,
+            bytes: ByteSize::new(600),
+            cache_hits: 100,
+            shed: 0,
+            pushes: 8,
+        },
+        goals: vec![
+            goal("racks-differ", GoalState::Met, 0, None),
+            goal("replicas-match", GoalState::Unmet, 3, None),
+            goal("replicas-suffice", GoalState::Unknown, 0, Some("timeout 30s")),
+        ],
+        backlog: BacklogSummary {
+            total: 3,
+            waiting: 1,
+            running: 2,
+            oldest_seconds: Some(70),
+            ..BacklogSummary::default()
+        },
+        forecasts: vec![],
+        fileservers: vec![
+            server("fs-1", Health::Online, true),
+            server("fs-2", Health::Offline, false),
+        ],
+        components: vec![],
+        drains: vec![],
+        breakers: vec![],
+        backpressure: None,
+        health: HealthReport {
+            level: "HEALTH_WARN".into(),
+            codes: vec!["FILESERVER_DOWN".into()],
+            details: vec![],
+            muted: vec![],
+        },
+        notes: Vec::new(),
+    }
+}
+
+#[test]
+fn suggested_commands_include_data_directory() {
+    let text =
+        super::render(&status(), Timestamp::from_secs(39), Extent::OneScreen, &|arguments| {
+            format!("trued --data /srv/x {arguments}")
+        });
+    for arguments in ["goal run replicas-match #", "backlog #", "goal show replicas-suffice #"] {
+        assert!(text.contains(&format!(" trued --data /srv/x {arguments}")), "{text}");
+    }
+}
+
+#[test]
+fn output_fits_eighty_columns() {
+    let text = render(&status(), Timestamp::from_secs(39));
+    assert!(text.lines().all(|line| line.chars().count() <= WIDTH));
+    insta::assert_snapshot!(text, @r"
+    HEALTH      HEALTH_WARN   evaluated 38s ago
+    UP          1/1 routers   1/2 fileservers
+    REPOS       5 healthy   1,200 degraded   0 read-only   0 unavailable
+    CAPACITY    25 B of 100 B used (25 %)   65 B free   fullest 25 %
+    TRAFFIC     200 requests, 4 pushes, 300 B per minute   25 % cached
+    GOALS       1 met   1 unmet   1 UNKNOWN
+    BACKLOG     3   oldest 1m10s   2 running   1 waiting
+      replicas-suffice is unknown: timeout 30s
+      replicas-match is unmet, at least 3 findings
+      → trued goal run replicas-match # show findings
+      → trued backlog # show pending repairs
+      → trued health mute GOAL_UNMET:replicas-match --for 2h --reason TEXT
+        mute the warning
+      → trued goal show replicas-suffice # show the full error
+      fs-2 is offline, 1,200 replicas, does not count
+    ");
+}
+
+#[test]
+fn output_fits_one_screen_and_keeps_each_kind_of_detail() {
+    let mut bad = status();
+    let goal = bad.goals[1].clone();
+    let down = bad.fileservers[1].clone();
+    bad.goals.extend((0..20).map(|n| GoalSummary { name: format!("goal-{n}"), ..goal.clone() }));
+    bad.goals.push(GoalSummary { file_error: Some("z.sql:7:12: no".into()), ..goal });
+    bad.fileservers
+        .extend((3..=40).map(|n| FileserverSummary { name: format!("fs-{n}"), ..down.clone() }));
+    bad.notes.push("a long note ".repeat(12));
+    bad.backlog.stuck = 2;
+    let text = render(&bad, Timestamp::EPOCH);
+    assert!(
+        text.lines().count() <= HEIGHT && text.lines().all(|line| line.chars().count() <= WIDTH),
+        "{text}"
+    );
+    for expected in
+        ["HEALTH", "z.sql:7:12", "fs-2 is offline", "NOTE", "2 stuck", "→ trued status --all # "]
+    {
+        assert!(text.contains(expected), "{expected}: {text}");
+    }
+    let all = super::render(&bad, Timestamp::EPOCH, Extent::All, &str::to_owned);
+    assert!(
+        all.contains("fs-40 is") && all.contains("goal-19 is") && !all.contains("--all"),
+        "{all}"
+    );
+}
+
+#[test]
+fn suggests_backlog_command_only_if_not_empty() {
+    let text = render(
+        &FleetStatus { backlog: BacklogSummary::default(), ..status() },
+        Timestamp::from_secs(39),
+    );
+    assert!(
+        text.contains("→ trued goal run replicas-match") && !text.contains("trued backlog"),
+        "{text}"
+    );
+}
+
+#[test]
+fn shows_backlog_rate_eta_and_bottleneck() {
+    let forecast = GoalForecast {
+        goal: "replicas-match".into(),
+        per_hour: 2_460,
+        seconds: Some(4_980),
+        bottleneck: Some("per_fileserver on fs-07".into()),
+        blocked: None,
+    };
+    let mut report = FleetStatus { forecasts: vec![forecast.clone()], ..status() };
+    assert!(
+        !render(&report, Timestamp::from_secs(39)).contains("empty in"),
+        "more findings may be uncounted"
+    );
+    report.goals[1].is_lower_bound = false;
+    let text = render(&report, Timestamp::from_secs(39));
+    assert!(
+        text.lines().all(|line| line.chars().count() <= WIDTH) && text.lines().count() <= 24,
+        "{text}"
+    );
+    let lines: Vec<_> = text.lines().skip(6).take(5).collect();
+    insta::assert_snapshot!(lines.join("\n"), @r"
+    BACKLOG     3   oldest 1m10s   2 running   1 waiting
+                done 41/min   empty in ~1h23m
+      replicas-suffice is unknown: timeout 30s
+      replicas-match is unmet, 3 findings, met in ~1h23m; limited by per_fileserver
+        on fs-07
+    ");
+    let pause = GoalPause {
+        by: "ann".into(),
+        reason: "x".into(),
+        until: None,
+        since: Timestamp::EPOCH,
+        no_effect: false,
+    };
+    report.goals[1].paused = Some(pause);
+    let text = render(&report, Timestamp::from_secs(39));
+    assert!(
+        !text.contains("met in") && !text.contains("empty in"),
+        "a paused goal has no forecast: {text}"
+    );
+    report.goals[1].paused = None;
+    report.forecasts.push(GoalForecast {
+        goal: "b".into(),
+        per_hour: 0,
+        seconds: None,
+        ..forecast
+    });
+    assert!(
+        render(&report, Timestamp::EPOCH).contains("            done 41/min\n"),
+        "one goal has no estimate"
+    );
+}
+
+#[test]
+fn first_screen_says_what_is_wrong_who_is_affected_and_what_is_being_done() {
+    let cause = |code: &str, message: &str, impact: Option<&str>, action: &str| HealthCode {
+        code: code.into(),
+        is_error: true,
+        message: message.into(),
+        impact: impact.map(Into::into),
+        action: Some(action.into()),
+        hint: "trued why group/application".into(),
+    };
+    let restoring = "restoring replicas: 1,200 repairs queued, 2 running, done in ~1h23m";
+    let waiting = "waiting for fs-2 until fleet.grace ends, then re-replicating";
+    let pushes = "pushes fail for group/application";
+    let degraded = "degraded but still writable: group/first, group/last and 1,198 more";
+    let mut report = status();
+    report.health.details = vec![
+        cause("REPOSITORY_READ_ONLY", "1 repository has no write quorum", Some(pushes), restoring),
+        cause("LAST_REPLICA", "1 repository has only one healthy replica left", None, restoring),
+        cause("FILESERVER_DOWN", "no response from fs-2", Some(degraded), waiting),
+    ];
+    let unmet = report.goals[1].clone();
+    report.goals.extend((0..9).map(|n| GoalSummary { name: format!("g-{n}"), ..unmet.clone() }));
+    let text = render(&report, Timestamp::from_secs(99));
+    assert!(text.lines().count() <= HEIGHT && !text.contains("racks-differ"), "{text}");
+    let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
+    for expected in ["no response from fs-2", pushes, degraded, restoring, waiting, "counted 1m00s"]
+    {
+        assert_eq!(words.matches(expected).count(), 1, "{expected}: {text}");
+    }
+}
+
+#[test]
+fn warning_without_code_names_its_goals() {
+    let mut report = status();
+    report.health.codes.clear();
+    let text = render(&report, Timestamp::from_secs(39));
+    let causes = " ago\n  unmet goals: replicas-match\n  unknown goals: replicas-suffice\nUP ";
+    assert!(text.contains(causes), "{text}");
+    report.goals.truncate(2);
+    report.goals[1].health = Some(GoalHealthCode::Routine);
+    assert!(
+        render(&report, Timestamp::from_secs(39)).contains(" ago\nUP "),
+        "routine work is no cause"
+    );
+}
+
+#[test]
+fn routine_work_is_collapsed_and_exits_with_zero() {
+    let mut report = status();
+    report.goals.truncate(2);
+    report.goals[1].health = Some(GoalHealthCode::Routine);
+    report.backlog.routine = 3;
+    report.health.level = "HEALTH_OK".into();
+    let text = render(&report, Timestamp::from_secs(39));
+    assert!(text.contains("1 met   0 unmet   1 with routine work\n"), "{text}");
+    assert!(text.contains(" 3 (3 routine) ") && !text.contains("replicas-match"), "{text}");
+    assert_eq!(exit_code(&report), Exit::Done);
+}
+
+#[test]
+fn shows_circuit_breaker_with_count_and_reason() {
+    let breaker = CircuitBreakerStatus {
+        name: "goal:a".into(),
+        reason: "120 unexplained findings".into(),
+        since: Timestamp::EPOCH,
+        tripped: true,
+        approved_at: None,
+        held: 120,
+    };
+    let long = CircuitBreakerStatus {
+        reason: format!("{}its end", "much ".repeat(20)),
+        ..breaker.clone()
+    };
+    let text = render(
+        &FleetStatus { breakers: vec![breaker.clone(), long], ..status() },
+        Timestamp::EPOCH,
+    );
+    assert!(text.contains("\nBREAKER     goal:a blocks 120: 120 unexplained findings\n"), "{text}");
+    assert!(text.contains("its end"), "{text}");
+    let approved = CircuitBreakerStatus {
+        tripped: false,
+        approved_at: Some(Timestamp::from_millis(1)),
+        ..breaker
+    };
+    assert!(format_breaker(&approved).contains("approved by an operator"));
+}
+
+#[test]
+fn shows_backpressure_and_database_outage() {
+    let backpressure = BackpressureStatus {
+        name: "sql".into(),
+        rate_percent: 12,
+        round_trip_ms: Some(Millis(212)),
+        lag_ms: Millis::ZERO,
+    };
+    assert_eq!(
+        format_backpressure(&backpressure),
+        "sql throttles dispatch and evaluation to 12 %: database latency is 212 ms"
+    );
+    let code = |code: &str| HealthCode {
+        code: code.into(),
+        is_error: true,
+        message: "some message".into(),
+        impact: None,
+        action: None,
+        hint: "some hint".into(),
+    };
+    let health = HealthReport {
+        level: "HEALTH_ERR".into(),
+        codes: vec!["DATABASE_DOWN".into()],
+        details: vec![code("DATABASE_DOWN"), code("BREAKER_OPEN")],
+        muted: vec![],
+    };
+    let down =
+        FleetStatus { goals: vec![], backlog: BacklogSummary::default(), health, ..status() };
+    let text = render(&down, Timestamp::EPOCH);
+    assert!(
+        text.contains("  DATABASE_DOWN: some message\n    → some hint\n  BREAKER_OPEN: some"),
+        "{text}"
+    );
+    assert!(text.contains("GOALS       UNKNOWN   0 of 0 met at the last evaluation\n"), "{text}");
+    assert_eq!(exit_code(&down), Exit::Unknown);
+}
+
+#[test]
+fn shows_remaining_mute_time() {
+    let mut report = status();
+    report.health.muted.push(MutedCode {
+        code: "REDIS_DOWN".into(),
+        message: None,
+        by: "ann".into(),
+        reason: "it is moved".into(),
+        until: Timestamp::from_secs(3_661),
+        since: Timestamp::from_millis(1),
+    });
+    let text = render(&report, Timestamp::from_secs(1));
+    assert!(text.contains("\nMUTED       REDIS_DOWN for 1h01m by ann: it is moved\n"), "{text}");
+}
+
+#[test]
+fn shows_pause_and_invalid_file_of_met_goal() {
+    let mut report = status();
+    report.goals.truncate(1);
+    report.goals[0].file_error = Some("goals/racks-differ.sql:7:12: no such column: rack".into());
+    report.goals[0].error = report.goals[0].file_error.clone();
+    report.goals[0].paused = Some(GoalPause {
+        by: "local".into(),
+        reason: "a rack moves".into(),
+        until: Some(Timestamp::from_secs(99)),
+        since: Timestamp::from_millis(1),
+        no_effect: false,
+    });
+    let text = render(&report, Timestamp::from_secs(39));
+    let lines: Vec<_> =
+        text.lines().filter(|line| line.contains("GOALS") || line.starts_with("  ")).collect();
+    insta::assert_snapshot!(lines.join("\n"), @r"
+    GOALS       1 met   0 unmet   1 paused   1 with an invalid file
+      racks-differ is met
+        invalid file; using the previous version: goals/racks-differ.sql:7:12: no
+          such column: rack
+        PAUSED for 1m00s by local: a rack moves
+      → trued goal show racks-differ # show the full error
+      fs-2 is offline, 1,200 replicas, does not count
+    ");
+}
+
+#[test]
+fn pause_without_repair_is_not_highlighted() {
+    let mut report = status();
+    let pause = GoalPause {
+        by: "ann".into(),
+        reason: "known".into(),
+        until: Some(Timestamp::from_secs(99)),
+        since: Timestamp::from_millis(1),
+        no_effect: true,
+    };
+    report.goals.truncate(2);
+    report.goals.iter_mut().for_each(|goal| goal.paused = Some(pause.clone()));
+    let text = render(&report, Timestamp::from_secs(39));
+    let expected = "  replicas-match is unmet, at least 3 findings\n    no repair to block; \
+                    paused for 1m00s by ann: known\n";
+    assert!(text.contains(expected) && !text.contains("PAUSED"), "{text}");
+    assert!(
+        text.contains("GOALS       1 met   1 unmet\n") && !text.contains("racks-differ"),
+        "{text}"
+    );
+}
+
+#[test]
+fn invalid_file_without_active_version_is_unknown() {
+    let mut report = status();
+    report.goals.truncate(1);
+    report.goals[0].file_error = Some("goals/racks-differ.sql:7:12: no".into());
+    report.goals[0].no_version = true;
+    let text = render(&report, Timestamp::from_secs(39));
+    assert!(
+        text.contains("    invalid file; no version is active: goals/racks-differ.sql:7:12: no\n"),
+        "{text}"
+    );
+    assert!(!text.contains("using the previous version"), "{text}");
+    assert_eq!(exit_code(&report), Exit::Unknown, "its state is out of date");
+}
+
+#[test]
+fn unknown_exit_code_takes_precedence_over_open() {
+    let mut report = status();
+    assert_eq!(exit_code(&report), Exit::Unknown);
+    report.goals.pop();
+    assert_eq!(exit_code(&report), Exit::Open);
+    report.goals.pop();
+    report.backlog = BacklogSummary::default();
+    report.health.level = "HEALTH_ERR".into();
+    assert_eq!(exit_code(&report), Exit::Open, "every goal is met, but the fleet is unhealthy");
+    report.health.level = "HEALTH_OK".into();
+    assert_eq!(exit_code(&report), Exit::Done);
+    report.health.codes = vec!["DATABASE_DOWN".into()];
+    assert_eq!(exit_code(&report), Exit::Unknown, "no evaluation can be recorded");
+}
+
+#[test]
+fn json_format_is_stable() {
+    let json = serde_json::to_string(&status()).unwrap();
+    let expected = concat!(
+        r#"{"fleet_id":"","roles":[{"role":"router","up":1,"down":[]},{"role":"agent","up":1,"#,
+        r#""down":["fs-2"]}],"repositories":{"counted_at":39000,"healthy":5,"#,
+        r#""degraded":{"count":1200,"examples":[]},"read_only":{"count":0,"examples":[]},"#,
+        r#""unavailable":{"count":0,"examples":[]}},"capacity":{"total":100,"used":25,"free":65,"#,
+        r#""max_utilization":25},"traffic":{"period_ms":120000,"requests":400,"bytes":600,"#,
+        r#""cache_hits":100,"shed":0,"pushes":8},"goals":[{"name":"racks-differ","state":"met","#,
+        r#""findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},"#,
+        r#"{"name":"replicas-match","state":"unmet","findings":3,"is_lower_bound":true,"#,
+        r#""evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-suffice","#,
+        r#""state":"unknown","findings":0,"is_lower_bound":false,"evaluated_at":1000,"#,
+        r#""duration_ms":2,"error":"timeout 30s"}],"backlog":{"total":3,"waiting":1,"ready":0,"#,
+        r#""running":2,"held":0,"stuck":0,"routine":0,"oldest_seconds":70},"forecasts":[],"#,
+        r#""fileservers":[{"name":"fs-1","rack":"rack-1","intent":"serve","health":"online","#,
+        r#""counts_for_replication":true,"replicas":1200,"disk_used":1,"disk_free":2,"#,
+        r#""weight":100,"labels":{}},{"name":"fs-2","rack":"rack-1","intent":"serve","#,
+        r#""health":"offline","counts_for_replication":false,"replicas":1200,"disk_used":1,"#,
+        r#""disk_free":2,"weight":100,"labels":{}}],"components":[],"drains":[],"breakers":[],"#,
+        r#""backpressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_DOWN"],"#,
+        r#""details":[]},"notes":[]}"#,
+    );
+    assert_eq!(json, expected);
+}
+
+#[test]
+fn drain_shows_eta() {
+    let drain = DrainSummary {
+        name: "fs-07".into(),
+        percent: 61,
+        left: 120,
+        seconds_left: Some(2_400),
+        processes: 0,
+        lost: false,
+    };
+    let moving = "  fs-07 is evacuating: 61 %, empty in ~40m00s";
+    assert_eq!(format_drain(&drain), moving);
+    let stalled = DrainSummary { seconds_left: None, ..drain.clone() };
+    assert_eq!(format_drain(&stalled), "  fs-07 is evacuating: 61 %");
+    assert_eq!(format_drain(&DrainSummary { left: 0, ..drain }), "  fs-07 is evacuating: empty");
+}

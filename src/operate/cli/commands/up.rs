@@ -1,0 +1,103 @@
+//! `trued up`: runs a whole fleet on one machine.
+
+use crate::args::{GlobalArgs, LogFormatArg, validate_duration, validate_schedule, validate_size};
+use crate::failure::Exit;
+use crate::help::examples;
+use crate::settings::{self, Flag};
+use crate::{command_hint, output};
+use clap::Args;
+use std::net::SocketAddr;
+use trued_model::settings::value;
+use trued_server::local::{self, LocalFleetOptions, LocalFleetSummary};
+
+#[derive(Debug, Args)]
+#[command(after_help = examples(&["trued up --data ./trued-data --fileservers 4"]))]
+pub struct UpArgs {
+    /// API listen address, IP:PORT. Defaults to http.listen (127.0.0.1:7080 unless configured).
+    /// Port 0 selects a free port.
+    #[arg(long, value_parser = value::address, value_name = "ADDR")]
+    pub listen: Option<SocketAddr>,
+    /// Number of fileservers, each in its own rack. The default replication factor is 3, so fewer
+    /// than 3 fileservers leave repositories under-replicated; see `trued repo default-replicas`.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
+    #[arg(value_name = "N")]
+    pub fileservers: u16,
+    /// Default evaluation schedule for goals, as a cron expression with seconds, in UTC.
+    #[arg(long, value_parser = validate_schedule, value_name = "CRON")]
+    pub schedule: Option<String>,
+    /// How long a fileserver may be offline before its replicas are re-replicated.
+    #[arg(long, value_parser = validate_duration, value_name = "DURATION")]
+    pub grace: Option<String>,
+    /// Do not restart agents that exit.
+    #[arg(long)]
+    pub no_respawn: bool,
+    /// Database URL. Defaults to a file in the data directory.
+    #[arg(long, value_name = "URL")]
+    pub database_url: Option<String>,
+    /// Listen address for Git clients. Defaults to a free local port, which is reused on each
+    /// start.
+    #[arg(long, value_parser = value::address, value_name = "ADDR")]
+    pub router_listen: Option<SocketAddr>,
+    /// Capacity that each fileserver reports, such as 10GiB. Defaults to an equal share of the
+    /// disk.
+    #[arg(long, value_parser = validate_size, value_name = "SIZE")]
+    pub capacity: Option<String>,
+}
+
+/// Runs the fleet until Ctrl-C or SIGTERM.
+pub async fn run(global: &GlobalArgs, args: UpArgs) -> anyhow::Result<Exit> {
+    let flags = [
+        Flag::database_url(args.database_url),
+        Flag::new("--listen", "http.listen", args.listen),
+        Flag::new("--schedule", "goals.schedule", args.schedule),
+        Flag::new("--grace", "fleet.grace", args.grace),
+        Flag::new("--capacity", "agent.capacity", args.capacity),
+        Flag::new("--router-listen", "router.listen", args.router_listen),
+    ];
+    let config = settings::for_process(global, &flags)?;
+    let options = LocalFleetOptions {
+        data: global.data.clone(),
+        fileservers: args.fileservers,
+        respawn: !args.no_respawn,
+        log_flags: log_flags(global),
+    };
+    let on_ready = |summary: LocalFleetSummary<'_>| {
+        print_summary(&summary);
+        output::line(&next_steps(global));
+    };
+    Box::pin(local::run(config, options, |line| eprintln!("{line}"), on_ready)).await?;
+    Ok(Exit::Done)
+}
+
+/// Returns the log flags for the agents, which would otherwise use the defaults of `trued agent`.
+pub(crate) fn log_flags(global: &GlobalArgs) -> Vec<String> {
+    let level = global.log_level.unwrap_or(tracing::Level::WARN);
+    let format = match global.log_format {
+        LogFormatArg::Text => "text",
+        LogFormatArg::Json => "json",
+    };
+    vec![format!("--log-level={level}"), format!("--log-format={format}")]
+}
+
+/// Formats suggested commands to run in another terminal.
+fn next_steps(global: &GlobalArgs) -> String {
+    let commands = ["repo import PATH…", "status", "why NAME"]
+        .map(|arguments| command_hint::command(global, arguments));
+    format!("next         {}    (Ctrl-C stops)", commands.join("    "))
+}
+
+fn print_summary(summary: &LocalFleetSummary<'_>) {
+    let LocalFleetSummary { url, clone_url, ssh_url, host_keys, data, goals, agents, all_online } =
+        summary;
+    let state = if *all_online { "ready" } else { "ready, but not all fileservers are online" };
+    output::line(&format!("{state}: {url}"));
+    output::line(&format!("router       {clone_url}  (git clone {clone_url}/NAME.git)"));
+    if let Some(ssh_url) = ssh_url {
+        output::line(&format!("ssh          {ssh_url}  (host keys {})", host_keys.join(", ")));
+    }
+    output::line(&format!("data         {}", data.display()));
+    output::line(&format!("goals        {}", goals.display()));
+    for line in agents {
+        output::line(line);
+    }
+}

@@ -1,0 +1,139 @@
+//! Formats the examples and the grouped command list of `--help` and the manual pages.
+
+use crate::commands::definition;
+use clap::Command;
+use std::fmt::Write as _;
+
+/// Formats command lines for a command's `after_help`. A test parses each of them, and fails for a
+/// command that has none.
+pub(crate) fn examples(lines: &[&str]) -> String {
+    format!("Example:\n  {}", lines.join("\n  "))
+}
+
+/// Lists the commands of `root` under the headings of `groups`. clap has no headings for
+/// subcommands.
+pub(crate) fn group_commands(root: Command, groups: &[(&str, &[&str])]) -> Command {
+    let header = *root.get_styles().get_header();
+    let literal = *root.get_styles().get_literal();
+    let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (heading, names) in groups {
+        let _ = writeln!(template, "\n{header}{heading}:{header:#}");
+        for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let name = command.get_name();
+            let _ = writeln!(template, "  {literal}{name:width$}{literal:#}  {about}");
+        }
+    }
+    let _ = write!(template, "\n{header}Global options:{header:#}\n{{options}}");
+    root.help_template(template)
+}
+
+/// Returns the paths of all commands that can run without a subcommand.
+pub fn runnable_commands() -> Vec<String> {
+    fn collect_paths(command: &Command, path: &str, paths: &mut Vec<String>) {
+        if !command.is_subcommand_required_set() && !path.is_empty() {
+            paths.push(path.to_owned());
+        }
+        for subcommand in command.get_subcommands() {
+            collect_paths(
+                subcommand,
+                format!("{path} {}", subcommand.get_name()).trim_start(),
+                paths,
+            );
+        }
+    }
+    let mut paths = Vec::new();
+    collect_paths(&definition(), "", &mut paths);
+    paths
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::parse;
+    use std::ffi::OsString;
+
+    /// Splits a command line as a shell would, stopping at a redirection or pipe.
+    fn shell_words(line: &str) -> Vec<String> {
+        let mut shell_words = vec![String::new()];
+        for (index, part) in line.split('\'').enumerate() {
+            if index % 2 == 1 {
+                shell_words.last_mut().unwrap().push_str(part);
+                continue;
+            }
+            for (index, word) in part.split(' ').enumerate() {
+                if index > 0 {
+                    shell_words.push(String::new());
+                }
+                shell_words.last_mut().unwrap().push_str(word);
+            }
+        }
+        shell_words
+            .into_iter()
+            .take_while(|word| !matches!(word.as_str(), ">" | "|"))
+            .filter(|word| !word.is_empty())
+            .collect()
+    }
+
+    #[test]
+    fn every_command_has_a_valid_example() {
+        let commands = runnable_commands();
+        assert!(commands.len() > 50, "{commands:?}");
+        let root = definition();
+        for path in &commands {
+            let command =
+                path.split(' ').fold(&root, |parent, word| parent.find_subcommand(word).unwrap());
+            let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+            let examples: Vec<_> = text.lines().skip(1).map(str::trim_start).collect();
+            assert!(!examples.is_empty(), "`trued {path}` has no example in its `after_help`");
+            for line in examples {
+                assert!(format!("{line} ").starts_with(&format!("trued {path} ")), "{line}");
+                let parsed = parse(shell_words(line).into_iter().map(OsString::from));
+                assert!(parsed.is_ok(), "{line}: {}", parsed.unwrap_err());
+            }
+        }
+    }
+
+    #[test]
+    fn help_documents_health_codes_and_goal_removal() {
+        let help = |line: &str| {
+            let output = parse(line.split(' ').map(OsString::from)).unwrap_err().to_string();
+            output.split_whitespace().collect::<Vec<_>>().join(" ")
+        };
+        let mute = help("trued health mute --help");
+        assert!(
+            mute.contains("docs/runbook/README.md lists all codes. `GOAL_UNMET:NAME` is the"),
+            "{mute}"
+        );
+        let goal = help("trued goal --help");
+        assert!(goal.contains("removed by deleting its file NAME.sql and its fixture"), "{goal}");
+    }
+
+    #[test]
+    fn help_documents_defaults_and_columns() {
+        for (line, expected) in [
+            ("trued up --help", "IP:PORT. Defaults to http.listen (127.0.0.1:7080"),
+            ("trued up --help", "Port 0 selects a free port"),
+            ("trued up --help", "default replication factor is 3"),
+            ("trued goal new --help", "Subject of each row: repository, replica or fileserver"),
+        ] {
+            let output = parse(line.split(' ').map(OsString::from)).unwrap_err().to_string();
+            let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
+            assert!(output.contains(expected), "{line}: {output}");
+        }
+    }
+
+    #[test]
+    fn help_includes_description_and_example() {
+        for path in runnable_commands() {
+            let line = format!("trued {path} --help");
+            let help = parse(line.split(' ').map(OsString::from)).unwrap_err().to_string();
+            assert!(help.contains("Example:\n  trued "), "{line}: {help}");
+            assert!(
+                help.lines().next().is_some_and(|about| !about.starts_with("Usage")),
+                "{line} has no description"
+            );
+        }
+    }
+}

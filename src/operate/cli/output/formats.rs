@@ -1,0 +1,267 @@
+//! Converts JSON responses to YAML, CSV and wide tables.
+//!
+//! Field order is preserved. A list response has one row per item, and any other response has one
+//! row. Nested objects are flattened into dotted field names, and lists inside a row stay JSON.
+
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use std::fmt::Write as _;
+
+/// A JSON value that preserves field order.
+#[derive(Debug, Clone, PartialEq)]
+pub enum OrderedJson {
+    /// A number, boolean or null in its JSON form.
+    Scalar(String),
+    Text(String),
+    List(Vec<OrderedJson>),
+    Map(Vec<(String, OrderedJson)>),
+}
+
+impl<'de> Deserialize<'de> for OrderedJson {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(OrderedJsonVisitor)
+    }
+}
+
+struct OrderedJsonVisitor;
+
+impl<'de> Visitor<'de> for OrderedJsonVisitor {
+    type Value = OrderedJson;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<OrderedJson, E> {
+        Ok(OrderedJson::Scalar(value.to_string()))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<OrderedJson, E> {
+        Ok(OrderedJson::Scalar(value.to_string()))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<OrderedJson, E> {
+        Ok(OrderedJson::Scalar(value.to_string()))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<OrderedJson, E> {
+        Ok(OrderedJson::Scalar(value.to_string()))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<OrderedJson, E> {
+        Ok(OrderedJson::Text(value.to_owned()))
+    }
+
+    fn visit_unit<E>(self) -> Result<OrderedJson, E> {
+        Ok(OrderedJson::Scalar("null".to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<OrderedJson, A::Error> {
+        let mut entries = Vec::new();
+        while let Some(entry) = items.next_element()? {
+            entries.push(entry);
+        }
+        Ok(OrderedJson::List(entries))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<OrderedJson, A::Error> {
+        let mut entries = Vec::new();
+        while let Some(entry) = fields.next_entry()? {
+            entries.push(entry);
+        }
+        Ok(OrderedJson::Map(entries))
+    }
+}
+
+/// Quotes a string so that it is valid in both JSON and YAML.
+fn quote_string(text: &str) -> String {
+    serde_json::to_string(text).unwrap_or_default()
+}
+
+impl OrderedJson {
+    /// Renders block-style YAML.
+    pub fn yaml(&self) -> String {
+        let mut text = String::new();
+        self.write_yaml(&mut text, 0);
+        text.trim_start_matches('\n').to_owned()
+    }
+
+    /// Whether the value is rendered on its own lines.
+    fn is_block(&self) -> bool {
+        match self {
+            Self::List(entries) => !entries.is_empty(),
+            Self::Map(entries) => !entries.is_empty(),
+            Self::Scalar(_) | Self::Text(_) => false,
+        }
+    }
+
+    fn write_yaml(&self, out: &mut String, depth: usize) {
+        let indent = "  ".repeat(depth);
+        match self {
+            Self::Scalar(value) => out.push_str(value),
+            Self::Text(value) => out.push_str(&quote_string(value)),
+            Self::List(entries) if entries.is_empty() => out.push_str("[]"),
+            Self::Map(entries) if entries.is_empty() => out.push_str("{}"),
+            Self::List(entries) => {
+                for entry in entries {
+                    let _ = write!(out, "\n{indent}- ");
+                    let mut inner = String::new();
+                    entry.write_yaml(&mut inner, depth + 1);
+                    out.push_str(inner.trim_start());
+                }
+            }
+            Self::Map(entries) => {
+                for (name, value) in entries {
+                    let plain = name
+                        .chars()
+                        .all(|ch| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-'));
+                    let name =
+                        if plain && !name.is_empty() { name.clone() } else { quote_string(name) };
+                    let separator = if value.is_block() { "" } else { " " };
+                    let _ = write!(out, "\n{indent}{name}:{separator}");
+                    value.write_yaml(out, depth + 1);
+                }
+            }
+        }
+    }
+
+    /// Renders compact JSON.
+    fn json(&self) -> String {
+        match self {
+            Self::Scalar(value) => value.clone(),
+            Self::Text(value) => quote_string(value),
+            Self::List(entries) => {
+                format!("[{}]", entries.iter().map(Self::json).collect::<Vec<_>>().join(","))
+            }
+            Self::Map(entries) => {
+                let fields = entries
+                    .iter()
+                    .map(|(name, value)| format!("{}:{}", quote_string(name), value.json()));
+                format!("{{{}}}", fields.collect::<Vec<_>>().join(","))
+            }
+        }
+    }
+
+    /// Returns the items of a list response, or the value itself.
+    fn items(&self) -> &[Self] {
+        /// An object with more scalar fields than this is a single item, even if it has a list.
+        const MAX_SCALAR_SIBLINGS: usize = 3;
+        let items = match self {
+            Self::List(entries) => Some(entries.as_slice()),
+            Self::Map(fields) => {
+                let mut values = fields.iter().map(|(_, value)| value);
+                let scalars = values.clone().filter(|value| value.is_scalar()).count();
+                values.find_map(Self::as_object_list).filter(|_| scalars <= MAX_SCALAR_SIBLINGS)
+            }
+            Self::Scalar(_) | Self::Text(_) => None,
+        };
+        items.unwrap_or(std::slice::from_ref(self))
+    }
+
+    const fn is_scalar(&self) -> bool {
+        matches!(self, Self::Scalar(_) | Self::Text(_))
+    }
+
+    fn as_object_list(&self) -> Option<&[Self]> {
+        let Self::List(entries) = self else { return None };
+        entries.iter().all(|entry| matches!(entry, Self::Map(_))).then_some(entries)
+    }
+
+    /// Returns the field names in order of first appearance, and the values of each item.
+    pub fn rows(&self) -> (Vec<String>, Vec<Vec<String>>) {
+        let mut names: Vec<String> = Vec::new();
+        let mut items = Vec::new();
+        for item in self.items() {
+            let mut fields = Vec::new();
+            item.flatten_into("", &mut fields);
+            for (name, _) in &fields {
+                if !names.contains(name) {
+                    names.push(name.clone());
+                }
+            }
+            items.push(fields);
+        }
+        let value = |fields: &[(String, String)], name: &String| {
+            fields
+                .iter()
+                .find(|(entry, _)| entry == name)
+                .map(|(_, value)| value.clone())
+                .unwrap_or_default()
+        };
+        let rows =
+            items.iter().map(|fields| names.iter().map(|name| value(fields, name)).collect());
+        let rows = rows.collect();
+        (names, rows)
+    }
+
+    fn flatten_into(&self, name: &str, out: &mut Vec<(String, String)>) {
+        let value = match self {
+            Self::Map(fields) if !fields.is_empty() => {
+                for (inner, value) in fields {
+                    let full =
+                        if name.is_empty() { inner.clone() } else { format!("{name}.{inner}") };
+                    value.flatten_into(&full, out);
+                }
+                return;
+            }
+            Self::Scalar(value) if value == "null" => String::new(),
+            Self::Scalar(value) | Self::Text(value) => value.clone(),
+            list => list.json(),
+        };
+        out.push((if name.is_empty() { "value".to_owned() } else { name.to_owned() }, value));
+    }
+
+    /// Renders RFC 4180 CSV with a header row.
+    pub fn csv(&self) -> String {
+        let (names, rows) = self.rows();
+        let cell = |text: &String| {
+            // Prevent formula injection: a name could be `=HYPERLINK(…)`.
+            let is_formula = text.starts_with(['=', '+', '-', '@']) && text.parse::<f64>().is_err();
+            let text = if is_formula { format!("'{text}") } else { text.clone() };
+            let plain = !text.contains(['"', ',', '\n', '\r']);
+            if plain { text } else { format!("\"{}\"", text.replace('"', "\"\"")) }
+        };
+        let line = |cells: &Vec<String>| cells.iter().map(cell).collect::<Vec<_>>().join(",");
+        std::iter::once(&names).chain(&rows).map(line).collect::<Vec<_>>().join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn node(json: &str) -> OrderedJson {
+        serde_json::from_str(json).unwrap()
+    }
+
+    #[test]
+    fn yaml_preserves_order_and_quotes_strings() {
+        let response = node(
+            r#"{"z":1,"a":{"n":null,"t":"no: yes\n"},"l":[{"x":1.5,"y":[]},"b"],
+                "e":{},"a b":true}"#,
+        );
+        insta::assert_snapshot!(response.yaml(), @r#"
+        z: 1
+        a:
+          n: null
+          t: "no: yes\n"
+        l:
+          - x: 1.5
+            y: []
+          - "b"
+        e: {}
+        "a b": true
+        "#);
+    }
+
+    #[test]
+    fn csv_has_one_row_per_item() {
+        let list = node(
+            r#"{"more":false,"all":[{"b":"x,\"y\"","a":{"n":1}},{"b":null,"c":[1,{"d":2}]}]}"#,
+        );
+        assert_eq!(list.csv(), "b,a.n,c\n\"x,\"\"y\"\"\",1,\n,,\"[1,{\"\"d\"\":2}]\"");
+        let entry = node(r#"{"a":1,"b":2,"c":3,"d":4,"replicas":[{"on":"fs-1"}]}"#);
+        assert_eq!(entry.csv(), "a,b,c,d,replicas\n1,2,3,4,\"[{\"\"on\"\":\"\"fs-1\"\"}]\"");
+        assert_eq!(node("[]").csv(), "");
+        assert_eq!(node(r#"{"a":"=1+1","b":-1,"c":"@x"}"#).csv(), "a,b,c\n'=1+1,-1,'@x");
+    }
+}

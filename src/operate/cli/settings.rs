@@ -1,0 +1,107 @@
+//! Loads the configuration for commands: files, then the environment, then flags.
+
+use crate::args::GlobalArgs;
+use std::path::PathBuf;
+use std::sync::Once;
+use trued_config::{Config, ConfigLayers};
+use trued_model::ByteSize;
+use trued_planner::{RepairSet, library};
+use trued_runtime::http::{Proxies, TrustedRoots};
+use trued_server::settings::read;
+use trued_server::{ProcessConfig, database};
+use trued_upstream::OutboundSettings;
+
+/// A command-line flag that overrides a configuration key.
+#[derive(Clone)]
+pub(crate) struct Flag {
+    name: &'static str,
+    key: &'static str,
+    /// `None` if the flag was not given.
+    value: Option<String>,
+}
+
+impl Flag {
+    pub(crate) fn new(name: &'static str, key: &'static str, value: Option<impl ToString>) -> Self {
+        Self { name, key, value: value.map(|value| value.to_string()) }
+    }
+
+    pub(crate) fn database_url(value: Option<impl ToString>) -> Self {
+        Self::new("--database-url", "database.url", value)
+    }
+}
+
+/// Where to send traces.
+pub(crate) struct TraceCollector {
+    pub url: String,
+    pub roots: TrustedRoots,
+}
+
+/// Ensures that warnings are logged once, although some commands load the configuration repeatedly.
+static WARNINGS_LOGGED: Once = Once::new();
+
+/// Loads the configuration from files and the environment, without flags.
+pub fn layers(global: &GlobalArgs) -> anyhow::Result<ConfigLayers> {
+    let layers = read(global.config.as_deref())?;
+    WARNINGS_LOGGED.call_once(|| {
+        layers.unknown_variables().for_each(|(_, warning)| tracing::warn!("{warning}"));
+    });
+    Ok(layers)
+}
+
+/// Reads only the `outbound` keys, because the user may lack access to the servers' other files.
+pub(crate) fn outbound(global: &GlobalArgs) -> anyhow::Result<OutboundSettings> {
+    let mut outbound = layers(global).unwrap_or_default().parsed().outbound.clone();
+    outbound.load_roots()?;
+    outbound.proxies = Proxies::from_env()?;
+    Ok(outbound)
+}
+
+/// Reads only `worker.git_memory`, which also limits the git processes of commands.
+pub(crate) fn git_memory(global: &GlobalArgs) -> Option<ByteSize> {
+    layers(global).unwrap_or_default().parsed().worker.git_memory.nonzero()
+}
+
+/// Returns `None` if there is no collector, and for an invalid configuration, which the command
+/// reports later.
+pub(crate) fn trace_collector(global: &GlobalArgs) -> Option<TraceCollector> {
+    let layers = read(global.config.as_deref()).ok()?;
+    let config = Config::from_layers(&layers).ok()?;
+    let url = config.telemetry.otlp;
+    (!url.is_empty()).then_some(TraceCollector { url, roots: config.outbound.roots })
+}
+
+pub(crate) fn load(global: &GlobalArgs, flags: &[Flag]) -> anyhow::Result<Config> {
+    Ok(for_process(global, flags)?.config)
+}
+
+/// Like [`load`], but keeps the sources, which a long-running command needs for a reload.
+pub(crate) fn for_process(global: &GlobalArgs, flags: &[Flag]) -> anyhow::Result<ProcessConfig> {
+    let mut layers = layers(global)?;
+    for flag in flags {
+        if let Some(value) = &flag.value {
+            layers.set_flag(flag.name, flag.key, value)?;
+        }
+    }
+    let config = Config::from_layers(&layers)?;
+    Ok(ProcessConfig { config, layers, file: global.config.clone() })
+}
+
+pub fn repairs(global: &GlobalArgs) -> anyhow::Result<RepairSet> {
+    let config = load(global, &[])?;
+    trued_server::files::locate(&config).repairs()
+}
+
+/// Lists the files in `repairs.directory`, else the repairs in the data directory. Returns `None`
+/// if the built-in repairs are used.
+pub fn repair_files(global: &GlobalArgs) -> anyhow::Result<Option<Vec<PathBuf>>> {
+    let config = load(global, &[])?;
+    let data_repairs = Some(global.data.join("repairs")).filter(|path| path.is_dir());
+    let files = config.repairs.directory.or(data_repairs).map(|path| library::list_files(&path));
+    Ok(files.transpose()?)
+}
+
+/// Returns the database URL from the flag or the configuration.
+pub fn database_url(global: &GlobalArgs, flag: Option<&str>) -> anyhow::Result<String> {
+    let config = load(global, &[Flag::database_url(flag)])?;
+    database::require_url(config.database.url)
+}

@@ -1,0 +1,168 @@
+//! Parses the `[webhooks.NAME]` sections.
+
+use std::collections::BTreeMap;
+
+use trued_controller::WebhookSettings;
+use trued_runtime::http::TrustedRoots;
+
+use super::{ConfigError, ConfigLayers, ConfigOrigin, DisplayedValue, ExplicitValue, value_error};
+use crate::keys::Input;
+
+/// Maximum number of webhooks. Each has its own task and event queue.
+const MAX_WEBHOOKS: usize = 32;
+const MAX_NAME_LEN: usize = 40;
+
+/// What the sources have set for one webhook. Required keys may still be missing.
+#[derive(Debug, Clone, Default)]
+pub(super) struct WebhookSection {
+    parsed: WebhookSettings,
+    /// By key name within the section.
+    pub(super) values: BTreeMap<String, ExplicitValue>,
+}
+
+impl WebhookSection {
+    fn complete(&self, name: &str, roots: &TrustedRoots) -> Result<WebhookSettings, ConfigError> {
+        let missing = |key: &str, description: &str| {
+            let first = self.values.values().next();
+            let origin = first.map_or(&ConfigOrigin::Default, |explicit| &explicit.origin);
+            let reason = format!("{key} is missing: {description}");
+            Err(value_error(&format!("webhooks.{name}"), origin, &reason))
+        };
+        let mut webhook =
+            WebhookSettings { name: name.to_owned(), roots: roots.clone(), ..self.parsed.clone() };
+        if webhook.url.is_empty() {
+            return missing("url", "the URL that events are posted to");
+        }
+        if webhook.secret_file.as_os_str().is_empty() {
+            return missing("secret_file", "the file with the signing key");
+        }
+        if webhook.events.is_empty() {
+            webhook.events = WebhookSettings::default().events;
+        }
+        Ok(webhook)
+    }
+}
+
+impl ConfigLayers {
+    /// Returns all webhooks. Fails if one lacks its URL or secret file.
+    pub(crate) fn webhooks(
+        &self,
+        roots: &TrustedRoots,
+    ) -> Result<Vec<WebhookSettings>, ConfigError> {
+        self.webhooks.iter().map(|(name, section)| section.complete(name, roots)).collect()
+    }
+
+    pub(super) fn webhook_display_values(&self) -> Vec<DisplayedValue> {
+        let mut defaults = WebhookSettings::default();
+        let fields = defaults.fields();
+        let mut displayed = Vec::new();
+        for (name, section) in &self.webhooks {
+            for key in fields.iter().map(|field| &field.key) {
+                let Some(explicit) = section.values.get(key.name) else { continue };
+                displayed.push(DisplayedValue {
+                    key: format!("webhooks.{name}.{}", key.name),
+                    value: key.redact(&explicit.value),
+                    origin: explicit.origin.clone(),
+                });
+            }
+        }
+        displayed
+    }
+
+    /// Sets `webhooks.NAME.KEY`, where `rest` is `NAME.KEY`.
+    pub(super) fn put_webhook(
+        &mut self,
+        rest: &str,
+        input: Input<'_>,
+        origin: ConfigOrigin,
+    ) -> Result<(), ConfigError> {
+        let error = |reason: &str| value_error(&format!("webhooks.{rest}"), &origin, reason);
+        let Some((name, key)) = rest.rsplit_once('.') else {
+            return Err(error("expected a [webhooks.NAME] section"));
+        };
+        if !is_valid_name(name) {
+            return Err(error(
+                "a webhook name must consist of lower-case letters, digits, - and _",
+            ));
+        }
+        if self.webhooks.len() >= MAX_WEBHOOKS && !self.webhooks.contains_key(name) {
+            return Err(error(&format!("more than {MAX_WEBHOOKS} webhooks")));
+        }
+        let section = self.webhooks.entry(name.to_owned()).or_default();
+        let fields = section.parsed.fields();
+        let names: Vec<_> = fields.iter().map(|field| field.key.name).collect();
+        let field = fields.into_iter().find(|field| field.key.name == key);
+        let field = field.ok_or_else(|| error(&format!("valid keys: {}", names.join(", "))))?;
+        let value = input.assign_to(field).map_err(|reason| error(&reason))?;
+        section.values.insert(key.to_owned(), ExplicitValue { value, origin });
+        Ok(())
+    }
+}
+
+fn is_valid_name(name: &str) -> bool {
+    let is_valid = |character| matches!(character, 'a'..='z' | '0'..='9' | '-' | '_');
+    !name.is_empty() && name.len() <= MAX_NAME_LEN && name.chars().all(is_valid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+    use trued_model::event::FleetEventKind::{self, Push};
+
+    fn load(text: &str) -> Result<ConfigLayers, ConfigError> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("trued.toml");
+        std::fs::write(&path, text).unwrap();
+        ConfigLayers::load(Path::new("/nonexistent/trued.toml"), Some(&path), std::iter::empty())
+    }
+
+    #[test]
+    fn parses_webhook_section() {
+        let text = "[webhooks.chat]\nurl = \"http://chat.example/hooks/s3cret\"\n\
+             secret_file = \"/etc/key\"\n";
+        let layers = load(text).unwrap();
+        let all = layers.webhooks(&TrustedRoots::default()).unwrap();
+        assert_eq!(
+            all[0].name.as_str(),
+            "chat",
+            "all events except pushes are delivered by default"
+        );
+        assert_eq!(
+            [all[0].events.as_slice(), &[Push]].concat(),
+            FleetEventKind::ALL.to_vec(),
+            "all events except pushes are delivered by default"
+        );
+        assert!(
+            !format!("{:?}", layers.display_values()).contains("s3cret"),
+            "the URL path must be masked"
+        );
+        let error = load("[webhooks.chat]\nevents = [\"stuck\"]\n")
+            .unwrap()
+            .webhooks(&TrustedRoots::default())
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("webhooks.chat: url is missing"), "{error}");
+    }
+
+    #[test]
+    fn invalid_webhook_error_lists_allowed_values() {
+        for (line, expected) in [
+            (
+                "events = [\"stuck\", \"breakers\"]",
+                "is not one of: finding-opened, finding-closed, breaker, stuck, drain-done",
+            ),
+            ("key = \"x\"", "valid keys: url, secret_file, events"),
+            ("url = \"chat.example\"", "is not a URL such as http://"),
+            ("url = 7", "is not a URL"),
+            ("url = 1.5", "expected a URL"),
+        ] {
+            let error = load(&format!("[webhooks.chat]\n{line}\n")).unwrap_err().to_string();
+            assert!(
+                error.contains("trued.toml:2: webhooks.chat.") && error.contains(expected),
+                "{error}"
+            );
+        }
+        assert!(load("[webhooks]\nurl = \"http://x\"\n").is_err());
+    }
+}

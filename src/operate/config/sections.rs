@@ -1,0 +1,117 @@
+//! Composes the sections that other crates declare.
+
+use trued_agent::{AdmissionSettings, AgentSettings, FetchCacheSettings, OperationLogSettings};
+use trued_api::settings::{HttpSettings, JoinSettings};
+use trued_controller::{
+    BackgroundScanSettings, BackpressureSettings, DispatchSettings, FleetSettings, GoalsSettings,
+    HeartbeatSettings, RepairsSettings, RetentionSettings, WebhookSettings,
+};
+use trued_db::settings::DatabaseSettings;
+use trued_goals::overrides::GoalOverride;
+use trued_model::settings::{Field, value};
+use trued_notify::RedisSettings;
+use trued_replication::push::PushSettings;
+use trued_router::{LfsSettings, RouteCacheSettings, RouterSettings, SshSettings};
+use trued_runtime::telemetry::TelemetrySettings;
+use trued_upstream::OutboundSettings;
+use trued_worker::{BackupSettings, QueueSettings, WorkerSettings};
+
+use crate::layers::{ConfigError, ConfigLayers, value_error};
+
+/// The complete configuration, with one field per section.
+#[derive(Debug, Clone, Default)]
+pub struct Config {
+    pub database: DatabaseSettings,
+    pub http: HttpSettings,
+    pub join: JoinSettings,
+    pub goals: GoalsSettings,
+    pub repairs: RepairsSettings,
+    pub fleet: FleetSettings,
+    pub heartbeat: HeartbeatSettings,
+    pub dispatch: DispatchSettings,
+    pub worker: WorkerSettings,
+    pub queue: QueueSettings,
+    pub redis: RedisSettings,
+    pub backpressure: BackpressureSettings,
+    pub background_scan: BackgroundScanSettings,
+    pub retention: RetentionSettings,
+    pub push: PushSettings,
+    pub router: RouterSettings,
+    pub ssh: SshSettings,
+    pub route_cache: RouteCacheSettings,
+    pub agent: AgentSettings,
+    pub fetch_cache: FetchCacheSettings,
+    pub admission: AdmissionSettings,
+    pub operation_log: OperationLogSettings,
+    pub backup: BackupSettings,
+    pub lfs: LfsSettings,
+    pub telemetry: TelemetrySettings,
+    pub outbound: OutboundSettings,
+    /// The `[goal.NAME]` sections, sorted by goal and key.
+    pub goal_overrides: Vec<GoalOverride>,
+    /// The `[webhooks.NAME]` sections, sorted by name.
+    pub webhooks: Vec<WebhookSettings>,
+}
+
+impl Config {
+    /// Completes the layered values: adds the named sections, puts the password from
+    /// `database.password_file` into `database.url`, and loads `outbound.ca_file`.
+    pub fn from_layers(layers: &ConfigLayers) -> Result<Self, ConfigError> {
+        let mut config = layers.parsed().clone();
+        if let Some(path) = config.database.password_file.clone() {
+            let text = std::fs::read_to_string(&path)
+                .map_err(|error| ConfigError::Unreadable { path, reason: error.to_string() })?;
+            // A service manager supplies an empty file when no password is set.
+            let password = text.trim_end_matches(['\r', '\n']);
+            if !password.is_empty() {
+                config.database.url = value::with_password(&config.database.url, password);
+            }
+        }
+        config.outbound.load_roots().map_err(|error| {
+            let key = "outbound.ca_file";
+            value_error(key, layers.origin(key), &format!("{error:#}"))
+        })?;
+        config.goal_overrides = layers.goal_overrides();
+        config.webhooks = layers.webhooks(&config.outbound.roots)?;
+        Ok(config)
+    }
+
+    /// Returns each section's name and keys, in the order of `trued config show` and the reference.
+    pub(crate) fn sections(&mut self) -> Vec<(&'static str, Vec<Field<'_>>)> {
+        vec![
+            ("database", self.database.fields()),
+            ("http", self.http.fields()),
+            ("join", self.join.fields()),
+            ("goals", self.goals.fields()),
+            ("repairs", self.repairs.fields()),
+            ("fleet", self.fleet.fields()),
+            ("heartbeat", self.heartbeat.fields()),
+            ("dispatch", self.dispatch.fields()),
+            ("worker", self.worker.fields()),
+            ("queue", self.queue.fields()),
+            ("redis", self.redis.fields()),
+            ("backpressure", self.backpressure.fields()),
+            ("background_scan", self.background_scan.fields()),
+            ("retention", self.retention.fields()),
+            ("push", self.push.fields()),
+            ("router", self.router.fields()),
+            ("ssh", self.ssh.fields()),
+            ("route_cache", self.route_cache.fields()),
+            ("agent", self.agent.fields()),
+            ("fetch_cache", self.fetch_cache.fields()),
+            ("admission", self.admission.fields()),
+            ("operation_log", self.operation_log.fields()),
+            ("backup", self.backup.fields()),
+            ("lfs", self.lfs.fields()),
+            ("telemetry", self.telemetry.fields()),
+            ("outbound", self.outbound.fields()),
+        ]
+    }
+
+    /// Returns the field of a key such as `http.listen`.
+    pub(crate) fn field(&mut self, name: &str) -> Option<Field<'_>> {
+        let (section, key) = name.split_once('.')?;
+        let (_, fields) = self.sections().into_iter().find(|(known, _)| *known == section)?;
+        fields.into_iter().find(|field| field.key.name == key)
+    }
+}

@@ -1,0 +1,64 @@
+//! The dependencies that a component can run without: the LFS store, the backup store and Redis.
+
+use std::sync::Arc;
+
+use trued_config::Config;
+use trued_db::components::DependencyErrors;
+use trued_model::rng::Rng;
+use trued_notify::{Outbox, RedisTransport, TransportStatus};
+use trued_object_store::Store;
+use trued_runtime::shutdown::Shutdown;
+
+use crate::ServerError;
+
+/// What one component uses. Its heartbeats report their state.
+#[derive(Debug, Clone)]
+pub(crate) struct Dependencies {
+    pub lfs_store: Option<Store>,
+    pub backup_store: Option<Store>,
+    pub redis: Option<Outbox>,
+}
+
+impl Dependencies {
+    pub(crate) fn errors(&self, component: &str) -> DependencyErrors {
+        let redis = self.redis.as_ref().and_then(|outbox| match outbox.transport_status() {
+            TransportStatus::Down { reason, .. } => Some(reason),
+            TransportStatus::Unknown | TransportStatus::Up => None,
+        });
+        DependencyErrors {
+            component: component.to_owned(),
+            lfs_store: self.lfs_store.as_ref().and_then(Store::problem),
+            backup_store: self.backup_store.as_ref().and_then(Store::problem),
+            redis,
+        }
+    }
+}
+
+/// Probes a store until shutdown.
+pub(crate) fn monitor_store(store: Option<&Store>, shutdown: &Shutdown) {
+    let Some(store) = store.cloned() else { return };
+    shutdown.spawn("store", move |stop| {
+        let store = store.clone();
+        async move { store.monitor(&stop).await }
+    });
+}
+
+/// Creates the Redis client, if Redis is configured. Does not connect.
+pub fn redis_transport(
+    config: &Config,
+    fleet: &str,
+    rng: &Arc<Rng>,
+) -> anyhow::Result<Option<RedisTransport>> {
+    if config.redis.url.is_empty() {
+        return Ok(None);
+    }
+    let transport = RedisTransport::new(&config.redis, fleet, Arc::clone(rng))
+        .map_err(|problem| ServerError::invalid(problem.to_string()).hint("check redis.url"))?;
+    Ok(Some(transport))
+}
+
+/// Sends the messages in the transport's outbox until shutdown.
+pub(crate) fn start_redis_sender(redis: Option<&RedisTransport>, shutdown: &Shutdown) {
+    let Some(redis) = redis.cloned() else { return };
+    shutdown.spawn("Redis", move |stop| redis.clone().send(stop));
+}

@@ -1,0 +1,90 @@
+//! Records in the database that a component is alive, and stops it once its key is not trusted.
+
+use std::time::{Duration, Instant};
+
+use trued_db::Database;
+use trued_db::components::{self, KeyStatus};
+use trued_model::grant::Component;
+use trued_runtime::clock::DatabaseClock;
+use trued_runtime::periodic::Ticker;
+use trued_runtime::shutdown::Shutdown;
+
+use crate::dependencies::Dependencies;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// Short, because agents soon reject a revoked component and its work would fail.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns a clock that is synchronized with the database, if the database responds. Heartbeats
+/// synchronize it again.
+pub(crate) async fn database_clock(db: &Database) -> DatabaseClock {
+    let clock = DatabaseClock::default();
+    let _ = clock.sync(db.now()).await;
+    clock
+}
+
+/// The background task of one controller, worker or router.
+#[derive(Clone)]
+pub(crate) struct Heartbeat {
+    pub(crate) db: Database,
+    pub(crate) component: Component,
+    pub(crate) clock: DatabaseClock,
+    pub(crate) dependencies: Dependencies,
+}
+
+impl Heartbeat {
+    /// Starts the task. It shuts `process` down if the component's key is revoked or replaced.
+    pub(crate) fn start(self, process: &Shutdown) {
+        let shutdown = process.clone();
+        process.spawn("component-heartbeat", move |_| self.clone().run(shutdown.clone()));
+    }
+
+    async fn run(self, process: Shutdown) {
+        let mut kind = components::Heartbeat::First;
+        let mut last_heartbeat = None::<Instant>;
+        let mut ticker = Ticker::immediate(&process.token());
+        while ticker.tick(KEY_CHECK_INTERVAL).await {
+            if last_heartbeat.is_none_or(|at| at.elapsed() >= HEARTBEAT_INTERVAL) {
+                last_heartbeat = Some(Instant::now());
+                match self.record(kind).await {
+                    Ok(()) => kind = components::Heartbeat::Later,
+                    Err(error) => {
+                        let error = &error as &dyn std::error::Error;
+                        tracing::debug!(error, "cannot record component heartbeat");
+                    }
+                }
+                // After a failure, the previous reading stays in use.
+                let _ = self.clock.sync(self.db.now()).await;
+            }
+            if let Err(problem) = self.check_key().await {
+                tracing::error!(component = self.component.id, "{problem}; shutting down");
+                process.begin();
+                return;
+            }
+        }
+    }
+
+    async fn record(&self, kind: components::Heartbeat) -> trued_db::Result<()> {
+        let id = &self.component.id;
+        components::record_dependency_errors(&self.db, &self.dependencies.errors(id)).await?;
+        components::record_heartbeat(&self.db, id, kind).await
+    }
+
+    /// Completes a pending rotation to the component's key. Fails if the key is no longer trusted.
+    async fn check_key(&self) -> Result<(), &'static str> {
+        let id = &self.component.id;
+        let key = self.component.public_key;
+        match components::key_status(&self.db, id, key).await {
+            Ok(KeyStatus::Revoked) => Err("this component was revoked"),
+            Ok(KeyStatus::Replaced) => Err("this component's key was replaced"),
+            Ok(KeyStatus::Next) => {
+                if components::promote(&self.db, id, key).await.unwrap_or(false) {
+                    tracing::info!(component = id, "key rotation completed");
+                }
+                Ok(())
+            }
+            // A failed query is repeated in the next round.
+            Ok(KeyStatus::Current | KeyStatus::Unknown) | Err(_) => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Process wiring: the only place where the components are built from the configuration and
+//! connected.
+//!
+//! [`process`] runs a single component and [`local`] runs a whole fleet. This crate logs but never
+//! prints. The caller parses arguments, reports progress and maps [`ServerError`] to an exit code.
+
+mod admin_storage;
+pub mod credentials;
+pub mod database;
+pub mod dependencies;
+pub mod error;
+pub mod files;
+pub mod goal_evaluator;
+mod heartbeat;
+pub mod join;
+mod listeners;
+pub mod local;
+mod membership;
+mod notify;
+mod probes;
+pub mod process;
+mod repairs;
+pub mod settings;
+mod shutdown;
+mod sighup;
+mod ssh;
+mod startup;
+pub mod stores;
+mod validation;
+mod wiring;
+
+pub use error::{ErrorKind, ServerError};
+pub use settings::ProcessConfig;

@@ -1,0 +1,291 @@
+//! Runs a whole fleet on one machine.
+//!
+//! The controller, worker and API run in this process. Each fileserver's agent is a separate
+//! process, so that users can kill it. Starting again resumes the existing fleet.
+
+mod agents;
+mod builtin_files;
+mod child;
+mod directory;
+mod fleet;
+mod router_sockets;
+mod startup_progress;
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use futures::TryFutureExt as _;
+
+use tokio::time::Instant;
+use trued_config::Config;
+use trued_db::{Database, fileservers};
+use trued_model::fleet::Health;
+use trued_model::grant::Role;
+use trued_model::{ByteSize, Timestamp};
+
+use crate::listeners::ApiListener;
+use crate::process::load_context;
+use crate::shutdown::SHUTDOWN_TIMEOUT;
+use crate::sighup::handle_sighup;
+use crate::startup::Startup;
+use crate::{ProcessConfig, ServerError, database, notify};
+use builtin_files::prepare_directories;
+use child::AgentSupervisor;
+use directory::DataDirectory;
+use fleet::LocalFleet;
+use router_sockets::{RouterAddresses, RouterSockets};
+use startup_progress::{
+    POLL_INTERVAL, StartupProgress, describe_pending, offline_fileservers, probe_write, retry_for,
+    wait_until_serving,
+};
+
+pub use agents::LocalAgents;
+pub use directory::UpFile;
+
+/// How long startup waits for all agents to be online.
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the controller's start waits for agents that were online in the previous run.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Default shutdown grace period for attempts. Unfinished attempts resume at the next start.
+const DEFAULT_SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
+
+/// Time to hand attempts back after the grace period. With the default, the fleet stops within
+/// [`SHUTDOWN_TIMEOUT`].
+const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// How long shutdown waits for the database's connections to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Options of a local fleet.
+#[derive(Debug)]
+pub struct LocalFleetOptions {
+    /// The data directory.
+    pub data: PathBuf,
+    /// Number of fileservers.
+    pub fileservers: u16,
+    /// Whether an agent that exits is restarted.
+    pub respawn: bool,
+    /// Command-line flags that give the agents the log level and format of this process.
+    pub log_flags: Vec<String>,
+}
+
+/// Addresses and locations of a running local fleet.
+#[derive(Debug)]
+pub struct LocalFleetSummary<'a> {
+    /// URL of the API.
+    pub url: &'a str,
+    /// Base URL of the router.
+    pub clone_url: &'a str,
+    /// Base URL of the SSH server, unless it is disabled.
+    pub ssh_url: Option<&'a str>,
+    /// Fingerprints of the SSH host keys.
+    pub host_keys: Vec<String>,
+    pub data: &'a Path,
+    pub goals: &'a Path,
+    /// One status line per agent.
+    pub agents: Vec<String>,
+    /// Whether all fileservers came online in time.
+    pub all_online: bool,
+}
+
+/// Runs the fleet until Ctrl-C or SIGTERM. Passes progress messages about startup and shutdown to
+/// `report`, and calls `on_ready` once the fleet serves.
+pub async fn run(
+    process: ProcessConfig,
+    options: LocalFleetOptions,
+    report: fn(&str),
+    on_ready: impl FnOnce(LocalFleetSummary<'_>),
+) -> Result<(), ServerError> {
+    Startup::run(async |startup| run_fleet(startup, process, options, report, on_ready).await).await
+}
+
+async fn run_fleet(
+    startup: &Startup,
+    process: ProcessConfig,
+    options: LocalFleetOptions,
+    report: fn(&str),
+    on_ready: impl FnOnce(LocalFleetSummary<'_>),
+) -> Result<(), ServerError> {
+    process.validate(Role::ALL).await?;
+    let ProcessConfig { mut config, layers, file } = process;
+    if layers.is_default("worker.shutdown_grace") {
+        config.worker.shutdown_grace = DEFAULT_SHUTDOWN_GRACE;
+    }
+    let shutdown_timeout =
+        SHUTDOWN_TIMEOUT.max(config.worker.shutdown_grace.saturating_add(HAND_BACK_TIMEOUT));
+
+    // Run the steps that can fail validation before those that change anything.
+    let api_listener = ApiListener::open(&layers, &config).await?;
+    let url = api_listener.url.clone();
+    let router_sockets = RouterSockets::bind_configured(&layers, &config).await?;
+
+    let mut progress = StartupProgress::begin(report);
+    let data = DataDirectory::acquire(&options.data)?;
+    let shutdown = &startup.shutdown;
+    let message = "reloading goals, repairs, tokens and certificates";
+    handle_sighup(shutdown, file, layers.clone(), message);
+    startup.stand_in_for_api(&api_listener)?;
+    router_sockets.stand_in(startup, &config)?;
+
+    let opened = open_database(startup, &config, &data);
+    let (db, identity) = progress.during("the database to open", opened).await?;
+    let directories = prepare_directories(&config, &data)?;
+    config.lfs.url.get_or_insert_with(|| data.object_store());
+    let port = router_sockets.http_port()?;
+    let prepared =
+        startup.retry(|| fleet::prepare(&db, &identity, &data, options.fileservers, port));
+    let members = progress.during("the database to register the components", prepared).await?;
+    let capacity = match config.agent.capacity.nonzero() {
+        Some(configured) => configured,
+        None => share_of_disk(data.path(), members.agents.len())?,
+    };
+
+    let opened = router_sockets.open(startup, &members, &layers, &config, &db);
+    let listeners = progress.during("the database to provide the SSH host key", opened).await?;
+    let RouterAddresses { clone_url, ssh_url, host_keys } =
+        router_sockets::apply_local_defaults(&mut config, &layers, &listeners)?;
+
+    let goals = std::path::absolute(directories.goals.as_deref().unwrap_or(data.path()))?;
+    let context = load_context(startup, &config, &db, &identity, &directories);
+    let context = progress.during("goals to be validated on the database", context).await?;
+    let children = AgentSupervisor::new(members.agents.clone(), &options, capacity, &layers)?;
+    let prepared =
+        startup.retry(|| context.publish_settings().and_then(|()| context.lfs_context()));
+    let lfs = progress.during("the database to provide the LFS key", prepared).await?;
+    let now = startup.retry(|| db.now().err_into());
+    let started_at = progress.during("the database to respond", now).await?;
+    children.start(shutdown)?;
+    let resumed = startup.retry(|| wait_for_resumed_agents(&db, &members));
+    progress.during("the agents to start", resumed).await?;
+
+    startup.finish().await;
+    context.start_controller(shutdown, &members.controller, api_listener).await?;
+    context.start_worker(shutdown, &members.worker)?;
+    context.start_router(shutdown, &members.router, listeners, lfs)?;
+    let pid = std::process::id();
+    data.write_up_file(&UpFile { url: url.clone(), pid, ssh_url: ssh_url.clone() })?;
+
+    let stop = shutdown.draining();
+    tokio::select! {
+        ready = wait_until_online(startup, &db, &members, started_at, &mut progress) => {
+            on_ready(LocalFleetSummary {
+                url: &url,
+                clone_url: &clone_url,
+                ssh_url: ssh_url.as_deref(),
+                host_keys,
+                data: data.path(),
+                goals: &goals,
+                all_online: ready?,
+                agents: children.status_lines(),
+            });
+            notify::ready(shutdown);
+            stop.cancelled().await;
+        }
+        () = stop.cancelled() => {}
+    }
+
+    report("stopping");
+    let in_time = shutdown.finish(shutdown_timeout).await;
+    data.remove_up_file();
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, db.close()).await;
+    if !in_time {
+        report("unfinished work will resume at the next start");
+    }
+    Ok(())
+}
+
+/// Divides the disk's capacity between the agents. If each reported the whole disk, the fleet would
+/// overcount both capacity and usage.
+fn share_of_disk(data: &Path, agents: usize) -> anyhow::Result<ByteSize> {
+    let stat = rustix::fs::statvfs(data)
+        .with_context(|| format!("reading file system statistics for {}", data.display()))?;
+    let total = stat.f_blocks.saturating_mul(stat.f_frsize);
+    Ok(ByteSize::new(total / u64::try_from(agents.max(1))?))
+}
+
+/// Opens and migrates the database, and creates the fleet identity and goals role if missing.
+async fn open_database(
+    startup: &Startup,
+    config: &Config,
+    data: &DataDirectory,
+) -> anyhow::Result<(Database, trued_db::fleet::FleetIdentity)> {
+    let url = match config.database.url.as_str() {
+        "" => format!("sqlite:{}", data.path().join("trued.db").display()),
+        url => url.to_owned(),
+    };
+    let db = startup.connect(config, || database::open(&url)).await?;
+    let identity = startup.retry(|| migrate(&db, config, data)).await?;
+    Ok((db, identity))
+}
+
+async fn migrate(
+    db: &Database,
+    config: &Config,
+    data: &DataDirectory,
+) -> anyhow::Result<trued_db::fleet::FleetIdentity> {
+    db.migrate().await?;
+    // A new identity would not match the existing keys and disks.
+    if data.credentials_path(fleet::FIRST_AGENT).exists()
+        && trued_db::fleet::find(db).await?.is_none()
+    {
+        let path = data.path().display();
+        return Err(ServerError::invalid(format!("{path} has a fleet, but its database is empty"))
+            .hint(format!(
+                "check the database URL, or rebuild the database from the disks with `trued \
+                 inventory import --data {path}`"
+            ))
+            .into());
+    }
+    let identity = database::ensure_fleet(db).await?;
+    // If permission is denied, `status` shows a note.
+    database::ensure_goals_role(db, config).await?;
+    Ok(identity)
+}
+
+/// Waits for the agents that the database records as online. A controller that started first would
+/// find them all unreachable at once, and report a partition.
+async fn wait_for_resumed_agents(db: &Database, members: &LocalFleet) -> anyhow::Result<()> {
+    let all = retry_for(READY_TIMEOUT, || fileservers::all(db)).await?;
+    let was_online =
+        |name: &str| all.iter().any(|row| row.name == name && row.health == Health::Online);
+    let resumed = members.agents.iter().filter(|agent| was_online(&agent.name));
+    let ports: Vec<_> = resumed.map(|agent| agent.port).collect();
+    wait_until_serving(&ports, RESUME_TIMEOUT).await;
+    Ok(())
+}
+
+/// Waits until all agents are online, and returns `false` on timeout. Waits indefinitely while the
+/// database rejects writes, for example on a full disk.
+async fn wait_until_online(
+    startup: &Startup,
+    db: &Database,
+    members: &LocalFleet,
+    started_at: Timestamp,
+    progress: &mut StartupProgress,
+) -> anyhow::Result<bool> {
+    let deadline = Instant::now() + READY_TIMEOUT;
+    loop {
+        // A transient error must not stop the components that are already running.
+        let read = startup.retry(|| retry_for(READY_TIMEOUT, || fileservers::all(db)).err_into());
+        let all = progress.during("the database to respond", read).await?;
+        let offline = offline_fileservers(&all, &members.agents, started_at);
+        if offline.is_empty() {
+            return Ok(true);
+        }
+        let late = Instant::now() > deadline;
+        let due = progress.is_due();
+        if late || due {
+            let write_error = probe_write(db, &members.controller.component.id).await;
+            if late && write_error.is_none() {
+                return Ok(false);
+            }
+            if due {
+                progress.report(&describe_pending(&offline, write_error.as_deref()));
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,33 @@
+//! Provides an agent's readiness and metrics on `agent.metrics_listen`.
+
+use trued_agent::StatusHandle;
+use trued_agent::metrics::AgentMetrics;
+use trued_api::probes::Probe;
+use trued_controller::metrics::TrafficMetrics;
+use trued_runtime::telemetry::metrics::Registry;
+
+/// An agent is ready while it serves and passes its self-test.
+pub(crate) struct AgentProbe(pub StatusHandle);
+
+impl Probe for AgentProbe {
+    fn problem(&self) -> Option<String> {
+        match self.0.get() {
+            Some(status) => status.self_test_error,
+            None => Some("the agent is starting".to_owned()),
+        }
+    }
+
+    fn metrics(&self) -> String {
+        let registry = Registry::default();
+        let agent: AgentMetrics = registry.register();
+        let traffic: TrafficMetrics = registry.register();
+        if let Some(status) = self.0.get() {
+            agent.set(&status);
+            traffic.set(&status.fileserver, status.traffic);
+        }
+        registry.text()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,48 @@
+//! Opens the object stores that the configuration names. They need not be available.
+
+use trued_config::Config;
+use trued_model::grant::Role;
+use trued_object_store::{Store, StoreError, StoreUrl};
+
+use crate::{ErrorKind, ServerError};
+
+/// Key of the object that [`check_writable`] writes.
+const CHECK_KEY: &str = "trued-config-check";
+
+/// Opens `backup.url`. Returns `None` if backups are disabled.
+pub fn backup_store(config: &Config) -> Result<Option<Store>, ServerError> {
+    config.backup.url.as_ref().map(|url| open(config, "backup.url", url)).transpose()
+}
+
+/// Opens `lfs.url`. Returns `None` if LFS is disabled.
+pub fn lfs_store(config: &Config) -> Result<Option<Store>, ServerError> {
+    config.lfs.url.as_ref().map(|url| open(config, "lfs.url", url)).transpose()
+}
+
+/// Writes and deletes an empty object in each store that one of `roles` uses. Returns the
+/// configuration keys of those stores.
+pub async fn check_writable(
+    config: &Config,
+    roles: &[Role],
+) -> Result<Vec<&'static str>, ServerError> {
+    let backup = config.backup.url.as_ref().filter(|_| roles.contains(&Role::Worker));
+    let lfs = config.lfs.url.as_ref().filter(|_| roles.iter().any(|role| *role != Role::Agent));
+    let mut checked = Vec::new();
+    for (key, url) in [("backup.url", backup), ("lfs.url", lfs)] {
+        let Some(url) = url else { continue };
+        let store = open(config, key, url)?;
+        let failed = |error: StoreError| {
+            ServerError::new(ErrorKind::Unreachable, format!("cannot write to {key}: {error}"))
+                .hint("components start without it, but the feature that uses it fails")
+        };
+        store.put(CHECK_KEY, Vec::new().into()).await.map_err(failed)?;
+        store.delete(CHECK_KEY).await.map_err(failed)?;
+        checked.push(key);
+    }
+    Ok(checked)
+}
+
+fn open(config: &Config, key: &str, url: &StoreUrl) -> Result<Store, ServerError> {
+    Store::open(url, &config.outbound.roots)
+        .map_err(|error| ServerError::invalid(format!("cannot open {key}: {error:#}")))
+}

@@ -1,0 +1,196 @@
+//! Starts a controller, with its API and webhooks.
+
+use std::sync::Arc;
+
+use anyhow::Context as _;
+use trued_admin::monitoring::sampler::MetricsSampler;
+use trued_admin::{Admin, ConfiguredLimits};
+use trued_api::ApiState;
+use trued_api::auth::AuthConfig;
+use trued_api::settings::LoopbackAccess;
+use trued_controller::webhooks::WebhookDispatcher;
+use trued_controller::{Controller, ControllerSettings};
+use trued_model::grant::Credentials;
+use trued_planner::placement::WeightedPlacement;
+use trued_runtime::mtls::Identity;
+use trued_runtime::shutdown::Shutdown;
+
+use super::ProcessContext;
+use crate::ServerError;
+use crate::admin_storage::AgentStorage;
+use crate::files::WatchedGoalFiles;
+use crate::listeners::ApiListener;
+
+impl ProcessContext {
+    /// Publishes the settings that goals and workers take from a controller.
+    pub(crate) async fn publish_settings(&self) -> anyhow::Result<()> {
+        let backup_url = self.config.backup.url.as_ref().map(ToString::to_string);
+        trued_db::backups::publish_store(&self.db, backup_url.as_deref()).await?;
+        let lfs_url = self.config.lfs.url.as_ref().map(ToString::to_string);
+        Ok(trued_db::lfs::publish_store(&self.db, lfs_url.as_deref()).await?)
+    }
+
+    /// Starts a controller and the API, after [`Self::publish_settings`].
+    pub(crate) async fn start_controller(
+        &self,
+        shutdown: &Shutdown,
+        credentials: &Credentials,
+        api_listener: ApiListener,
+    ) -> anyhow::Result<()> {
+        let controller = self.controller(credentials).await?;
+        let api = self.api_state(shutdown, credentials)?;
+        start_metrics_sampler(shutdown, api.clone());
+        self.start_shared_tasks(shutdown, Some(&self.db));
+        self.receive_triggers(shutdown);
+        self.start_webhooks(shutdown, &credentials.component.name)?;
+        shutdown.spawn_once(controller.run(shutdown.token()));
+        self.serve_api(shutdown, credentials, api_listener, api)?;
+        self.start_heartbeat(shutdown, credentials, None);
+        Ok(())
+    }
+
+    async fn controller(&self, credentials: &Credentials) -> anyhow::Result<Controller> {
+        let agents = self.agent_client(credentials)?;
+        let previous_agents = match crate::credentials::previous(credentials) {
+            Some(previous) => Some(self.agent_client(&previous)?),
+            None => None,
+        };
+        let goals = self.goal_reloader.lock().await.library();
+        Ok(Controller {
+            name: credentials.component.name.clone(),
+            settings: self.controller_settings(),
+            database: self.db.clone(),
+            source: self.evaluator.clone(),
+            goals,
+            repairs: self.repairs.clone(),
+            agents,
+            previous_agents,
+            notifier: self.notifications.clone(),
+            trigger: self.trigger.clone(),
+            metrics: Arc::new(self.registry.register()),
+            rate: Arc::clone(&self.rate),
+            rng: Arc::clone(&self.rng),
+        })
+    }
+
+    fn controller_settings(&self) -> ControllerSettings {
+        let config = &self.config;
+        ControllerSettings {
+            goals: config.goals.clone(),
+            overrides: config.goal_overrides.clone(),
+            fleet: config.fleet,
+            heartbeat: config.heartbeat,
+            dispatch: config.dispatch,
+            backpressure: config.backpressure,
+            background_scan: config.background_scan,
+            retention: config.retention,
+        }
+    }
+
+    fn api_state(
+        &self,
+        shutdown: &Shutdown,
+        credentials: &Credentials,
+    ) -> anyhow::Result<ApiState> {
+        let http = &self.config.http;
+        Ok(ApiState {
+            admin: self.admin(shutdown, credentials)?,
+            sampler: Arc::new(MetricsSampler::new(&self.registry)),
+            auth: AuthConfig {
+                trusts_loopback: http.loopback == LoopbackAccess::Admin,
+                secure: http.certificate.is_some(),
+            },
+            shutdown_requested: shutdown.draining(),
+        })
+    }
+
+    fn admin(&self, shutdown: &Shutdown, credentials: &Credentials) -> anyhow::Result<Admin> {
+        let signing_key =
+            credentials.signing_key().context("the credentials contain no valid signing key")?;
+        let coordinator = self.push_coordinator(shutdown, credentials)?;
+        let goal_files = WatchedGoalFiles {
+            goals: self.goals.clone(),
+            reloader: Arc::clone(&self.goal_reloader),
+            tasks: shutdown.tasks(),
+        };
+        let max_utilization = self.config.fleet.max_utilization;
+        Ok(Admin {
+            db: self.db.clone(),
+            source: self.evaluator.clone(),
+            limits: ConfiguredLimits {
+                repairs: self.repairs.clone(),
+                in_flight: self.config.dispatch.in_flight,
+            },
+            config_overrides: Arc::clone(&self.configured_overrides),
+            default_schedule: self.config.goals.schedule.clone(),
+            goal_files: Arc::new(goal_files),
+            trigger: self.trigger.clone(),
+            storage: Arc::new(AgentStorage(Arc::new(coordinator))),
+            fleet: self.fleet.fleet_id.clone(),
+            component_id: credentials.component.id.clone(),
+            signing_key: Arc::new(signing_key),
+            checksum_key: self.fleet.checksum_key.clone(),
+            clone_base: self.config.router.url.clone(),
+            ssh_base: self.config.ssh.url.clone(),
+            lfs: self.lfs_store(),
+            max_utilization,
+            placement: Arc::new(WeightedPlacement { max_utilization }),
+            outbox: self.outbox(),
+            rate_percent: Arc::clone(&self.rate),
+            snapshot: Arc::default(),
+            drain_history: Arc::default(),
+            rankings: Arc::default(),
+            stopping: shutdown.token(),
+        })
+    }
+
+    /// Passes on the triggers that other processes send through Redis.
+    fn receive_triggers(&self, shutdown: &Shutdown) {
+        let Some(redis) = self.redis.clone() else { return };
+        let trigger = self.trigger.clone();
+        shutdown
+            .spawn("triggers", move |stop| redis.clone().receive_triggers(trigger.clone(), stop));
+    }
+
+    fn start_webhooks(&self, shutdown: &Shutdown, component: &str) -> Result<(), ServerError> {
+        let dispatcher = WebhookDispatcher {
+            database: self.db.clone(),
+            webhooks: self.config.webhooks.clone(),
+            fleet: self.fleet.fleet_id.clone(),
+            // The suffix distinguishes this run from an earlier one that may still hold the lease.
+            holder: format!("{component}-{:016x}", self.rng.next()),
+            rng: Arc::clone(&self.rng),
+        };
+        dispatcher.start(shutdown).map_err(|error| ServerError::invalid(error.to_string()))
+    }
+
+    fn serve_api(
+        &self,
+        shutdown: &Shutdown,
+        credentials: &Credentials,
+        api_listener: ApiListener,
+        api: ApiState,
+    ) -> anyhow::Result<()> {
+        let ApiListener { listener, certificate, metrics_listener, join_listener, .. } =
+            api_listener;
+        if let Some(socket) = join_listener {
+            let identity = Identity::of(credentials)?;
+            trued_api::join::start(socket, &identity, api.admin.clone(), shutdown)?;
+        }
+        if let Some(socket) = metrics_listener {
+            let probes = trued_api::probes::serve_controller(socket, api.clone(), shutdown.clone());
+            shutdown.spawn_once(probes);
+        }
+        let proxies = self.config.http.trusted_proxies.clone();
+        let server = trued_api::serve(listener, certificate, proxies, api, shutdown.clone());
+        shutdown.spawn_once(server);
+        Ok(())
+    }
+}
+
+fn start_metrics_sampler(shutdown: &Shutdown, api: ApiState) {
+    shutdown.spawn("metrics", move |_| {
+        let api = api.clone();
+        async move { api.sampler.run_refresh_loop(&api.admin).await }
+    });
+}

@@ -1,0 +1,92 @@
+//! Starts a worker.
+
+use std::sync::Arc;
+
+use tokio::net::TcpListener;
+use trued_goals::session::RecheckBatcher;
+use trued_model::grant::Credentials;
+use trued_object_store::Store;
+use trued_runtime::http::Proxies;
+use trued_runtime::shutdown::Shutdown;
+use trued_upstream::OutboundSettings;
+use trued_worker::{ProgramRunner, Stores, Worker};
+
+use super::ProcessContext;
+use crate::dependencies::monitor_store;
+use crate::files::GoalRechecker;
+use crate::membership::wait_until_trusted;
+use crate::stores;
+
+impl ProcessContext {
+    pub(crate) fn start_worker(
+        &self,
+        shutdown: &Shutdown,
+        credentials: &Credentials,
+    ) -> anyhow::Result<()> {
+        let backup_store = stores::backup_store(&self.config)?;
+        monitor_store(backup_store.as_ref(), shutdown);
+        let worker = self.worker(shutdown, credentials, backup_store.clone())?;
+        self.start_shared_tasks(shutdown, None);
+        self.receive_notifications(shutdown);
+        let process = shutdown.clone();
+        shutdown.spawn_once(async move {
+            // Attempts claimed earlier would fail and count against their findings.
+            wait_until_trusted(&worker.database, &worker.agents, &process).await;
+            Box::pin(worker.run(process.token())).await;
+        });
+        self.start_heartbeat(shutdown, credentials, backup_store);
+        Ok(())
+    }
+
+    fn worker(
+        &self,
+        shutdown: &Shutdown,
+        credentials: &Credentials,
+        backup_store: Option<Store>,
+    ) -> anyhow::Result<Worker> {
+        Ok(Worker {
+            name: credentials.component.name.clone(),
+            settings: self.config.worker.clone(),
+            queue: self.config.queue,
+            outbound: OutboundSettings {
+                proxies: Proxies::from_env()?,
+                ..self.config.outbound.clone()
+            },
+            database: self.db.clone(),
+            agents: self.agent_client(credentials)?,
+            coordinator: Arc::new(self.push_coordinator(shutdown, credentials)?),
+            repairs: self.repairs.clone(),
+            recheck: Arc::new(GoalRechecker {
+                rechecks: RecheckBatcher::new(self.evaluator.clone()),
+                goals: self.goals.clone(),
+            }),
+            programs: ProgramRunner::new(self.config.worker.exec),
+            stores: Stores { backup: backup_store, lfs: self.lfs_store() },
+            notifications: self.notifications.clone(),
+            trigger: self.trigger.clone(),
+            metrics: self.registry.register(),
+            rng: Arc::clone(&self.rng),
+        })
+    }
+
+    /// Passes on the notifications of queued attempts that other processes send through Redis.
+    fn receive_notifications(&self, shutdown: &Shutdown) {
+        let Some(redis) = self.redis.clone() else { return };
+        let notifications = self.notifications.clone();
+        shutdown.spawn("notifications", move |stop| {
+            redis.clone().receive_notifications(notifications.clone(), stop)
+        });
+    }
+
+    /// Serves the health and metrics endpoints of a worker without a controller.
+    pub(crate) fn serve_metrics(&self, shutdown: &Shutdown, listener: TcpListener) {
+        let probe_state = trued_api::probes::ProbeState {
+            db: self.db.clone(),
+            outbox: self.outbox(),
+            registry: self.registry.clone(),
+            dependencies: self.registry.register(),
+            degraded_check: None,
+        };
+        shutdown.spawn_once(trued_api::probes::serve(listener, probe_state, shutdown.clone()));
+    }
+}

@@ -1,0 +1,478 @@
+//! The dispatch loop: about once a second, turns the most urgent findings that the limits allow
+//! into attempts.
+//!
+//! A round reads only the head of each priority class, so it costs the same with ten findings as
+//! with 350,000. It calls the pure [`schedule`] function, stores the decisions, and notifies the
+//! queue. Usage of each limit is derived from the live attempts read in that round.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_db::{Database, attempts, fileservers, findings, repositories};
+use trued_model::attempt::{Attempt, Plan};
+use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::finding::Finding;
+use trued_model::fleet::Fileserver;
+use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
+use trued_model::per_id::PerId;
+use trued_model::{ByteSize, Timestamp};
+use trued_planner::limits::LimitOverrides;
+use trued_planner::scheduler::{Decision, SchedulerInput, schedule};
+use trued_planner::view::{FleetView, RepositoryView};
+use trued_runtime::periodic::Ticker;
+use trued_runtime::telemetry::traces;
+
+use crate::evaluate::flood;
+use crate::lease::LeaderLease;
+use crate::metrics::add;
+use crate::{ControllerContext, backpressure};
+use batch_size::BatchSize;
+use circuit_breakers::monitor::{BreakerMonitor, Screened, hold_blocked};
+use outflow::OutflowCache;
+use paused::PauseTracker;
+use placement_rules::{CheckedFindings, PlacementRules, placing_repair};
+use recent_sources::RecentSources;
+use selector::{Classes, FindingSelector};
+use start_counter::StartCounter;
+
+mod batch_size;
+pub mod circuit_breakers;
+mod oscillation;
+mod outflow;
+mod paused;
+mod placement_rules;
+mod recent_sources;
+mod selector;
+mod start_counter;
+
+/// Time after which another controller takes over from a dead one.
+const LEASE_TTL: Duration = Duration::from_secs(5);
+/// Debounce delay for triggered rounds. Every finished attempt triggers one.
+const DEBOUNCE: Duration = Duration::from_millis(200);
+/// Maximum backpressure delay between rounds.
+const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_secs(30);
+/// Maximum findings promoted to ready per statement, further limited by the batch size. Promotion
+/// continues for a fixed time budget, and the rest waits for the next round.
+const PROMOTE_BATCH_SIZE: i64 = 250;
+/// Time after which a round stops promoting findings.
+const PROMOTE_TIME_BUDGET: Duration = Duration::from_millis(10);
+/// Maximum lost attempts reclaimed, and obsolete attempts cancelled, per round.
+const REAP_BATCH_SIZE: i64 = 1_000;
+/// Repositories read by one statement.
+const LOAD_BATCH_SIZE: usize = 5_000;
+
+/// Result of one dispatch round.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct RoundStats {
+    pub(super) considered: usize,
+    /// Attempts created.
+    pub(super) started: usize,
+    /// Findings whose deferral reason changed.
+    pub(super) deferred: u64,
+}
+
+impl RoundStats {
+    /// Whether workers are outpacing dispatch. If so, the next round starts early, but still leaves
+    /// the database idle half of the time. The threshold is low: with eight verifications, scrubs
+    /// and repacks each waiting on a fileserver, only two verifications start if the other slots
+    /// are taken.
+    const fn started_many(&self) -> bool {
+        self.started > 0 && self.started >= self.considered / 16
+    }
+}
+
+/// Dispatches until stopped.
+pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let mut lease = LeaderLease::new(&shared.database, "dispatch", &shared.holder, LEASE_TTL);
+    let mut delay = Duration::ZERO;
+    let mut debounce = DEBOUNCE;
+    let mut state = DispatchState::default();
+    let mut ticker = Ticker::delayed(&stop);
+    while ticker.tick_on(next_round(&shared, delay, debounce)).await {
+        if !lease.ensure_held().await {
+            state.invalidate();
+            continue;
+        }
+        let start = Instant::now();
+        let span = tracing::debug_span!("dispatch.round");
+        let round = Box::pin(round(&shared, &mut state).instrument(span));
+        let Some(round) = stop.run_until_cancelled(round).await else { break };
+        add(&shared.metrics.rounds, 1);
+
+        shared.metrics.durations.dispatched(start.elapsed());
+        delay = backpressure::delay_after(start.elapsed(), shared.rate(), MAX_BACKPRESSURE_DELAY);
+        debounce = DEBOUNCE;
+        match round {
+            Ok(round) => {
+                tracing::debug!(?round, "dispatched");
+                if round.started_many() {
+                    debounce = DEBOUNCE.min(start.elapsed());
+                }
+            }
+            Err(error) => {
+                tracing::warn!(error = &error as &dyn std::error::Error, "dispatch round failed");
+            }
+        }
+    }
+    lease.release().await;
+}
+
+/// Waits for the interval plus the backpressure `delay`. Without a delay, a request ends the wait
+/// early, but not before `debounce` has passed.
+async fn next_round(shared: &ControllerContext, delay: Duration, debounce: Duration) {
+    let interval = shared.settings.dispatch.interval;
+    let requested = async {
+        tokio::time::sleep(debounce.min(interval)).await;
+        shared.trigger.dispatch_requested().await;
+    };
+    tokio::select! {
+        () = tokio::time::sleep(shared.rng.jitter(interval) + delay) => {}
+        () = requested, if delay.is_zero() => {}
+    }
+}
+
+/// State carried between rounds. Everything except the batch size and `recent_sources` is derived
+/// from the database.
+#[derive(Debug, Default)]
+pub(super) struct DispatchState {
+    breakers: BreakerMonitor,
+    selector: FindingSelector,
+    outflow: OutflowCache,
+    paused: PauseTracker,
+    rules: PlacementRules,
+    recent_sources: RecentSources,
+    batch_size: BatchSize,
+    starts: StartCounter,
+}
+
+impl DispatchState {
+    /// Drops cached state while another controller dispatches. The cache would miss the attempts
+    /// that it starts and the findings that it holds for a pause that ends meanwhile.
+    fn invalidate(&mut self) {
+        self.starts = StartCounter::default();
+        self.paused = PauseTracker::default();
+        self.rules = PlacementRules::default();
+    }
+}
+
+/// Runs one dispatch round.
+pub(super) async fn round(
+    shared: &ControllerContext,
+    state: &mut DispatchState,
+) -> trued_db::Result<RoundStats> {
+    let db = &shared.database;
+    let start = Instant::now();
+    reap_attempts(shared).await?;
+    let fileservers = fileservers::all(db).await?;
+    let breakers = state.breakers.refresh(shared, &fileservers).await?;
+    promote(db, state.batch_size).await?;
+    state.paused.refresh(db).await?;
+    let running = attempts::live(db).await?;
+    let round = decide(shared, state, fileservers, &breakers, &running).await?;
+    state.batch_size = state.batch_size.after(round.considered, round.started, start.elapsed());
+    Ok(round)
+}
+
+/// Selects ready findings, schedules them, and stores the decisions.
+async fn decide(
+    shared: &ControllerContext,
+    state: &mut DispatchState,
+    fileservers: Vec<Fileserver>,
+    breakers: &[CircuitBreaker],
+    running: &[Attempt],
+) -> trued_db::Result<RoundStats> {
+    let db = &shared.database;
+    let overrides: Vec<(String, i64)> =
+        trued_db::limits::all(db).await?.into_iter().map(|row| (row.name, row.value)).collect();
+    let definitions = shared.repairs.snapshot();
+    let limits = LimitOverrides {
+        repairs: &definitions,
+        in_flight: shared.settings.dispatch.in_flight,
+        overrides: &overrides,
+    };
+    // Backpressure scales down the fleet-wide attempt limit.
+    let fleet_in_flight = backpressure::scaled_limit(limits.fleet_in_flight(), shared.rate());
+    let at_attempt_limit = running.len() >= fleet_in_flight as usize;
+    let classes = if at_attempt_limit { Classes::LastReplicaOnly } else { Classes::All };
+    let excluded =
+        if flood::in_progress(db).await? { definitions.preemptible_names() } else { Vec::new() };
+    let mut selected = state
+        .selector
+        .select(db, state.batch_size.findings(), classes, &excluded, shared.rng.next())
+        .await?;
+    state.rules.add_waiting(shared, &mut selected).await?;
+    let selected = state.paused.hold(db, selected).await?;
+    let CheckedFindings { findings: selected, rule_results } =
+        state.rules.check(shared, &fileservers, selected, Instant::now());
+    if selected.is_empty() {
+        return Ok(RoundStats::default());
+    }
+    let considered = selected.len();
+    let now = db.now().await?;
+    let fleet = load_fleet_view(shared, fileservers, &selected, running, &mut state.outflow);
+    let (fleet, started) = tokio::try_join!(fleet, state.starts.counts(db, now))?;
+    let recent_sources = state.recent_sources.counts(Instant::now());
+    let fleet = FleetView { recent_sources, rule_results, ..fleet };
+    let Screened { unblocked: ready, held } =
+        hold_blocked(shared, selected, &fleet, breakers).await?;
+    if ready.is_empty() {
+        return Ok(RoundStats { considered, started: 0, deferred: held });
+    }
+    let repairs = limits.repairs();
+    let input = SchedulerInput {
+        findings: &ready,
+        fleet: &fleet,
+        running,
+        repairs: &repairs,
+        started: &started,
+        fleet_in_flight,
+        now,
+        seed: shared.rng.next(),
+    };
+    let decisions = group_decisions(schedule(&input), &ready);
+    let stored = store_decisions(shared, state, decisions, &fleet, now).await?;
+    Ok(RoundStats { considered, started: stored.started, deferred: stored.deferred + held })
+}
+
+/// Cancels the attempts that must yield, creates the new ones and records the deferrals.
+async fn store_decisions(
+    shared: &ControllerContext,
+    state: &mut DispatchState,
+    decisions: RoundDecisions,
+    fleet: &FleetView,
+    now: Timestamp,
+) -> trued_db::Result<RoundStats> {
+    let db = &shared.database;
+    let RoundDecisions { planned, deferred, yielding } = decisions;
+    for attempt in yielding {
+        let cancelled = attempts::preempt(db, attempt).await?;
+        add(&shared.metrics.cancelled, u64::from(cancelled));
+    }
+    let planned = oscillation::hold_oscillating(shared, planned, fleet, now).await?;
+    let created =
+        if planned.is_empty() { Vec::new() } else { attempts::enqueue(db, &planned).await? };
+    let deferred = if deferred.is_empty() { 0 } else { findings::defer(db, &deferred).await? };
+    if !created.is_empty() {
+        state.recent_sources.record(planned.iter().filter_map(|(_, plan)| plan.source_id));
+        add(&shared.metrics.enqueued, created.len() as u64);
+        let ids: Vec<_> = created.iter().map(|(attempt, _)| *attempt).collect();
+        shared.notifier.notify(&ids);
+        start_traces(shared, &created, &planned);
+    }
+    Ok(RoundStats { started: created.len(), deferred, ..RoundStats::default() })
+}
+
+/// Starts a trace for each new attempt, beginning with its finding's wait time.
+fn start_traces(
+    shared: &ControllerContext,
+    created: &[(AttemptId, FindingId)],
+    planned: &[(Finding, Plan)],
+) {
+    let findings: BTreeMap<_, _> =
+        planned.iter().map(|(finding, _)| (finding.id, finding)).collect();
+    for (attempt, finding) in created {
+        if let Some(finding) = findings.get(finding) {
+            traces::emit_attempt_root(shared.agents.fleet(), *attempt, finding);
+        }
+    }
+}
+
+/// Promotes due findings to ready within a time budget, so that 50,000 findings due at once do not
+/// delay the most urgent ones.
+async fn promote(db: &Database, batch_size: BatchSize) -> trued_db::Result<()> {
+    let start = Instant::now();
+    let limit =
+        i64::try_from(batch_size.findings()).unwrap_or(PROMOTE_BATCH_SIZE).min(PROMOTE_BATCH_SIZE);
+    loop {
+        let promoted = findings::promote_due(db, limit).await?;
+        if promoted < limit.unsigned_abs() || start.elapsed() >= PROMOTE_TIME_BUDGET {
+            return Ok(());
+        }
+    }
+}
+
+/// Reclaims attempts whose worker is gone and cancels obsolete attempts.
+async fn reap_attempts(shared: &ControllerContext) -> trued_db::Result<()> {
+    let attempts::CleanupNeeded { lost, obsolete } =
+        attempts::has_lost_or_obsolete(&shared.database).await?;
+    let lost = if lost {
+        attempts::reap_lost(&shared.database, REAP_BATCH_SIZE).await?
+    } else {
+        Vec::new()
+    };
+    add(&shared.metrics.lost, lost.len() as u64);
+    for attempt in &lost {
+        tracing::warn!(
+            target: "trued::event",
+            kind = "attempt.lost", attempt = %attempt.id, goal = attempt.goal,
+            subject = %attempt.subject, worker = attempt.worker,
+            "{} of {} was lost: the worker stopped renewing its lease",
+            attempt.repair, attempt.subject,
+        );
+    }
+    if obsolete {
+        add(
+            &shared.metrics.cancelled,
+            attempts::cancel_obsolete(&shared.database, REAP_BATCH_SIZE).await?,
+        );
+    }
+    Ok(())
+}
+
+/// Builds the fleet view, including the repositories of the findings and live attempts. Independent
+/// queries run concurrently.
+async fn load_fleet_view(
+    shared: &ControllerContext,
+    fileservers: Vec<Fileserver>,
+    ready: &[Finding],
+    running: &[Attempt],
+    outflow: &mut OutflowCache,
+) -> trued_db::Result<FleetView> {
+    let db = &shared.database;
+    let ids: BTreeSet<RepositoryId> = ready
+        .iter()
+        .filter_map(|finding| finding.subject.repository())
+        .chain(running.iter().filter_map(|attempt| attempt.plan.repository_id))
+        .collect();
+    let ids: Vec<_> = ids.into_iter().collect();
+    // Only repairs that place a new replica need the data on transfers.
+    let repairs = shared.repairs.snapshot();
+    let needs_flows = ready.iter().any(|finding| placing_repair(&repairs, finding).is_some());
+    let unreported = async { if needs_flows { outflow.refresh(db).await } else { Ok(Vec::new()) } };
+    let (repositories, unreported) = tokio::try_join!(load_repository_views(db, &ids), unreported)?;
+    let mut view = FleetView {
+        fileservers: fileservers.into_iter().map(|server| (server.id, server)).collect(),
+        repositories,
+        arriving: arriving_bytes(running),
+        leaving: outflow.bytes(),
+        max_utilization: shared.settings.fleet.max_utilization,
+        ..FleetView::default()
+    };
+    for (fileserver, bytes) in unreported {
+        // Bytes from live attempts, including resyncs, are already counted.
+        *view.arriving.slot(fileserver) += bytes;
+    }
+    Ok(view)
+}
+
+/// Loads repositories with their replicas.
+async fn load_repository_views(
+    db: &Database,
+    ids: &[RepositoryId],
+) -> trued_db::Result<BTreeMap<RepositoryId, RepositoryView>> {
+    let mut views: BTreeMap<RepositoryId, RepositoryView> = BTreeMap::new();
+    for chunk in ids.chunks(LOAD_BATCH_SIZE) {
+        // In this order, a concurrent push can only make the replica rows newer than their
+        // repository.
+        let rows = repositories::by_ids(db, chunk).await?;
+        let replicas = repositories::replicas_of(db, chunk).await?;
+        views.extend(
+            rows.into_iter()
+                .map(|row| (row.id, RepositoryView { repository: row, replicas: vec![] })),
+        );
+        for replica in replicas {
+            if let Some(entry) = views.get_mut(&replica.repository_id) {
+                entry.replicas.push(replica);
+            }
+        }
+    }
+    Ok(views)
+}
+
+/// Bytes that live attempts are transferring to each fileserver.
+fn arriving_bytes(running: &[Attempt]) -> PerId<FileserverId, ByteSize> {
+    let mut arriving = PerId::default();
+    for plan in running
+        .iter()
+        .map(|attempt| &attempt.plan)
+        .filter(|plan| plan.step.properties().transfers_data)
+    {
+        if let Some(destination) = plan.destination_id {
+            *arriving.slot(destination) += plan.bytes;
+        }
+    }
+    arriving
+}
+
+/// A round's decisions, grouped for writing.
+#[derive(Default)]
+struct RoundDecisions {
+    planned: Vec<(Finding, Plan)>,
+    deferred: Vec<findings::DeferredFinding>,
+    /// Attempts that must yield to a more urgent finding.
+    yielding: Vec<AttemptId>,
+}
+
+fn group_decisions(decisions: Vec<Decision>, ready: &[Finding]) -> RoundDecisions {
+    let mut decided = RoundDecisions::default();
+    for decision in decisions {
+        let Some(finding) = ready.get(decision.finding()) else { continue };
+        match decision {
+            Decision::Start { plan, .. } => decided.planned.push((finding.clone(), plan)),
+            Decision::Defer { deferral, until, .. } => {
+                decided.deferred.push(findings::DeferredFinding {
+                    id: finding.id,
+                    deferral,
+                    until,
+                });
+            }
+            Decision::Preempt { attempt, .. } => decided.yielding.push(attempt),
+        }
+    }
+    decided
+}
+
+#[cfg(test)]
+mod tests {
+
+    use trued_db::scratch::ScratchDatabase;
+
+    use trued_db::testing::postgres;
+    use trued_model::finding::FindingState;
+
+    use super::*;
+
+    #[test]
+    fn filling_maintenance_slots_counts_as_many_starts() {
+        let many =
+            |considered, started| RoundStats { considered, started, deferred: 0 }.started_many();
+        assert!(many(3 * 8, 2) && many(30 * 8, 10 * 2));
+        assert!(!many(30 * 8, 5) && !many(3, 0));
+    }
+
+    /// Inserts a held finding as left by a dispatcher that exited before the pause ended.
+    const INSERT_HELD_FINDING: &str = r#"
+        INSERT INTO findings
+               (goal, subject, repository_id, repair, priority_class, priority, hints, evidence,
+                opened_at, opened_evaluation, state, next_at, deferral)
+        VALUES ('g', 'repository:1', 1, 're-replicate', 0, 1, '{}', '{}', 1, 1, 'held', 1,
+                '{"why": "paused", "by": "anna", "until": null, "reason": "a rack moves"}')"#;
+
+    async fn assert_releases_expired_pause(scratch: ScratchDatabase) {
+        let db = scratch.database();
+        let mut state = DispatchState::default();
+        state.paused.refresh(db).await.unwrap();
+        state.invalidate();
+        trued_db::testing::query(db, INSERT_HELD_FINDING).execute().await.unwrap();
+        state.paused.refresh(db).await.unwrap();
+        let finding = findings::for_repository(db, RepositoryId(1)).await.unwrap().remove(0);
+        assert_eq!(finding.state, FindingState::Ready);
+        assert_eq!(finding.deferral, None);
+        scratch.close().await;
+    }
+
+    #[tokio::test]
+    async fn releases_findings_of_expired_pause_on_sqlite() {
+        assert_releases_expired_pause(ScratchDatabase::sqlite().await.unwrap()).await;
+    }
+
+    #[tokio::test]
+    async fn releases_findings_of_expired_pause_on_postgres() {
+        let Some(scratch) = postgres().await else { return };
+        assert_releases_expired_pause(scratch).await;
+    }
+}

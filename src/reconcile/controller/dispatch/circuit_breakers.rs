@@ -1,0 +1,307 @@
+//! Circuit breakers that block repairs when a flood of findings indicates a partition rather than
+//! data loss.
+//!
+//! Each dispatch round does the following:
+//!
+//! 1. [`checks`] looks for a failure pattern in the heartbeat results and the fileserver rows.
+//! 2. `BreakerMonitor` stores the resulting breaker states and logs transitions.
+//! 3. `hold_blocked` holds each finding for which [`blocking_breaker`] names a breaker.
+//!
+//! One failed agent out of four does not match a partition and never trips a breaker. A
+//! re-replication breaker blocks only findings that would disappear if the unreachable fileservers
+//! returned, or that are obsolete because they have returned.
+//!
+//! Breaker state and held findings are stored in the database, so they survive a restart and are
+//! visible to operators.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use trued_model::Timestamp;
+use trued_model::circuit_breaker::{
+    self, BreakerObservation, CircuitBreaker, OFFLINE, PARTITIONED, START,
+};
+use trued_model::finding::{Finding, PriorityClass};
+use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
+use trued_model::id::FileserverId;
+use trued_model::step::Step;
+use trued_planner::view::FleetView;
+
+pub(super) mod monitor;
+
+/// Maximum time that a new controller waits for fileservers recorded as online.
+const STARTUP_TIMEOUT: Duration = Duration::from_mins(5);
+/// Fileservers that become unreachable within this window count as one event.
+const CORRELATION_WINDOW: Duration = Duration::from_secs(30);
+/// Time within which the heartbeat leader marks a responding fileserver online again.
+const HEALTH_UPDATE_DELAY: Duration = Duration::from_secs(10);
+/// Delay between the cause clearing and the breaker resetting.
+const RESET_DELAY: Duration = Duration::from_secs(30);
+/// Upper limit on the reset delay of a re-replication breaker. It also waits for an evaluation,
+/// which closes the held findings if the fileservers are back, but the goal may be infrequent or
+/// broken.
+const MAX_RESET_DELAY: Duration = Duration::from_mins(10);
+
+/// Heartbeat results collected by this controller since startup.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Reachability {
+    /// Startup time.
+    pub started: Timestamp,
+    /// Fileservers recorded as online at startup.
+    pub expected: BTreeSet<FileserverId>,
+    /// Fileservers that have responded at least once since startup.
+    pub responded: BTreeSet<FileserverId>,
+    /// Previously online fileservers that are now unreachable, with the time of the first miss.
+    pub unreachable: BTreeMap<FileserverId, Timestamp>,
+    /// Fileservers that currently report no problem, with the time since which they have done so.
+    pub healthy: BTreeMap<FileserverId, Timestamp>,
+}
+
+/// Returns the breaker that currently blocks all repairs, if any.
+pub fn global_breaker(reachability: &Reachability, now: Timestamp) -> Option<&'static str> {
+    if is_partitioned(reachability) {
+        return Some(PARTITIONED);
+    }
+    is_starting(reachability, now).then_some(START)
+}
+
+/// Whether the startup breaker applies. A new controller waits up to five minutes for responses
+/// from all but max(1, 10 %) of the fileservers recorded as online. While none has responded, it
+/// also waits for any fileserver not yet known to be unreachable.
+pub fn is_starting(reachability: &Reachability, now: Timestamp) -> bool {
+    let pending = || reachability.expected.iter().filter(|id| !reachability.responded.contains(id));
+    let unknown = pending().filter(|id| !reachability.unreachable.contains_key(id)).count();
+    let allowed = (reachability.expected.len() / 10).max(1);
+    let timed_out = now.since(reachability.started) >= STARTUP_TIMEOUT;
+    !timed_out
+        && (pending().count() > allowed || (unknown > 0 && reachability.responded.is_empty()))
+}
+
+/// Whether this controller appears partitioned: at least two, and more than half, of the online
+/// fileservers became unreachable within 30 s and still are.
+pub fn is_partitioned(reachability: &Reachability) -> bool {
+    let known = reachability.expected.union(&reachability.responded).count();
+    let mut times: Vec<Timestamp> = reachability.unreachable.values().copied().collect();
+    times.sort_unstable();
+    let count_in_window = |first: usize| {
+        let window_end = times[first] + CORRELATION_WINDOW;
+        times[first..].iter().take_while(|at| **at <= window_end).count()
+    };
+    let correlated = (0..times.len()).map(count_in_window).max().unwrap_or(0);
+    correlated >= 2 && correlated * 2 > known
+}
+
+/// Returns a reason if the heartbeat leader appears partitioned: at least two, and more than half,
+/// of the fileservers are recorded as offline but have been responding normally to this controller
+/// for a while.
+pub fn leader_partitioned(
+    reachability: &Reachability,
+    fileservers: &[Fileserver],
+    now: Timestamp,
+) -> Option<String> {
+    let is_healthy = |id: &FileserverId| {
+        reachability.healthy.get(id).is_some_and(|since| now.since(*since) >= HEALTH_UPDATE_DELAY)
+    };
+    let count = fileservers
+        .iter()
+        .filter(|server| server.health == Health::Offline && is_healthy(&server.id))
+        .count();
+    let total = fileservers.len();
+    (count >= 2 && count * 2 > total).then(|| {
+        format!("{count} of {total} fileservers are marked offline but respond to this controller")
+    })
+}
+
+/// Input to one round of circuit breaker checks.
+#[derive(Debug, Clone, Copy)]
+pub struct BreakerInput<'a> {
+    /// Heartbeat results, or `None` before the first heartbeat.
+    pub reachability: Option<&'a Reachability>,
+    /// Time at which the heartbeat results were read, by the local clock.
+    pub observed_at: Timestamp,
+    pub fileservers: &'a [Fileserver],
+    /// Time to wait for a rack that is completely down.
+    pub rack_grace_period: Duration,
+    /// For each breaker that is waiting to reset and holds findings: the start time of their goal's
+    /// last completed evaluation.
+    pub last_evaluated: &'a BTreeMap<String, Timestamp>,
+    /// Time of the check, by the database clock.
+    pub now: Timestamp,
+}
+
+/// Checks all active causes and existing breakers, and returns the checks that change a breaker.
+/// Per-goal breakers are checked during evaluation instead.
+pub fn checks(
+    input: &BreakerInput<'_>,
+    breakers: &[CircuitBreaker],
+) -> Vec<(String, BreakerObservation)> {
+    let mut causes = rack_outage_causes(input);
+    causes.extend(mass_offline_cause(input.fileservers).map(|cause| (OFFLINE.to_owned(), cause)));
+    let partition = input.reachability.and_then(|reachability| {
+        leader_partitioned(reachability, input.fileservers, input.observed_at)
+    });
+    causes.extend(partition.map(|cause| (PARTITIONED.to_owned(), cause)));
+    // Nothing is known before the first heartbeat, which also counts as startup.
+    let global = input
+        .reachability
+        .map_or(Some(START), |reachability| global_breaker(reachability, input.observed_at));
+    if let Some(name) = global {
+        let reason = if name == START {
+            "waiting for the first agent heartbeats"
+        } else {
+            "more than half of the fileservers became unreachable within 30 s"
+        };
+        causes.insert(name.to_owned(), reason.to_owned());
+    }
+    let existing = breakers
+        .iter()
+        .filter(|breaker| breaker.goal().is_none())
+        .map(|breaker| breaker.name.clone());
+    let names: BTreeSet<String> = causes.keys().cloned().chain(existing).collect();
+    let check = |name: String| {
+        let cause = causes.get(&name).cloned();
+        let reset_delay = reset_delay(&name, input, breakers);
+        (name, BreakerObservation { cause, at: input.now, reset_count: 1, reset_delay })
+    };
+    let changes = |(name, check): &(String, BreakerObservation)| {
+        let before = breakers.iter().find(|breaker| breaker.name == *name).cloned();
+        circuit_breaker::next_state(name, before.clone(), check) != before
+    };
+    names.into_iter().map(check).filter(changes).collect()
+}
+
+/// Returns how long a breaker stays tripped after its cause has cleared.
+fn reset_delay(name: &str, input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> Duration {
+    // The startup condition cannot recur, so it needs no reset delay.
+    if name == START {
+        return Duration::ZERO;
+    }
+    let breaker = breakers.iter().find(|breaker| breaker.name == name);
+    if let Some(clear_since) = breaker.and_then(|breaker| breaker.clear_since)
+        && let Some(last_evaluated) = input.last_evaluated.get(name)
+        && *last_evaluated < clear_since + RESET_DELAY
+    {
+        return MAX_RESET_DELAY;
+    }
+    RESET_DELAY
+}
+
+/// Returns the fileservers that have ever responded. A new fileserver is recorded as offline until
+/// its first heartbeat, which is not an outage.
+fn reported(fileservers: &[Fileserver]) -> impl Iterator<Item = &Fileserver> {
+    fileservers.iter().filter(|server| server.seen_at.is_some())
+}
+
+/// Returns a cause for each rack of at least two fileservers that is completely offline and still
+/// within the rack grace period.
+fn rack_outage_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
+    let mut racks: BTreeMap<&str, Vec<&Fileserver>> = BTreeMap::new();
+    for server in reported(input.fileservers).filter(|server| server.intent != Intent::Retire) {
+        racks.entry(&server.rack).or_default().push(server);
+    }
+    let cause_if_down = |(rack, all): (&str, Vec<&Fileserver>)| {
+        let since = all.iter().map(|server| server.health_since).max()?;
+        let all_offline =
+            all.len() >= 2 && all.iter().all(|server| server.health == Health::Offline);
+        let in_grace_period = input.now < since + input.rack_grace_period;
+        (all_offline && in_grace_period).then(|| {
+            (
+                circuit_breaker::name_for_rack(rack),
+                format!("all {} fileservers in rack {rack} are down", all.len()),
+            )
+        })
+    };
+    racks.into_iter().filter_map(cause_if_down).collect()
+}
+
+/// Returns a cause if unusually many fileservers are past their grace period or empty.
+fn mass_offline_cause(fileservers: &[Fileserver]) -> Option<String> {
+    let count = reported(fileservers).filter(|server| is_past_grace_period(server)).count();
+    let total = fileservers.len();
+    let threshold = circuit_breaker::max_past_grace(i64::try_from(total).unwrap_or(i64::MAX));
+    (i64::try_from(count).unwrap_or(i64::MAX) > threshold)
+        .then(|| format!("{count} of {total} fileservers are past their grace period or empty"))
+}
+
+/// Whether a fileserver should store replicas but they do not count: it was offline past the grace
+/// period (and may be back, with its inventory not yet compared), or its root is empty.
+fn is_past_grace_period(server: &Fileserver) -> bool {
+    let uncompared =
+        server.compared_start_id.is_some() && server.compared_start_id != server.start_id;
+    let missing = server.health == Health::Offline || server.empty_since.is_some() || uncompared;
+    !server.counts_for_replication
+        && missing
+        && matches!(server.intent, Intent::Serve | Intent::Quiesce)
+}
+
+/// Returns the name of the breaker that blocks `finding`, if any. `step` is the step of its repair.
+pub fn blocking_breaker(
+    finding: &Finding,
+    step: Option<Step>,
+    view: &FleetView,
+    breakers: &[CircuitBreaker],
+) -> Option<String> {
+    let is_tripped =
+        |name: &str| breakers.iter().any(|breaker| breaker.tripped && breaker.name == name);
+    if let Some(name) = [START, PARTITIONED].into_iter().find(|name| is_tripped(name)) {
+        return Some(name.to_owned());
+    }
+    if finding.priority_class == PriorityClass::LastReplica {
+        return None;
+    }
+    let goal_breakers = [
+        circuit_breaker::name_for_goal(&finding.goal),
+        circuit_breaker::name_for_removals(&finding.goal),
+    ];
+    if let Some(name) = goal_breakers.into_iter().find(|name| is_tripped(name)) {
+        return Some(name);
+    }
+    if step != Some(Step::Replicate) {
+        return None;
+    }
+    let applies = |breaker: &&CircuitBreaker| {
+        breaker.tripped && live_replica_hosts(finding, view).any(|server| covers(breaker, server))
+    };
+    // Prefer a rack's breaker, which is more specific than the fleet-wide one.
+    let breaker = breakers.iter().filter(applies).min_by_key(|breaker| breaker.name == OFFLINE)?;
+    replicated_if_hosts_return(finding, view).then(|| breaker.name.clone())
+}
+
+/// Whether a re-replication breaker covers this fileserver. It still does after the fileserver
+/// returns: few of a rack's findings are held by then, and the rest would start needless repairs
+/// until their goal closes them.
+fn covers(breaker: &CircuitBreaker, server: &Fileserver) -> bool {
+    let returned = breaker.is_resetting()
+        && server.health == Health::Online
+        && server.health_since > breaker.since;
+    (is_past_grace_period(server) || returned)
+        && (breaker.name == OFFLINE || breaker.name == circuit_breaker::name_for_rack(&server.rack))
+}
+
+/// Fileservers that store a live replica of the finding's repository.
+fn live_replica_hosts<'a>(
+    finding: &Finding,
+    view: &'a FleetView,
+) -> impl Iterator<Item = &'a Fileserver> {
+    let repository = finding.subject.repository().and_then(|id| view.repositories.get(&id));
+    let live = repository
+        .into_iter()
+        .flat_map(|entry| &entry.replicas)
+        .filter(|entry| entry.state == ReplicaState::Live);
+    live.filter_map(|replica| view.fileservers.get(&replica.fileserver_id))
+}
+
+/// Whether the repository would be fully replicated if the unreachable fileservers returned. Other
+/// shortfalls are not blocked.
+fn replicated_if_hosts_return(finding: &Finding, view: &FleetView) -> bool {
+    let Some(entry) = finding.subject.repository().and_then(|id| view.repositories.get(&id)) else {
+        return true;
+    };
+    let replicas = live_replica_hosts(finding, view)
+        .filter(|host| host.counts_for_replication || is_past_grace_period(host))
+        .count();
+    replicas >= usize::try_from(entry.repository.replication_factor).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests;

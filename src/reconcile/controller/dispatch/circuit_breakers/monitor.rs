@@ -1,0 +1,127 @@
+//! Stores the states of the circuit breakers, logs their transitions and holds blocked findings.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trued_db::circuit_breakers as stored_breakers;
+use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
+use trued_model::finding::Finding;
+use trued_model::fleet::Fileserver;
+use trued_model::id::FindingId;
+use trued_planner::view::FleetView;
+use trued_runtime::clock;
+
+use super::{BreakerInput, blocking_breaker, checks};
+use crate::ControllerContext;
+use crate::metrics::{add, set};
+
+/// Maximum findings released per round for each breaker that has reset.
+const RELEASE_BATCH_SIZE: i64 = 10_000;
+
+/// Tracks which breakers have been logged as tripped.
+#[derive(Debug, Default)]
+pub(crate) struct BreakerMonitor {
+    tripped: BTreeSet<String>,
+}
+
+impl BreakerMonitor {
+    /// Checks the causes, stores each breaker's state, and releases findings that are no longer
+    /// blocked.
+    pub(crate) async fn refresh(
+        &mut self,
+        shared: &ControllerContext,
+        fileservers: &[Fileserver],
+    ) -> trued_db::Result<Vec<CircuitBreaker>> {
+        let db = &shared.database;
+        let mut rows = stored_breakers::all(db).await?;
+        let mut last_evaluated = BTreeMap::new();
+        for breaker in rows.iter().filter(|breaker| breaker.is_resetting()) {
+            if let Some(at) = stored_breakers::last_evaluated_at(db, &breaker.name).await? {
+                last_evaluated.insert(breaker.name.clone(), at);
+            }
+        }
+        let reachability = shared.reachability();
+        let input = BreakerInput {
+            reachability: reachability.as_ref(),
+            observed_at: clock::now(),
+            fileservers,
+            rack_grace_period: shared.settings.fleet.rack_grace,
+            last_evaluated: &last_evaluated,
+            now: db.now().await?,
+        };
+        let checks = checks(&input, &rows);
+        if !checks.is_empty() {
+            stored_breakers::observe(db, &checks).await?;
+            rows = stored_breakers::all(db).await?;
+        }
+        if rows.iter().any(|breaker| !breaker.tripped) {
+            stored_breakers::release(db, RELEASE_BATCH_SIZE).await?;
+        }
+        self.log_transitions(shared, &rows);
+        Ok(rows)
+    }
+
+    /// Logs once when a breaker trips and once when it resets.
+    fn log_transitions(&mut self, shared: &ControllerContext, rows: &[CircuitBreaker]) {
+        let tripped: Vec<&CircuitBreaker> = rows.iter().filter(|breaker| breaker.tripped).collect();
+        for CircuitBreaker { name, reason, .. } in
+            tripped.iter().filter(|breaker| !self.tripped.contains(&breaker.name))
+        {
+            if name == START {
+                // Every startup briefly waits for the agents, so this is not an event.
+                tracing::info!("repairs are waiting for the first agent heartbeats");
+            } else {
+                tracing::warn!(
+                    target: "trued::event", kind = "breaker", name, reason,
+                    "circuit breaker {name} tripped: {reason}",
+                );
+            }
+        }
+        for name in
+            self.tripped.iter().filter(|name| !tripped.iter().any(|breaker| breaker.name == **name))
+        {
+            tracing::info!(
+                target: "trued::event", kind = "breaker", name,
+                "circuit breaker {name} reset",
+            );
+        }
+        self.tripped = tripped.iter().map(|breaker| breaker.name.clone()).collect();
+        let blocks_all = self.tripped.iter().any(|name| name == START || name == PARTITIONED);
+        set(&shared.metrics.all_repairs_blocked, u64::from(blocks_all));
+        set(&shared.metrics.tripped_breakers, self.tripped.len() as u64);
+    }
+}
+
+/// A round's findings after the circuit breakers were applied.
+pub(crate) struct Screened {
+    pub(crate) unblocked: Vec<Finding>,
+    /// Number of findings that are now held.
+    pub(crate) held: u64,
+}
+
+/// Holds the findings that a breaker blocks.
+pub(crate) async fn hold_blocked(
+    shared: &ControllerContext,
+    selected: Vec<Finding>,
+    fleet: &FleetView,
+    rows: &[CircuitBreaker],
+) -> trued_db::Result<Screened> {
+    if !rows.iter().any(|breaker| breaker.tripped) {
+        return Ok(Screened { unblocked: selected, held: 0 });
+    }
+    let mut unblocked = Vec::new();
+    let mut held: BTreeMap<String, Vec<FindingId>> = BTreeMap::new();
+    let repairs = shared.repairs.snapshot();
+    for finding in selected {
+        let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
+        match blocking_breaker(&finding, repair.map(|repair| repair.step), fleet, rows) {
+            Some(name) => held.entry(name).or_default().push(finding.id),
+            None => unblocked.push(finding),
+        }
+    }
+    let mut held_count = 0;
+    for (name, findings) in held {
+        held_count += stored_breakers::hold(&shared.database, &name, &findings).await?;
+    }
+    add(&shared.metrics.held, held_count);
+    Ok(Screened { unblocked, held: held_count })
+}

@@ -1,0 +1,145 @@
+//! Detects goals that undo each other, using a repository's history when a replica is about to be
+//! removed or moved again, or its replication factor is about to be lowered again. That repair is
+//! held for operator review. New replicas and higher factors are never held.
+
+use crate::ControllerContext;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use trued_db::findings;
+use trued_model::Timestamp;
+use trued_model::attempt::{FactorChange, Plan};
+use trued_model::finding::Finding;
+use trued_model::fleet::ReplicaState;
+use trued_model::id::RepositoryId;
+use trued_model::step::Step;
+use trued_planner::scheduler::oscillation::{
+    ChangeDirection, ReplicaCountChange, moved_back_by, raised_again_by, reverted_by,
+};
+use trued_planner::view::FleetView;
+
+/// Period of replica changes that is searched for an oscillation.
+const HISTORY_WINDOW: Duration = Duration::from_hours(24);
+
+/// Holds removals and moves that another goal would undo, and returns the remaining plans.
+pub(crate) async fn hold_oscillating(
+    shared: &ControllerContext,
+    planned: Vec<(Finding, Plan)>,
+    fleet: &FleetView,
+    now: Timestamp,
+) -> trued_db::Result<Vec<(Finding, Plan)>> {
+    let ids: Vec<RepositoryId> =
+        planned.iter().filter_map(|(_, plan)| checked_repository(plan, fleet)).collect();
+    if ids.is_empty() {
+        return Ok(planned);
+    }
+    let db = &shared.database;
+    let history =
+        ChangeHistory::new(findings::recent_replica_changes(db, &ids, now - HISTORY_WINDOW).await?);
+    let mut allowed = Vec::with_capacity(planned.len());
+    for (finding, plan) in planned {
+        if let Some(repository) = checked_repository(&plan, fleet)
+            && let Some(other) = history.opposing_goal(repository, &finding.goal, &plan, fleet)
+        {
+            tracing::warn!(
+                target: "trued::event",
+                kind = "goal.oscillation", goal = finding.goal, subject = %finding.subject, other,
+                "goals {} and {other} undo each other on {}: the replica is kept until an \
+                 operator reviews it",
+                finding.goal, finding.subject,
+            );
+            findings::hold_oscillating(db, repository, &finding.goal, other).await?;
+        } else {
+            allowed.push((finding, plan));
+        }
+    }
+    Ok(allowed)
+}
+
+/// Recent repairs by repository.
+#[derive(Default)]
+struct ChangeHistory {
+    counts: BTreeMap<RepositoryId, Vec<ReplicaCountChange>>,
+    /// Kept apart, because other goals add and remove replicas between two changes of the factor.
+    factors: BTreeMap<RepositoryId, Vec<ReplicaCountChange>>,
+    /// The goals that moved a replica.
+    moves: BTreeMap<RepositoryId, Vec<String>>,
+}
+
+impl ChangeHistory {
+    fn new(changes: Vec<findings::ReplicaChange>) -> Self {
+        let mut history = Self::default();
+        for findings::ReplicaChange { repository, goal, step, factor_change } in changes {
+            if step == Step::Move.as_str() {
+                history.moves.entry(repository).or_default().push(goal);
+                continue;
+            }
+            let direction = match factor_change {
+                Some(change) => ChangeDirection::of_factor(change),
+                None => ChangeDirection::of(&step),
+            };
+            let Some(direction) = direction else { continue };
+            let changes =
+                if factor_change.is_some() { &mut history.factors } else { &mut history.counts };
+            changes.entry(repository).or_default().push(ReplicaCountChange { goal, direction });
+        }
+        history
+    }
+
+    /// Returns the goal that has been undoing what `goal` plans to do again.
+    fn opposing_goal<'a>(
+        &'a self,
+        id: RepositoryId,
+        goal: &'a str,
+        plan: &Plan,
+        fleet: &FleetView,
+    ) -> Option<&'a str> {
+        if plan.step == Step::Move {
+            let factor = fleet.repositories.get(&id)?.repository.replication_factor;
+            moved_back_by(goal, factor, self.moves.get(&id)?)
+        } else if plan.factor_change.is_some() {
+            raised_again_by(goal, self.factors.get(&id)?)
+        } else {
+            reverted_by(goal, self.counts.get(&id)?)
+        }
+    }
+}
+
+/// Returns the repository of a plan that moves a replica, removes a countable one or lowers the
+/// replication factor. Removing a moved or evacuated replica changes no count, so no goal will undo
+/// it.
+fn checked_repository(plan: &Plan, fleet: &FleetView) -> Option<RepositoryId> {
+    let repository = plan.repository_id?;
+    let is_countable = |id| {
+        let replica = fleet.repositories.get(&repository).and_then(|view| view.replica_on(id));
+        replica.is_some_and(|replica| replica.state == ReplicaState::Live)
+            && fleet.fileservers.get(&id).is_some_and(|server| server.counts_for_replication)
+    };
+    let removes = ChangeDirection::of(plan.step.as_str()) == Some(ChangeDirection::Removes)
+        && plan.destination_id.is_some_and(is_countable);
+    let lowers = plan.factor_change.is_some_and(FactorChange::lowers);
+    (removes || lowers || plan.step == Step::Move).then_some(repository)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::id::FileserverId;
+    use trued_planner::plan::plan;
+    use trued_planner::testing::{fleet, repair, replica_finding, repository};
+
+    #[test]
+    fn only_removals_of_countable_replicas_can_oscillate() {
+        let target = |state, counts| {
+            let mut fleet = fleet(4, 4);
+            let mut view = repository(1, &[1, 2, 3, 4]);
+            view.replicas[3].state = state;
+            fleet.repositories.insert(RepositoryId(1), view);
+            fleet.fileservers.get_mut(&FileserverId(4)).unwrap().counts_for_replication = counts;
+            let finding = replica_finding(1, Step::Remove, 1, 4);
+            checked_repository(&plan(&finding, &repair(Step::Remove), &fleet, 1).unwrap(), &fleet)
+        };
+        assert_eq!(target(ReplicaState::Live, true), Some(RepositoryId(1)));
+        assert_eq!(target(ReplicaState::Leaving, true), None);
+        assert_eq!(target(ReplicaState::Live, false), None);
+    }
+}

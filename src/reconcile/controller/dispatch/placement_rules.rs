@@ -1,0 +1,255 @@
+//! Supplies dispatch rounds with the results of placement rules.
+//!
+//! A rule is operator-written SQL and may be slow, so a round never waits for one. Queries run in
+//! the background, for one batch of repositories at a time. Findings without results stay ready,
+//! and later rounds read that batch's findings again, wherever they are in their queues. No finding
+//! waits for a rule whose last query failed; the planner receives the error instead.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use trued_db::findings;
+use trued_goals::Goal;
+use trued_goals::file::GoalKind;
+use trued_model::finding::Finding;
+use trued_model::fleet::Fileserver;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::step::Step;
+use trued_planner::view::RuleResult;
+use trued_planner::{Repair, RepairSet};
+
+use crate::ControllerContext;
+use crate::evaluate::registry::{ActiveGoals, enforced_placement_rules};
+
+/// Time for which a result is reused. A changed label takes this long to affect placement.
+const RESULT_TTL: Duration = Duration::from_secs(10);
+/// Delay before a failed rule is queried again.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Cached repositories per rule, above which only the current batch is kept.
+const MAX_CACHED: usize = 10_000;
+/// Maximum findings read again for the current batch.
+const MAX_REREAD: i64 = 2_000;
+
+/// Forbidden fileservers by repository, or the error message.
+type QueryResult = Result<BTreeMap<RepositoryId, Arc<BTreeSet<FileserverId>>>, String>;
+
+/// The findings that a round can decide, with the rule results that they need.
+#[derive(Debug, Default)]
+pub(crate) struct CheckedFindings {
+    pub(crate) findings: Vec<Finding>,
+    pub(crate) rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
+}
+
+/// Caches the results of the enforced placement rules between rounds.
+#[derive(Debug, Default)]
+pub(crate) struct PlacementRules {
+    rules: Vec<RuleCache>,
+    /// The current batch: repositories whose findings wait for a query.
+    batch: BTreeSet<RepositoryId>,
+    /// The newest fileserver. Results from before it was added do not forbid it.
+    newest_fileserver: Option<FileserverId>,
+}
+
+impl PlacementRules {
+    /// Adds the ready findings of the current batch to those that a round selected.
+    pub(crate) async fn add_waiting(
+        &self,
+        shared: &ControllerContext,
+        selected: &mut Vec<Finding>,
+    ) -> trued_db::Result<()> {
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        let ids: Vec<_> = self.batch.iter().copied().collect();
+        let waiting = findings::ready_for_repositories(&shared.database, &ids, MAX_REREAD).await?;
+        let known: BTreeSet<_> = selected.iter().map(|finding| finding.id).collect();
+        let repairs = shared.repairs.snapshot();
+        selected.extend(waiting.into_iter().filter(|finding| {
+            !known.contains(&finding.id) && placing_repair(&repairs, finding).is_some()
+        }));
+        Ok(())
+    }
+
+    /// Returns the findings that do not wait for a rule, and starts queries for the others.
+    pub(crate) fn check(
+        &mut self,
+        shared: &ControllerContext,
+        fileservers: &[Fileserver],
+        selected: Vec<Finding>,
+        now: Instant,
+    ) -> CheckedFindings {
+        let active = shared.active_goals();
+        let repairs = shared.repairs.snapshot();
+        self.refresh(&active, fileservers, now);
+        let mut checked = CheckedFindings::default();
+        let mut waiting = BTreeSet::new();
+        for finding in selected {
+            let repair = placing_repair(&repairs, &finding);
+            if let Some((repair, id)) = repair.zip(finding.subject.repository()) {
+                let results = self.rules.iter().map(|rule| rule.result(id));
+                let Some(results) = results.collect::<Option<Vec<_>>>() else {
+                    waiting.insert(id);
+                    continue;
+                };
+                let results = checked.rule_results.entry(id).or_insert(results);
+                if repair.is_relocation() {
+                    results.extend(unknown_rule(&active, &finding.goal));
+                }
+            }
+            checked.findings.push(finding);
+        }
+        self.batch.retain(|id| waiting.contains(id));
+        if self.batch.is_empty() {
+            self.batch = waiting;
+        }
+        for rule in &mut self.rules {
+            rule.query(shared, self.batch.iter().chain(checked.rule_results.keys()), now);
+        }
+        checked
+    }
+
+    /// Drops the state of changed rules, collects finished queries and expires results.
+    fn refresh(&mut self, active: &ActiveGoals, fileservers: &[Fileserver], now: Instant) {
+        let newest = fileservers.iter().map(|server| server.id).max();
+        if std::mem::replace(&mut self.newest_fileserver, newest) != newest {
+            self.rules.clear();
+        }
+        let mut previous = std::mem::take(&mut self.rules);
+        for goal in enforced_placement_rules(active) {
+            let unchanged = previous.iter().position(|rule| rule.goal == goal);
+            let mut rule =
+                unchanged.map_or_else(|| RuleCache::new(goal), |at| previous.swap_remove(at));
+            rule.refresh(&self.batch, now);
+            self.rules.push(rule);
+        }
+    }
+}
+
+/// Returns the finding's repair if it creates a replica or may require more of them.
+pub(crate) fn placing_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> Option<&'a Repair> {
+    let repair = repairs.get(finding.repair.as_deref()?)?;
+    (repair.step.properties().creates_replica
+        || matches!(repair.step, Step::MoveRemoved | Step::SetReplication))
+    .then_some(repair)
+}
+
+/// Returns an error if a finding's goal may be a rule that this controller does not enforce yet.
+/// Another controller can load a goal first, and its replicas must not move to arbitrary places.
+fn unknown_rule(active: &ActiveGoals, name: &str) -> Option<RuleResult> {
+    let is_known = active.get(name).is_some_and(|version| {
+        version.goal.kind != GoalKind::Placement || version.goal.is_enforced_placement_rule()
+    });
+    let error = "the dispatching controller has not loaded it yet";
+    (!is_known).then(|| RuleResult { goal: name.to_owned(), forbidden: Err(error.into()) })
+}
+
+/// The state of one version of a rule. Dropping it cancels its query.
+#[derive(Debug)]
+struct RuleCache {
+    goal: Arc<Goal>,
+    results: BTreeMap<RepositoryId, CachedResult>,
+    /// Set while the last query has failed.
+    failure: Option<Failure>,
+    /// The running query, if any.
+    running: JoinSet<QueryResult>,
+}
+
+#[derive(Debug)]
+struct CachedResult {
+    forbidden: Arc<BTreeSet<FileserverId>>,
+    expires_at: Instant,
+}
+
+#[derive(Debug)]
+struct Failure {
+    message: Arc<str>,
+    retry_at: Instant,
+}
+
+impl RuleCache {
+    fn new(goal: Arc<Goal>) -> Self {
+        Self { goal, results: BTreeMap::new(), failure: None, running: JoinSet::new() }
+    }
+
+    /// Returns the result for a repository, or `None` if its findings must wait for a query.
+    fn result(&self, id: RepositoryId) -> Option<RuleResult> {
+        let forbidden = match self.results.get(&id) {
+            Some(cached) => Ok(Arc::clone(&cached.forbidden)),
+            None => Err(Arc::clone(&self.failure.as_ref()?.message)),
+        };
+        Some(RuleResult { goal: self.goal.name.clone(), forbidden })
+    }
+
+    /// Expires results and collects the finished query. The batch's results do not expire, because
+    /// its findings need the results of all rules in the same round.
+    fn refresh(&mut self, batch: &BTreeSet<RepositoryId>, now: Instant) {
+        let is_full = self.results.len() > MAX_CACHED;
+        self.results
+            .retain(|id, cached| (!is_full && now < cached.expires_at) || batch.contains(id));
+        let Some(joined) = self.running.try_join_next() else { return };
+        match joined.unwrap_or_else(|panic| Err(panic.to_string())) {
+            Ok(results) => {
+                let expires_at = now + RESULT_TTL;
+                for (id, forbidden) in results {
+                    self.results.insert(id, CachedResult { forbidden, expires_at });
+                }
+                self.failure = None;
+            }
+            Err(error) => {
+                tracing::warn!(
+                    goal = self.goal.name,
+                    error,
+                    "placement rule failed; moves are deferred and missing replicas ignore it"
+                );
+                self.failure = Some(Failure { message: error.into(), retry_at: now + RETRY_DELAY });
+            }
+        }
+    }
+
+    /// Starts a query for the repositories without a result, unless one is running or backing off.
+    fn query<'a>(
+        &mut self,
+        shared: &ControllerContext,
+        wanted: impl Iterator<Item = &'a RepositoryId>,
+        now: Instant,
+    ) {
+        let is_backing_off = self.failure.as_ref().is_some_and(|failure| now < failure.retry_at);
+        if !self.running.is_empty() || is_backing_off {
+            return;
+        }
+        let ids: Vec<_> = wanted.filter(|id| !self.results.contains_key(id)).copied().collect();
+        if ids.is_empty() {
+            return;
+        }
+        let source = shared.source.clone();
+        let trigger = shared.trigger.clone();
+        let goal = Arc::clone(&self.goal);
+        self.running.spawn(async move {
+            let found = source.forbidden_placements(&goal, &ids).await;
+            let result = found.map(|found| share_sets(&ids, found)).map_err(|error| error.message);
+            trigger.dispatch();
+            result
+        });
+    }
+}
+
+/// Returns a set for each repository. Equal sets share memory; most rules produce only a few.
+fn share_sets(
+    ids: &[RepositoryId],
+    mut found: BTreeMap<RepositoryId, BTreeSet<FileserverId>>,
+) -> BTreeMap<RepositoryId, Arc<BTreeSet<FileserverId>>> {
+    let mut distinct: BTreeSet<Arc<BTreeSet<FileserverId>>> = BTreeSet::new();
+    let entry = |id: &RepositoryId| {
+        let set = found.remove(id).unwrap_or_default();
+        let set = distinct.get(&set).cloned().unwrap_or_else(|| Arc::new(set));
+        distinct.insert(Arc::clone(&set));
+        (*id, set)
+    };
+    ids.iter().map(entry).collect()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,148 @@
+//! Tests of the cache, with a simulated clock. `crate::tests::placement_rules` runs the loops.
+
+use std::path::Path;
+
+use trued_db::fileservers;
+use trued_db::scratch::ScratchDatabase;
+use trued_goals::SqlEngine;
+use trued_model::step::Step;
+use trued_planner::testing::{replica_finding, under_replicated};
+
+use super::*;
+use crate::evaluate::registry::GoalVersion;
+use crate::testing::{ControllerFixture, fast_settings, fileserver, setup};
+
+const FAILING: &str = "abs(-9223372036854775807 - 1 + 0 * fileserver_id) > 0";
+
+/// Three fileservers, two repositories and a controller whose loops are not running.
+struct Fixture {
+    fleet: ControllerFixture,
+    shared: Arc<ControllerContext>,
+    fileservers: Vec<Fileserver>,
+    rules: PlacementRules,
+    now: Instant,
+}
+
+impl Fixture {
+    async fn new() -> Self {
+        let fleet = setup(ScratchDatabase::sqlite().await.unwrap(), 3).await;
+        fleet.repository("one", 3, 2).await;
+        fleet.repository("two", 3, 2).await;
+        let shared = fleet.controller(fast_settings()).await.into_context().0;
+        let fileservers = fileservers::all(fleet.db()).await.unwrap();
+        Self { fleet, shared, fileservers, rules: PlacementRules::default(), now: Instant::now() }
+    }
+
+    /// Activates the goal `rule`, which forbids the placements that match a condition.
+    fn activate(&self, mode: &str, condition: &str) {
+        let text = format!(
+            "-- goal: rule\n-- summary: A rule.\n-- kind: placement\n-- subject: replica\n\
+             -- repair: relocate\n-- mode: {mode}\n\n\
+             SELECT repository_id, fileserver_id FROM placements WHERE {condition}\n"
+        );
+        let goal = Arc::new(Goal::parse(Path::new("rule.sql"), &text, SqlEngine::Sqlite).unwrap());
+        let active = [("rule".to_owned(), GoalVersion { goal, fallback: None })];
+        self.shared.goals.send_replace(Arc::new(active.into()));
+    }
+
+    fn check(&mut self, selected: Vec<Finding>) -> CheckedFindings {
+        self.rules.check(&self.shared, &self.fileservers, selected, self.now)
+    }
+
+    /// Runs a round for one repository. Returns its first result, or `None` if the finding waits.
+    fn round(&mut self, repository: i64) -> Option<Result<Vec<i64>, Arc<str>>> {
+        let checked = self.check(vec![under_replicated(1, repository)]);
+        assert_eq!(checked.findings.len(), checked.rule_results.len());
+        let result = checked.rule_results.into_values().flatten().next()?;
+        Some(result.forbidden.map(|set| set.iter().map(|id| id.0).collect()))
+    }
+
+    /// Runs rounds until the finding no longer waits.
+    async fn result(&mut self, repository: i64) -> Result<Vec<i64>, Arc<str>> {
+        loop {
+            if let Some(result) = self.round(repository) {
+                return result;
+            }
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    fn is_querying(&self) -> bool {
+        self.rules.rules.iter().any(|rule| !rule.running.is_empty())
+    }
+}
+
+#[tokio::test]
+async fn only_enforced_rules_and_new_replicas_cause_a_query() {
+    let mut fixture = Fixture::new().await;
+    fixture.activate("observe", "fileserver = 'fs-2'");
+    assert_eq!(fixture.check(vec![under_replicated(1, 1)]).findings.len(), 1);
+    assert!(!fixture.is_querying());
+    fixture.activate("repair", "fileserver = 'fs-2'");
+    let resync = replica_finding(2, Step::Resync, 2, 1);
+    assert_eq!(fixture.check(vec![resync.clone()]).findings.len(), 1);
+    assert!(!fixture.is_querying());
+    assert_eq!(fixture.check(vec![under_replicated(1, 1), resync.clone()]).findings, [resync]);
+    assert!(fixture.is_querying());
+}
+
+#[tokio::test]
+async fn results_last_until_expiry_an_edit_or_a_new_fileserver() {
+    let mut fixture = Fixture::new().await;
+    fixture.activate("repair", "repository = 'one' AND rack = 'rack-2'");
+    assert_eq!(fixture.result(1).await, Ok(vec![2]));
+    assert_eq!(fixture.result(2).await, Ok(vec![]));
+    fixture.fleet.execute("UPDATE fileservers SET rack_id = 2 WHERE id = 3").await;
+    assert_eq!(fixture.round(1), Some(Ok(vec![2])));
+    assert!(!fixture.is_querying());
+    fixture.now += RESULT_TTL;
+    assert_eq!(fixture.result(1).await, Ok(vec![2, 3]));
+    fixture.activate("repair", "fileserver = 'fs-3'");
+    assert_eq!(fixture.result(1).await, Ok(vec![3]));
+    fixture.fileservers.push(fileserver(4));
+    assert_eq!(fixture.round(1), None);
+}
+
+#[tokio::test]
+async fn failed_rule_backs_off_and_blocks_no_finding() {
+    let mut fixture = Fixture::new().await;
+    fixture.activate("repair", FAILING);
+    let error = fixture.result(1).await.unwrap_err();
+    assert_eq!(fixture.round(2), Some(Err(Arc::clone(&error))));
+    assert!(!fixture.is_querying());
+    fixture.now += RETRY_DELAY;
+    assert_eq!(fixture.round(2), Some(Err(error)));
+    assert!(fixture.is_querying());
+}
+
+#[tokio::test]
+async fn batch_is_read_again_when_the_round_selects_other_findings() {
+    let mut fixture = Fixture::new().await;
+    let insert = r"
+        INSERT INTO findings
+               (goal, subject, repository_id, repair, priority_class, priority, hints, evidence,
+                opened_at, opened_evaluation, state, next_at)
+        SELECT 'g', 'repository:' || id, id, 're-replicate', 0, 1, '{}', '{}', 1, 1, 'ready', 1
+          FROM repositories";
+    fixture.fleet.execute(insert).await;
+    fixture.activate("repair", "fileserver = 'fs-2'");
+    assert_eq!(fixture.round(2), None);
+    let mut selected = Vec::new();
+    for _ in 0..2 {
+        fixture.rules.add_waiting(&fixture.shared, &mut selected).await.unwrap();
+    }
+    let subjects: Vec<_> = selected.iter().map(|finding| finding.subject.to_string()).collect();
+    assert_eq!(subjects, ["repository:2"]);
+}
+
+#[tokio::test]
+async fn move_waits_until_this_controller_enforces_its_rule() {
+    let mut fixture = Fixture::new().await;
+    let finding = Finding { goal: "rule".into(), ..replica_finding(1, Step::Move, 1, 1) };
+    let is_unavailable = |checked: CheckedFindings| {
+        checked.rule_results.values().flatten().any(|result| result.forbidden.is_err())
+    };
+    assert!(is_unavailable(fixture.check(vec![finding.clone()])));
+    fixture.activate("observe", "fileserver = 'fs-1'");
+    assert!(is_unavailable(fixture.check(vec![finding])));
+}

@@ -1,0 +1,518 @@
+//! The evaluation loop: runs each goal in its own task, on its own schedule and after its events.
+//!
+//! A failing or slow goal does not affect the others. Evaluations of one goal never overlap: its
+//! task runs them sequentially, and a lease excludes other controllers. A scheduled run that falls
+//! due during an evaluation is skipped and counted.
+
+use crate::ControllerContext;
+use crate::backpressure;
+use crate::lease::LeaderLease;
+use crate::metrics::add;
+use candidate_set::CandidateRefresher;
+use edits::LastRun;
+use futures::FutureExt as _;
+use one_goal::{EvaluationRequest, EvaluationResult};
+use registry::{ActiveGoals, EvaluationReport, GoalRegistry, GoalVersion, VersionOutcome};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::task::{Id, JoinSet};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use trued_goals::Goal;
+use trued_goals::schedule::{NextRun, Timetable};
+use trued_model::Timestamp;
+use trued_model::goal::{GoalState, GoalStatus};
+use trued_runtime::shutdown::wait_for_reload;
+
+pub(crate) mod background_scan;
+mod candidate_set;
+mod edits;
+pub(crate) mod flood;
+pub mod goal_sync;
+mod one_goal;
+pub(crate) mod registry;
+pub(crate) mod triggers;
+
+/// Time after which another controller takes over a goal from one that died while evaluating it.
+const LEASE_TTL: Duration = Duration::from_secs(15);
+/// Time that a due goal waits for another controller's lease. Longer than the lease TTL.
+const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Retry delay for a run that could not take place, regardless of the schedule.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Maximum backpressure delay after an evaluation.
+const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_mins(2);
+
+/// Capacity of the channel for evaluation reports.
+const REPORT_CAPACITY: usize = 64;
+
+/// State shared by the goal tasks.
+struct Evaluator {
+    shared: Arc<ControllerContext>,
+    candidates: CandidateRefresher,
+    running: watch::Receiver<Arc<ActiveGoals>>,
+    permits: Arc<Semaphore>,
+    cooldowns: TaskTracker,
+    /// Reports evaluation outcomes to the registry, which chooses the active version.
+    reports: mpsc::Sender<EvaluationReport>,
+}
+
+/// Why a goal runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RunCause {
+    /// Its schedule, an edit or an event. Another controller's evaluation can take its place.
+    Due,
+    /// A request, which is never satisfied by an evaluation that started before it.
+    Requested,
+}
+
+/// Outcome of a goal's previous run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PreviousRun {
+    /// The goal has not run since this controller started.
+    None,
+    Completed,
+    /// The database was unreachable or another controller held the lease. The goal's state is
+    /// unchanged.
+    Missed {
+        cause: RunCause,
+        retry_at: Timestamp,
+    },
+}
+
+struct RunOutcome {
+    /// `false` if the database was unreachable.
+    took_place: bool,
+    /// What the run shows about the goal's version, if anything.
+    outcome: Option<VersionOutcome>,
+}
+
+/// The supervisor's handle to a goal's task.
+struct GoalTask {
+    task: Id,
+    wake: Arc<Notify>,
+    stop: CancellationToken,
+}
+
+/// Reloads the goal files and maintains one task per goal, until stopped.
+pub(super) async fn run(
+    shared: Arc<ControllerContext>,
+    registry: Arc<Mutex<GoalRegistry>>,
+    stop: CancellationToken,
+) {
+    let mut registry = registry.lock().await;
+    let (report, mut report_rx) = mpsc::channel(REPORT_CAPACITY);
+    let evaluator = Arc::new(Evaluator {
+        candidates: CandidateRefresher::new(Arc::clone(&shared)),
+        running: registry.watch(),
+        permits: Arc::new(Semaphore::new(shared.settings.goals.concurrency.max(1))),
+        cooldowns: TaskTracker::new(),
+        reports: report,
+        shared: Arc::clone(&shared),
+    });
+    let mut tasks = JoinSet::new();
+    let mut handles = HashMap::new();
+    let mut reload_at = Instant::now();
+    while !stop.is_cancelled() {
+        // Reload on a timer. The loop also wakes after every evaluation, which would be too often.
+        if reload_at <= Instant::now() {
+            let reload = Box::pin(registry.reload());
+            let Some(loaded) = stop.run_until_cancelled(reload).await else { break };
+            let pause =
+                if loaded { shared.settings.goals.poll_interval } else { Duration::from_secs(1) };
+            reload_at = Instant::now() + shared.rng.jitter(pause);
+        }
+        sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
+        tokio::select! {
+            () = stop.cancelled() => break,
+            () = wait_for_reload(reload_at.saturating_duration_since(Instant::now())) => {
+                // On an early wakeup, allow time to load repairs that a new goal may reference.
+                reload_at = reload_at.min(Instant::now() + Duration::from_secs(1));
+            }
+            requested = shared.trigger.next_evaluation_request() => {
+                // Reload first, so that an edit applies to the requested evaluation.
+                registry.reload().await;
+                sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
+                for (goal, entry) in &handles {
+                    if requested.includes(goal) {
+                        entry.wake.notify_one();
+                    }
+                }
+            }
+            Some(report) = report_rx.recv() => {
+                if registry.record(&report) {
+                    registry.reload().await;
+                    if let Some(entry) = handles.get(&report.goal) {
+                        entry.wake.notify_one();
+                    }
+                }
+            }
+            Some(joined) = tasks.join_next_with_id() => {
+                let id = joined.map_or_else(|panic| panic.id(), |(id, ())| id);
+                handles.retain(|_, entry: &mut GoalTask| entry.task != id);
+            }
+        }
+    }
+    while tasks.join_next().await.is_some() {}
+}
+
+/// Spawns tasks for new goals and cancels those of removed goals.
+fn sync_tasks(
+    evaluator: &Arc<Evaluator>,
+    tasks: &mut JoinSet<()>,
+    handles: &mut HashMap<String, GoalTask>,
+    stop: &CancellationToken,
+) {
+    let running = Arc::clone(&evaluator.running.borrow());
+    for (goal, entry) in handles.iter() {
+        if !running.contains_key(goal) {
+            entry.stop.cancel();
+        }
+    }
+    for goal in
+        running.keys().filter(|goal| !handles.contains_key(*goal)).cloned().collect::<Vec<_>>()
+    {
+        let wake = Arc::new(Notify::new());
+        let stop = stop.child_token();
+        let entry = Arc::clone(evaluator).run_goal(goal.clone(), Arc::clone(&wake), stop.clone());
+        let task = tasks.spawn(entry).id();
+        handles.insert(goal, GoalTask { task, wake, stop });
+    }
+}
+
+impl Evaluator {
+    fn version(&self, name: &str) -> Option<GoalVersion> {
+        self.running.borrow().get(name).cloned()
+    }
+
+    /// Evaluates one goal whenever it is due, edited, triggered or requested, until it is removed.
+    async fn run_goal(self: Arc<Self>, name: String, wake: Arc<Notify>, stop: CancellationToken) {
+        let lease_name = format!("goal:{name}");
+        let mut lease =
+            LeaderLease::new(&self.shared.database, &lease_name, &self.shared.holder, LEASE_TTL);
+        let mut changes = self.running.clone();
+        let mut status = self.load_status(&name).await;
+        let mut previous = PreviousRun::None;
+        let mut last_run = None;
+        let mut debounce_until = Timestamp::EPOCH;
+        while let Some(version) = self.version(&name) {
+            let now = self.shared.query_now().await;
+            let due = self.next_scheduled_run(&version.goal, now);
+            let early_at = edits::early_run_at(&version, status.as_ref(), last_run.as_ref(), now);
+            let at = next_run_at(previous, status.as_ref(), early_at, due, now);
+            let wait = at.since(now);
+            let timer_cause = match previous {
+                PreviousRun::Missed { cause, .. } => cause,
+                PreviousRun::None | PreviousRun::Completed => RunCause::Due,
+            };
+            let cause = tokio::select! {
+                () = stop.cancelled() => break,
+                () = wake.notified() => RunCause::Requested,
+                () = tokio::time::sleep(wait) => timer_cause,
+                () = self.triggered(&version.goal, status.as_ref(), debounce_until) => {
+                    RunCause::Due
+                }
+                // The schedule may have changed.
+                _ = changes.changed() => continue,
+            };
+            let Some(version) = self.version(&name) else { break };
+            let run = self.run_once(&version, due, cause, status.as_ref(), &mut lease);
+            let Some(elapsed) = stop.run_until_cancelled(Box::pin(run)).await else { break };
+            lease.release().await;
+            let now = self.shared.now();
+            debounce_until = now + elapsed.map_or(RETRY_DELAY, triggers::debounce);
+            previous = PreviousRun::Missed { cause, retry_at: debounce_until };
+            if elapsed.is_some() {
+                previous = PreviousRun::Completed;
+                status = self.load_status(&name).await.or(status);
+                last_run =
+                    Some(LastRun { digest: version.goal.digest.clone(), at: self.shared.now() });
+                self.count_skipped(&version.goal, at);
+            }
+        }
+        lease.release().await;
+    }
+
+    /// Waits until one of the goal's events has occurred and the debounce has passed.
+    async fn triggered(&self, goal: &Goal, status: Option<&GoalStatus>, earliest: Timestamp) {
+        let mut events = self.shared.events.subscribe();
+        loop {
+            let at =
+                status.and_then(|status| events.borrow_and_update().run_at(goal, status, earliest));
+            let wait = at.map_or(Duration::ZERO, |at| at.since(self.shared.now()));
+            tokio::select! {
+                () = tokio::time::sleep(wait), if at.is_some() => return,
+                _ = events.changed() => {}
+            }
+        }
+    }
+
+    /// Acquires the lease and evaluates the goal. Returns the duration of the evaluation, zero if
+    /// another controller ran it, or `None` if no controller is known to have completed this run.
+    async fn run_once(
+        &self,
+        version: &GoalVersion,
+        due: NextRun,
+        cause: RunCause,
+        status: Option<&GoalStatus>,
+        lease: &mut LeaderLease,
+    ) -> Option<Duration> {
+        let goal = &*version.goal;
+        let deadline = Instant::now() + LEASE_WAIT_TIMEOUT;
+        while !lease.ensure_held().await {
+            if Instant::now() >= deadline {
+                return None;
+            }
+            tokio::time::sleep(self.shared.rng.jitter(Duration::from_secs(1))).await;
+        }
+        let last = self.load_status(&goal.name).await;
+        if cause == RunCause::Due
+            && already_evaluated(last.as_ref(), status, due, self.shared.now())
+        {
+            return Some(Duration::ZERO);
+        }
+        let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
+        // Under backpressure the permit may take longer than the lease, and another controller may
+        // have run the goal.
+        if !lease.ensure_held().await {
+            return None;
+        }
+        let latest = self.load_status(&goal.name).await;
+        if already_evaluated(latest.as_ref(), last.as_ref(), due, self.shared.now()) {
+            return Some(Duration::ZERO);
+        }
+        let before = latest.or(last);
+        // This evaluation consumes pending events even if it is a scheduled one, so it must not
+        // reuse candidates that predate them.
+        let triggered = before
+            .as_ref()
+            .is_some_and(|before| self.shared.events.borrow().is_pending(goal, before));
+        let period =
+            if cause == RunCause::Requested || triggered { Duration::ZERO } else { due.period };
+        let request = EvaluationRequest { goal, period, before };
+        let start = Instant::now();
+        // Boxed because the future is large and is moved.
+        let work = self.evaluate(version, request).boxed();
+        let Some(RunOutcome { took_place, outcome }) = lease.run_while_held(work).await else {
+            tracing::warn!(goal.name, "lease lost; abandoning the evaluation");
+            return None;
+        };
+        self.start_cooldown(permit, start.elapsed());
+        if let Some(outcome) = outcome {
+            send_report(
+                &self.reports,
+                EvaluationReport { goal: goal.name.clone(), digest: goal.digest.clone(), outcome },
+            );
+        }
+        took_place.then(|| start.elapsed())
+    }
+
+    /// Evaluates the goal, and compares an edit that timed out with its fallback.
+    async fn evaluate(&self, version: &GoalVersion, request: EvaluationRequest<'_>) -> RunOutcome {
+        let result = one_goal::evaluate(&self.shared, &self.candidates, request).await;
+        let took_place = !matches!(result, EvaluationResult::DatabaseDown);
+        let outcome = match result {
+            EvaluationResult::Completed => Some(VersionOutcome::Completed),
+            EvaluationResult::TimedOut(reason) => match &version.fallback {
+                Some(fallback) => {
+                    let decision =
+                        edits::compare_with_previous(&self.shared, &version.goal, fallback).await;
+                    Some(VersionOutcome::TimedOut(reason, decision))
+                }
+                None => None,
+            },
+            EvaluationResult::Failed | EvaluationResult::DatabaseDown => None,
+        };
+        RunOutcome { took_place, outcome }
+    }
+
+    /// Applies backpressure by keeping the permit for a while after the evaluation.
+    fn start_cooldown(&self, permit: OwnedSemaphorePermit, elapsed: Duration) {
+        let cooldown =
+            backpressure::delay_after(elapsed, self.shared.rate(), MAX_BACKPRESSURE_DELAY);
+        if !cooldown.is_zero() {
+            self.cooldowns.spawn(async move {
+                tokio::time::sleep(cooldown).await;
+                drop(permit);
+            });
+        }
+    }
+
+    fn timetable<'a>(&'a self, goal: &'a Goal) -> Option<Timetable<'a>> {
+        Timetable::for_goal(
+            goal,
+            self.shared.settings.goals.schedule.as_ref(),
+            &self.shared.repairs.snapshot().preemptible_names(),
+        )
+    }
+
+    fn next_scheduled_run(&self, goal: &Goal, now: Timestamp) -> NextRun {
+        self.timetable(goal).map_or(NextRun::hourly(now), |times| times.next(now))
+    }
+
+    fn count_skipped(&self, goal: &Goal, start: Timestamp) {
+        let Some(times) = self.timetable(goal) else { return };
+        let skipped = times.missed(start, self.shared.now());
+        if skipped > 0 {
+            add(&self.shared.metrics.evaluations_skipped, skipped);
+            tracing::warn!(goal.name, skipped, "goal was due again before its evaluation finished");
+        }
+    }
+
+    /// Returns the goal's stored status, or `None` if there is none or the query fails.
+    async fn load_status(&self, name: &str) -> Option<GoalStatus> {
+        match trued_db::goals::state(&self.shared.database, name).await {
+            Ok(status) => status,
+            Err(error) => {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "failed to read goal states"
+                );
+                None
+            }
+        }
+    }
+}
+
+/// Reports an outcome without blocking. The receiver also reads goal files, and a hung disk must
+/// not stop evaluations. The next evaluation makes up for a dropped report.
+fn send_report(sender: &mpsc::Sender<EvaluationReport>, report: EvaluationReport) {
+    if let Err(TrySendError::Full(report)) = sender.try_send(report) {
+        tracing::warn!(
+            goal.name = report.goal,
+            "reading goal files is blocked; edits are not applied and the active versions keep \
+             running"
+        );
+    }
+}
+
+/// Returns the time of a goal's next run: as scheduled or after an edit, immediately if overdue at
+/// startup, or after a short delay if the previous run was missed.
+fn next_run_at(
+    previous: PreviousRun,
+    status: Option<&GoalStatus>,
+    early_at: Option<Timestamp>,
+    due: NextRun,
+    now: Timestamp,
+) -> Timestamp {
+    match previous {
+        PreviousRun::None if is_overdue(status, due, now) => now,
+        PreviousRun::Missed { retry_at, .. } => retry_at.min(due.at),
+        PreviousRun::None | PreviousRun::Completed => {
+            early_at.map_or(due.at, |early_at| early_at.max(now).min(due.at))
+        }
+    }
+}
+
+/// Whether another controller has evaluated the goal since the previously read status. An
+/// unreadable status proves nothing. Without a previous status, the latest one counts only if it is
+/// not overdue.
+fn already_evaluated(
+    last: Option<&GoalStatus>,
+    status: Option<&GoalStatus>,
+    due: NextRun,
+    now: Timestamp,
+) -> bool {
+    last.is_some_and(|last| match status {
+        Some(status) => last.evaluated_at != status.evaluated_at,
+        None => !is_overdue(Some(last), due, now),
+    })
+}
+
+/// Whether the goal was never evaluated, was not evaluated for a whole period, or is unknown. The
+/// cause of an unknown state may have cleared.
+fn is_overdue(status: Option<&GoalStatus>, due: NextRun, now: Timestamp) -> bool {
+    let status = status.filter(|status| status.state != GoalState::Unknown);
+    status.and_then(|status| status.finished_at).is_none_or(|at| now.since(at) > due.period)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::at;
+
+    const DAY: Duration = Duration::from_hours(24);
+
+    #[test]
+    fn reporting_never_blocks() {
+        let (sender, mut receiver) = mpsc::channel(1);
+        for goal in ["a", "b", "c"] {
+            send_report(
+                &sender,
+                EvaluationReport {
+                    goal: goal.to_owned(),
+                    digest: String::new(),
+                    outcome: VersionOutcome::Completed,
+                },
+            );
+        }
+        assert_eq!(receiver.try_recv().map(|sender| sender.goal), Ok("a".to_owned()));
+        assert!(receiver.try_recv().is_err());
+    }
+
+    #[test]
+    fn missed_run_is_retried_regardless_of_schedule() {
+        let now = Timestamp::EPOCH + DAY;
+        let due = NextRun { at: now + DAY, period: DAY };
+        let met = GoalStatus {
+            state: GoalState::Met,
+            finished_at: Some(at(9_000)),
+            ..GoalStatus::new("daily")
+        };
+        let missed = PreviousRun::Missed { cause: RunCause::Due, retry_at: now + RETRY_DELAY };
+        let next = |previous, early_at| next_run_at(previous, Some(&met), early_at, due, now);
+        assert_eq!(next(missed, None), now + RETRY_DELAY);
+        assert_eq!(
+            next(missed, Some(now)),
+            now + RETRY_DELAY,
+            "the retry delay also applies after an edit"
+        );
+        assert_eq!(next(PreviousRun::None, None), due.at);
+        assert_eq!(next(PreviousRun::Completed, None), due.at);
+        assert_eq!(next(PreviousRun::Completed, Some(at(5))), now);
+        assert_eq!(next_run_at(PreviousRun::None, None, None, due, now), now);
+    }
+
+    #[test]
+    fn run_is_skipped_only_if_evaluated_elsewhere() {
+        let old = Some(at(5));
+        let recent = Some(at(0) + DAY);
+        let now = at(9) + DAY;
+        let due = NextRun { at: at(0) + 2 * DAY, period: DAY };
+        let status = |time| GoalStatus {
+            state: GoalState::Met,
+            evaluated_at: Some(time),
+            finished_at: Some(time),
+            ..GoalStatus::new("daily")
+        };
+        let completed = |last: Option<Timestamp>, known: Option<Timestamp>| {
+            already_evaluated(last.map(status).as_ref(), known.map(status).as_ref(), due, now)
+        };
+        assert!(completed(recent, old) && !completed(old, old));
+        assert!(!completed(None, old), "the database is unreachable");
+        assert!(
+            completed(recent, None) && !completed(old, None),
+            "the database was unreachable at startup"
+        );
+    }
+
+    #[test]
+    fn unknown_or_stale_goal_is_overdue() {
+        let status = |state, millis| GoalStatus {
+            state,
+            finished_at: Some(at(millis)),
+            ..GoalStatus::new("probe")
+        };
+        let due = NextRun { at: at(2_000), period: Duration::from_secs(1) };
+        let now = at(1_500);
+        assert!(is_overdue(None, due, now));
+        assert!(is_overdue(Some(&status(GoalState::Unknown, 1_400)), due, now));
+        assert!(!is_overdue(Some(&status(GoalState::Met, 1_400)), due, now));
+        assert!(is_overdue(Some(&status(GoalState::Met, 400)), due, now));
+    }
+}

@@ -1,0 +1,345 @@
+//! Runs one evaluation of one goal. Rows stream through a bounded channel into a merge, which is
+//! applied only after the last row. A failed evaluation changes nothing except the goal's state,
+//! which becomes unknown.
+
+use super::background_scan;
+use super::candidate_set::CandidateRefresher;
+use super::flood::FloodGuard;
+use crate::ControllerContext;
+use crate::metrics::add;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tracing::Instrument as _;
+use trued_db::error::format_chain;
+use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
+use trued_db::goals::{self, record_failure};
+use trued_goals::session::{EvaluationSummary, GoalError};
+use trued_goals::{Goal, overrides};
+use trued_model::finding::Violation;
+use trued_model::goal::{GoalMode, GoalState, GoalStatus, NO_DATA_CODE};
+use trued_model::humanize::format_count;
+use trued_model::{Millis, Timestamp};
+
+/// Row batches in flight. Together with the session's batch size, this bounds memory use.
+const CHANNEL_CAPACITY: usize = 4;
+/// Margin added to the goal's timeout for the outer deadline. The session enforces the timeout
+/// itself.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
+
+/// Result of an evaluation.
+pub(crate) enum EvaluationResult {
+    /// All rows were received.
+    Completed,
+    /// The evaluation timed out, with this message.
+    TimedOut(String),
+    /// The evaluation failed for another reason.
+    Failed,
+    /// The database was unreachable, so nothing was written and the goal's state is unchanged.
+    DatabaseDown,
+}
+
+/// Cause of a failed evaluation.
+struct EvaluationFailure {
+    message: String,
+    timed_out: bool,
+}
+
+impl From<String> for EvaluationFailure {
+    fn from(message: String) -> Self {
+        Self { message, timed_out: false }
+    }
+}
+
+impl From<GoalError> for EvaluationFailure {
+    fn from(problem: GoalError) -> Self {
+        Self { message: problem.message, timed_out: problem.timed_out }
+    }
+}
+
+/// A request to evaluate a goal.
+pub(crate) struct EvaluationRequest<'a> {
+    pub(crate) goal: &'a Goal,
+    /// Time until the next evaluation. Zero if this one was triggered.
+    pub(crate) period: Duration,
+    /// The goal's stored status before this evaluation.
+    pub(crate) before: Option<GoalStatus>,
+}
+
+impl EvaluationRequest<'_> {
+    fn was(&self, state: GoalState) -> bool {
+        self.before.as_ref().is_some_and(|before| before.state == state)
+    }
+}
+
+/// Evaluates the goal, merges its findings, and logs the changes.
+pub(crate) async fn evaluate(
+    shared: &ControllerContext,
+    candidates: &CandidateRefresher,
+    request: EvaluationRequest<'_>,
+) -> EvaluationResult {
+    let span = tracing::info_span!("goal.evaluate", goal.name = request.goal.name);
+    evaluate_in_span(shared, candidates, request).instrument(span).await
+}
+
+async fn evaluate_in_span(
+    shared: &ControllerContext,
+    candidates: &CandidateRefresher,
+    request: EvaluationRequest<'_>,
+) -> EvaluationResult {
+    let goal = request.goal;
+    let start = Instant::now();
+    let started_at = match shared.database.now().await {
+        Ok(now) => now,
+        Err(error) => {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "evaluation skipped: the database is unreachable");
+            return EvaluationResult::DatabaseDown;
+        }
+    };
+    let mut flood = FloodGuard::watch(shared, goal, request.before.as_ref());
+    let merged = query_and_merge(shared, candidates, &request, &mut flood, started_at, start).await;
+    flood.end().await;
+    match merged {
+        Ok(merged) => {
+            report_success(shared, &request, merged, start.elapsed());
+            if goal.candidates_only && merged.opened > 0 {
+                background_scan::check_drift(shared, goal, merged.evaluation).await;
+            }
+            EvaluationResult::Completed
+        }
+        Err(EvaluationFailure { message, timed_out }) => {
+            add(&shared.metrics.evaluation_failures, 1);
+            let written =
+                report_failure(shared, &request, started_at, start.elapsed(), &message).await;
+            if !written {
+                return EvaluationResult::DatabaseDown;
+            }
+            if timed_out { EvaluationResult::TimedOut(message) } else { EvaluationResult::Failed }
+        }
+    }
+}
+
+/// Runs the goal's query and merges its rows into the stored findings.
+async fn query_and_merge(
+    shared: &ControllerContext,
+    candidates: &CandidateRefresher,
+    request: &EvaluationRequest<'_>,
+    flood: &mut FloodGuard,
+    started_at: Timestamp,
+    start: Instant,
+) -> Result<MergeSummary, EvaluationFailure> {
+    let goal = request.goal;
+    let refreshed_at =
+        if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
+    let lag = start.saturating_duration_since(refreshed_at);
+    let (rows, batches) = mpsc::channel(CHANNEL_CAPACITY);
+    let collect = collect_rows(shared, merge_params(shared, goal, started_at, lag), batches, flood);
+    let limit = goal.timeout.saturating_add(TIMEOUT_MARGIN);
+    let evaluator = shared.evaluator();
+    // Boxed because TLS sessions make these futures large.
+    let both = Box::pin(async { tokio::join!(evaluator.evaluate_all(goal, rows), collect) });
+    let (evaluated, merge) =
+        tokio::time::timeout(limit, both).await.map_err(|_| write_timeout_error(goal, limit))?;
+    // If both failed, the merge is the cause: the session lost its receiver.
+    let mut merge = merge?;
+    let EvaluationSummary { truncated, population, .. } = evaluated?;
+    let previous = check_population(shared, goal, population).await?;
+    merge.set_population(population);
+    if truncated {
+        merge.mark_truncated();
+    }
+    let merged = merge.finish(start.elapsed()).await.map_err(|error| format_chain(&error))?;
+    if previous != population {
+        let recorded = goals::record_population(&shared.database, &goal.name, population).await;
+        recorded.map_err(|error| format_chain(&error))?;
+    }
+    Ok(merged)
+}
+
+/// Builds the error for the outer deadline. The query has ended by then, so writing its results is
+/// what took too long.
+fn write_timeout_error(goal: &Goal, limit: Duration) -> EvaluationFailure {
+    let message = format!(
+        "{}: results were not written within {} s: the database is slow or a table is locked",
+        goal.path.display(),
+        limit.as_secs()
+    );
+    EvaluationFailure { message, timed_out: true }
+}
+
+/// Rejects an evaluation whose population has dropped to zero. Such a result means missing data and
+/// must not open or close findings. Returns the stored population.
+async fn check_population(
+    shared: &ControllerContext,
+    goal: &Goal,
+    population: Option<i64>,
+) -> Result<Option<i64>, String> {
+    if goal.population.is_none() {
+        return Ok(None);
+    }
+    let previous = goals::population(&shared.database, &goal.name)
+        .await
+        .map_err(|error| format_chain(&error))?;
+    let Some(population) = population else {
+        return Err(format!("{NO_DATA_CODE}: the population is not a number"));
+    };
+    if let Some(before) = previous
+        && before > 0
+        && population <= 0
+    {
+        return Err(format!("{NO_DATA_CODE}: the population dropped from {before} to zero"));
+    }
+    Ok(previous)
+}
+
+/// Adds each batch of rows to a new merge, and returns the merge without applying it.
+async fn collect_rows(
+    shared: &ControllerContext,
+    target: MergeParams,
+    mut batches: mpsc::Receiver<Vec<Violation>>,
+    flood: &mut FloodGuard,
+) -> Result<FindingMerge, String> {
+    let mut merge = FindingMerge::new(&shared.database, target);
+    while let Some(rows) = batches.recv().await {
+        flood.count(rows.len()).await;
+        merge.add(&rows).await.map_err(|error| format_chain(&error))?;
+    }
+    Ok(merge)
+}
+
+/// Builds the merge parameters from the goal and its repair's retry policy.
+fn merge_params(
+    shared: &ControllerContext,
+    goal: &Goal,
+    started_at: Timestamp,
+    lag: Duration,
+) -> MergeParams {
+    let repair = goal.repair.clone().filter(|_| goal.mode == GoalMode::Repair);
+    let repairs = shared.repairs.snapshot();
+    let definition = repair.as_ref().and_then(|name| repairs.get(name));
+    let retry = definition.map(|repair| repair.retry);
+    let step = definition.map(|repair| repair.step);
+    let stuck_after = retry.map_or(i32::MAX, |retry| retry.stuck_after);
+    let backoff = retry.map_or_else(Vec::new, |retry| {
+        (1..=stuck_after.clamp(1, 64))
+            .map(|attempt| shared.rng.up_to(retry.ceiling(attempt)))
+            .collect()
+    });
+    MergeParams {
+        goal: goal.name.clone(),
+        digest: overrides::effective_digest(goal),
+        subject: goal.subject,
+        repair,
+        last_replicas: goal.last_replicas,
+        started_at,
+        lag,
+        backoff,
+        stuck_after,
+        required_evaluations: goal.min_consecutive,
+        breaker: goal
+            .circuit_breaker
+            .limit_for(step)
+            .map(|bound| BreakerCheck { bound, population: None }),
+        step,
+        max_findings: i64::try_from(goal.max_rows).unwrap_or(i64::MAX),
+    }
+}
+
+/// Updates metrics, logs the result, and triggers dispatch if findings were opened.
+fn report_success(
+    shared: &ControllerContext,
+    request: &EvaluationRequest<'_>,
+    merged: MergeSummary,
+    elapsed: Duration,
+) {
+    let name = &request.goal.name;
+    add(&shared.metrics.evaluations, 1);
+    shared.metrics.durations.evaluated(name, elapsed);
+    tracing::info!(
+        evaluation.id = %merged.evaluation, merged.returned, merged.truncated, merged.opened,
+        merged.closed, merged.changed, duration_ms = Millis::from(elapsed).0,
+        "evaluated"
+    );
+    let max_rows = i64::try_from(request.goal.max_rows).unwrap_or(i64::MAX);
+    if merged.returned > max_rows || merged.truncated {
+        tracing::warn!(
+            max_rows,
+            "more rows than max-rows; the rest become findings after these are repaired"
+        );
+    }
+    if merged.opened > 0 {
+        shared.trigger.dispatch();
+    }
+    let state = if merged.returned == 0 { GoalState::Met } else { GoalState::Unmet };
+    if request.was(state) && merged.opened == 0 {
+        return;
+    }
+    let counts = describe_counts(&merged);
+    tracing::info!(
+        target: "trued::event",
+        kind = "goal.state", goal = name, state = %state, findings = merged.returned,
+        opened = merged.opened,
+        "goal {name} is {state}{counts}",
+    );
+}
+
+/// Returns a suffix such as `: 3 violations, 1 of them new`, or nothing for a goal that is met.
+fn describe_counts(merged: &MergeSummary) -> String {
+    if merged.returned == 0 {
+        return String::new();
+    }
+    let bound = if merged.truncated { "at least " } else { "" };
+    let opened = merged.opened;
+    let new = if opened == 0 { String::new() } else { format!(", {opened} of them new") };
+    format!(": {bound}{}{new}", format_count(merged.returned, "violation"))
+}
+
+/// Records and logs that the goal is unknown. Returns whether the write succeeded.
+async fn report_failure(
+    shared: &ControllerContext,
+    request: &EvaluationRequest<'_>,
+    started_at: Timestamp,
+    elapsed: Duration,
+    error: &str,
+) -> bool {
+    let name = &request.goal.name;
+    shared.metrics.durations.evaluated(name, elapsed);
+    tracing::warn!(
+        error,
+        duration_ms = Millis::from(elapsed).0,
+        "evaluation failed; the goal is unknown"
+    );
+    if let Err(error) = record_failure(&shared.database, name, started_at, elapsed, error).await {
+        tracing::warn!(
+            error = &error as &dyn std::error::Error,
+            "failed to record the evaluation failure"
+        );
+        return false;
+    }
+    if !request.was(GoalState::Unknown) {
+        tracing::warn!(
+            target: "trued::event",
+            kind = "goal.state", goal = name, state = %GoalState::Unknown, error,
+            "goal {name} is unknown: {error}",
+        );
+    }
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+    use trued_goals::SqlEngine;
+
+    #[test]
+    fn write_timeout_does_not_blame_query() {
+        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT 'a' AS key;\n";
+        let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
+        let EvaluationFailure { message, timed_out } =
+            write_timeout_error(&goal, Duration::from_secs(45));
+        assert!(timed_out);
+        assert!(message.starts_with("x.sql: results were not written within 45 s"), "{message}");
+    }
+}

@@ -1,0 +1,212 @@
+//! Event triggers, which bring a goal's next evaluation forward. The schedule remains the
+//! guarantee.
+//!
+//! Events are raised in this process, arrive through Redis, or are found by polling the database,
+//! which works in every deployment. Each controller records when it last learned of each event. A
+//! goal is triggered until an evaluation, by any controller, starts after that time. An event that
+//! arrives during an evaluation or during the debounce is therefore never lost.
+
+use crate::ControllerContext;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_db::{Result, change_probes, circuit_breakers};
+use trued_goals::Goal;
+use trued_model::Timestamp;
+use trued_model::goal::{GoalEvent, GoalStatus};
+
+/// Interval between polls of the database.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Overlap between polls. A row becomes visible at its commit, shortly after its timestamp.
+const COMMIT_DELAY: Duration = Duration::from_secs(1);
+/// Period that the first poll covers, so that a restart loses no event.
+const STARTUP_LOOKBACK: Duration = Duration::from_mins(1);
+/// Minimum pause between an evaluation and a triggered one.
+const MIN_DEBOUNCE: Duration = Duration::from_secs(1);
+/// That pause as a multiple of the evaluation's duration. It limits the load from constant events.
+const DEBOUNCE_FACTOR: u32 = 10;
+
+/// The events known to this controller. Times are by the database clock.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EventTimes {
+    /// When each event was last noticed.
+    latest: BTreeMap<GoalEvent, Timestamp>,
+    /// Goals that had an unchecked repair at the last poll, with the time of that poll.
+    repaired: BTreeMap<String, Timestamp>,
+    /// When each goal was last noticed to have a finding for a repository that another repaired.
+    affected: BTreeMap<String, Timestamp>,
+    /// Goals whose circuit breaker was tripped at the last poll.
+    tripped: BTreeSet<String>,
+}
+
+impl EventTimes {
+    /// Whether one of the goal's events occurred since its last evaluation started.
+    pub(crate) fn is_pending(&self, goal: &Goal, status: &GoalStatus) -> bool {
+        let noticed_at = |event: &GoalEvent| match event {
+            GoalEvent::RepairFinished => {
+                self.repaired.get(&goal.name).max(self.affected.get(&goal.name))
+            }
+            event => self.latest.get(event),
+        };
+        goal.triggers.iter().filter_map(noticed_at).any(|at| Some(*at) >= status.evaluated_at)
+    }
+
+    /// Returns the time of the goal's next triggered evaluation, if any. `earliest` is the end of
+    /// the debounce after this controller's own last run, which unlike the stored duration includes
+    /// writing the findings.
+    ///
+    /// A goal whose last evaluation failed or whose breaker is tripped waits for its schedule.
+    /// Alerts and breaker resets count evaluations, and would otherwise happen within seconds.
+    pub(crate) fn run_at(
+        &self,
+        goal: &Goal,
+        status: &GoalStatus,
+        earliest: Timestamp,
+    ) -> Option<Timestamp> {
+        let duration = status.duration_ms.unwrap_or_default().to_duration();
+        let at = earliest.max(status.evaluated_at? + duration + debounce(duration));
+        let is_suspended = status.failures > 0 || self.tripped.contains(&goal.name);
+        (!is_suspended && self.is_pending(goal, status)).then_some(at)
+    }
+
+    fn record(&mut self, events: BTreeSet<GoalEvent>, now: Timestamp) {
+        // After a backward clock step, no evaluation would be later than the stored times.
+        for at in self.latest.values_mut().chain(self.affected.values_mut()) {
+            *at = now.min(*at);
+        }
+        self.latest.extend(events.into_iter().map(|event| (event, now)));
+    }
+}
+
+/// Returns the pause after an evaluation that took `duration`.
+pub(crate) fn debounce(duration: Duration) -> Duration {
+    duration.saturating_mul(DEBOUNCE_FACTOR).max(MIN_DEBOUNCE)
+}
+
+/// Collects events until stopped.
+pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let collect = async {
+        let mut since = shared.query_now().await - STARTUP_LOOKBACK;
+        let mut poll_at = Instant::now();
+        loop {
+            let raised = tokio::time::timeout_at(poll_at, shared.trigger.next_events()).await;
+            if let Ok(events) = raised {
+                let now = shared.query_now().await;
+                shared.events.send_modify(|times| times.record(events, now));
+            }
+            if Instant::now() < poll_at {
+                continue;
+            }
+            match poll(&shared, since).await {
+                Ok(started_at) => since = started_at - COMMIT_DELAY,
+                Err(error) => {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::debug!(error, "failed to poll for events");
+                }
+            }
+            poll_at = Instant::now() + shared.rng.jitter(POLL_INTERVAL);
+        }
+    };
+    stop.run_until_cancelled(collect).await;
+}
+
+/// Records the events that the database shows after `since`. Returns the start time of the poll.
+async fn poll(shared: &ControllerContext, since: Timestamp) -> Result<Timestamp> {
+    let db = &shared.database;
+    let started_at = db.now().await?;
+    let events = change_probes::events_since(db, since).await?;
+    let repaired = change_probes::goals_with_repairs(db).await?;
+    let affected = change_probes::goals_affected_by_repairs(db, since).await?;
+    let breakers = circuit_breakers::all(db).await?;
+    let tripped = breakers.iter().filter(|breaker| breaker.tripped);
+    let now = db.now().await?;
+    shared.events.send_modify(|times| {
+        times.record(events, now);
+        times.repaired = repaired.into_iter().map(|goal| (goal, now)).collect();
+        times.affected.extend(affected.into_iter().map(|goal| (goal, now)));
+        times.tripped = tripped.filter_map(|breaker| breaker.goal().map(str::to_owned)).collect();
+    });
+    Ok(started_at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::at;
+    use std::path::Path;
+    use trued_goals::SqlEngine;
+    use trued_model::Millis;
+
+    fn goal() -> Goal {
+        let text = "-- goal: g\n-- summary: G.\n-- subject: key\n\
+                    -- triggers: replica-stale, repair-finished\nSELECT 'a' AS key;\n";
+        Goal::parse(Path::new("g.sql"), text, SqlEngine::Sqlite).unwrap()
+    }
+
+    fn evaluated(start_millis: i64, duration_millis: i64) -> GoalStatus {
+        GoalStatus {
+            evaluated_at: Some(at(start_millis)),
+            duration_ms: Some(Millis(duration_millis)),
+            ..GoalStatus::new("g")
+        }
+    }
+
+    fn after(event: GoalEvent, millis: i64) -> EventTimes {
+        let mut times = EventTimes::default();
+        times.record([event].into(), at(millis));
+        times
+    }
+
+    #[test]
+    fn event_is_debounced_and_pending_until_a_later_evaluation() {
+        let times = after(GoalEvent::ReplicaStale, 5_010);
+        let run_at = |status, earliest| times.run_at(&goal(), &status, at(earliest));
+        assert_eq!(
+            run_at(evaluated(5_000, 20), 0),
+            Some(at(6_020)),
+            "raised during the evaluation"
+        );
+        assert_eq!(run_at(evaluated(5_000, 3_000), 0), Some(at(38_000)));
+        assert_eq!(run_at(evaluated(5_000, 20), 9_000), Some(at(9_000)));
+        assert_eq!(run_at(evaluated(5_011, 20), 0), None);
+    }
+
+    #[test]
+    fn only_listed_events_and_own_repairs_trigger() {
+        let mut times = after(GoalEvent::PushBurst, 9);
+        let status = evaluated(1, 1);
+        times.repaired.insert("other".to_owned(), at(9));
+        assert!(!times.is_pending(&goal(), &status));
+        times.repaired.insert("g".to_owned(), at(9));
+        assert!(times.is_pending(&goal(), &status));
+    }
+
+    #[test]
+    fn repair_by_another_goal_stays_pending_through_the_debounce() {
+        let mut times = EventTimes::default();
+        times.affected.insert("g".to_owned(), at(9));
+        times.record(BTreeSet::new(), at(60_000));
+        assert!(times.is_pending(&goal(), &evaluated(1, 1)));
+        assert!(!times.is_pending(&goal(), &evaluated(10, 1)));
+    }
+
+    #[test]
+    fn failing_or_tripped_goal_waits_for_its_schedule() {
+        let mut times = after(GoalEvent::ReplicaStale, 9);
+        assert_eq!(
+            times.run_at(&goal(), &GoalStatus { failures: 1, ..evaluated(1, 1) }, at(0)),
+            None
+        );
+        times.tripped.insert("g".to_owned());
+        assert_eq!(times.run_at(&goal(), &evaluated(1, 1), at(0)), None);
+    }
+
+    #[test]
+    fn backward_clock_step_does_not_trigger_forever() {
+        let mut times = after(GoalEvent::ReplicaStale, 9_000_000);
+        times.record(BTreeSet::new(), at(1_000));
+        assert!(!times.is_pending(&goal(), &evaluated(1_001, 1)));
+    }
+}

@@ -1,0 +1,56 @@
+//! Records the progress of drains and deletes the replica rows of lost fileservers.
+//!
+//! Goals and repairs move and remove the replicas; this loop calls no agent. It counts rows so that
+//! a stalled drain is detected. It deletes rows for disks that will never return, in bounded
+//! batches and only while enough healthy replicas exist elsewhere.
+
+use crate::ControllerContext;
+use crate::lease::LeaderLease;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use trued_db::drains;
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
+use trued_runtime::periodic::Ticker;
+
+/// Polling interval.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Time after which another controller takes over from a dead one.
+const LEASE_TTL: Duration = Duration::from_secs(15);
+
+/// Polls until stopped.
+pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let mut lease = LeaderLease::new(&shared.database, "drains", &shared.holder, LEASE_TTL);
+    let mut after = RepositoryId(0);
+    let mut ticker = Ticker::delayed(&stop);
+    while ticker.tick(shared.rng.jitter(POLL_INTERVAL)).await {
+        if !lease.ensure_held().await {
+            continue;
+        }
+        let Some(result) = stop.run_until_cancelled(poll(&shared, after)).await else { break };
+        match result {
+            Ok(next) => after = next,
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "failed to update drain progress");
+            }
+        }
+    }
+    lease.release().await;
+}
+
+/// Runs one poll and returns the cursor for the next batch of lost replicas.
+async fn poll(shared: &ControllerContext, after: RepositoryId) -> trued_db::Result<RepositoryId> {
+    let (deleted, next) = drains::delete_lost_replicas(&shared.database, after).await?;
+    if deleted > 0 {
+        tracing::info!(
+            target: "trued::event", kind = "replicas.forgotten", replicas = deleted,
+            "deleted the records of {} on lost fileservers; their repositories are fully \
+             replicated elsewhere, or were removed and cannot be copied",
+            format_count(deleted, "replica"),
+        );
+    }
+    drains::record_progress(&shared.database).await?;
+    Ok(next.unwrap_or(RepositoryId(0)))
+}

@@ -1,0 +1,157 @@
+//! Deletes expired history. One controller at a time deletes small batches with pauses, so that
+//! other writers are not blocked.
+
+use crate::lease::LeaderLease;
+use crate::metrics::add;
+use crate::{ControllerContext, RetentionSettings};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use trued_db::history::{self, HistoryTable, RoutineHistory};
+use trued_db::removal_markers;
+use trued_model::Timestamp;
+use trued_model::push::UNDO_RETENTION_DAYS;
+use trued_runtime::periodic::Ticker;
+
+/// Time after which another controller takes over from a dead one. Longer than one batch takes.
+const LEASE_TTL: Duration = Duration::from_mins(1);
+/// Rows per transaction.
+const BATCH_SIZE: i64 = 1_000;
+/// Maximum batches per table and round. If rows remain, the next round starts early.
+const MAX_BATCHES: usize = 200;
+/// Delay before the next round if rows remain.
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause between batches that lets other writers proceed.
+const BATCH_PAUSE: Duration = Duration::from_millis(20);
+/// Minimum retention of attempts. Hourly attempt limits need the last hour's history.
+const MIN_ATTEMPT_RETENTION: Duration = Duration::from_hours(2);
+/// Retention of observations. Only the last minute is used, but a day shows operators which
+/// observers existed.
+const OBSERVATION_RETENTION: Duration = Duration::from_hours(24);
+
+/// Deletes expired rows periodically until stopped.
+pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let mut lease = LeaderLease::new(&shared.database, "prune", &shared.holder, LEASE_TTL);
+    let period = shared.settings.retention.expiry_interval;
+    let mut pause = period;
+    // Per kind, the time up to which routine history is deleted. A new controller scans all
+    // remaining rows once.
+    let mut routine_from = [Timestamp::EPOCH; RoutineHistory::ALL.len()];
+    let mut ticker = Ticker::delayed(&stop);
+    while ticker.tick(shared.rng.jitter(pause)).await {
+        let round = Box::pin(round(&shared, &mut lease, &mut routine_from));
+        let Some(more) = stop.run_until_cancelled(round).await else { break };
+        pause = if more { CATCH_UP_INTERVAL.min(period) } else { period };
+        lease.release().await;
+    }
+    lease.release().await;
+}
+
+/// Runs one round. Returns `true` if rows remain.
+async fn round(
+    shared: &ControllerContext,
+    lease: &mut LeaderLease,
+    routine_from: &mut [Timestamp; RoutineHistory::ALL.len()],
+) -> bool {
+    let Ok(now) = shared.database.now().await else { return false };
+    if let Err(error) = removal_markers::delete_orphaned(&shared.database).await {
+        tracing::warn!(error = &error as &dyn std::error::Error, "pruning removal markers failed");
+    }
+    let mut more = false;
+    for history in HistoryTable::ALL {
+        let before = now - retention_for(&shared.settings.retention, history);
+        let expired = expire_table(shared, lease, history, before).await;
+        if expired > 0 {
+            add(&shared.metrics.expired, expired);
+            tracing::info!(pruned = expired, "pruned expired {}", history.name());
+        }
+        more |= expired >= MAX_BATCHES as u64 * BATCH_SIZE.unsigned_abs();
+    }
+    let before = now - shared.settings.retention.maintenance.max(MIN_ATTEMPT_RETENTION);
+    for (kind, from) in RoutineHistory::ALL.into_iter().zip(routine_from) {
+        more |= expire_routine(shared, lease, kind, from, before).await;
+    }
+    more
+}
+
+/// Deletes expired routine history, which has a shorter retention. Returns `true` if rows remain.
+async fn expire_routine(
+    shared: &ControllerContext,
+    lease: &mut LeaderLease,
+    kind: RoutineHistory,
+    from: &mut Timestamp,
+    before: Timestamp,
+) -> bool {
+    for _ in 0..MAX_BATCHES {
+        if !lease.ensure_held().await {
+            return false;
+        }
+        let result =
+            history::expire_routine(&shared.database, kind, *from, before, BATCH_SIZE).await;
+        let (removed, next) = match result {
+            Ok(result) => result,
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "failed to prune {}", kind.name());
+                return false;
+            }
+        };
+        add(&shared.metrics.expired, removed);
+        *from = next;
+        if next >= before {
+            return false;
+        }
+        tokio::time::sleep(BATCH_PAUSE).await;
+    }
+    true
+}
+
+fn retention_for(retention: &RetentionSettings, history: HistoryTable) -> Duration {
+    match history {
+        HistoryTable::Findings => retention.findings,
+        HistoryTable::Attempts => retention.attempts.max(MIN_ATTEMPT_RETENTION),
+        HistoryTable::Evaluations => retention.evaluations,
+        HistoryTable::Pushes => Duration::from_hours(24) * UNDO_RETENTION_DAYS,
+        HistoryTable::Audit => retention.audit,
+        HistoryTable::Observations => OBSERVATION_RETENTION,
+        HistoryTable::Traffic => retention.traffic,
+        // The audit log keeps the record of these.
+        HistoryTable::ApiTokens
+        | HistoryTable::GitTokens
+        | HistoryTable::JoinTokens
+        | HistoryTable::SshKeys
+        | HistoryTable::Sessions
+        | HistoryTable::Pauses
+        | HistoryTable::QuotaOverrides
+        | HistoryTable::DebugRules => Duration::ZERO,
+    }
+}
+
+/// Deletes rows older than `before` in batches, and returns their number.
+async fn expire_table(
+    shared: &ControllerContext,
+    lease: &mut LeaderLease,
+    history: HistoryTable,
+    before: Timestamp,
+) -> u64 {
+    let mut expired = 0;
+    for _ in 0..MAX_BATCHES {
+        if !lease.ensure_held().await {
+            return expired;
+        }
+        let removed = match history::expire(&shared.database, history, before, BATCH_SIZE).await {
+            Ok(removed) => removed,
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "failed to prune {}", history.name());
+                return expired;
+            }
+        };
+        expired += removed;
+        if removed < BATCH_SIZE.unsigned_abs() {
+            return expired;
+        }
+        tokio::time::sleep(BATCH_PAUSE).await;
+    }
+    expired
+}

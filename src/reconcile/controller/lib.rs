@@ -1,0 +1,233 @@
+//! The controller: the evaluation, dispatch and heartbeat loops.
+//!
+//! Each loop runs at its own rate and reads its input from the database. Loops pass no data to each
+//! other; a trigger only requests another run. Several controllers may run at once, and leases in
+//! the database guard exclusive work. Decisions are made by pure functions (scheduling, circuit
+//! breakers, failure detection, health assessment and goal schedules). A restart loses only the
+//! heartbeat results collected since startup.
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use trued_db::Database;
+use trued_goals::library::GoalLibrary;
+use trued_goals::session::GoalEvaluator;
+use trued_model::Timestamp;
+use trued_model::rng::Rng;
+use trued_notify::{AttemptNotifier, ReconcileTrigger};
+use trued_planner::RepairRegistry;
+use trued_rpc::AgentClient;
+use trued_runtime::clock::{self, DatabaseClock};
+use trued_runtime::shutdown::Shutdown;
+
+pub mod backpressure;
+pub mod dispatch;
+pub mod distribution;
+pub mod evaluate;
+mod housekeeping;
+mod lease;
+pub mod metrics;
+pub mod observe;
+mod settings;
+pub mod webhooks;
+
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;
+
+use dispatch::circuit_breakers::Reachability;
+use evaluate::registry::{ActiveGoals, GoalRegistry, enforced_placement_rules};
+use metrics::ControllerMetrics;
+pub use settings::{
+    BackgroundScanSettings, BackpressureSettings, ControllerSettings, DispatchSettings,
+    FleetSettings, GoalsSettings, HeartbeatSettings, RepairsSettings, RetentionSettings,
+    WebhookSettings,
+};
+
+/// A controller and its dependencies.
+pub struct Controller {
+    /// Component name. Leases are held under this name plus a random suffix chosen at startup.
+    pub name: String,
+    pub settings: ControllerSettings,
+    /// The database that stores all state.
+    pub database: Database,
+    /// Runs goal queries.
+    pub source: GoalEvaluator,
+    /// Goals loaded from the goal directory.
+    pub goals: GoalLibrary,
+    pub repairs: RepairRegistry,
+    pub agents: AgentClient,
+    /// Client with this controller's key before its last rotation. Used only to send the trusted
+    /// keys to agents that reject the current key.
+    pub previous_agents: Option<AgentClient>,
+    /// Notifies workers of new attempts.
+    pub notifier: AttemptNotifier,
+    /// Delivers events and requests for an evaluation or a dispatch round.
+    pub trigger: ReconcileTrigger,
+    pub metrics: Arc<ControllerMetrics>,
+    /// Current rate under backpressure, in percent. Written by the controller and read for
+    /// reporting.
+    pub rate: Arc<AtomicU32>,
+    /// Randomness for jitter, seeds and the lease holder suffix.
+    pub rng: Arc<Rng>,
+}
+
+/// Entry point of a controller loop. A loop must be able to rebuild its state after a restart.
+type LoopFn = fn(Arc<ControllerContext>, CancellationToken) -> BoxFuture<'static, ()>;
+
+/// State shared by all loops.
+struct ControllerContext {
+    holder: String,
+    settings: ControllerSettings,
+    database: Database,
+    source: GoalEvaluator,
+    /// The active goals, published by the registry. Empty until it has loaded them.
+    goals: watch::Sender<Arc<ActiveGoals>>,
+    repairs: RepairRegistry,
+    agents: AgentClient,
+    previous_agents: Option<AgentClient>,
+    notifier: AttemptNotifier,
+    trigger: ReconcileTrigger,
+    metrics: Arc<ControllerMetrics>,
+    rate: Arc<AtomicU32>,
+    rng: Arc<Rng>,
+    /// Heartbeat results since startup, used as input to the circuit breakers.
+    reachability: Mutex<Option<Reachability>>,
+    /// Events that trigger evaluations.
+    events: watch::Sender<evaluate::triggers::EventTimes>,
+    clock: DatabaseClock,
+    /// Notified when the background scan restarts from the first ID.
+    scan_pass_started: tokio::sync::Notify,
+}
+
+impl Controller {
+    /// Runs all loops until `stop` is cancelled, then abandons work in progress and releases
+    /// leases. All durable state is in the database.
+    pub async fn run(self, stop: CancellationToken) {
+        let (shared, library) = self.into_context();
+        tracing::info!(controller = shared.holder, "controller started");
+        // Separate tasks keep a CPU-bound loop from blocking the others.
+        let tasks = Shutdown::child_of(&stop);
+        // The registry outlives a panic in the loop, so the active goal versions are preserved.
+        let registry =
+            Arc::new(tokio::sync::Mutex::new(GoalRegistry::new(Arc::clone(&shared), library)));
+        let context = Arc::clone(&shared);
+        tasks.spawn("evaluate", move |stop| {
+            evaluate::run(Arc::clone(&context), Arc::clone(&registry), stop)
+        });
+        let spawn_loop = |name: &'static str, start: LoopFn| {
+            let shared = Arc::clone(&shared);
+            tasks.spawn(name, move |stop| start(Arc::clone(&shared), stop));
+        };
+        spawn_loop("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
+        spawn_loop("heartbeat", |shared, stop| observe::run(shared, stop).boxed());
+        spawn_loop("backpressure", |shared, stop| backpressure::run(shared, stop).boxed());
+        spawn_loop("prune", |shared, stop| housekeeping::expiry::run(shared, stop).boxed());
+        spawn_loop("background-scan", |shared, stop| {
+            evaluate::background_scan::run(shared, stop).boxed()
+        });
+        spawn_loop("drains", |shared, stop| housekeeping::drains::run(shared, stop).boxed());
+        spawn_loop("removal-markers", |shared, stop| {
+            distribution::removal_markers::run(shared, stop).boxed()
+        });
+        spawn_loop("triggers", |shared, stop| evaluate::triggers::run(shared, stop).boxed());
+        stop.cancelled().await;
+        if !tasks.finish(Duration::from_secs(5)).await {
+            tracing::warn!("a controller loop did not stop in time; abandoning it");
+        }
+    }
+
+    /// Runs `rounds` dispatch rounds in sequence and returns the duration of each, for benchmarks.
+    /// `between` runs after each round and is not timed.
+    pub async fn measure_dispatch(
+        self,
+        rounds: usize,
+        mut between: impl AsyncFnMut(),
+    ) -> trued_db::Result<Vec<Duration>> {
+        let (shared, _) = self.into_context();
+        // No heartbeats run here. An empty record keeps the startup circuit breaker from tripping.
+        shared.update_reachability(|_| ());
+        let mut state = dispatch::DispatchState::default();
+        let mut durations = Vec::with_capacity(rounds);
+        for _ in 0..rounds {
+            let start = tokio::time::Instant::now();
+            dispatch::round(&shared, &mut state).await?;
+            durations.push(start.elapsed());
+            between().await;
+        }
+        Ok(durations)
+    }
+
+    fn into_context(self) -> (Arc<ControllerContext>, GoalLibrary) {
+        let context = ControllerContext {
+            holder: format!("{}-{:016x}", self.name, self.rng.next()),
+            settings: self.settings,
+            database: self.database,
+            source: self.source.with_session_reuse(),
+            goals: watch::Sender::new(Arc::default()),
+            repairs: self.repairs,
+            agents: self.agents,
+            previous_agents: self.previous_agents,
+            notifier: self.notifier,
+            trigger: self.trigger,
+            metrics: self.metrics,
+            rate: self.rate,
+            rng: self.rng,
+            reachability: Mutex::new(None),
+            events: watch::Sender::default(),
+            clock: DatabaseClock::default(),
+            scan_pass_started: tokio::sync::Notify::new(),
+        };
+        (Arc::new(context), self.goals)
+    }
+}
+
+impl ControllerContext {
+    /// Returns the active goals, with overrides applied.
+    fn active_goals(&self) -> Arc<ActiveGoals> {
+        Arc::clone(&self.goals.borrow())
+    }
+
+    /// Returns an evaluator that proposes no move that a placement rule forbids.
+    fn evaluator(&self) -> GoalEvaluator {
+        let rules = enforced_placement_rules(&self.active_goals());
+        self.source.clone().with_placement_rules(rules)
+    }
+
+    /// Returns the heartbeat results so far, or `None` before the first refresh.
+    fn reachability(&self) -> Option<Reachability> {
+        self.reachability.lock().clone()
+    }
+
+    /// Estimates the current database time. The local clock may be skewed or may jump.
+    fn now(&self) -> Timestamp {
+        self.clock.estimate()
+    }
+
+    /// Queries the database time. Falls back to the estimate if the query fails.
+    async fn query_now(&self) -> Timestamp {
+        self.clock.sync(self.database.now()).await.unwrap_or_else(|_| self.now())
+    }
+
+    /// Current rate under backpressure, in percent.
+    fn rate(&self) -> u32 {
+        self.rate.load(Ordering::Relaxed)
+    }
+
+    /// Updates the heartbeat results.
+    fn update_reachability(&self, update: impl FnOnce(&mut Reachability)) {
+        let mut reachability = self.reachability.lock();
+        update(
+            reachability.get_or_insert_with(|| Reachability {
+                started: clock::now(),
+                ..Default::default()
+            }),
+        );
+    }
+}

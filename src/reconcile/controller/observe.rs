@@ -1,0 +1,548 @@
+//! The heartbeat loop: polls each agent's status and records the resulting health.
+//!
+//! Every controller polls, so that its circuit breakers use its own observations. Only the lease
+//! holder writes. Each fileserver is polled independently, so a slow one does not delay the others.
+//!
+//! The lease holder also starts inventory comparisons and collects traffic totals. Every controller
+//! distributes trusted keys and quota overrides.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_db::components;
+use trued_db::fileservers;
+use trued_db::routing::{self, PeerReport};
+use trued_model::Timestamp;
+use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
+use trued_model::goal::GoalEvent;
+
+use trued_model::id::FileserverId;
+use trued_model::wire::AgentStatus;
+use trued_rpc::CallError;
+
+use crate::ControllerContext;
+use crate::distribution::keys::{ExpectedKeys, KeyDistributor};
+use crate::distribution::quotas::ExpectedQuotas;
+use crate::lease::LeaderLease;
+use crate::metrics::add;
+use assessment::{InventoryState, MAX_REPORT_AGE, assess, consensus, root_changed};
+use detector::{FailureDetector, HeartbeatOutcome};
+use inventory::InventorySummary;
+use traffic::{TrafficCollector, TrafficCursor};
+
+pub mod assessment;
+pub mod detector;
+mod inventory;
+mod log;
+mod quarantine;
+mod traffic;
+
+/// Time after which another controller takes over writing from a dead one.
+const LEASE_TTL: Duration = Duration::from_secs(6);
+/// Interval for reloading fileservers and components, which bounds the delay in noticing additions
+/// and intent changes.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval for listing a fileserver's quarantine. Entries are deleted after a week.
+const QUARANTINE_LIST_INTERVAL: Duration = Duration::from_hours(1);
+/// Maximum concurrent inventory comparisons.
+const MAX_COMPARISONS: usize = 4;
+
+/// A heartbeat with neither a response nor an error after this time is sent again.
+const STUCK_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The controller's state for one fileserver.
+struct MonitoredFileserver {
+    row: Fileserver,
+    detector: FailureDetector,
+    status: Option<AgentStatus>,
+    in_flight: bool,
+    poll_at: Instant,
+    /// The latest inventory comparison task, which may have finished.
+    comparing: Option<AbortHandle>,
+    /// Time at which the quarantine was last listed.
+    quarantine_listed_at: Option<Instant>,
+    /// The self-test or authentication error that was logged last.
+    problem: Option<String>,
+    traffic: TrafficCursor,
+}
+
+/// State of the heartbeat loop: the monitored fileservers and the RPCs in flight.
+struct HeartbeatMonitor {
+    shared: Arc<ControllerContext>,
+    lease: LeaderLease,
+    /// Whether this controller holds the lease and writes results.
+    is_leader: bool,
+    monitored: BTreeMap<FileserverId, MonitoredFileserver>,
+    expected_keys: ExpectedKeys,
+    /// `None` if the last refresh failed.
+    expected_quotas: Option<ExpectedQuotas>,
+    distributor: KeyDistributor,
+    /// Recent observations by other components.
+    peer_reports: Vec<PeerReport>,
+    heartbeats: JoinSet<(FileserverId, Result<AgentStatus, CallError>)>,
+    /// Trusted keys and quota overrides being sent to agents.
+    agent_updates: JoinSet<()>,
+    comparisons: JoinSet<(FileserverId, Result<InventorySummary, inventory::CompareError>)>,
+    /// Fileservers waiting for a comparison slot. They are queued because their next heartbeat may
+    /// be ten seconds away.
+    waiting: VecDeque<FileserverId>,
+    traffic: TrafficCollector,
+}
+
+/// Polls agents until stopped.
+pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let mut monitor = HeartbeatMonitor {
+        lease: LeaderLease::new(&shared.database, "observe", &shared.holder, LEASE_TTL),
+        distributor: KeyDistributor {
+            database: shared.database.clone(),
+            agents: shared.agents.clone(),
+            previous_agents: shared.previous_agents.clone(),
+        },
+        traffic: TrafficCollector::new(Arc::clone(&shared)),
+        shared,
+        is_leader: false,
+        monitored: BTreeMap::new(),
+        expected_keys: ExpectedKeys::default(),
+        expected_quotas: None,
+        peer_reports: Vec::new(),
+        heartbeats: JoinSet::new(),
+        agent_updates: JoinSet::new(),
+        comparisons: JoinSet::new(),
+        waiting: VecDeque::new(),
+    };
+    stop.run_until_cancelled(Box::pin(monitor.run_loop())).await;
+    monitor.lease.release().await;
+}
+
+impl HeartbeatMonitor {
+    async fn run_loop(&mut self) {
+        let mut refresh_at = Instant::now();
+        loop {
+            if Instant::now() >= refresh_at {
+                self.refresh().await;
+                refresh_at = Instant::now() + REFRESH_INTERVAL;
+            }
+            self.send_due_heartbeats();
+            let next = self.next_poll_at().map_or(refresh_at, |at| at.min(refresh_at));
+            tokio::select! {
+                Some(Ok((id, response))) = self.heartbeats.join_next() => {
+                    self.handle_heartbeat(id, response).await;
+                }
+                Some(_) = self.agent_updates.join_next() => {}
+                Some(Ok((id, result))) = self.comparisons.join_next() => {
+                    self.handle_comparison(id, result).await;
+                    self.start_queued_comparisons();
+                }
+                () = tokio::time::sleep_until(next) => {}
+            }
+        }
+    }
+
+    /// Renews the lease and reloads fileservers, components, quota overrides and peer reports.
+    async fn refresh(&mut self) {
+        self.is_leader = self.lease.ensure_held().await;
+        if let Err(error) = self.reload().await {
+            // The peer reports and quota overrides are now stale.
+            self.expected_quotas = None;
+            self.peer_reports.clear();
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "failed to read fileservers; polling the known ones");
+        }
+    }
+
+    async fn reload(&mut self) -> trued_db::Result<()> {
+        let db = &self.shared.database;
+        let rows = fileservers::active(db).await?;
+        let components = components::list(db).await?;
+        self.shared.clock.sync(db.now()).await?;
+        self.peer_reports = routing::peer_reports(db, MAX_REPORT_AGE).await?;
+        self.sync_fileservers(rows);
+        let quotas = ExpectedQuotas::read(&self.shared.database).await;
+        self.set_expected(ExpectedKeys::new(components), quotas);
+        Ok(())
+    }
+
+    /// Polls online agents early when the keys or quotas change, so that the change does not wait
+    /// for the heartbeat interval. The other agents are polled more often anyway.
+    fn set_expected(&mut self, keys: ExpectedKeys, quotas: Option<ExpectedQuotas>) {
+        if self.expected_keys == keys && self.expected_quotas == quotas {
+            return;
+        }
+        self.expected_keys = keys;
+        self.expected_quotas = quotas;
+        let now = Instant::now();
+        for monitored in self.monitored.values_mut() {
+            if monitored.detector.health == Health::Online {
+                monitored.poll_at = monitored.poll_at.min(now);
+            }
+        }
+    }
+
+    /// Applies the database rows: added and removed fileservers, and changed intents and addresses.
+    fn sync_fileservers(&mut self, rows: Vec<Fileserver>) {
+        let now = self.now();
+        let is_leader = self.is_leader;
+        let online: BTreeSet<_> =
+            rows.iter().filter(|row| row.health == Health::Online).map(|row| row.id).collect();
+        let ids: BTreeSet<_> = rows.iter().map(|row| row.id).collect();
+        let first = self.shared.reachability().is_none();
+        self.shared.update_reachability(|reachability| {
+            if first {
+                reachability.expected = online;
+            }
+            reachability.expected.retain(|id| ids.contains(id));
+            reachability.responded.retain(|id| ids.contains(id));
+            reachability.unreachable.retain(|id, _| ids.contains(id));
+            reachability.healthy.retain(|id, _| ids.contains(id));
+        });
+        for removed in self.monitored.values().filter(|entry| !ids.contains(&entry.row.id)) {
+            self.shared.metrics.traffic.remove(&removed.row.name);
+        }
+        self.monitored.retain(|id, _| ids.contains(id));
+        for row in rows {
+            let monitored = self.monitored.entry(row.id).or_insert_with(|| MonitoredFileserver {
+                detector: FailureDetector::resume(&row, now),
+                row: row.clone(),
+                status: None,
+                in_flight: false,
+                poll_at: Instant::now(),
+                comparing: None,
+                quarantine_listed_at: None,
+                problem: None,
+                traffic: TrafficCursor::default(),
+            });
+            if !is_leader {
+                // The lease holder accounts for offline time.
+                monitored.detector.offline_time = row.offline_ms.to_duration();
+            }
+            monitored.row = row;
+        }
+    }
+
+    fn send_due_heartbeats(&mut self) {
+        let now = Instant::now();
+        let config = self.shared.settings.heartbeat;
+        let due = |entry: &MonitoredFileserver| {
+            entry.poll_at <= now
+                && (!entry.in_flight || entry.poll_at + STUCK_HEARTBEAT_TIMEOUT <= now)
+        };
+        for (id, monitored) in self.monitored.iter_mut().filter(|(_, entry)| due(entry)) {
+            monitored.in_flight = true;
+            monitored.poll_at = now;
+            let id = *id;
+            let target = monitored.row.endpoint();
+            let distributor = self.distributor.clone();
+            add(&self.shared.metrics.heartbeats, 1);
+            self.heartbeats
+                .spawn(async move { (id, distributor.poll(&target, config.timeout).await) });
+        }
+    }
+
+    fn next_poll_at(&self) -> Option<Instant> {
+        self.monitored.values().filter(|entry| !entry.in_flight).map(|entry| entry.poll_at).min()
+    }
+
+    async fn handle_heartbeat(
+        &mut self,
+        id: FileserverId,
+        response: Result<AgentStatus, CallError>,
+    ) {
+        let now = self.now();
+        self.update_health(id, &response, now);
+        if let Ok(status) = &response {
+            self.start_agent_calls(id, status);
+        }
+        let Some(monitored) = self.monitored.get_mut(&id) else { return };
+        let written = match response {
+            Ok(status) if self.is_leader => self.write_status(id, status, now).await,
+            Ok(status) => {
+                monitored.status = Some(status);
+                Ok(())
+            }
+            Err(_) => {
+                let empty_since = monitored.row.empty_since;
+                self.write_assessment(id, empty_since).await
+            }
+        };
+        if let Err(error) = written {
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to record heartbeat");
+        }
+    }
+
+    /// Feeds a heartbeat to the failure detector, the circuit breakers and the metrics, and
+    /// schedules the next one.
+    fn update_health(
+        &mut self,
+        id: FileserverId,
+        response: &Result<AgentStatus, CallError>,
+        now: Timestamp,
+    ) {
+        let config = self.shared.settings.heartbeat;
+        let Some(monitored) = self.monitored.get_mut(&id) else { return };
+        let outcome = match response {
+            Ok(status) if status.self_test_error.is_some() => HeartbeatOutcome::Unhealthy,
+            Ok(_) => HeartbeatOutcome::Healthy,
+            Err(_) => HeartbeatOutcome::Missed,
+        };
+        let previous = monitored.detector.health;
+        let agreed = match response {
+            // Routers can still read from a disk that rejects writes, so they have no vote.
+            Ok(status) if status.disk_state == DiskState::Failing => outcome,
+            _ => consensus(outcome, id, &self.peer_reports),
+        };
+        let changed = monitored.detector.observe(agreed, now, config.reset_after);
+        monitored.in_flight = false;
+        let mut interval = monitored.detector.interval(&config);
+        if monitored.row.intent == Intent::Evacuate {
+            // A drain is done only after a heartbeat shows that the empty fileserver is idle.
+            interval = interval.min(config.offline);
+        }
+        monitored.poll_at += interval;
+        add(
+            &self.shared.metrics.heartbeats_missed,
+            u64::from(outcome != HeartbeatOutcome::Healthy),
+        );
+        record_reachability(&self.shared, id, outcome, self.shared.clock.to_system_time(now));
+        log::agent_problem(monitored, response);
+        let traffic = &self.shared.metrics.traffic;
+        match response {
+            Ok(status) => traffic.set(&monitored.row.name, status.traffic.clone()),
+            Err(_) => traffic.remove(&monitored.row.name),
+        }
+        if changed {
+            log::health_change(self, id, previous, response);
+        }
+    }
+
+    /// Starts the calls that a status shows to be necessary. They run in their own tasks, so that a
+    /// slow agent does not delay the others.
+    fn start_agent_calls(&mut self, id: FileserverId, status: &AgentStatus) {
+        let Some(monitored) = self.monitored.get(&id) else { return };
+        if self.expected_keys.needs_update(&monitored.row.name, status) {
+            let distributor = self.distributor.clone();
+            let target = monitored.row.endpoint();
+            let status = status.clone();
+            self.agent_updates.spawn(async move { distributor.update(&target, &status).await });
+        }
+        if self.is_leader {
+            self.traffic.collect(&monitored.row, &monitored.traffic, status);
+        }
+        if let Some(quotas) = &self.expected_quotas
+            && quotas.needs_update(status)
+        {
+            let agents = self.shared.agents.clone();
+            let target = monitored.row.endpoint();
+            self.agent_updates.spawn(quotas.clone().send(agents, target));
+        }
+    }
+
+    /// Stores a status and the resulting assessment, and starts an inventory comparison if needed.
+    async fn write_status(
+        &mut self,
+        id: FileserverId,
+        status: AgentStatus,
+        now: Timestamp,
+    ) -> trued_db::Result<()> {
+        let Some(row) = self.monitored.get(&id).map(|monitored| monitored.row.clone()) else {
+            return Ok(());
+        };
+        let empty_since = self.empty_since(&row, &status, now).await?;
+        // The database may have been rolled back, so check on every heartbeat.
+        trued_db::rebuild::reserve_ids_through(&self.shared.database, status.highest_repository)
+            .await?;
+        fileservers::record_status(&self.shared.database, id, &status, now).await?;
+        if let Some(saturation) = &status.saturation {
+            components::record_saturation(&self.shared.database, &row.name, saturation).await?;
+        }
+        if status.disk_state != row.disk_state {
+            log::disk_change(&row, &status);
+            self.shared.trigger.raise(GoalEvent::FileserverChanged);
+        }
+        if let Some(monitored) = self.monitored.get_mut(&id) {
+            monitored.row.disk_state = status.disk_state;
+            monitored.status = Some(status);
+        }
+        self.write_assessment(id, empty_since).await?;
+        self.start_comparison(id);
+        Ok(())
+    }
+
+    /// Returns the time since which the root has differed from the one that stored the replicas. If
+    /// the database has no replicas there, the new root is adopted at the next inventory
+    /// comparison.
+    async fn empty_since(
+        &self,
+        row: &Fileserver,
+        status: &AgentStatus,
+        now: Timestamp,
+    ) -> trued_db::Result<Option<Timestamp>> {
+        if !root_changed(row, status) {
+            return Ok(None);
+        }
+        let counts = fileservers::replica_counts(&self.shared.database).await?;
+        let has_replicas = counts.iter().any(|(id, replicas)| *id == row.id && *replicas > 0);
+        if has_replicas && row.empty_since.is_none() {
+            log::root_change(row);
+        }
+        Ok(has_replicas.then(|| row.empty_since.unwrap_or(now)))
+    }
+
+    /// Stores the assessment if it has changed.
+    async fn write_assessment(
+        &mut self,
+        id: FileserverId,
+        empty_since: Option<Timestamp>,
+    ) -> trued_db::Result<()> {
+        let grace = self.shared.settings.fleet.grace;
+        let Some(monitored) = self.monitored.get_mut(&id).filter(|_| self.is_leader) else {
+            return Ok(());
+        };
+        let row = &monitored.row;
+        let inventory = InventoryState::of(row, monitored.status.as_ref());
+        let Some(assessment) = assess(row, &monitored.detector, empty_since, inventory, grace)
+        else {
+            return Ok(());
+        };
+        fileservers::record_assessments(&self.shared.database, std::slice::from_ref(&assessment))
+            .await?;
+        if assessment.counts != row.counts_for_replication {
+            log::counting_change(row, &assessment);
+            // Placement now sees a different fleet.
+            self.shared.trigger.dispatch();
+        }
+        // One missed heartbeat is too common to justify evaluations.
+        let health_changed =
+            assessment.health != row.health && assessment.health != Health::Suspect;
+        if health_changed || assessment.counts != row.counts_for_replication {
+            self.shared.trigger.raise(GoalEvent::FileserverChanged);
+        }
+        let row = &mut monitored.row;
+        row.health = assessment.health;
+        row.health_since = assessment.health_since;
+        row.offline_ms = assessment.offline_ms;
+        row.counts_for_replication = assessment.counts;
+        row.empty_since = assessment.empty_since;
+        Ok(())
+    }
+
+    /// Starts a comparison if the agent has restarted, its inventory has changed, or a quarantine
+    /// listing is due.
+    fn start_comparison(&mut self, id: FileserverId) {
+        if self.comparisons.len() >= MAX_COMPARISONS {
+            if !self.waiting.contains(&id) {
+                self.waiting.push_back(id);
+            }
+            return;
+        }
+        let Some(monitored) = self.monitored.get_mut(&id) else { return };
+        if monitored.comparing.as_ref().is_some_and(|task| !task.is_finished()) {
+            return;
+        }
+        let Some(status) = &monitored.status else { return };
+        let ready = status.inventory_complete && monitored.row.empty_since.is_none();
+        let is_full =
+            InventoryState::of(&monitored.row, Some(status)) == InventoryState::Uncompared;
+        let changed = status.inventory_generation > monitored.row.inventory_generation;
+        let list_quarantine = is_full
+            || monitored
+                .quarantine_listed_at
+                .is_none_or(|at| at.elapsed() >= QUARANTINE_LIST_INTERVAL);
+        if !ready || !(is_full || changed || list_quarantine) {
+            return;
+        }
+        if list_quarantine {
+            monitored.quarantine_listed_at = Some(Instant::now());
+        }
+        let since = if is_full { None } else { Some(monitored.row.inventory_generation) };
+        let shared = Arc::clone(&self.shared);
+        let target = monitored.row.endpoint();
+        let start = status.start_id.clone();
+        let task = self.comparisons.spawn(async move {
+            if list_quarantine {
+                quarantine::sync(&shared, id, &target).await;
+            }
+            let db = &shared.database;
+            let result = inventory::compare(db, &shared.agents, id, &target, &start, since).await;
+            (id, result)
+        });
+        monitored.comparing = Some(task);
+    }
+
+    /// Starts queued comparisons while slots are free.
+    fn start_queued_comparisons(&mut self) {
+        while self.comparisons.len() < MAX_COMPARISONS
+            && let Some(id) = self.waiting.pop_front()
+        {
+            self.start_comparison(id);
+        }
+    }
+
+    /// Handles a finished comparison, after which the fileserver may count again.
+    async fn handle_comparison(
+        &mut self,
+        id: FileserverId,
+        result: Result<InventorySummary, inventory::CompareError>,
+    ) {
+        add(&self.shared.metrics.comparisons, 1);
+        let Some(monitored) = self.monitored.get_mut(&id) else { return };
+        let comparison = match result {
+            Ok(comparison) => comparison,
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(
+                    fileserver.name = monitored.row.name,
+                    error,
+                    "inventory comparison failed"
+                );
+                return;
+            }
+        };
+        monitored.row.compared_start_id = Some(comparison.start_id.clone());
+        monitored.row.root_id = monitored.status.as_ref().map(|status| status.root_id.clone());
+        monitored.row.inventory_generation = comparison.generation;
+        if comparison.is_full || comparison.rows > 0 {
+            log::comparison(&monitored.row, &comparison);
+        }
+        let empty_since = monitored.row.empty_since;
+        if let Err(error) = self.write_assessment(id, empty_since).await {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to record fileserver health"
+            );
+        }
+    }
+
+    /// Current time by the database clock.
+    fn now(&self) -> Timestamp {
+        self.shared.now()
+    }
+}
+
+/// Records a heartbeat outcome for the circuit breakers. An agent that reports a problem still
+/// counts as reachable.
+fn record_reachability(
+    shared: &ControllerContext,
+    id: FileserverId,
+    outcome: HeartbeatOutcome,
+    now: Timestamp,
+) {
+    shared.update_reachability(|reachability| {
+        if outcome == HeartbeatOutcome::Healthy {
+            reachability.healthy.entry(id).or_insert(now);
+        } else {
+            reachability.healthy.remove(&id);
+        }
+        if outcome == HeartbeatOutcome::Missed {
+            if reachability.expected.contains(&id) || reachability.responded.contains(&id) {
+                reachability.unreachable.entry(id).or_insert(now);
+            }
+        } else {
+            reachability.responded.insert(id);
+            reachability.unreachable.remove(&id);
+        }
+    });
+}

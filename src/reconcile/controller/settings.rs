@@ -1,0 +1,237 @@
+//! The settings of the controller's loops and webhooks.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use trued_goals::overrides::GoalOverride;
+use trued_model::event::FleetEventKind;
+
+use trued_model::settings::format::{
+    count, duration, http_url, list, optional, parsed, path, schedule,
+};
+use trued_model::settings_section;
+use trued_runtime::http::TrustedRoots;
+
+const DAY: Duration = Duration::from_hours(24);
+
+/// The sections that the controller's loops read.
+#[derive(Debug, Clone, Default)]
+pub struct ControllerSettings {
+    pub goals: GoalsSettings,
+    /// The `[goal.NAME]` sections. Overrides in the database take precedence.
+    pub overrides: Vec<GoalOverride>,
+    pub fleet: FleetSettings,
+    pub heartbeat: HeartbeatSettings,
+    pub dispatch: DispatchSettings,
+    pub backpressure: BackpressureSettings,
+    pub background_scan: BackgroundScanSettings,
+    pub retention: RetentionSettings,
+}
+
+settings_section! {
+    /// The `[goals]` section.
+    pub struct GoalsSettings {
+        /// Directory of goal files, which replace all built-in goals. If empty, the built-in goals
+        /// are used; `trued up` writes editable copies to its data directory.
+        #[format(optional(path()))]
+        directory: Option<PathBuf> = None,
+
+        /// Default evaluation schedule for goals, as a cron expression with seconds, in UTC. A
+        /// goal's triggers evaluate it earlier, so a more frequent schedule gains little. If the
+        /// period exceeds 20 s, maintenance goals (verify, scrub, repack) run half a period later,
+        /// at most a minute.
+        #[format(schedule())]
+        schedule: Option<cron::Schedule> = trued_goals::schedule::default(),
+
+        /// Interval between checks for edited goal and repair files. An edit appears in `status`
+        /// within this time.
+        #[format(duration())]
+        poll_interval: Duration = Duration::from_secs(5),
+
+        /// Goals that one controller evaluates concurrently. Each uses its own database session.
+        #[format(count(1..=64))]
+        concurrency: usize = 4,
+    }
+}
+
+settings_section! {
+    /// The `[repairs]` section.
+    pub struct RepairsSettings {
+        /// Directory of repair files, which replace all built-in repairs. If empty, the built-in
+        /// repairs are used; `trued up` writes editable copies to its data directory.
+        #[format(optional(path()))]
+        directory: Option<PathBuf> = None,
+    }
+}
+
+settings_section! {
+    /// The `[fleet]` section.
+    #[derive(Copy)]
+    pub struct FleetSettings {
+        /// How long a fileserver may be offline, summed over flaps, before its replicas stop
+        /// counting and are re-replicated. The default exceeds a reboot with a disk check.
+        #[format(duration())]
+        grace: Duration = Duration::from_mins(30),
+
+        /// Grace period when a whole rack of at least two fileservers goes down, before its
+        /// replicas are re-replicated. Switch and power failures are usually temporary.
+        #[format(duration())]
+        rack_grace: Duration = Duration::from_hours(1),
+
+        /// Maximum disk utilization, in percent, for placing new replicas. The remainder is
+        /// reserved for pushes to existing replicas.
+        #[format(count(10..=100))]
+        max_utilization: i64 = 90,
+    }
+}
+
+settings_section! {
+    /// The `[heartbeat]` section. A dead agent is marked `offline` within `interval + 2 × suspect +
+    /// timeout`.
+    #[derive(Copy)]
+    pub struct HeartbeatSettings {
+        /// Interval between status requests to each agent.
+        #[format(duration())]
+        interval: Duration = Duration::from_secs(10),
+
+        /// Timeout for a status request. Failed requests are retried after one second, so the
+        /// defaults detect a dead agent within 13 s.
+        #[format(duration())]
+        timeout: Duration = Duration::from_secs(1),
+    }
+    internal {
+        /// Interval for a suspect fileserver. Should not be shorter than `timeout`.
+        suspect: Duration = Duration::from_secs(1),
+
+        /// Interval for an offline fileserver, short so that recovery is detected quickly.
+        offline: Duration = Duration::from_secs(2),
+
+        /// Time online after which the accumulated offline time resets.
+        reset_after: Duration = Duration::from_hours(1),
+    }
+}
+
+settings_section! {
+    /// The `[dispatch]` section.
+    #[derive(Copy)]
+    pub struct DispatchSettings {
+        /// Interval between dispatch rounds, which create attempts for findings.
+        #[format(duration())]
+        interval: Duration = Duration::from_secs(1),
+
+        /// Maximum queued and running attempts in the fleet. Further findings stay in the backlog,
+        /// which shows why they wait.
+        #[format(count(1..=10_000))]
+        in_flight: u32 = 2_000,
+    }
+}
+
+settings_section! {
+    /// The `[backpressure]` section.
+    #[derive(Copy)]
+    pub struct BackpressureSettings {
+        /// Database round-trip time above which backpressure applies: the dispatch and evaluation
+        /// rate is halved repeatedly and then recovers in steps. The default is ten times the
+        /// latency of a loaded database in a neighbouring rack.
+        #[format(duration())]
+        max_latency: Duration = Duration::from_millis(100),
+
+        /// Standby replication lag above which backpressure applies. 0s disables the check.
+        #[format(duration())]
+        max_replication_lag: Duration = Duration::from_secs(30),
+    }
+}
+
+settings_section! {
+    /// The `[background_scan]` section.
+    #[derive(Copy)]
+    pub struct BackgroundScanSettings {
+        /// IDs that the background scan adds to the candidates per batch, to catch faults that the
+        /// candidate set misses. 0 disables the scan. A batch of 100,000 adds about a second to
+        /// each goal that uses candidates, and covers 38 million in half a day.
+        #[format(count(0..=10_000_000))]
+        batch_size: i64 = 100_000,
+
+        /// How long each background scan batch stays active. Must be at least the longest
+        /// evaluation interval of the goals that use candidates, so that each goal sees every
+        /// batch.
+        #[format(duration())]
+        interval: Duration = Duration::from_mins(2),
+    }
+}
+
+settings_section! {
+    /// The `[retention]` section.
+    #[derive(Copy)]
+    pub struct RetentionSettings {
+        /// Retention of closed findings. The default keeps a quarter of a year of each repository's
+        /// history.
+        #[format(duration())]
+        findings: Duration = 90 * DAY,
+
+        /// Retention of finished attempts and their findings. At least two hours are always kept,
+        /// because limits depend on the last hour.
+        #[format(duration())]
+        attempts: Duration = 90 * DAY,
+
+        /// Retention of successful verify, scrub, repack and backup attempts and the findings that
+        /// they closed. These are most of a large fleet's history, and each replica's row also
+        /// records its last check. At least two hours are always kept.
+        #[format(duration())]
+        maintenance: Duration = 3 * DAY,
+
+        /// Retention of evaluations. Twenty goals evaluated every two minutes produce 430,000 rows
+        /// in 30 days. A constantly triggered goal adds up to one row per second.
+        #[format(duration())]
+        evaluations: Duration = 30 * DAY,
+
+        /// Retention of the audit log. The default is a year, plus a month to review it.
+        #[format(duration())]
+        audit: Duration = 400 * DAY,
+
+        /// Retention of the per-minute totals in the traffic view. A busy fileserver adds about 100
+        /// rows per minute, and an idle one adds none.
+        #[format(duration())]
+        traffic: Duration = DAY,
+    }
+    internal {
+        /// Interval between the rounds that delete expired history.
+        expiry_interval: Duration = Duration::from_mins(5),
+    }
+}
+
+settings_section! {
+    /// The `[webhooks.NAME]` section.
+    pub struct WebhookSettings {
+        /// URL that events are posted to. Required. `trued config show` hides its path, which is
+        /// often a secret.
+        #[format(http_url().masked(hide_path))]
+        url: String = String::new(),
+
+        /// File with the key that signs each event. Required.
+        #[format(path())]
+        secret_file: PathBuf = PathBuf::new(),
+
+        /// Kinds of event to deliver. Empty means the default, which omits `push` because pushes
+        /// would flood a chat channel. Push events have their own payload, and are stored and
+        /// retried until they are delivered (`docs/how-to/notify-ci-of-pushes.md`).
+        #[format(list("event kinds", parsed("an event kind")))]
+        events: Vec<FleetEventKind> = all_events_except_pushes(),
+    }
+    internal {
+        /// The `NAME` of the section.
+        name: String = String::new(),
+
+        /// Certificate authorities trusted for an HTTPS URL.
+        roots: TrustedRoots = TrustedRoots::default(),
+    }
+}
+
+fn all_events_except_pushes() -> Vec<FleetEventKind> {
+    FleetEventKind::ALL.iter().copied().filter(|kind| *kind != FleetEventKind::Push).collect()
+}
+
+fn hide_path(url: &str) -> String {
+    let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
+    format!("{scheme}://{}/…", rest.split('/').next().unwrap_or_default())
+}

@@ -1,0 +1,183 @@
+//! The built-in goals, which are embedded in the binary and can be written to a directory.
+
+use super::diagnostic::GoalFileError;
+use super::{Goal, SqlEngine};
+use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+/// Embeds each goal's file and fixture.
+macro_rules! files {
+    ($($name:literal),+ $(,)?) => {
+        /// File names and contents of the built-in goals.
+        pub const FILES: &[(&str, &str)] = &[$((
+            concat!($name, ".sql"),
+            include_str!(concat!("../../../goals/", $name, ".sql")),
+        )),+];
+
+        /// File names and contents of their fixtures, which belong in the `tests/` subdirectory.
+        pub const FIXTURES: &[(&str, &str)] = &[$((
+            concat!($name, ".toml"),
+            include_str!(concat!("../../../goals/tests/", $name, ".toml")),
+        )),+];
+    };
+}
+
+files!(
+    "agents-current",
+    "backups-current",
+    "backups-expire",
+    "backups-verified",
+    "changes-finish",
+    "disks-balance",
+    "events-delivered",
+    "fileservers-evacuate",
+    "goals-evaluate",
+    "headroom-remains",
+    "inventory-matches",
+    "last-replicas-safe",
+    "lfs-objects-exist",
+    "lfs-objects-intact",
+    "lfs-objects-scrubbed",
+    "lfs-objects-verified",
+    "mirrors-fresh",
+    "mirrors-keep-up",
+    "orphans-removed",
+    "pushes-finish",
+    "quarantine-purged",
+    "quorums-writable",
+    "racks-differ",
+    "removals-evacuate",
+    "removals-finish",
+    "repairs-progress",
+    "replicas-exist",
+    "replicas-match",
+    "replicas-not-excess",
+    "replicas-packed",
+    "replicas-scrubbed",
+    "replicas-suffice",
+    "replicas-verified",
+    "replicas-writable",
+    "unreachable-purged",
+);
+
+/// Parses the built-in goals for one engine.
+pub fn builtin_goals(engine: SqlEngine) -> Result<Vec<Goal>, GoalFileError> {
+    FILES.iter().map(|(name, text)| Goal::parse(Path::new(name), text, engine)).collect()
+}
+
+/// Writes the missing built-in goals to `dir` and their fixtures to `dir/tests`. Existing files are
+/// kept, and each file is created atomically. Returns the paths written.
+pub fn write_builtin(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut written = write_missing(dir, FILES)?;
+    written.extend(write_missing(&dir.join("tests"), FIXTURES)?);
+    Ok(written)
+}
+
+fn write_missing(dir: &Path, files: &[(&str, &str)]) -> io::Result<Vec<PathBuf>> {
+    let mut written = Vec::new();
+    for (name, text) in files {
+        let path = dir.join(name);
+        if write_new(&path, text)? {
+            written.push(path);
+        }
+    }
+    Ok(written)
+}
+
+/// Atomically creates a file and its directory. Returns `false` and keeps the file if it already
+/// exists.
+pub fn write_new(path: &Path, text: &str) -> io::Result<bool> {
+    let dir = path.parent().unwrap_or(Path::new(""));
+    std::fs::create_dir_all(dir)?;
+    let readable = std::fs::Permissions::from_mode(0o644);
+    let mut file =
+        tempfile::Builder::new().prefix(".goal-").permissions(readable).tempfile_in(dir)?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().sync_all()?;
+    match file.persist_noclobber(path) {
+        Ok(_) => Ok(true),
+        Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Ok(false),
+        Err(error) => Err(error.error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::Fixture;
+    use trued_model::goal::GoalEvent;
+
+    #[test]
+    fn every_goal_file_is_built_in() {
+        let directory = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../..")).join("goals");
+        let names = std::fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let mut sorted: Vec<String> = names
+            .filter(|name| Path::new(name).extension().is_some_and(|ending| ending == "sql"))
+            .collect();
+        sorted.sort_unstable();
+        assert!(sorted.iter().eq(FILES.iter().map(|(name, _)| *name)), "{sorted:?}");
+    }
+
+    #[test]
+    fn builtin_goals_parse_on_both_engines() {
+        for engine in [SqlEngine::Sqlite, SqlEngine::Postgres] {
+            assert_eq!(builtin_goals(engine).unwrap().len(), FILES.len());
+        }
+    }
+
+    /// Otherwise the most urgent repair would wait for the schedule, by default up to two minutes.
+    #[test]
+    fn lost_fileserver_or_replica_triggers_the_last_replica_goal() {
+        let goals = builtin_goals(SqlEngine::Sqlite).unwrap();
+        let goal = goals.iter().find(|goal| goal.name == "last-replicas-safe").unwrap();
+        assert!(goal.triggers.contains(&GoalEvent::FileserverChanged));
+        assert!(goal.triggers.contains(&GoalEvent::ReplicaStale));
+    }
+
+    /// Operators edit these files. Definitions and query tuning belong in the views.
+    #[test]
+    fn builtin_goals_are_short_and_have_no_recheck() {
+        for goal in builtin_goals(SqlEngine::Sqlite).unwrap() {
+            let name = &goal.name;
+            let lines = || goal.text.lines();
+            let is_sql = |line: &&str| !line.is_empty() && !line.starts_with("--");
+            let sql_lines = lines().map(str::trim).filter(is_sql).count();
+            assert!(sql_lines <= 15, "{name} has {sql_lines} lines of SQL");
+            assert_eq!(lines().find(|line| line.chars().count() > 100), None, "{name}");
+            assert!(goal.recheck.is_none(), "{name} has a recheck header");
+        }
+    }
+
+    #[test]
+    fn builtin_goals_have_met_and_unmet_fixtures() {
+        let stems = |names: &[(&str, &str)], end: &str| -> Vec<String> {
+            names.iter().map(|(name, _)| name.trim_end_matches(end).to_owned()).collect()
+        };
+        assert_eq!(stems(FIXTURES, ".toml"), stems(FILES, ".sql"));
+        for (name, text) in FIXTURES {
+            let fixture = Fixture::parse(Path::new(name), text).unwrap();
+            assert!(fixture.case.iter().any(|case| case.expect.is_empty()), "{name}");
+            assert!(fixture.case.iter().any(|case| !case.expect.is_empty()), "{name}");
+        }
+    }
+
+    #[test]
+    fn writes_missing_files_and_keeps_edited_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let goals = dir.path().join("goals");
+        assert_eq!(write_builtin(&goals).unwrap().len(), FILES.len() + FIXTURES.len());
+        std::fs::write(goals.join("racks-differ.sql"), "edited").unwrap();
+        std::fs::remove_file(goals.join("replicas-match.sql")).unwrap();
+        assert_eq!(write_builtin(&goals).unwrap(), [goals.join("replicas-match.sql")]);
+        assert_eq!(std::fs::read_to_string(goals.join("racks-differ.sql")).unwrap(), "edited");
+        assert_eq!(
+            std::fs::read_dir(&goals).unwrap().count(),
+            FILES.len() + 1,
+            "no temporary file is left"
+        );
+        assert_eq!(std::fs::read_dir(goals.join("tests")).unwrap().count(), FIXTURES.len());
+    }
+}

@@ -1,0 +1,365 @@
+//! Parses a goal file, which consists of a header and a query.
+//!
+//! [`Goal::parse`] never panics: it returns a goal or an error with file, line and column. It
+//! performs only syntactic checks. Tables and columns are checked by the database engine (see
+//! [`session`](super::session)).
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use trued_model::goal::{GoalEvent, GoalHealthCode, GoalMode, Severity, SubjectKind};
+
+use super::SqlEngine;
+use super::diagnostic::{Diagnostic, GoalFileError};
+use super::header::{self, is_valid_param_name};
+use super::sql::{self, GoalQuery};
+use super::sqlstate::{HEADER, LIMIT, SYNTAX};
+use super::value::{ParamValue, humanize};
+
+pub use batch::{Batch, SortKey};
+pub use breaker::BreakerSetting;
+use header_values::{HeaderValues, parse_integer};
+pub use reason::ReasonTemplate;
+
+mod batch;
+mod breaker;
+mod header_values;
+mod reason;
+
+/// Maximum size of a goal file in bytes.
+pub const MAX_FILE_BYTES: usize = 256 * 1024;
+
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_MAX_ROWS: u64 = 500_000;
+
+/// Parameters available in every query: the evaluation time and the goal's own name.
+const BUILTIN_PARAMS: [&str; 2] = ["now", "goal"];
+
+/// Extra parameters available in `recheck`. They identify the subject being rechecked.
+pub const SUBJECT_PARAMS: [&str; 4] = ["subject", "repository_id", "fileserver_id", "key"];
+
+/// A parsed and syntactically checked goal.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Goal {
+    /// Goal name, equal to the file stem.
+    pub name: String,
+    /// One-sentence statement of the goal, as written in the file.
+    pub summary: String,
+    /// The kind of subject that each row describes.
+    pub subject: SubjectKind,
+    /// How the engine interprets the rows.
+    pub kind: GoalKind,
+    /// The reason for rows that return none.
+    pub reason: Option<ReasonTemplate>,
+    /// The limit on rows per evaluation, if any.
+    pub batch: Option<Batch>,
+    /// Name of the repair. If `None`, findings are only listed.
+    pub repair: Option<String>,
+    /// Cron schedule with seconds, in UTC. If `None`, the configured default applies.
+    pub schedule: Option<cron::Schedule>,
+    /// Events that bring the next evaluation forward.
+    pub triggers: Vec<GoalEvent>,
+    pub timeout: Duration,
+    /// Maximum number of rows stored as findings.
+    pub max_rows: u64,
+    /// Whether findings are repaired or only observed.
+    pub mode: GoalMode,
+    /// Number of consecutive evaluations that must report a finding before its repair starts.
+    pub min_consecutive: u32,
+    /// Whether findings use the priority class for last replicas.
+    pub last_replicas: bool,
+    /// Severity shown to operators and used in alerts.
+    pub severity: Severity,
+    /// Health code that is raised while the goal has findings.
+    pub health: Option<GoalHealthCode>,
+    /// Whether all violations are within the candidate set.
+    pub candidates_only: bool,
+    /// Number of unexplained findings above which new repairs are blocked.
+    pub circuit_breaker: BreakerSetting,
+    /// How to count the subjects that an evaluation covers.
+    pub population: Option<Population>,
+    /// Parameter values by name.
+    pub params: BTreeMap<String, ParamValue>,
+    /// Overridden parameter values, as written in the override.
+    pub overridden_params: BTreeMap<String, String>,
+    pub path: PathBuf,
+    /// The query as written.
+    pub sql: String,
+    /// The query as sent to the engine.
+    pub query: GoalQuery,
+    /// Custom query for rechecking a single subject.
+    pub recheck: Option<GoalQuery>,
+    /// Full text of the file, used to compute error positions.
+    pub text: Arc<str>,
+    /// BLAKE3 hash of the file, in hexadecimal.
+    pub digest: String,
+}
+
+/// How the engine interprets a goal's rows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GoalKind {
+    /// Each row is a violation.
+    Plain,
+    /// Each row is a misplaced replica. The query also restricts where new replicas go.
+    Placement,
+    /// Each row is a disk in a pool. The planner selects replicas to move off the overfull ones,
+    /// and those replicas are the violations.
+    Balance,
+}
+
+/// The source of the number of subjects that an evaluation covers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Population {
+    /// A maintained counter: `repositories`, `replicas` or `fileservers`.
+    Counter(&'static str),
+    /// A query that returns one number.
+    Query(GoalQuery),
+}
+
+/// The maintained counters that `population` can name.
+pub const COUNTERS: [&str; 3] = ["repositories", "replicas", "fileservers"];
+
+impl Goal {
+    /// Parses a goal file for one engine. `path` provides the goal's name and appears in errors.
+    pub fn parse(path: &Path, text: &str, engine: SqlEngine) -> Result<Self, GoalFileError> {
+        parse_goal(path, text, engine).map_err(|error| error.or_code(HEADER).in_file(path, text))
+    }
+
+    /// Returns all queries of the goal, the main one first.
+    pub fn queries(&self) -> impl Iterator<Item = &GoalQuery> {
+        std::iter::once(&self.query).chain(&self.recheck).chain(self.population_query())
+    }
+
+    pub const fn population_query(&self) -> Option<&GoalQuery> {
+        match &self.population {
+            Some(Population::Query(query)) => Some(query),
+            _ => None,
+        }
+    }
+
+    /// Whether the query names a table, view or column.
+    pub fn reads(&self, name: &str) -> bool {
+        self.query.words.iter().any(|word| word == name)
+    }
+
+    /// Whether a single subject can be rechecked. The moves of a balance goal cannot, because each
+    /// queued move already counts as done and would make itself appear unnecessary.
+    pub fn has_recheck(&self) -> bool {
+        self.kind != GoalKind::Balance
+    }
+
+    /// Whether the goal restricts where new replicas go. A rule that only observes does not.
+    pub fn is_enforced_placement_rule(&self) -> bool {
+        self.kind == GoalKind::Placement && self.repair.is_some() && self.mode == GoalMode::Repair
+    }
+
+    /// Returns the summary with parameters replaced by their values, such as `7 days` for `:age`.
+    pub fn rendered_summary(&self) -> String {
+        let mut text = self.summary.clone();
+        for (at, name) in summary_params(&self.summary).into_iter().rev() {
+            let written = self
+                .overridden_params
+                .get(name)
+                .map(String::as_str)
+                .or_else(|| header::param(&self.text, name));
+            if let Some(value) = written {
+                text.replace_range(at..=at + name.len(), &humanize(value));
+            }
+        }
+        text
+    }
+
+    /// Formats an error at a byte offset of the goal's file, with file, line and column.
+    pub fn format_error(&self, offset: usize, message: String) -> String {
+        Diagnostic::new(offset, message).in_file(&self.path, &self.text).to_string()
+    }
+}
+
+/// Returns the goal name for a file path and, for a variant file, its engine.
+pub fn stem(path: &Path) -> Option<(&str, Option<SqlEngine>)> {
+    let stem = path.file_name()?.to_str()?.strip_suffix(".sql")?;
+    let variant = [SqlEngine::Postgres, SqlEngine::Sqlite].into_iter().find_map(|engine| {
+        Some((stem.strip_suffix(engine.as_str())?.strip_suffix('.')?, Some(engine)))
+    });
+    Some(variant.unwrap_or((stem, None)))
+}
+
+/// Whether `name` is a valid goal name: 1 to 100 lower case letters, digits and hyphens.
+pub fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    (1..=100).contains(&name.len()) && name.chars().all(is_allowed)
+}
+
+/// Returns the error for a file larger than [`MAX_FILE_BYTES`].
+pub(super) fn too_long_error() -> Diagnostic {
+    let message = format!("the file is longer than {MAX_FILE_BYTES} bytes");
+    Diagnostic::with_code(0, &message, LIMIT, "shorten the goal")
+}
+
+fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagnostic> {
+    if text.len() > MAX_FILE_BYTES {
+        return Err(too_long_error());
+    }
+    if text.trim().is_empty() {
+        let hint = "delete it and create a new one with `trued goal new`";
+        return Err(Diagnostic::with_code(0, "the file is empty", SYNTAX, hint));
+    }
+    let prefer_truncation_error = |error| prefer_truncation_error(text, error);
+    let header = header::read(text).map_err(prefer_truncation_error)?;
+    let keys = HeaderValues::new(&header.lines);
+    let name = keys.name(path).map_err(prefer_truncation_error)?;
+    let params = keys.params().map_err(prefer_truncation_error)?;
+    let known = bindable_names(&params, &[]);
+    let query = sql::parse_query(text, header.end, engine, &known)?;
+    check_complete(text)?;
+    let repair =
+        keys.find("repair").filter(|line| line.value != "none").map(|line| line.value.to_owned());
+    let subject = keys.required_word("subject", SubjectKind::ALL, SubjectKind::as_str)?;
+    let default_breaker =
+        if repair.is_some() { BreakerSetting::DEFAULT } else { BreakerSetting::Never };
+    let goal = Goal {
+        name,
+        kind: match keys.one_of("kind", &["plain", "placement", "balance"])? {
+            Some("placement") => GoalKind::Placement,
+            Some("balance") => GoalKind::Balance,
+            _ => GoalKind::Plain,
+        },
+        reason: keys.parsed("reason", reason::SYNTAX, ReasonTemplate::parse)?,
+        batch: keys.parsed("batch", batch::SYNTAX, Batch::parse)?,
+        summary: keys.required("summary")?.value.to_owned(),
+        subject,
+        schedule: keys.schedule()?,
+        triggers: keys.triggers()?,
+        health: keys.word("health", GoalHealthCode::ALL, GoalHealthCode::as_str)?,
+        timeout: keys.timeout()?.unwrap_or(DEFAULT_TIMEOUT),
+        max_rows: keys
+            .positive("max-rows", "an integer", parse_integer)?
+            .unwrap_or(DEFAULT_MAX_ROWS),
+        mode: keys.word("mode", GoalMode::ALL, GoalMode::as_str)?.unwrap_or(GoalMode::Repair),
+        min_consecutive: keys.min_consecutive()?,
+        last_replicas: keys.one_of("class", &["common", "last-replicas"])? == Some("last-replicas"),
+        severity: keys
+            .word("severity", Severity::ALL, Severity::as_str)?
+            .unwrap_or(Severity::Normal),
+        candidates_only: keys.one_of("scope", &["all", "candidates"])? == Some("candidates"),
+        circuit_breaker: keys
+            .parsed("breaker", breaker::SYNTAX, BreakerSetting::parse)?
+            .unwrap_or(default_breaker),
+        population: keys.population(text, engine, &known)?,
+        recheck: keys.recheck(text, engine, &bindable_names(&params, &SUBJECT_PARAMS))?,
+        sql: query_text(text, header.end).to_owned(),
+        repair,
+        params,
+        overridden_params: BTreeMap::new(),
+        query,
+        path: path.to_owned(),
+        text: Arc::from(text),
+        digest: blake3::hash(text.as_bytes()).to_hex().to_string(),
+    };
+    check_combinations(&goal, &keys)?;
+    Ok(goal)
+}
+
+/// Tables and views with one row per existing replica. A placement rule that depended on them would
+/// forbid no destination, and so would move replicas forever.
+const REPLICA_TABLES: [&str; 5] =
+    ["replicas", "replica_details", "countable_replicas", "healthy_replicas", "surplus_replicas"];
+
+/// Rejects header keys that contradict each other or the query.
+fn check_combinations(goal: &Goal, keys: &HeaderValues<'_>) -> Result<(), Diagnostic> {
+    let is_plain = goal.kind == GoalKind::Plain;
+    let is_balance = goal.kind == GoalKind::Balance;
+    let is_shared = goal.batch.as_ref().is_some_and(|batch| batch.shared);
+    let is_replica = goal.subject == SubjectKind::Replica;
+    let needs_replica = "requires `subject: replica`";
+    let not_for_balance = "is not available with `kind: balance`";
+    let health_subject = goal.health.and_then(GoalHealthCode::subject).unwrap_or(goal.subject);
+    let needs_subject = format!("requires `subject: {health_subject}`");
+    let conflicts = [
+        ("health", health_subject != goal.subject, needs_subject.as_str()),
+        (
+            "for",
+            goal.min_consecutive > 1 && !goal.triggers.is_empty(),
+            "cannot be combined with `triggers`, which can run evaluations seconds apart",
+        ),
+        ("kind", !is_plain && !is_replica, needs_replica),
+        ("batch", is_shared && !is_replica, needs_replica),
+        (
+            "kind",
+            goal.kind == GoalKind::Placement && !goal.reads("placements"),
+            "requires a query that reads the view `placements`",
+        ),
+        (
+            "kind",
+            goal.kind == GoalKind::Placement && REPLICA_TABLES.iter().any(|name| goal.reads(name)),
+            "cannot read tables of replicas, because the query also runs on placements that do not \
+             exist yet: use only the columns of `placements`",
+        ),
+        ("batch", is_balance, not_for_balance),
+        ("reason", is_balance, not_for_balance),
+        ("recheck", is_balance, not_for_balance),
+    ];
+    let conflict = conflicts.into_iter().find_map(|(key, applies, problem)| {
+        let line = keys.find(key).filter(|_| applies)?;
+        Some(Diagnostic::new(line.value_offset, format!("`{key}: {}` {problem}", line.value)))
+    });
+    conflict.map_or(Ok(()), Err)
+}
+
+/// Returns the text after the header, without the empty `--` line that ends the header.
+fn query_text(text: &str, end: usize) -> &str {
+    let rest = text.get(end..).unwrap_or_default().trim();
+    let after = rest
+        .strip_prefix("--")
+        .filter(|after| after.is_empty() || after.starts_with(['\n', '\r', ' ', '\t']));
+    match after.map(|after| after.split_once('\n').unwrap_or((after, ""))) {
+        Some((line, below)) if line.trim().is_empty() => below.trim_start(),
+        _ => rest,
+    }
+}
+
+/// Rejects a file that ends mid-line, which was probably saved incompletely. A truncated query can
+/// still be valid, and without its `WHERE` clause it would return everything.
+fn check_complete(text: &str) -> Result<(), Diagnostic> {
+    if text.ends_with('\n') || text.ends_with(';') {
+        return Ok(());
+    }
+    let message = "the file ends in the middle of a line and may be truncated";
+    Err(Diagnostic::with_code(text.len(), message, SYNTAX, "end it with a newline or a semicolon"))
+}
+
+/// Replaces an error on an unterminated last header line with the more likely cause, a truncated
+/// file.
+fn prefer_truncation_error(text: &str, error: Diagnostic) -> Diagnostic {
+    let last = text.rsplit('\n').next().unwrap_or_default();
+    let is_cut = last.starts_with('-') && error.offset >= text.len() - last.len();
+    check_complete(text).err().filter(|_| is_cut).unwrap_or(error)
+}
+
+fn bindable_names(params: &BTreeMap<String, ParamValue>, more: &[&str]) -> Vec<String> {
+    BUILTIN_PARAMS
+        .into_iter()
+        .chain(params.keys().map(String::as_str))
+        .chain(more.iter().copied())
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Returns the parameters in a summary, such as `:age`, with the offset of each colon.
+pub fn summary_params(summary: &str) -> Vec<(usize, &str)> {
+    let param = |at: usize| {
+        let (before, after) = summary.split_at_checked(at)?;
+        let rest = after.strip_prefix(':')?;
+        let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
+        let name = rest.get(..end).filter(|name| is_valid_param_name(name))?;
+        let begins = !before.ends_with(|c: char| c.is_alphanumeric() || c == ':');
+        begins.then_some((at, name))
+    };
+    summary.match_indices(':').filter_map(|(at, _)| param(at)).collect()
+}
+
+#[cfg(test)]
+mod tests;

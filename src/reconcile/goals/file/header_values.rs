@@ -1,0 +1,259 @@
+//! Converts the text of header lines to typed values. Each error points at the offending value and
+//! lists what is allowed.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::str::FromStr;
+use std::time::Duration;
+
+use trued_model::goal::GoalEvent;
+
+use super::{BUILTIN_PARAMS, COUNTERS, Population, SUBJECT_PARAMS, is_valid_name, stem};
+use crate::diagnostic::{Diagnostic, did_you_mean};
+use crate::header::HeaderLine;
+use crate::sql::{self, GoalQuery};
+use crate::sqlstate::PARAMETER;
+use crate::value::{self, ParamValue};
+use crate::{SqlEngine, header};
+
+/// Accepts digit separators, and only values that fit a `BIGINT`.
+pub(super) fn parse_integer(text: &str) -> Option<u64> {
+    let number: i64 = text.replace([',', '_'], "").parse().ok()?;
+    number.try_into().ok()
+}
+
+/// Looks up and parses header values by key.
+pub(super) struct HeaderValues<'a> {
+    lines: &'a [HeaderLine<'a>],
+}
+
+impl<'a> HeaderValues<'a> {
+    pub(super) const fn new(lines: &'a [HeaderLine<'a>]) -> Self {
+        Self { lines }
+    }
+
+    pub(super) fn find(&self, key: &str) -> Option<&'a HeaderLine<'a>> {
+        self.lines.iter().find(|line| line.key == key)
+    }
+
+    pub(super) fn required(&self, key: &str) -> Result<&'a HeaderLine<'a>, Diagnostic> {
+        let value = match key {
+            "goal" => "the name of its file",
+            "summary" => "a sentence that is true when the goal is met",
+            _ => "repository, replica, fileserver or key",
+        };
+        let line = self.find(key).ok_or_else(|| {
+            // The error applies to the whole header, so report it at the start.
+            let offset = self.lines.first().map_or(0, |line| line.key_offset);
+            Diagnostic::new(
+                offset,
+                format!("the header has no {key}: add a line `-- {key}: …`, with {value}"),
+            )
+        })?;
+        if line.value.is_empty() {
+            return Err(Diagnostic::new(
+                line.value_offset,
+                format!("key {key} has no value: write {value}"),
+            ));
+        }
+        Ok(line)
+    }
+
+    pub(super) fn name(&self, path: &Path) -> Result<String, Diagnostic> {
+        let line = self.required("goal")?;
+        let name = line.value;
+        if !is_valid_name(name) {
+            let message =
+                format!("invalid goal name \"{name}\": use lower case letters, digits and -");
+            return Err(Diagnostic::new(line.value_offset, message));
+        }
+        if stem(path).map(|(stem, _)| stem) != Some(name) {
+            let message =
+                format!("goal \"{name}\" must have the name of its file: rename one of them");
+            return Err(Diagnostic::new(line.value_offset, message));
+        }
+        Ok(name.to_owned())
+    }
+
+    pub(super) fn one_of(
+        &self,
+        key: &str,
+        allowed: &[&'static str],
+    ) -> Result<Option<&'static str>, Diagnostic> {
+        let Some(line) = self.find(key) else { return Ok(None) };
+        if let Some(word) = allowed.iter().find(|word| **word == line.value) {
+            return Ok(Some(word));
+        }
+        // With few choices one is always nearest, so suggest it only for a one-letter typo.
+        let given = line.value.to_lowercase();
+        let is_close = |word: &&str| allowed.len() > 3 || strsim::osa_distance(&given, word) <= 1;
+        let near = did_you_mean(line.value, allowed.iter().copied().filter(is_close));
+        Err(invalid_value(line, &format!("one of {}", allowed.join(", ")), &near))
+    }
+
+    pub(super) fn word<T: FromStr + Copy>(
+        &self,
+        key: &str,
+        all: &[T],
+        as_str: fn(T) -> &'static str,
+    ) -> Result<Option<T>, Diagnostic> {
+        let words: Vec<_> = all.iter().map(|variant| as_str(*variant)).collect();
+        Ok(self.one_of(key, &words)?.and_then(|word| word.parse().ok()))
+    }
+
+    pub(super) fn required_word<T: FromStr + Copy>(
+        &self,
+        key: &str,
+        all: &[T],
+        as_str: fn(T) -> &'static str,
+    ) -> Result<T, Diagnostic> {
+        let line = self.required(key)?;
+        self.word(key, all, as_str)?.ok_or_else(|| invalid_value(line, "a valid value", ""))
+    }
+
+    /// Parses a number or a duration, and rejects zero.
+    pub(super) fn positive<T: Default + PartialOrd>(
+        &self,
+        key: &str,
+        expected: &str,
+        read: fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, Diagnostic> {
+        let Some(line) = self.find(key) else { return Ok(None) };
+        let number = read(line.value).filter(|number| *number > T::default());
+        number.map(Some).ok_or_else(|| invalid_value(line, &format!("{expected}, above 0"), ""))
+    }
+
+    pub(super) fn parsed<T>(
+        &self,
+        key: &str,
+        syntax: &str,
+        parse: fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, Diagnostic> {
+        let value = |line: &HeaderLine<'_>| {
+            parse(line.value).ok_or_else(|| invalid_value(line, syntax, ""))
+        };
+        self.find(key).map(value).transpose()
+    }
+
+    pub(super) fn timeout(&self) -> Result<Option<Duration>, Diagnostic> {
+        let hint =
+            self.find("timeout").map_or_else(String::new, |line| value::duration_hint(line.value));
+        let read = self.positive("timeout", value::DURATION_SYNTAX, value::duration);
+        read.map_err(|error| Diagnostic::new(error.offset, error.message + &hint))
+    }
+
+    pub(super) fn min_consecutive(&self) -> Result<u32, Diagnostic> {
+        let Some(line) = self.find("for") else { return Ok(1) };
+        let number = self.positive("for", "an integer number of evaluations", parse_integer)?;
+        u32::try_from(number.unwrap_or(1))
+            .map_err(|_| invalid_value(line, "within the supported range", ""))
+    }
+
+    pub(super) fn schedule(&self) -> Result<Option<cron::Schedule>, Diagnostic> {
+        let Some(line) = self.find("schedule") else { return Ok(None) };
+        let expected = "cron with seconds, UTC, such as `0 */2 * * * *`";
+        let schedule = trued_model::cron::parse(line.value);
+        schedule.map(Some).map_err(|reason| invalid_value(line, expected, &format!("; {reason}")))
+    }
+
+    pub(super) fn triggers(&self) -> Result<Vec<GoalEvent>, Diagnostic> {
+        let Some(line) = self.find("triggers") else { return Ok(Vec::new()) };
+        let events: Vec<_> = GoalEvent::ALL.iter().map(|event| event.as_str()).collect();
+        let parse = |value: &str| {
+            value.parse().map_err(|_| {
+                let value_offset = line.value_offset + line.value.find(value).unwrap_or(0);
+                let item = HeaderLine { value, value_offset, ..line.clone() };
+                let near = did_you_mean(value, events.iter().copied());
+                invalid_value(&item, &format!("one of {}", events.join(", ")), &near)
+            })
+        };
+        line.value.split(',').map(str::trim).map(parse).collect()
+    }
+
+    pub(super) fn params(&self) -> Result<BTreeMap<String, ParamValue>, Diagnostic> {
+        let mut params = BTreeMap::new();
+        for line in self.lines.iter().filter(|line| line.key == "param") {
+            let expected = "name = value, the name in lower case, digits and _";
+            let (name, text) =
+                line.value.split_once('=').ok_or_else(|| invalid_value(line, expected, ""))?;
+            let name = name.trim();
+            let text = text.trim();
+            if !header::is_valid_param_name(name) {
+                return Err(invalid_value(line, expected, ""));
+            }
+            let is_reserved = BUILTIN_PARAMS.contains(&name)
+                || SUBJECT_PARAMS.contains(&name)
+                || params.contains_key(name);
+            if is_reserved {
+                let message = format!(
+                    "param {name}: this name is already in use: rename it or remove the line"
+                );
+                return Err(Diagnostic::new(line.value_offset, message));
+            }
+            let value = ParamValue::parse(text).map_err(|reason| {
+                Diagnostic::new(line.value_offset, format!("param {name}: {reason}"))
+            })?;
+            params.insert(name.to_owned(), value);
+        }
+        Ok(params)
+    }
+
+    pub(super) fn population(
+        &self,
+        text: &str,
+        engine: SqlEngine,
+        known: &[String],
+    ) -> Result<Option<Population>, Diagnostic> {
+        let Some(line) = self.find("population") else { return Ok(None) };
+        if let Some(counter) = COUNTERS.iter().find(|counter| **counter == line.value) {
+            return Ok(Some(Population::Counter(counter)));
+        }
+        if !line.value.contains(char::is_whitespace) {
+            let near = did_you_mean(line.value, COUNTERS);
+            return Err(invalid_value(
+                line,
+                &format!("one of {}, or a query on one line", COUNTERS.join(", ")),
+                &near,
+            ));
+        }
+        Ok(Some(Population::Query(parse_query(text, line, engine, known)?)))
+    }
+
+    /// Parses the recheck query. It must use a subject parameter, or it would give the same result
+    /// for every subject.
+    pub(super) fn recheck(
+        &self,
+        text: &str,
+        engine: SqlEngine,
+        known: &[String],
+    ) -> Result<Option<GoalQuery>, Diagnostic> {
+        let Some(line) = self.find("recheck") else { return Ok(None) };
+        let query = parse_query(text, line, engine, known)?;
+        if query.names.iter().any(|name| SUBJECT_PARAMS.contains(&name.as_str())) {
+            return Ok(Some(query));
+        }
+        let names = SUBJECT_PARAMS.map(|name| format!(":{name}")).join(", ");
+        let message = "recheck: the query does not use a subject parameter";
+        let hint = format!("compare with one of {names}");
+        Err(Diagnostic::with_code(line.value_offset, message, PARAMETER, &hint))
+    }
+}
+
+/// Parses the query on a header line. `text` is the whole file, so that errors have its offsets.
+fn parse_query(
+    text: &str,
+    line: &HeaderLine<'_>,
+    engine: SqlEngine,
+    known: &[String],
+) -> Result<GoalQuery, Diagnostic> {
+    let through_line = text.get(..line.value_offset + line.value.len()).unwrap_or(text);
+    sql::parse_query(through_line, line.value_offset, engine, known)
+        .map_err(|error| error.for_key(line.key))
+}
+
+fn invalid_value(line: &HeaderLine<'_>, allowed: &str, more: &str) -> Diagnostic {
+    Diagnostic::new(
+        line.value_offset,
+        format!("key {}: \"{}\" is not {allowed}{more}", line.key, line.value),
+    )
+}

@@ -1,0 +1,255 @@
+//! Parses the header of a goal file: the `-- key: value` lines at its start.
+//!
+//! The header ends at the first empty comment, empty line or non-comment line. A header line that
+//! is not `key: value` is an error, and so is a known key after the header. A typo must never
+//! silently turn a setting into a comment.
+
+use super::diagnostic::{Diagnostic, did_you_mean, position};
+use super::value::Unit;
+use std::ops::Range;
+
+/// All standard keys, in documentation order.
+pub const KEYS: [&str; 20] = [
+    "goal",
+    "summary",
+    "subject",
+    "kind",
+    "reason",
+    "batch",
+    "repair",
+    "schedule",
+    "triggers",
+    "timeout",
+    "max-rows",
+    "mode",
+    "for",
+    "breaker",
+    "population",
+    "recheck",
+    "param",
+    "severity",
+    "health",
+    "scope",
+];
+
+/// Additional keys. See `docs/decisions/0001-last-replica-limits.md`.
+pub const EXTRA_KEYS: [&str; 1] = ["class"];
+
+/// Key names common in other tools, and their equivalents here.
+const KEY_ALIASES: [(&str, &str); 5] = [
+    ("name", "goal"),
+    ("description", "summary"),
+    ("title", "summary"),
+    ("cron", "schedule"),
+    ("interval", "schedule"),
+];
+
+/// Key of lint directives. It may appear on any comment line, any number of times.
+pub const LINT: &str = "lint";
+
+/// Error for text above the header.
+const HEADER_FIRST_HINT: &str = "the file must begin with its header, `-- goal: NAME` on the \
+    first line; put comments after it, below an empty `--` line";
+
+/// One `-- key: value` line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HeaderLine<'a> {
+    pub key: &'a str,
+    /// The trimmed value.
+    pub value: &'a str,
+    /// Byte offset of the key in the file.
+    pub key_offset: usize,
+    /// Byte offset of the value in the file.
+    pub value_offset: usize,
+}
+
+/// The parsed header of a goal file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Header<'a> {
+    /// Header lines in file order.
+    pub lines: Vec<HeaderLine<'a>>,
+    /// Offset of the first byte after the header.
+    pub end: usize,
+}
+
+/// Parses the header at the start of `text`.
+pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
+    let mut header = Header { lines: Vec::new(), end: 0 };
+    for range in line_ranges(text) {
+        let line = &text[range.clone()];
+        let Some(comment) = line.trim_start_matches('\u{feff}').strip_prefix("--") else { break };
+        if comment.trim().is_empty() {
+            break;
+        }
+        let parsed = parse_line(text, range.start, line).map_err(|error| {
+            if header.lines.is_empty() {
+                Diagnostic::new(error.offset, HEADER_FIRST_HINT)
+            } else {
+                error
+            }
+        })?;
+        if parsed.key != LINT {
+            check_known_key(&parsed)?;
+        }
+        if !matches!(parsed.key, "param" | LINT)
+            && header.lines.iter().any(|other| other.key == parsed.key)
+        {
+            return Err(Diagnostic::new(
+                parsed.key_offset,
+                format!("duplicate key {}: remove one line", parsed.key),
+            ));
+        }
+        header.end = range.end;
+        header.lines.push(parsed);
+    }
+    reject_late_keys(text, header.end)?;
+    Ok(header)
+}
+
+/// Returns a parameter's value as written in the file.
+pub fn param<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    let lines = read(text).ok()?.lines.into_iter();
+    let mut values =
+        lines.filter(|line| line.key == "param").filter_map(|line| line.value.split_once('='));
+    values.find(|(param_name, _)| param_name.trim() == name).map(|(_, value)| value.trim())
+}
+
+/// Whether `name` is a valid parameter name.
+pub fn is_valid_param_name(name: &str) -> bool {
+    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_';
+    name.starts_with(|c: char| c.is_ascii_lowercase()) && name.chars().all(is_plain)
+}
+
+/// Returns the byte range of each line, without its line ending.
+fn line_ranges(text: &str) -> impl Iterator<Item = Range<usize>> + '_ {
+    let mut at = 0;
+    text.split_inclusive('\n').map(move |line| {
+        let start = at;
+        at += line.len();
+        start..start + line.trim_end_matches(['\n', '\r']).len()
+    })
+}
+
+fn parse_line<'a>(
+    text: &'a str,
+    start: usize,
+    line: &'a str,
+) -> Result<HeaderLine<'a>, Diagnostic> {
+    let dashes = line.find("--").map_or(0, |at| at + 2);
+    let after = &line[dashes..];
+    let key_offset = start + dashes + (after.len() - after.trim_start().len());
+    let malformed = || {
+        // Recognize `-- subject = repository`.
+        let intended = after.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
+        let message = match intended
+            .filter(|(key, _)| KEYS.contains(key) || EXTRA_KEYS.contains(key))
+        {
+            Some((key, value)) => {
+                format!("a header line is `-- key: value`: write `-- {key}: {value}`")
+            }
+            None => {
+                "a header line is `-- key: value`; end the header with an empty `--` line and put \
+                 comments after it"
+                    .to_owned()
+            }
+        };
+        Diagnostic::new(key_offset, message)
+    };
+    let (key, value) = after.split_once(':').ok_or_else(malformed)?;
+    let key = key.trim();
+    if key.is_empty() || !key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_')) {
+        return Err(malformed());
+    }
+    let value_offset = start + line.len() - value.trim_start().len();
+    debug_assert!(text.is_char_boundary(value_offset));
+    Ok(HeaderLine { key, value: value.trim(), key_offset, value_offset })
+}
+
+fn check_known_key(line: &HeaderLine<'_>) -> Result<(), Diagnostic> {
+    let mut keys = KEYS.iter().chain(&EXTRA_KEYS).copied();
+    if keys.clone().any(|key| key == line.key) {
+        return Ok(());
+    }
+    let all = keys.clone().collect::<Vec<_>>().join(", ");
+    let near = match KEY_ALIASES.iter().find(|(key, _)| *key == line.key) {
+        Some((_, key)) => format!("; did you mean \"{key}\"?"),
+        None => did_you_mean(line.key, keys.by_ref()),
+    };
+    let near = if near.is_empty() { param_hint(line) } else { near };
+    Err(Diagnostic::new(
+        line.key_offset,
+        format!("unknown key \"{}\"{near} (keys: {all})", line.key),
+    ))
+}
+
+/// Returns a hint for a parameter written as a key, such as `size: 1GiB`.
+fn param_hint(line: &HeaderLine<'_>) -> String {
+    if is_valid_param_name(line.key) && Unit::of(line.value).is_some() {
+        format!("; a parameter is written `-- param: {} = {}`", line.key, line.value)
+    } else {
+        String::new()
+    }
+}
+
+/// Rejects known keys after the header, where they would be silently ignored.
+fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
+    let mut is_query = false;
+    let after = || line_ranges(text).skip_while(|range| range.end <= end && end > 0);
+    for range in after() {
+        let line = &text[range.clone()];
+        let trimmed = line.trim();
+        let is_comment = trimmed.starts_with("--");
+        let at = |key: &str| range.start + line.find(key).unwrap_or(0);
+        // No query starts with `#`, but comments in many other formats do.
+        if let Some(intended) = trimmed.strip_prefix('#').filter(|_| !is_query) {
+            let message =
+                format!("comments begin with `--`, not #: write `-- {}`", intended.trim());
+            return Err(Diagnostic::new(at("#"), message));
+        }
+        match late_key(trimmed) {
+            Some(_) if is_comment && is_query && end == 0 => {
+                let first = after().find(|range| !text[range.clone()].trim().is_empty());
+                let message = format!("this line is not a comment: {HEADER_FIRST_HINT}");
+                return Err(Diagnostic::new(first.map_or(0, |first| first.start), message));
+            }
+            Some(LINT) if is_comment => {}
+            Some(key) if is_comment => {
+                let header_end_hint =
+                    if is_query { String::new() } else { header_end_hint(text, after().next()) };
+                let message = format!(
+                    "key {key} appears after the end of the header and would be \
+                     ignored{header_end_hint}"
+                );
+                return Err(Diagnostic::new(at(key), message));
+            }
+            Some(key) if !is_query => {
+                let message = format!(
+                    "this line is missing `--`: write `-- {}`",
+                    trimmed.trim_start_matches('-').trim()
+                );
+                return Err(Diagnostic::new(at(key), message));
+            }
+            _ => is_query |= !is_comment && !trimmed.is_empty(),
+        }
+    }
+    Ok(())
+}
+
+/// Returns the header key that a line sets, if it is a known one.
+fn late_key(line: &str) -> Option<&str> {
+    let (key, _) = line.trim_start_matches('-').split_once(':')?;
+    KEYS.iter().chain(&EXTRA_KEYS).chain(&[LINT]).copied().find(|known| *known == key.trim())
+}
+
+/// Returns a hint that names the line that ended the header.
+fn header_end_hint(text: &str, first: Option<Range<usize>>) -> String {
+    let Some(range) = first else { return String::new() };
+    let number = position(text, range.start).line;
+    match text.get(range).unwrap_or_default().trim() {
+        "" => format!("; the header ends at empty line {number}: remove that line"),
+        "--" => format!(
+            "; the header ends at the empty `--` on line {number}: move the key above that line"
+        ),
+        _ => String::new(),
+    }
+}

@@ -1,0 +1,167 @@
+//! The rule `enum-value`: comparisons of an enumerated column with a value that it never has.
+
+use trued_model::published::PUBLISHED;
+
+use super::tokens::QueryTokens;
+use crate::diagnostic::{Diagnostic, did_you_mean};
+use crate::sql;
+use crate::token::TokenKind;
+
+/// Enumerated columns of the published tables and their values. A test checks them against the
+/// migrations.
+const ENUM_COLUMNS: [(&str, &str, &[&str]); 14] = [
+    ("attempt_history", "outcome", &["succeeded", "failed", "cancelled", "lost", "stale"]),
+    ("attempts", "state", &["queued", "running"]),
+    ("fileservers", "disk_state", &["ok", "nearly-full", "full", "failing"]),
+    ("fileservers", "health", &["online", "suspect", "offline"]),
+    ("fileservers", "intent", &["serve", "quiesce", "evacuate", "retire"]),
+    ("findings", "state", &["waiting", "ready", "running", "held", "stuck"]),
+    ("goal_states", "state", &["met", "unmet", "unknown"]),
+    ("imports", "object_format", &["sha1", "sha256"]),
+    ("inventory_drift", "found", &["missing", "changed", "untracked"]),
+    ("lfs_objects", "state", &["intact", "missing", "corrupt", "lost", "purging", "purged"]),
+    ("observations", "verdict", &["online", "offline"]),
+    ("pushes", "state", &["open", "batched", "committed", "aborted"]),
+    ("replicas", "state", &["creating", "live", "leaving", "removing"]),
+    ("repositories", "object_format", &["sha1", "sha256"]),
+];
+
+/// Enumerated columns of the views for goals. A view may filter out some of its table's values.
+const VIEW_ENUM_COLUMNS: [(&str, &str, &[&str]); 5] = [
+    ("replica_details", "drift", &["missing", "changed"]),
+    ("replica_details", "state", &["creating", "live", "leaving", "removing"]),
+    ("surplus_replicas", "intent", &["serve", "quiesce", "evacuate", "retire"]),
+    ("surplus_replicas", "state", &["live", "leaving", "removing"]),
+    ("traffic", "dimension", &["repository", "user", "address", "operation"]),
+];
+
+impl QueryTokens<'_> {
+    /// Finds comparisons of an enumerated column with a value that it never has. The result is the
+    /// same for every row, so the goal may always be met.
+    pub(super) fn invalid_enum_values(&self) -> Vec<Diagnostic> {
+        (0..self.all.len()).flat_map(|column| self.invalid_values_for(column)).collect()
+    }
+
+    fn invalid_values_for(&self, column: usize) -> Vec<Diagnostic> {
+        let is_name = |kind| matches!(kind, TokenKind::Word | TokenKind::Quoted);
+        let Some(token) = self.token(column).filter(|token| is_name(token.kind)) else {
+            return Vec::new();
+        };
+        let name = token.name(self.source);
+        let known = self.valid_values(column, &name);
+        let check_value = |value: &usize| {
+            let token = self.token(*value)?;
+            let word = sql::unquoted(token.text(self.source));
+            if known.is_empty() || known.iter().any(|(_, words)| words.contains(&word)) {
+                return None;
+            }
+            let listed: Vec<_> = known
+                .iter()
+                .map(|(table, words)| format!("in {table}: {}", words.join(", ")))
+                .collect();
+            let near =
+                did_you_mean(word, known.iter().flat_map(|(_, words)| words.iter().copied()));
+            let message =
+                format!("{name} is never '{word}'; valid values {}{near}", listed.join("; "));
+            Some(Diagnostic::new(token.start, message))
+        };
+        self.compared_texts(column + 1).iter().filter_map(check_value).collect()
+    }
+
+    /// Returns the tables that a column may belong to, with its valid values in each. Empty if the
+    /// column is not enumerated or does not come from a table.
+    fn valid_values(
+        &self,
+        column: usize,
+        name: &str,
+    ) -> Vec<(&'static str, &'static [&'static str])> {
+        let qualifier =
+            self.is_any(column.checked_sub(1), &["."]).then(|| column.checked_sub(2)).flatten();
+        let is_alias = self
+            .first(|index| {
+                index != column && self.is(index, name) && self.is(index.wrapping_sub(1), "as")
+            })
+            .is_some();
+        let reads = |table: &str| match qualifier {
+            Some(qualifier) => self.table(self.text(qualifier)) == Some(table),
+            None => self.find_word(table).is_some() && !is_alias,
+        };
+        let values_if_read =
+            |(table, column_name, words): &(&'static str, &str, &'static [&'static str])| {
+                (*column_name == name && PUBLISHED.contains(table) && reads(table))
+                    .then_some((*table, *words))
+            };
+        ENUM_COLUMNS.iter().chain(&VIEW_ENUM_COLUMNS).filter_map(values_if_read).collect()
+    }
+
+    /// Returns the string tokens in a comparison that starts at `from`: `= 'a'`, `<> 'a'` or `IN
+    /// ('a', 'b')`.
+    fn compared_texts(&self, from: usize) -> Vec<usize> {
+        let is_text =
+            |index: usize| self.token(index).is_some_and(|token| token.kind == TokenKind::Text);
+        let operators: [&[&str]; 4] = [&["<", ">"], &["!", "="], &["=", "="], &["="]];
+        let matches_operator = |symbols: &&[&str]| {
+            symbols.iter().enumerate().all(|(step, symbol)| self.is_symbol(from + step, symbol))
+        };
+        if let Some(operator) = operators.iter().copied().find(matches_operator) {
+            return Some(from + operator.len())
+                .filter(|value| is_text(*value))
+                .into_iter()
+                .collect();
+        }
+        let list = if self.is(from, "not") { from + 1 } else { from };
+        if !self.is(list, "in") || !self.is_symbol(list + 1, "(") {
+            return Vec::new();
+        }
+        let inside = (list + 2..self.all.len())
+            .take_while(|index| is_text(*index) || self.is_symbol(*index, ","));
+        inside.filter(|index| is_text(*index)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+    use std::path::Path;
+
+    /// Returns `table.column: values` for each `CHECK` constraint on a published table.
+    fn check_constraints(sql: &str) -> BTreeSet<String> {
+        let mut table = "";
+        let mut found = BTreeSet::new();
+        for line in sql.lines() {
+            table = line
+                .strip_prefix("CREATE TABLE ")
+                .and_then(|rest| rest.split_whitespace().next())
+                .unwrap_or(table);
+            let Some((column, words)) =
+                line.split_once("CHECK (").and_then(|(_, rest)| rest.split_once(" IN ("))
+            else {
+                continue;
+            };
+            let words = words.split(')').next().unwrap().replace('\'', "");
+            if PUBLISHED.contains(&table) {
+                found.insert(format!("{table}.{column}: {words}"));
+            }
+        }
+        found
+    }
+
+    fn check_constraints_under(path: &Path) -> BTreeSet<String> {
+        if path.is_file() {
+            return check_constraints(&std::fs::read_to_string(path).unwrap());
+        }
+        let entries = std::fs::read_dir(path).unwrap();
+        entries.flat_map(|entry| check_constraints_under(&entry.unwrap().path())).collect()
+    }
+
+    #[test]
+    fn enum_columns_match_migrations() {
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../migrations");
+        let in_schema = check_constraints_under(Path::new(directory));
+        let known = ENUM_COLUMNS
+            .iter()
+            .map(|(table, column, words)| format!("{table}.{column}: {}", words.join(", ")));
+        assert_eq!(in_schema, known.collect());
+    }
+}

@@ -1,0 +1,320 @@
+//! Overrides of a goal's file, from the configuration or set at run time in the database.
+//!
+//! An override changes a goal's mode, schedule, circuit breaker or parameter values. The
+//! configuration overrides the file, and the database overrides both. An override that no longer
+//! matches the file is ignored and reported. This module does not store overrides.
+
+use super::Goal;
+use super::diagnostic::{did_you_mean, nearest};
+use super::file::BreakerSetting;
+use super::header;
+use super::value::{ParamValue, Unit, ValueError};
+use std::collections::BTreeSet;
+use std::str::FromStr;
+use trued_model::cron::{self, CronError};
+use trued_model::goal::GoalMode;
+
+/// Keys that can be overridden, in addition to `param.<name>`.
+pub const OVERRIDABLE_KEYS: [&str; 3] = ["mode", "schedule", "breaker"];
+
+/// An override of one value in a goal's file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GoalOverride {
+    pub goal: String,
+    /// `mode`, `schedule`, `breaker` or `param.<name>`.
+    pub name: String,
+    /// The unparsed value.
+    pub value: String,
+    /// Human-readable origin of the override.
+    pub origin: String,
+}
+
+/// Why an override cannot be applied to a goal.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OverrideError {
+    /// The goal has no such key. The message suggests one and lists the valid keys.
+    #[error("{0}")]
+    UnknownKey(String),
+    /// The value of `mode` is invalid.
+    #[error("\"{0}\" is not repair or observe")]
+    Mode(String),
+    /// The value of `schedule` is invalid.
+    #[error("\"{0}\" is not cron with seconds, UTC, such as `0 */2 * * * *`; {1}")]
+    Schedule(String, CronError),
+    /// The value of `breaker` is invalid.
+    #[error("\"{0}\" is not a count, a percentage such as 20%, both, or none")]
+    Breaker(String),
+    /// The value of this parameter cannot be parsed.
+    #[error("{0}: {1}")]
+    Param(String, ValueError),
+    /// A parameter's type or unit differs from the file's. The message names both.
+    #[error("{0}")]
+    Mismatch(String),
+}
+
+/// A goal with its valid overrides applied.
+#[derive(Debug, Clone)]
+pub struct OverriddenGoal {
+    pub goal: Goal,
+    /// One message for each override that was ignored.
+    pub errors: Vec<String>,
+}
+
+/// Applies those of `overrides` that name the goal, in order, so that later ones win.
+pub fn apply_overrides(goal: &Goal, overrides: &[GoalOverride]) -> OverriddenGoal {
+    let mut overridden = goal.clone();
+    let mut errors = Vec::new();
+    for entry in overrides.iter().filter(|entry| entry.goal == goal.name) {
+        if let Err(reason) = apply_override(&mut overridden, &entry.name, &entry.value) {
+            errors.push(format!("{} ({}): {reason}", entry.name, entry.origin));
+        }
+    }
+    OverriddenGoal { goal: overridden, errors }
+}
+
+/// Identifies the evaluated version: the file's digest, followed by `+` and a digest of the
+/// overridden parameters if there are any.
+pub fn effective_digest(goal: &Goal) -> String {
+    let written = |name: &str| {
+        header::param(&goal.text, name).and_then(|value| ParamValue::parse(value).ok())
+    };
+    let changed = goal.params.iter().filter(|(name, value)| written(name).as_ref() != Some(*value));
+    let changed: Vec<_> = changed.map(|(name, value)| format!("{name} = {value}")).collect();
+    if changed.is_empty() {
+        return goal.digest.clone();
+    }
+    format!("{}+{}", goal.digest, blake3::hash(changed.join("\n").as_bytes()).to_hex())
+}
+
+/// Returns one message for each unknown goal that has overrides, usually because of a typo.
+pub fn unknown_goal_errors(overrides: &[GoalOverride], goals: &[&str]) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let unknown = |entry: &&GoalOverride| !goals.contains(&entry.goal.as_str());
+    let first = overrides.iter().filter(unknown).filter(|entry| seen.insert(entry.goal.as_str()));
+    first
+        .map(|entry| {
+            let near = did_you_mean(&entry.goal, goals.iter().copied());
+            let for_goal = overrides.iter().filter(|other| other.goal == entry.goal);
+            let keys: BTreeSet<_> = for_goal.map(|entry| entry.name.as_str()).collect();
+            let keys = keys.into_iter().collect::<Vec<_>>().join(", ");
+            format!("{}: {keys} set for unknown goal \"{}\"{near}", entry.origin, entry.goal)
+        })
+        .collect()
+}
+
+/// Returns one message for each override that is invalid for its goal.
+pub fn invalid_override_errors<'a>(
+    overrides: &[GoalOverride],
+    goal: impl Fn(&str) -> Option<&'a Goal>,
+) -> Vec<String> {
+    let check = |entry: &GoalOverride| {
+        let reason =
+            apply_override(&mut goal(&entry.goal)?.clone(), &entry.name, &entry.value).err()?;
+        Some(format!("{}: goal.{}.{}: {reason}", entry.origin, entry.goal, entry.name))
+    };
+    overrides.iter().filter_map(check).collect()
+}
+
+/// Returns the goal's overridable keys, as accepted by `set` and `unset`.
+fn overridable_keys(goal: &Goal) -> impl Iterator<Item = String> + '_ {
+    let params = goal.params.keys().map(|name| format!("param.{name}"));
+    OVERRIDABLE_KEYS.iter().map(|name| (*name).to_owned()).chain(params)
+}
+
+/// Checks that a key can be overridden for this goal.
+pub fn check_key(goal: &Goal, name: &str) -> Result<(), OverrideError> {
+    let keys: Vec<_> = overridable_keys(goal).collect();
+    if keys.iter().any(|key| key == name) {
+        return Ok(());
+    }
+    // The likeliest mistake is a parameter name without its prefix, as it appears in the file.
+    let bare = name.strip_prefix("param.").unwrap_or(name);
+    let param = goal.params.get_key_value(bare).map(|(key, _)| key.as_str());
+    let param = param.or_else(|| nearest(bare, goal.params.keys().map(String::as_str)));
+    let suggestion = match param {
+        Some(param) => Some(format!("param.{param}")),
+        None => nearest(name, OVERRIDABLE_KEYS).map(str::to_owned),
+    };
+    let near = suggestion
+        .map_or_else(String::new, |suggestion| format!("; did you mean \"{suggestion}\"?"));
+    let message =
+        format!("goal {} has no key \"{name}\"{near} (keys: {})", goal.name, keys.join(", "));
+    Err(OverrideError::UnknownKey(message))
+}
+
+/// Applies one override.
+pub fn apply_override(goal: &mut Goal, name: &str, value: &str) -> Result<(), OverrideError> {
+    match name {
+        "mode" => {
+            goal.mode =
+                GoalMode::from_str(value).map_err(|_| OverrideError::Mode(value.to_owned()))?;
+        }
+        "schedule" => {
+            let invalid = |error| OverrideError::Schedule(value.to_owned(), error);
+            goal.schedule = Some(cron::parse(value).map_err(invalid)?);
+        }
+        "breaker" => {
+            goal.circuit_breaker = BreakerSetting::parse(value)
+                .ok_or_else(|| OverrideError::Breaker(value.to_owned()))?;
+        }
+        _ => return override_param(goal, name, value),
+    }
+    Ok(())
+}
+
+fn override_param(goal: &mut Goal, name: &str, value: &str) -> Result<(), OverrideError> {
+    check_key(goal, name)?;
+    let new =
+        ParamValue::parse(value).map_err(|error| OverrideError::Param(name.to_owned(), error))?;
+    let param = name.strip_prefix("param.").unwrap_or(name);
+    let Some(old) = goal.params.get_mut(param) else { return Ok(()) };
+    if std::mem::discriminant(old) != std::mem::discriminant(&new) {
+        let kind = old.kind();
+        return Err(OverrideError::Mismatch(format!(
+            "\"{value}\" does not match the type of param {param} in the file: {kind}"
+        )));
+    }
+    let written = header::param(&goal.text, param);
+    if let Some(new_unit) = Unit::of(value)
+        && let Some(file_unit) = written.and_then(Unit::of)
+        && new_unit != file_unit
+    {
+        let new_unit = new_unit.describe();
+        let file_unit = file_unit.describe();
+        let written = written.unwrap_or_default();
+        return Err(OverrideError::Mismatch(format!(
+            "\"{value}\" is {new_unit}, and param {param} is {file_unit} in the file: {written}"
+        )));
+    }
+    *old = new;
+    goal.overridden_params.insert(param.to_owned(), value.to_owned());
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::SqlEngine;
+    use std::path::Path;
+
+    #[test]
+    fn unknown_goal_is_reported_once_with_suggestion() {
+        let of = |goal: &str, name: &str| GoalOverride { goal: goal.into(), ..setting(name, "x") };
+        let overrides = [
+            of("replicas-mach", "mode"),
+            of("replicas-mach", "breaker"),
+            of("replicas-match", "mode"),
+        ];
+        let message = unknown_goal_errors(&overrides, &["disks-balance", "replicas-match"]);
+        assert_eq!(message.len(), 1, "{message:?}");
+        let expected = "breaker, mode set for unknown goal \"replicas-mach\"; did you mean \
+             \"replicas-match\"?";
+        assert!(message[0].ends_with(expected), "{message:?}");
+    }
+
+    fn goal() -> Goal {
+        let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- repair: copy\n\
+             -- param: age = 7d\n--\nSELECT 'a' AS key WHERE :age > 0\n";
+        Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap()
+    }
+
+    fn setting(name: &str, value: &str) -> GoalOverride {
+        GoalOverride {
+            goal: "x".into(),
+            name: name.into(),
+            value: value.into(),
+            origin: "trued.toml:3".into(),
+        }
+    }
+
+    #[test]
+    fn last_override_wins() {
+        let file = goal();
+        let overrides = [
+            setting("mode", "observe"),
+            setting("breaker", "5, 1%"),
+            setting("param.age", "1d"),
+            setting("param.age", "2d"),
+            setting("schedule", "0 0 3 * * *"),
+            GoalOverride { goal: "y".into(), ..setting("mode", "repair") },
+        ];
+        let OverriddenGoal { goal: overridden, errors } = apply_overrides(&file, &overrides);
+        assert_eq!(errors, Vec::<String>::new());
+        assert_eq!(overridden.mode, GoalMode::Observe);
+        assert_eq!(overridden.params["age"].clone(), ParamValue::Integer(2 * 86_400_000));
+        assert_eq!(
+            overridden.circuit_breaker,
+            BreakerSetting::Above { count: Some(5), share: Some(0.01) }
+        );
+        assert!(overridden.schedule.is_some() && file.schedule.is_none());
+        assert_eq!(overridden.digest, file.digest);
+    }
+
+    #[test]
+    fn effective_digest_covers_overridden_parameters() {
+        let file = goal();
+        let with = |name: &str, value: &str| {
+            effective_digest(&apply_overrides(&file, &[setting(name, value)]).goal)
+        };
+        assert_eq!(effective_digest(&file), file.digest);
+        for same in [with("param.age", "7d"), with("param.age", "168h"), with("mode", "observe")] {
+            assert_eq!(same, file.digest);
+        }
+        let entry = with("param.age", "1d");
+        let other = with("param.age", "2d");
+        assert!(
+            entry.starts_with(&format!("{}+", file.digest)) && entry != other,
+            "{entry} {other}"
+        );
+    }
+
+    #[test]
+    fn rejects_numeric_weekdays() {
+        let OverriddenGoal { errors, .. } =
+            apply_overrides(&goal(), &[setting("schedule", "0 0 3 * * 2-6")]);
+        assert!(errors.len() == 1 && errors[0].contains("weekdays must be names"), "{errors:?}");
+    }
+
+    #[test]
+    fn invalid_override_is_ignored_and_reported() {
+        let invalid = [
+            ("mode", "sleep", "not repair or observe"),
+            ("schedule", "* * * * *", "the fields are second (0-59), minute"),
+            ("breaker", "much", "a count, a percentage"),
+            ("param.aeg", "1d", "no key \"param.aeg\"; did you mean \"param.age\"?"),
+            ("param.age", "soon", "does not match the type"),
+            ("param.age", "5MiB", "is a size, and param age is a duration in the file: "),
+            ("mod", "observe", "did you mean \"mode\"?"),
+        ];
+        for (name, value, message) in invalid {
+            let OverriddenGoal { goal: overridden, errors } =
+                apply_overrides(&goal(), &[setting(name, value)]);
+            assert_eq!(overridden, goal(), "{name}");
+            assert!(
+                errors[0].contains(message) && errors[0].contains("trued.toml:3"),
+                "{errors:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn unknown_key_lists_keys_and_suggestion() {
+        for (name, suggestion) in [
+            ("age", "param.age"),
+            ("aeg", "param.age"),
+            ("param.agee", "param.age"),
+            ("breakr", "breaker"),
+        ] {
+            let message = check_key(&goal(), name).unwrap_err().to_string();
+            let keys = "(keys: mode, schedule, breaker, param.age)";
+            assert_eq!(
+                message,
+                format!("goal x has no key \"{name}\"; did you mean \"{suggestion}\"? {keys}")
+            );
+        }
+        assert!(!check_key(&goal(), "xyzzy").unwrap_err().to_string().contains("did you mean"));
+        for name in ["mode", "schedule", "breaker", "param.age"] {
+            assert_eq!(check_key(&goal(), name), Ok(()));
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Evaluates placement rules for replicas that do not exist yet.
+//!
+//! A rule's query returns the rows of `placements` that are misplaced. Run against every possible
+//! placement of a repository, the same query returns the fileservers that must not receive it. One
+//! condition therefore both detects and prevents a violation, and repairs cannot undo each other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trued_model::Timestamp;
+use trued_model::id::{FileserverId, RepositoryId};
+
+use super::statement::{Snapshot, Statement, id_list, parse_id_list};
+use super::{
+    GoalDatabase, GoalError, GoalEvaluator, RECHECK_TIMEOUT, postgres, sqlite, with_timeout,
+};
+use crate::Goal;
+
+/// The fileservers that a rule forbids, for each repository that it restricts.
+pub type ForbiddenPlacements = BTreeMap<RepositoryId, BTreeSet<FileserverId>>;
+
+/// Repositories per statement.
+const CHUNK_SIZE: usize = 1_000;
+
+impl GoalEvaluator {
+    /// Returns the fileservers on which a replica of each repository would violate a placement
+    /// rule. Repositories without restrictions are omitted.
+    ///
+    /// # Errors
+    /// Fails if the rule's query fails or takes longer than five seconds.
+    pub async fn forbidden_placements(
+        &self,
+        rule: &Goal,
+        repositories: &[RepositoryId],
+    ) -> Result<ForbiddenPlacements, GoalError> {
+        let database = &self.database;
+        let timeout = rule.timeout.min(RECHECK_TIMEOUT);
+        let backend = postgres::BackendHandle::default();
+        let query = async {
+            match database {
+                GoalDatabase::Sqlite(connector) => {
+                    sqlite::forbidden_placements(connector, rule, repositories, timeout).await
+                }
+                GoalDatabase::Postgres(connector) => {
+                    postgres::forbidden_placements(connector, rule, repositories, timeout, &backend)
+                        .await
+                }
+            }
+        };
+        with_timeout(rule, database, timeout, &backend, Box::pin(query)).await
+    }
+}
+
+/// Like [`GoalEvaluator::forbidden_placements`], in an open transaction.
+pub(super) async fn forbidden<S: Snapshot>(
+    snapshot: &mut S,
+    rule: &Goal,
+    repositories: &[RepositoryId],
+    now: Timestamp,
+) -> Result<ForbiddenPlacements, S::Error> {
+    let mut forbidden = ForbiddenPlacements::new();
+    for chunk in repositories.chunks(CHUNK_SIZE) {
+        let filter = format!("WHERE repository_id IN ({})", id_list(chunk.iter().map(|id| id.0)));
+        let statement = Statement::written(rule, now)?
+            .replace_view("placements", &format!("SELECT * FROM possible_placements {filter}"))
+            .wrap(
+                "SELECT repository_id, string_agg(CAST(fileserver_id AS TEXT), ',') AS ids FROM",
+                &format!("{filter} GROUP BY repository_id"),
+            );
+        for row in snapshot.read(rule, &statement, chunk.len()).await?.rows() {
+            if let Some(id) = row.integer("repository_id") {
+                forbidden.insert(RepositoryId(id), parse_id_list(row.get("ids")).collect());
+            }
+        }
+    }
+    Ok(forbidden)
+}

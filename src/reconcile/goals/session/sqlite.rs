@@ -1,0 +1,498 @@
+//! Goal sessions on SQLite: a dedicated read-only connection, with a progress handler that enforces
+//! the deadline.
+//!
+//! Read-only mode does not block `ATTACH`, and SQLite would run a second statement.
+//! [`crate::sql`] has therefore already checked that the text is a single `SELECT`.
+
+use super::explain::{self, EngineError, KnownColumn};
+use super::statement::{Snapshot, Statement, Table};
+use super::{
+    CHECK_TIMEOUT, CONNECT_TIMEOUT, EvaluationSummary, ForbiddenPlacements, GoalError, RowBatcher,
+    RowSink, bindings, dummy_subject, dynamic_sql, evaluate_in_steps, invalid_population_error,
+    numbered_placeholder, placement, recheck_statement, recheck_values,
+};
+use crate::contract::{Cells, Column, ColumnType};
+use crate::file::Population;
+use crate::session::bindings::WrappedQuery;
+use crate::sql::GoalQuery;
+use crate::sqlstate;
+use crate::value::ParamValue;
+use crate::{Goal, SqlEngine};
+use futures::TryStreamExt as _;
+use serde_json::Value as Json;
+use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
+use sqlx::{
+    Column as _, ConnectOptions as _, Executor as _, Row as _, SqliteConnection, Statement as _,
+    TypeInfo as _, ValueRef as _,
+};
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+use trued_model::Timestamp;
+use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
+use trued_model::published::PUBLISHED;
+
+mod memory;
+mod sandbox;
+
+pub mod plan;
+
+/// Virtual machine steps between deadline checks. They take well under a millisecond.
+const PROGRESS_STEPS: i32 = 2_000;
+/// Maximum number of occurrences of a word to try when locating a syntax error.
+const MAX_OCCURRENCES: usize = 200;
+/// Longer text is truncated, because copies of rows are outside SQLite's memory limit.
+const MAX_TEXT_BYTES: usize = 64 * 1024;
+/// Longer blobs are truncated, because evidence could not show more of them.
+const MAX_BLOB_BYTES: usize = 1_000;
+const SQLITE_INTERRUPT: i32 = 9;
+/// Result codes that blame the goal's definition: `SQLITE_ERROR`, `TOOBIG`, `MISMATCH`, `MISUSE`,
+/// `AUTH` and `RANGE`.
+const DEFINITION_ERROR_CODES: [i32; 6] = [1, 18, 20, 21, 23, 25];
+
+/// Opens goal sessions on a SQLite file.
+#[derive(Clone)]
+pub struct SqliteConnector {
+    options: SqliteConnectOptions,
+    accepted: Arc<sandbox::AcceptedQueries>,
+}
+
+impl SqliteConnector {
+    pub fn new(options: SqliteConnectOptions) -> Self {
+        // As on PostgreSQL. It also lets a prefix pattern use an index.
+        let options = options.pragma("case_sensitive_like", "on");
+        Self { options: session_options(options), accepted: Arc::default() }
+    }
+}
+
+/// Applies the connection settings that all goal sessions use.
+fn session_options(options: SqliteConnectOptions) -> SqliteConnectOptions {
+    memory::with_limit(options)
+        .read_only(true)
+        .create_if_missing(false)
+        .pragma("query_only", "on")
+        .busy_timeout(Duration::from_secs(5))
+        .statement_cache_capacity(0)
+        .disable_statement_logging()
+}
+
+/// A connection whose query is interrupted at a deadline or when the session is dropped.
+struct Session {
+    connection: SqliteConnection,
+    accepted: Arc<sandbox::AcceptedQueries>,
+    abandoned: Arc<AtomicBool>,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.abandoned.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Session {
+    async fn open(connector: &SqliteConnector, timeout: Duration) -> Result<Self, GoalError> {
+        let deadline = Instant::now() + timeout;
+        let unavailable = |error: sqlx::Error| {
+            GoalError::unavailable(format!("cannot run goal queries: {error}"))
+        };
+        let opening = tokio::time::timeout(CONNECT_TIMEOUT, connector.options.connect()).await;
+        let mut connection =
+            opening.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(unavailable)?;
+        let abandoned = Arc::new(AtomicBool::new(false));
+        let flag = Arc::clone(&abandoned);
+        let should_continue = move || !flag.load(Ordering::Relaxed) && Instant::now() < deadline;
+        connection
+            .lock_handle()
+            .await
+            .map_err(unavailable)?
+            .set_progress_handler(PROGRESS_STEPS, should_continue);
+        let accepted = Arc::clone(&connector.accepted);
+        Ok(Self { connection, accepted, abandoned })
+    }
+
+    async fn now(&mut self) -> Result<Timestamp, sqlx::Error> {
+        let text = r"/* goal.now */
+            SELECT now
+              FROM clock";
+        sqlx::query_scalar(text).fetch_one(&mut self.connection).await
+    }
+}
+
+/// Prepares each of the goal's queries and returns the columns of the main one.
+pub async fn check(connector: &SqliteConnector, goal: &Goal) -> Result<Vec<Column>, GoalError> {
+    let mut session = Session::open(connector, CHECK_TIMEOUT).await?;
+    let mut columns = None;
+    for query in goal.queries() {
+        bindings(goal, query, Timestamp::EPOCH, &dummy_subject(goal))?;
+        match (&mut session.connection).prepare(dynamic_sql(query.text.clone())).await {
+            Ok(prepared) => {
+                let found: Vec<_> = prepared.columns().iter().map(describe_column).collect();
+                columns.get_or_insert(found);
+                check_sandbox(&mut session, goal, query, &query.text)
+                    .await
+                    .map_err(into_goal_error)?;
+            }
+            Err(error) => {
+                return Err(explain_error(&mut session, goal, query, error, CHECK_TIMEOUT).await);
+            }
+        }
+    }
+    Ok(columns.unwrap_or_default())
+}
+
+/// Converts a sandbox error for a query that has already been prepared successfully.
+fn into_goal_error(failed: SessionError) -> GoalError {
+    match failed {
+        SessionError::Problem(problem) => problem,
+        SessionError::Sql(error) => {
+            GoalError::unavailable(format!("cannot run goal queries: {error}"))
+        }
+    }
+}
+
+/// Checks from SQLite's bytecode that a query only reads, and only from published tables.
+async fn check_sandbox(
+    session: &mut Session,
+    goal: &Goal,
+    query: &GoalQuery,
+    text: &str,
+) -> Result<(), SessionError> {
+    let found = session.accepted.find_violation(&mut session.connection, text, &PUBLISHED).await?;
+    let Some(violation) = found else { return Ok(()) };
+    let offset = violation
+        .table
+        .as_ref()
+        .and_then(|table| explain::find_word(&query.text, table))
+        .unwrap_or(0);
+    Err(GoalError::definition(goal.format_error(query.file_offset(offset), violation.message))
+        .into())
+}
+
+/// Converts a column description. Declared types are available only for plain table columns.
+fn describe_column(column: &sqlx::sqlite::SqliteColumn) -> Column {
+    let kind = match column.type_info().name() {
+        "INTEGER" | "REAL" => ColumnType::Number,
+        "TEXT" => ColumnType::Text,
+        "BLOB" => ColumnType::Other("bytes".to_owned()),
+        "BOOLEAN" => ColumnType::Other("a boolean".to_owned()),
+        _ => ColumnType::Unknown,
+    };
+    Column { name: column.name().to_owned(), kind }
+}
+
+/// Runs the goal's query and sends its rows to `rows`. A `now` of `None` uses the database's clock.
+pub async fn evaluate(
+    connector: &SqliteConnector,
+    goal: &Goal,
+    now: Option<Timestamp>,
+    rows: RowSink,
+) -> Result<EvaluationSummary, GoalError> {
+    let mut session = Session::open(connector, goal.timeout).await?;
+    match stream_rows(&mut session, goal, now, rows).await {
+        Ok(evaluated) => Ok(evaluated),
+        Err(SessionError::Problem(problem)) => Err(problem),
+        Err(SessionError::Sql(error)) => {
+            Err(explain_error(&mut session, goal, &goal.query, error, goal.timeout).await)
+        }
+    }
+}
+
+/// A failure inside a session: a finished goal error, or a SQL error that [`explain_error`] has yet
+/// to convert.
+pub enum SessionError {
+    Problem(GoalError),
+    Sql(sqlx::Error),
+}
+
+impl From<sqlx::Error> for SessionError {
+    fn from(error: sqlx::Error) -> Self {
+        Self::Sql(error)
+    }
+}
+
+impl From<GoalError> for SessionError {
+    fn from(problem: GoalError) -> Self {
+        Self::Problem(problem)
+    }
+}
+
+/// Runs in one read transaction, so that the population and the rows come from the same snapshot.
+async fn stream_rows(
+    session: &mut Session,
+    goal: &Goal,
+    now: Option<Timestamp>,
+    rows: RowSink,
+) -> Result<EvaluationSummary, SessionError> {
+    sqlx::query("/* goal.begin */ BEGIN").execute(&mut session.connection).await?;
+    let now = match now {
+        Some(now) => now,
+        None => session.now().await?,
+    };
+    let population = query_population(session, goal, now).await?;
+    check_sandbox(session, goal, &goal.query, &goal.query.text).await?;
+    let mut batcher = RowBatcher::new(goal, rows);
+    let truncated = match evaluate_in_steps(session, now, &mut batcher).await? {
+        Some(truncated) => truncated,
+        None => stream_statement(session, now, &mut batcher).await?,
+    };
+    batcher.flush().await?;
+    Ok(EvaluationSummary { now, rows: batcher.count, truncated, population })
+}
+
+/// Streams the rows of a single-statement goal. Returns whether `rows` reached its limit.
+async fn stream_statement(
+    session: &mut Session,
+    now: Timestamp,
+    rows: &mut RowBatcher<'_>,
+) -> Result<bool, SessionError> {
+    let statement = Statement::evaluation(rows.goal, now, SqlEngine::Sqlite)?;
+    let values = arguments(&statement.values)?;
+    let mut stream = memory::fetch(&mut session.connection, statement.text, values);
+    while let Some(row) = stream.try_next().await? {
+        if rows.is_full() {
+            return Ok(true);
+        }
+        rows.push_row(decode_row(&row)?).await?;
+    }
+    Ok(false)
+}
+
+impl Snapshot for Session {
+    type Error = SessionError;
+
+    const ENGINE: SqlEngine = SqlEngine::Sqlite;
+
+    async fn read(
+        &mut self,
+        _: &Goal,
+        statement: &Statement,
+        limit: usize,
+    ) -> Result<Table, SessionError> {
+        let values = arguments(&statement.values)?;
+        let mut stream = memory::fetch(&mut self.connection, statement.text.clone(), values);
+        let mut table = Table::default();
+        while let Some(row) = stream.try_next().await?.filter(|_| table.len() < limit) {
+            table.push(decode_row(&row)?);
+        }
+        Ok(table)
+    }
+}
+
+/// Returns the fileservers that a placement rule forbids for each repository.
+pub async fn forbidden_placements(
+    connector: &SqliteConnector,
+    rule: &Goal,
+    repositories: &[RepositoryId],
+    timeout: Duration,
+) -> Result<ForbiddenPlacements, GoalError> {
+    let mut session = Session::open(connector, timeout).await?;
+    let found = async {
+        check_sandbox(&mut session, rule, &rule.query, &rule.query.text).await?;
+        let now = session.now().await?;
+        placement::forbidden(&mut session, rule, repositories, now).await
+    };
+    match found.await {
+        Ok(found) => Ok(found),
+        Err(SessionError::Problem(problem)) => Err(problem),
+        Err(SessionError::Sql(error)) => {
+            Err(explain_error(&mut session, rule, &rule.query, error, timeout).await)
+        }
+    }
+}
+
+async fn query_population(
+    session: &mut Session,
+    goal: &Goal,
+    now: Timestamp,
+) -> Result<Option<i64>, SessionError> {
+    match &goal.population {
+        None => Ok(None),
+        Some(Population::Counter(name)) => {
+            let query = sqlx::query_scalar(
+                r"/* goal.population */
+                  SELECT value
+                    FROM counters
+                   WHERE name = $1",
+            );
+            Ok(query.bind(*name).fetch_optional(&mut session.connection).await?)
+        }
+        Some(Population::Query(query)) => {
+            check_sandbox(session, goal, query, &query.text).await?;
+            let arguments = arguments(&bindings(goal, query, now, &dummy_subject(goal))?)?;
+            let text = query.text.clone();
+            let first = memory::fetch(&mut session.connection, text, arguments).try_next().await;
+            match first.and_then(|row| row.map_or(Ok(None), |row| row.try_get(0))) {
+                Ok(number) => Ok(number),
+                Err(sqlx::Error::ColumnDecode { .. }) => {
+                    Err(invalid_population_error(goal, query).into())
+                }
+                Err(error) => {
+                    Err(explain_error(session, goal, query, error, goal.timeout).await.into())
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether the goal reports each subject, in order.
+pub async fn recheck(
+    connector: &SqliteConnector,
+    goal: &Goal,
+    subjects: &[Subject],
+    now: Option<Timestamp>,
+    timeout: Duration,
+) -> Result<Vec<bool>, GoalError> {
+    let mut session = Session::open(connector, timeout).await?;
+    let query = goal.recheck.as_ref().unwrap_or(&goal.query);
+    let found = async {
+        let now = match now {
+            Some(now) => now,
+            None => session.now().await?,
+        };
+        let WrappedQuery { text, .. } = recheck_statement(goal, numbered_placeholder);
+        check_sandbox(&mut session, goal, query, &text).await?;
+        let mut found = Vec::with_capacity(subjects.len());
+        for subject in subjects {
+            let values = arguments(&recheck_values(goal, subject, now)?)?;
+            let mut rows = memory::fetch(&mut session.connection, text.clone(), values);
+            found.push(rows.try_next().await?.is_some());
+        }
+        Ok::<_, SessionError>(found)
+    }
+    .await;
+    match found {
+        Ok(found) => Ok(found),
+        Err(SessionError::Problem(problem)) => Err(problem),
+        Err(SessionError::Sql(error)) => {
+            Err(explain_error(&mut session, goal, query, error, timeout).await)
+        }
+    }
+}
+
+fn arguments(values: &[ParamValue]) -> Result<SqliteArguments, sqlx::Error> {
+    use sqlx::Arguments as _;
+    let mut arguments = SqliteArguments::default();
+    for value in values {
+        match value {
+            ParamValue::Integer(number) | ParamValue::Version(number) => arguments.add(*number),
+            ParamValue::Fraction(number) => arguments.add(*number),
+            ParamValue::Text(text) => arguments.add(text.as_str()),
+        }
+        .map_err(sqlx::Error::Encode)?;
+    }
+    Ok(arguments)
+}
+
+fn decode_row(row: &SqliteRow) -> Result<Cells<'_>, sqlx::Error> {
+    row.columns()
+        .iter()
+        .enumerate()
+        .map(|(index, column)| Ok((column.name(), decode_value(row, index, column)?)))
+        .collect()
+}
+
+/// Converts a value by its dynamic type. 0 and 1 in a boolean column become booleans.
+fn decode_value(
+    row: &SqliteRow,
+    index: usize,
+    column: &sqlx::sqlite::SqliteColumn,
+) -> Result<Json, sqlx::Error> {
+    let raw = row.try_get_raw(index)?;
+    if raw.is_null() {
+        return Ok(Json::Null);
+    }
+    let boolean = column.type_info().name() == "BOOLEAN";
+    let kind = raw.type_info().name().to_owned();
+    Ok(match kind.as_str() {
+        "INTEGER" | "BOOLEAN" => match row.try_get_unchecked::<i64, _>(index)? {
+            number @ (0 | 1) if boolean => Json::Bool(number == 1),
+            number => Json::from(number),
+        },
+        "REAL" => Json::from(row.try_get_unchecked::<f64, _>(index)?),
+        "BLOB" => Json::String(format_hex(row.try_get_unchecked(index)?)),
+        _ => {
+            let text: &[u8] = row.try_get_unchecked(index)?;
+            let start = text.get(..MAX_TEXT_BYTES).unwrap_or(text);
+            Json::String(String::from_utf8_lossy(start).into_owned())
+        }
+    })
+}
+
+/// Formats bytes in PostgreSQL's hex format.
+fn format_hex(bytes: &[u8]) -> String {
+    let mut text = String::from("\\x");
+    for byte in bytes.iter().take(MAX_BLOB_BYTES) {
+        // Writing to a string cannot fail.
+        let _ = write!(text, "{byte:02x}");
+    }
+    text
+}
+
+/// Classifies a failure as a timeout, an unavailable database or an error in the goal file.
+async fn explain_error(
+    session: &mut Session,
+    goal: &Goal,
+    query: &GoalQuery,
+    error: sqlx::Error,
+    timeout: Duration,
+) -> GoalError {
+    if let Some(message) = memory::explain(&error) {
+        return GoalError::unavailable(goal.format_error(query.file_offset(0), message));
+    }
+    let Some(database) = error.as_database_error() else {
+        return GoalError::unavailable(format!("{}: {error}", goal.path.display()));
+    };
+    let message = database.message().to_owned();
+    // The low byte of an extended result code is the primary code.
+    let number: i32 = database.code().and_then(|code| code.parse().ok()).unwrap_or(1) & 0xff;
+    if number == SQLITE_INTERRUPT {
+        return GoalError::timeout(goal, timeout);
+    }
+    let code = sqlstate::from_sqlite(&message).map(str::to_owned);
+    if !DEFINITION_ERROR_CODES.contains(&number) {
+        let code = code.unwrap_or_else(|| format!("SQLite error {number}"));
+        return GoalError::unavailable(format!("{}: {message} ({code})", goal.path.display()));
+    }
+    let offset = locate_syntax_error(session, query, &message).await;
+    let known =
+        if explain::is_unknown_name(&message) { known_columns(session).await } else { Vec::new() };
+    explain::goal_error(goal, query, &EngineError { message, code, offset, hint: None }, &known)
+}
+
+/// Locates a syntax error. SQLite only reports `near "x"`, which may occur many times. Its parser
+/// stops at the first bad word, so the shortest prefix that gives the same error identifies the
+/// position.
+async fn locate_syntax_error(
+    session: &mut Session,
+    query: &GoalQuery,
+    message: &str,
+) -> Option<usize> {
+    if message == "incomplete input" {
+        return Some(query.file_offset(query.text.len()));
+    }
+    let word = message.strip_prefix("near \"")?.strip_suffix("\": syntax error")?;
+    for at in explain::word_offsets(&query.text, word).into_iter().take(MAX_OCCURRENCES) {
+        let until = query.text.get(..at + word.len())?.to_owned();
+        let prepared = (&mut session.connection).prepare(dynamic_sql(until)).await;
+        if prepared.is_err_and(|error| {
+            error.as_database_error().is_some_and(|error| error.message() == message)
+        }) {
+            return Some(query.file_offset(at));
+        }
+    }
+    None
+}
+
+/// Fetches column names for suggestions. Uses `table_xinfo`, because `table_info` omits generated
+/// columns.
+async fn known_columns(session: &mut Session) -> Vec<KnownColumn> {
+    let text = r"/* goal.known_columns */
+        SELECT lower(t.name) AS table_name, lower(c.name) AS column_name
+          FROM sqlite_schema t, pragma_table_xinfo(t.name) c
+         WHERE t.type IN ('table', 'view') AND c.hidden <> 1
+         ORDER BY t.name, c.cid
+         LIMIT 5000";
+    sqlx::query_as(text).fetch_all(&mut session.connection).await.unwrap_or_default()
+}

@@ -1,0 +1,60 @@
+//! Limits the memory of SQLite queries, which run in this process.
+//!
+//! One limit on SQLite's heap covers every way to build large values. It is process-wide, so a goal
+//! can make other queries fail while it runs; see `docs/decisions/0002-goals-role.md`.
+
+use super::dynamic_sql;
+use crate::sqlstate::{self, LIMIT};
+use futures::{Stream, StreamExt as _, stream};
+use sqlx::error::DatabaseError;
+use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
+use sqlx::{Either, Executor as _, SqliteConnection};
+use std::task::{Poll, ready};
+
+/// Maximum size of SQLite's heap. It must hold several copies of trued's largest value: the ref
+/// updates of one push, which take up to 50 MB with the default `push.max_ref_updates`.
+const HEAP_LIMIT_MIB: u64 = 512;
+const SQLITE_NOMEM: &str = "7";
+
+/// Makes the connection set the limit when it opens.
+pub fn with_limit(options: SqliteConnectOptions) -> SqliteConnectOptions {
+    options.pragma("hard_heap_limit", (HEAP_LIMIT_MIB << 20).to_string())
+}
+
+/// Streams the rows of a statement, and fails if they end before the statement does.
+///
+/// If sqlx cannot allocate a copy of a row, the connection's thread panics. `Query::fetch` and its
+/// relatives report that as the end of the result, so the goal would appear to be met.
+pub fn fetch(
+    connection: &mut SqliteConnection,
+    text: String,
+    arguments: SqliteArguments,
+) -> impl Stream<Item = Result<SqliteRow, sqlx::Error>> + Send + Unpin + '_ {
+    let query = sqlx::query_with(dynamic_sql(text), arguments).persistent(false);
+    let mut steps = connection.fetch_many(query);
+    let mut is_complete = false;
+    stream::poll_fn(move |context| {
+        loop {
+            return Poll::Ready(match ready!(steps.poll_next_unpin(context)) {
+                Some(Ok(Either::Left(_))) => {
+                    is_complete = true;
+                    continue;
+                }
+                Some(Ok(Either::Right(row))) => Some(Ok(row)),
+                Some(Err(error)) => Some(Err(error)),
+                None => (!is_complete).then_some(Err(sqlx::Error::WorkerCrashed)),
+            });
+        }
+    })
+}
+
+/// Returns the message for an error that the limit caused, or `None` for any other error.
+pub fn explain(error: &sqlx::Error) -> Option<String> {
+    let code = error.as_database_error().and_then(DatabaseError::code);
+    let is_exhausted =
+        matches!(error, sqlx::Error::WorkerCrashed) || code.as_deref() == Some(SQLITE_NOMEM);
+    is_exhausted.then(|| {
+        let problem = format!("SQLite reached its memory limit of {HEAP_LIMIT_MIB} MiB");
+        sqlstate::message(&problem, LIMIT, "build shorter values in this or a concurrent goal")
+    })
+}

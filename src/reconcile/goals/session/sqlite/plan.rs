@@ -1,0 +1,108 @@
+//! Query plans on SQLite. `EXPLAIN QUERY PLAN` reports aliases, so full scans are detected in the
+//! bytecode instead: as a rewound cursor on a table or on a complete index.
+
+use super::{
+    Session, SessionError, SqliteConnector, arguments, bindings, dummy_subject, dynamic_sql,
+    explain_error,
+};
+use crate::session::plan::{LARGE_TABLES, recheck_query, table_scans};
+use crate::session::statement::Statement;
+use crate::session::{CHECK_TIMEOUT, GoalError};
+use crate::value::ParamValue;
+use crate::{Goal, SqlEngine};
+use sqlx::Row as _;
+use std::collections::{BTreeMap, BTreeSet};
+use trued_model::Timestamp;
+use trued_model::goal_check::QueryPlan;
+
+pub async fn plan(connector: &SqliteConnector, goal: &Goal) -> Result<QueryPlan, GoalError> {
+    let mut session = Session::open(connector, CHECK_TIMEOUT).await?;
+    match read_plan(&mut session, goal).await {
+        Ok(plan) => Ok(plan),
+        Err(SessionError::Problem(problem)) => Err(problem),
+        Err(SessionError::Sql(error)) => {
+            Err(explain_error(&mut session, goal, &goal.query, error, CHECK_TIMEOUT).await)
+        }
+    }
+}
+
+async fn read_plan(session: &mut Session, goal: &Goal) -> Result<QueryPlan, SessionError> {
+    let Statement { text: query, values, .. } =
+        Statement::evaluation(goal, Timestamp::EPOCH, SqlEngine::Sqlite)?;
+    let text = dynamic_sql(format!("EXPLAIN QUERY PLAN {query}"));
+    let rows = sqlx::query_with(text, arguments(&values)?).persistent(false);
+    let rows = rows.fetch_all(&mut session.connection).await?;
+    let mut depths = BTreeMap::from([(0, 0)]);
+    let mut lines = Vec::with_capacity(rows.len());
+    // Columns of `EXPLAIN QUERY PLAN`: id, parent, unused, detail.
+    for row in rows {
+        let id: i64 = row.try_get_unchecked(0)?;
+        let parent: i64 = row.try_get_unchecked(1)?;
+        let detail: String = row.try_get_unchecked(3)?;
+        let depth = depths.get(&parent).copied().unwrap_or(0);
+        depths.insert(id, depth + 1);
+        lines.push("  ".repeat(depth) + &detail);
+    }
+    let tables = full_scans(session, &query, &values).await?;
+    let by_population = match goal.population_query() {
+        Some(query) => {
+            let values = bindings(goal, query, Timestamp::EPOCH, &dummy_subject(goal))?;
+            full_scans(session, &query.text, &values).await?
+        }
+        None => Vec::new(),
+    };
+    let by_recheck = match recheck_query(goal)? {
+        Some(Statement { text, values, .. }) => full_scans(session, &text, &values).await?,
+        None => Vec::new(),
+    };
+    let counters: Vec<(String, i64)> = sqlx::query_as(
+        r"/* goal.counters */
+          SELECT name, value
+            FROM counters",
+    )
+    .fetch_all(&mut session.connection)
+    .await?;
+    let population_scans = table_scans(by_population, &counters);
+    let recheck_scans = table_scans(by_recheck, &counters);
+    Ok(QueryPlan {
+        lines,
+        cost: None,
+        scans: table_scans(tables, &counters),
+        population_scans,
+        recheck_scans,
+    })
+}
+
+async fn full_scans(
+    session: &mut Session,
+    query: &str,
+    values: &[ParamValue],
+) -> Result<Vec<String>, SessionError> {
+    let text = r"/* goal.scan_root_pages */
+        SELECT rootpage, tbl_name
+          FROM sqlite_schema
+         WHERE rootpage > 0 AND (type = 'table' OR coalesce(sql, '') NOT LIKE '% WHERE %')";
+    let roots: Vec<(i64, String)> = sqlx::query_as(text).fetch_all(&mut session.connection).await?;
+    let roots: BTreeMap<_, _> = roots.into_iter().collect();
+    let text = dynamic_sql(format!("EXPLAIN {query}"));
+    let program = sqlx::query_with(text, arguments(values)?).persistent(false);
+    let program = program.fetch_all(&mut session.connection).await?;
+    let mut opened = Vec::new();
+    let mut rewound = BTreeSet::new();
+    for row in program {
+        // Columns of `EXPLAIN`: address, opcode, p1 (the cursor), p2 (the root page).
+        let cursor: i64 = row.try_get_unchecked(2)?;
+        match row.try_get_unchecked::<String, _>(1)?.as_str() {
+            "OpenRead" | "ReopenIdx" => opened.push((cursor, row.try_get_unchecked::<i64, _>(3)?)),
+            "Rewind" | "Last" | "Count" => {
+                rewound.insert(cursor);
+            }
+            _ => {}
+        }
+    }
+    let scanned = opened.iter().filter(|(cursor, _)| rewound.contains(cursor));
+    let tables = scanned
+        .filter_map(|(_, root)| roots.get(root))
+        .filter(|table| LARGE_TABLES.contains(&table.as_str()));
+    Ok(tables.cloned().collect())
+}

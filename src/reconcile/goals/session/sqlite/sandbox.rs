@@ -1,0 +1,253 @@
+//! Sandboxes SQLite queries by inspecting their bytecode before they run.
+//!
+//! SQLite has no roles, so this replaces the privileges of the PostgreSQL goal role: no writes, and
+//! only published tables. The bytecode refers to tables by root page. Pages
+//! are resolved in the same transaction, so that both are consistent.
+
+use super::memory;
+use crate::sqlstate::{self, FORBIDDEN, READ_ONLY};
+use futures::TryStreamExt as _;
+use parking_lot::Mutex;
+use sqlx::sqlite::{SqliteArguments, SqliteRow};
+use sqlx::{Row as _, SqliteConnection};
+use std::collections::BTreeMap;
+
+/// Maximum number of queries in [`AcceptedQueries`].
+const MAX_ACCEPTED: usize = 256;
+
+/// Opcodes that write or otherwise act on the file.
+const WRITE_OPCODES: [&str; 14] = [
+    "OpenWrite",
+    "CreateBtree",
+    "Clear",
+    "Destroy",
+    "SetCookie",
+    "ParseSchema",
+    "SqlExec",
+    "Vacuum",
+    "IncrVacuum",
+    "JournalMode",
+    "Checkpoint",
+    "VCreate",
+    "VDestroy",
+    "VUpdate",
+];
+
+/// Functions that access resources outside the database.
+const EXTERNAL_FUNCTIONS: [&str; 5] =
+    ["sqlite_attach", "sqlite_detach", "load_extension", "readfile", "writefile"];
+
+/// The reason a query may not run.
+pub struct SandboxViolation {
+    /// Message with error code and hint.
+    pub message: String,
+    /// The table concerned, if any.
+    pub table: Option<String>,
+}
+
+/// Queries that passed the sandbox, with the schema version at that time.
+/// Reading a query's bytecode costs more than most evaluations.
+#[derive(Default)]
+pub struct AcceptedQueries(Mutex<BTreeMap<String, i64>>);
+
+impl AcceptedQueries {
+    /// Returns the reason a query may not run, if any. `published` lists the readable tables.
+    /// An accepted query is inspected again after any schema change.
+    pub async fn find_violation(
+        &self,
+        connection: &mut SqliteConnection,
+        text: &str,
+        published: &[&str],
+    ) -> Result<Option<SandboxViolation>, sqlx::Error> {
+        let version: i64 = sqlx::query_scalar("/* goal.schema */ PRAGMA schema_version")
+            .fetch_one(&mut *connection)
+            .await?;
+        if self.0.lock().get(text) == Some(&version) {
+            return Ok(None);
+        }
+        let violation = inspect(connection, text, published).await?;
+        if violation.is_none() {
+            let mut accepted = self.0.lock();
+            if accepted.len() >= MAX_ACCEPTED {
+                accepted.clear();
+            }
+            accepted.insert(text.to_owned(), version);
+        }
+        Ok(violation)
+    }
+}
+
+/// Checks a query's bytecode.
+async fn inspect(
+    connection: &mut SqliteConnection,
+    text: &str,
+    published: &[&str],
+) -> Result<Option<SandboxViolation>, sqlx::Error> {
+    let program = explain(connection, text).await?;
+    if reads_engine_internals(connection, &program).await? {
+        let problem = "the query reads a table that is internal to the database engine";
+        let hint = "use the tables in docs/reference/schema.md";
+        let message = sqlstate::message(problem, FORBIDDEN, hint);
+        return Ok(Some(SandboxViolation { message, table: None }));
+    }
+    let text = r"/* goal.root_pages */
+        SELECT rootpage, lower(tbl_name)
+          FROM sqlite_schema
+         WHERE rootpage > 0";
+    let mut pages = BTreeMap::new();
+    for row in fetch_all(connection, text.to_owned()).await? {
+        pages.insert(row.try_get(0)?, row.try_get(1)?);
+    }
+    Ok(program.iter().find_map(|step| step.find_violation(&pages, published)))
+}
+
+/// Whether a program opens a virtual table other than those for JSON, such as `dbstat`. The
+/// tokenizer cannot rule that out, because SQLite also accepts a string literal as a table name.
+async fn reads_engine_internals(
+    connection: &mut SqliteConnection,
+    program: &[Instruction],
+) -> Result<bool, sqlx::Error> {
+    let opened: Vec<_> = program.iter().filter_map(Instruction::virtual_table).collect();
+    if opened.is_empty() {
+        return Ok(false);
+    }
+    let json = explain(connection, "SELECT 1 FROM json_each('[]'), json_tree('[]')").await?;
+    let allowed: Vec<_> = json.iter().filter_map(Instruction::virtual_table).collect();
+    Ok(opened.iter().any(|table| !allowed.contains(table)))
+}
+
+async fn explain(
+    connection: &mut SqliteConnection,
+    text: &str,
+) -> Result<Vec<Instruction>, sqlx::Error> {
+    let rows = fetch_all(connection, format!("EXPLAIN {text}")).await?;
+    rows.iter().map(Instruction::decode).collect()
+}
+
+async fn fetch_all(
+    connection: &mut SqliteConnection,
+    text: String,
+) -> Result<Vec<SqliteRow>, sqlx::Error> {
+    memory::fetch(connection, text, SqliteArguments::default()).try_collect().await
+}
+
+/// One bytecode instruction.
+struct Instruction {
+    name: String,
+    p1: i64,
+    p2: i64,
+    p3: i64,
+    p4: String,
+}
+
+impl Instruction {
+    fn decode(row: &SqliteRow) -> Result<Self, sqlx::Error> {
+        Ok(Self {
+            name: row.try_get("opcode")?,
+            p1: row.try_get("p1")?,
+            p2: row.try_get("p2")?,
+            p3: row.try_get("p3")?,
+            p4: row.try_get::<Option<String>, _>("p4")?.unwrap_or_default(),
+        })
+    }
+
+    fn find_violation(
+        &self,
+        pages: &BTreeMap<i64, String>,
+        published: &[&str],
+    ) -> Option<SandboxViolation> {
+        let writes = WRITE_OPCODES.contains(&self.name.as_str())
+            || (self.name == "Transaction" && self.p2 != 0);
+        if writes {
+            let problem = "the query would write, but goals are read-only";
+            let message = sqlstate::message(
+                problem,
+                READ_ONLY,
+                "return the violations with a SELECT and let a repair fix them",
+            );
+            return Some(SandboxViolation { message, table: None });
+        }
+        if self.function().is_some_and(|name| EXTERNAL_FUNCTIONS.contains(&name)) {
+            let problem = format!("{} is not allowed: goals may only read tables", self.p4);
+            let message = sqlstate::message(
+                &problem,
+                FORBIDDEN,
+                "use the tables in docs/reference/schema.md",
+            );
+            return Some(SandboxViolation { message, table: None });
+        }
+        let opens = matches!(self.name.as_str(), "OpenRead" | "ReopenIdx");
+        let other_database = self.name == "Transaction" && self.p1 != 0;
+        if !opens && !other_database {
+            return None;
+        }
+        let table = (self.p3 == 0).then(|| pages.get(&self.p2)).flatten();
+        match table {
+            _ if other_database => {
+                let hint = "use the tables in docs/reference/schema.md";
+                let message =
+                    sqlstate::message("the query would access another database", FORBIDDEN, hint);
+                Some(SandboxViolation { message, table: None })
+            }
+            Some(table) if published.contains(&table.as_str()) => None,
+            table => {
+                let name = table.map_or("(engine internal)", String::as_str);
+                let hint = format!(
+                    "tables and views: {}; see docs/reference/schema.md",
+                    published.join(", ")
+                );
+                let message =
+                    sqlstate::message(&format!("table {name} is not published"), FORBIDDEN, &hint);
+                Some(SandboxViolation { message, table: table.cloned() })
+            }
+        }
+    }
+
+    /// Identifies the virtual table that the instruction opens. The bytecode has no name for it,
+    /// only an address that is valid for the connection.
+    fn virtual_table(&self) -> Option<&str> {
+        (self.name == "VOpen").then_some(&self.p4)
+    }
+
+    /// Returns the name of the function that the instruction calls. `p4` is `name(arity)`.
+    fn function(&self) -> Option<&str> {
+        let is_call = matches!(self.name.as_str(), "Function" | "PureFunc" | "AggStep");
+        self.p4.split('(').next().filter(|_| is_call)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sqlx::Connection as _;
+
+    #[tokio::test]
+    async fn only_json_virtual_tables_can_be_read() {
+        let mut connection = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        for (tables, is_allowed) in [
+            ("json_each('[1]') a, json_each('[2]') b, json_tree('{}')", true),
+            ("'dbstat'", false),
+            ("json_each('[1]'), 'pragma_database_list'", false),
+        ] {
+            let text = format!("SELECT 1 FROM {tables}");
+            let violation = inspect(&mut connection, &text, &[]).await.unwrap();
+            assert_eq!(violation.is_none(), is_allowed, "{tables}");
+        }
+    }
+
+    #[tokio::test]
+    async fn accepted_query_is_inspected_again_after_schema_change() {
+        let mut connection = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        let accepted = AcceptedQueries::default();
+        let mut is_rejected_after = async |change: &'static str| {
+            sqlx::raw_sql(change).execute(&mut connection).await.unwrap();
+            let found = accepted.find_violation(&mut connection, "SELECT x FROM v", &["a"]);
+            found.await.unwrap().is_some()
+        };
+        let schema = "CREATE TABLE a (x); CREATE TABLE b (x); CREATE VIEW v AS SELECT x FROM a";
+        assert!(!is_rejected_after(schema).await);
+        assert_eq!(accepted.0.lock().len(), 1);
+        assert!(is_rejected_after("DROP VIEW v; CREATE VIEW v AS SELECT x FROM b").await);
+        assert!(is_rejected_after("INSERT INTO b VALUES (1)").await);
+    }
+}

@@ -1,0 +1,374 @@
+//! Values in a goal's header: durations, sizes, percentages, integers and text.
+//!
+//! A value's type is inferred from its syntax once, when the file is parsed. Queries receive it as
+//! a bound value of that type, never by text substitution.
+
+use std::time::Duration;
+use trued_model::humanize::format_count;
+use trued_model::units::fraction_hint;
+use trued_model::units::{DURATION_UNITS, SIZE_UNITS, parse_duration};
+use trued_model::{ByteSize, Millis};
+
+/// The value bound to a query parameter.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ParamValue {
+    /// A duration in milliseconds, a size in bytes, or a plain integer.
+    Integer(i64),
+    /// A percentage, as a fraction: `20%` is 0.2.
+    Fraction(f64),
+    /// A version such as `v2.39`, as major × 10¹² + minor × 10⁶ + patch.
+    Version(i64),
+    /// Any other value.
+    Text(String),
+}
+
+/// Formats the bound value, with text in quotes.
+impl std::fmt::Display for ParamValue {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Integer(number) | Self::Version(number) => write!(f, "{number}"),
+            Self::Fraction(number) => write!(f, "{number}"),
+            Self::Text(text) => write!(f, "'{text}'"),
+        }
+    }
+}
+
+impl ParamValue {
+    /// Describes the value's type for error messages.
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Integer(_) => "a number, a duration such as 7d or a size such as 100MiB",
+            Self::Fraction(_) => "a percentage such as 20%",
+            Self::Version(_) => "a version such as v2.39",
+            Self::Text(_) => "text",
+        }
+    }
+}
+
+/// Unit names and their symbols.
+const UNIT_NAMES: [(&str, &str); 16] = [
+    ("millisecond", "ms"),
+    ("second", "s"),
+    ("sec", "s"),
+    ("minute", "m"),
+    ("min", "m"),
+    ("hour", "h"),
+    ("day", "d"),
+    ("byte", "B"),
+    ("kilobyte", "kB"),
+    ("megabyte", "MB"),
+    ("gigabyte", "GB"),
+    ("terabyte", "TB"),
+    ("kibibyte", "KiB"),
+    ("mebibyte", "MiB"),
+    ("gibibyte", "GiB"),
+    ("tebibyte", "TiB"),
+];
+
+/// Describes the size syntax in error messages.
+pub const BYTES_SYNTAX: &str = "a number of bytes, like 1073741824 or \"1 GiB\"";
+
+/// Returns a hint for an invalid duration, prefixed with `; `, or an empty string.
+pub fn duration_hint(text: &str) -> String {
+    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return format!("; the unit is missing: write {text}s for seconds");
+    }
+    let fraction = fraction_hint(text);
+    if fraction.is_empty() { unit_hint(text, &DURATION_UNITS) } else { fraction }
+}
+
+/// Describes the duration syntax in error messages.
+pub const DURATION_SYNTAX: &str = "a duration such as 500ms, 30s, 5m, 2h or 7d";
+
+/// Invalid text for a value. Displays the valid syntax and a suggestion.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ValueError {
+    /// The text is not a parameter value.
+    #[error("{}", invalid_value_message(.0))]
+    Param(String),
+    /// The text is not a size.
+    #[error("{}", invalid_size_message(.0))]
+    Size(String),
+}
+
+impl ParamValue {
+    /// Parses a value. Digits with a unit are a duration, size or percentage, and digits alone are
+    /// an integer. Quoted values and values that do not start like a number are text.
+    ///
+    /// # Errors
+    /// Fails if the value starts like a number but has none of these forms.
+    pub fn parse(text: &str) -> Result<Self, ValueError> {
+        if let Some(inner) = strip_quotes(text) {
+            return Ok(Self::Text(inner.to_owned()));
+        }
+        if let Some(number) = version(text) {
+            return Ok(Self::Version(number));
+        }
+        if !text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.')) {
+            return Ok(Self::Text(text.to_owned()));
+        }
+        if let Some(number) = text.strip_suffix('%') {
+            return percentage(number)
+                .map(|percent| Self::Fraction(percent / 100.0))
+                .ok_or_else(|| ValueError::Param(text.to_owned()));
+        }
+        if let Ok(integer) = text.parse::<i64>() {
+            return Ok(Self::Integer(integer));
+        }
+        let millis = duration(text).map(|duration| Millis::from(duration).0);
+        millis
+            .or_else(|| size_with_unit(text).map(ByteSize::as_i64))
+            .map(Self::Integer)
+            .ok_or_else(|| ValueError::Param(text.to_owned()))
+    }
+}
+
+/// The dimension of a value's unit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unit {
+    /// A duration, such as `7d`.
+    Time,
+    /// A size, such as `100MiB`.
+    Bytes,
+}
+
+impl Unit {
+    /// Returns the dimension of a written value, or `None` if it has no unit.
+    pub fn of(text: &str) -> Option<Self> {
+        let time = duration(text).map(|_| Self::Time);
+        time.or_else(|| size_with_unit(text).map(|_| Self::Bytes))
+    }
+
+    /// Describes the dimension for error messages.
+    pub const fn describe(self) -> &'static str {
+        match self {
+            Self::Time => "a duration",
+            Self::Bytes => "a size",
+        }
+    }
+}
+
+/// Formats a value for use in a sentence: `7d` as `7 days`, `1GiB` as `1 GiB`, and text without
+/// quotes.
+pub fn humanize(text: &str) -> String {
+    let amount = || {
+        let (number, unit) = text.split_at_checked(text.find(|c: char| !c.is_ascii_digit())?)?;
+        let unit = unit.trim_start();
+        match Unit::of(text)? {
+            Unit::Time => {
+                let (word, _) = UNIT_NAMES.iter().find(|(_, name)| *name == unit)?;
+                Some(format_count(number.parse::<i64>().ok()?, word))
+            }
+            Unit::Bytes => Some(format!("{number} {unit}")),
+        }
+    };
+    strip_quotes(text).map(str::to_owned).or_else(amount).unwrap_or_else(|| text.to_owned())
+}
+
+pub fn duration(text: &str) -> Option<Duration> {
+    parse_duration(text).ok()
+}
+
+/// Parses a size that has a unit. The error lists the valid units.
+pub fn size(text: &str) -> Result<ByteSize, ValueError> {
+    size_with_unit(text).ok_or_else(|| ValueError::Size(text.to_owned()))
+}
+
+fn invalid_size_message(text: &str) -> String {
+    let fraction = fraction_hint(text);
+    let hint = if fraction.is_empty() { unit_hint(text, &SIZE_UNITS) } else { fraction };
+    format!("\"{text}\" is not {BYTES_SYNTAX}{hint}")
+}
+
+/// Parses a percentage from 0 to 100, given without the `%` sign.
+pub fn percentage(number: &str) -> Option<f64> {
+    let plain = number.trim_end();
+    let percent: f64 =
+        plain.chars().all(|c| c.is_ascii_digit() || c == '.').then(|| plain.parse().ok())??;
+    (0.0..=100.0).contains(&percent).then_some(percent)
+}
+
+/// Parses `vMAJOR.MINOR[.PATCH]` into the form of the `fileservers.*_version_number` columns.
+fn version(text: &str) -> Option<i64> {
+    let part = |part: &str| part.parse::<i64>().ok().filter(|part| (0..1_000_000).contains(part));
+    let parts: Vec<i64> = text.strip_prefix('v')?.split('.').map(part).collect::<Option<_>>()?;
+    let (major, minor, patch) = match parts[..] {
+        [major, minor] => (major, minor, 0),
+        [major, minor, patch] => (major, minor, patch),
+        _ => return None,
+    };
+    Some((major * 1_000_000 + minor) * 1_000_000 + patch)
+}
+
+fn strip_quotes(text: &str) -> Option<&str> {
+    ['\'', '"']
+        .iter()
+        .find_map(|quote| text.strip_prefix(*quote).and_then(|rest| rest.strip_suffix(*quote)))
+}
+
+/// Parses a size that has a unit. In a goal, a number without a unit is a plain integer.
+fn size_with_unit(text: &str) -> Option<ByteSize> {
+    text.parse().ok().filter(|_| text.ends_with('B'))
+}
+
+fn invalid_value_message(text: &str) -> String {
+    let fraction = fraction_hint(text);
+    if !fraction.is_empty() {
+        return format!("\"{text}\" is not a valid value{fraction}");
+    }
+    let units: Vec<_> = DURATION_UNITS.iter().chain(&SIZE_UNITS).copied().collect();
+    format!(
+        "\"{text}\" is not a valid value: write {DURATION_SYNTAX}, a size such as 100MiB or 2GB, \
+         a percentage such as 20%, an integer, or text (quoted if it begins with a digit){}",
+        unit_hint(text, &units)
+    )
+}
+
+/// Suggests a unit and lists the valid ones for a number with an unknown unit. Units are
+/// case-sensitive, and GB differs from GiB.
+fn unit_hint(text: &str, units: &[(&str, i64)]) -> String {
+    let digits = text.find(|c: char| !c.is_ascii_digit()).filter(|at| *at > 0);
+    let Some((number, unit)) = digits.and_then(|at| text.split_at_checked(at)) else {
+        return String::new();
+    };
+    let unit = unit.trim();
+    if !unit.starts_with(|c: char| c.is_ascii_alphabetic())
+        || units.iter().any(|(name, _)| *name == unit)
+    {
+        return String::new();
+    }
+    // `M` is ambiguous between minutes and mega.
+    let matches_ignoring_case = |name: &str| unit != "M" && name.eq_ignore_ascii_case(unit);
+    let lower = unit.to_ascii_lowercase();
+    let word = UNIT_NAMES
+        .iter()
+        .find(|(word, _)| *word == lower.trim_end_matches('s'))
+        .map(|(_, name)| *name);
+    let found = units
+        .iter()
+        .map(|(name, _)| *name)
+        .find(|name| matches_ignoring_case(name) || word == Some(name));
+    let letter = ["K", "G", "T"].into_iter().find(|letter| letter.eq_ignore_ascii_case(unit));
+    let letter = letter.filter(|_| units.iter().any(|(name, _)| *name == "GiB"));
+    let near = if let Some(name) = found {
+        format!("; did you mean \"{number}{name}\"?")
+    } else if let Some(letter) = letter {
+        let decimal = if letter == "K" { "kB".to_owned() } else { format!("{letter}B") };
+        format!("; did you mean \"{number}{letter}iB\" or \"{number}{decimal}\"?")
+    } else {
+        String::new()
+    };
+    let all = units.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+    format!("{near} (units: {all})")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn infers_type_from_syntax() {
+        assert_eq!(ParamValue::parse("7d"), Ok(ParamValue::Integer(604_800_000)));
+        assert_eq!(ParamValue::parse("100MiB"), Ok(ParamValue::Integer(104_857_600)));
+        assert_eq!(ParamValue::parse("2 GB"), Ok(ParamValue::Integer(2_000_000_000)));
+        assert_eq!(ParamValue::parse("20%"), Ok(ParamValue::Fraction(0.2)));
+        assert_eq!(ParamValue::parse("-3"), Ok(ParamValue::Integer(-3)));
+        assert_eq!(ParamValue::parse("'7d'"), Ok(ParamValue::Text("7d".into())));
+        assert_eq!(ParamValue::parse("serve"), Ok(ParamValue::Text("serve".into())));
+    }
+
+    #[test]
+    fn humanizes_values() {
+        for (text, expected) in [
+            ("7d", "7 days"),
+            ("1h", "1 hour"),
+            ("500ms", "500 milliseconds"),
+            ("10 m", "10 minutes"),
+            ("1GiB", "1 GiB"),
+            ("100 B", "100 B"),
+            ("20%", "20%"),
+            ("3", "3"),
+            ("\"2.39\"", "2.39"),
+            ("payments/", "payments/"),
+        ] {
+            assert_eq!(humanize(text), expected);
+        }
+    }
+
+    #[test]
+    fn rejects_malformed_numbers() {
+        for text in [
+            "7 days",
+            "101%",
+            "1e400",
+            "99999999999999999999",
+            "9223372036854775807d",
+            "0x10",
+            "5 Mib",
+        ] {
+            assert!(ParamValue::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn unknown_unit_lists_units_and_suggestion() {
+        for (text, suggestion) in
+            [("1GIB", "1GiB"), ("1 gb", "1GB"), ("5 Mib", "5MiB"), ("7D", "7d")]
+        {
+            let error = ParamValue::parse(text).unwrap_err().to_string();
+            assert!(
+                error.contains(&format!(
+                    "; did you mean \"{suggestion}\"? (units: ms, s, m, h, d, B, KiB"
+                )),
+                "{error}"
+            );
+        }
+        for (text, suggestion) in [
+            ("1 gigabyte", "\"1GB\"?"),
+            ("7 days", "\"7d\"?"),
+            ("1G", "\"1GiB\" or \"1GB\"?"),
+            ("1k", "\"1KiB\" or \"1kB\"?"),
+        ] {
+            let error = ParamValue::parse(text).unwrap_err().to_string();
+            assert!(error.contains(&format!("; did you mean {suggestion} (units: ms,")), "{error}");
+        }
+        assert!(
+            !duration_hint("1G").contains("did you mean"),
+            "size units should not be suggested for a duration"
+        );
+        for text in ["1 M", "3 parsecs"] {
+            let error = ParamValue::parse(text).unwrap_err().to_string();
+            assert!(
+                error.ends_with("kB, MB, GB, TB, PiB)") && !error.contains("did you mean"),
+                "{error}"
+            );
+        }
+        for text in ["0x10", "101%", "9223372036854775807d"] {
+            assert!(
+                !ParamValue::parse(text).unwrap_err().to_string().contains("did you mean"),
+                "{text}"
+            );
+        }
+        for (text, suggestion) in
+            [("1.5GiB", "1536MiB"), ("1,5 GiB", "1536MiB"), ("0.5h", "30m"), ("2.5TB", "2500GB")]
+        {
+            let error = ParamValue::parse(text).unwrap_err().to_string();
+            assert_eq!(
+                error,
+                format!(
+                    "\"{text}\" is not a valid value; fractions are not allowed: write \
+                     {suggestion}"
+                )
+            );
+        }
+        let error = size("1.5GiB").unwrap_err().to_string();
+        assert!(error.ends_with("\"1 GiB\"; fractions are not allowed: write 1536MiB"), "{error}");
+        assert_eq!(duration_hint("1.5s"), "; fractions are not allowed: write 1500ms");
+        assert_eq!(duration_hint("30"), "; the unit is missing: write 30s for seconds");
+        assert_eq!(size("1 GiB"), Ok(ByteSize::gib(1)));
+        let error = size("1 gib").unwrap_err().to_string();
+        assert!(error.starts_with(
+            "\"1 gib\" is not a number of bytes, like 1073741824 or \"1 GiB\"; did you mean"
+        ));
+    }
+}

@@ -1,0 +1,264 @@
+//! Selects the replicas to move off overfull disks.
+//!
+//! A goal decides which disks form a pool and which of them are overfull. [`Pool::sources`] works
+//! out how much each overfull disk should give up, and [`plan_moves`] picks replicas from a sample
+//! of that disk. The dispatcher later chooses one of each move's destinations.
+
+#![allow(clippy::cast_precision_loss, reason = "sizes are compared only approximately")]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trued_model::ByteSize;
+use trued_model::id::{FileserverId, RackId, RepositoryId};
+
+/// Maximum overfull disks per evaluation.
+const MAX_SOURCES: usize = 16;
+
+/// Maximum moves per disk and evaluation, which is enough work until the next evaluation.
+const MAX_MOVES: usize = 200;
+
+/// Maximum destinations listed per move. The emptiest disks are kept.
+const MAX_DESTINATIONS: usize = 64;
+
+/// A disk in a pool.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Disk {
+    pub id: FileserverId,
+    pub rack_id: RackId,
+    /// Usable bytes. Greater than 0.
+    pub capacity: ByteSize,
+    /// Used fraction of the capacity once the transfers in flight have finished.
+    pub utilization: f64,
+    /// Whether the fileserver may receive replicas.
+    pub accepts_replicas: bool,
+    /// Whether the goal requires replicas to move off this disk.
+    pub overfull: bool,
+}
+
+/// Disks that are balanced against each other.
+#[derive(Debug, Clone, Default)]
+pub struct Pool {
+    pub disks: Vec<Disk>,
+    /// The rack of every countable fileserver, including those outside the pool.
+    pub racks: BTreeMap<FileserverId, RackId>,
+    /// Acceptable difference in utilization, as a fraction.
+    pub tolerance: f64,
+    /// Size of one replica of every repository, in bytes. A rack cannot usefully store more.
+    pub dataset_bytes: f64,
+}
+
+/// An overfull disk and the limits on moves from it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Source {
+    /// The overfull disk.
+    pub disk: Disk,
+    /// Utilization that a destination must stay below after a move.
+    pub destination_limit: f64,
+    /// Bytes that the disk should give up.
+    excess_bytes: f64,
+    /// Size from which a replica would overshoot the target.
+    max_replica_bytes: f64,
+}
+
+/// A replica that may move, because its repository is healthy and it has not moved recently.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct MovableReplica {
+    pub repository_id: RepositoryId,
+    pub bytes: ByteSize,
+    /// All fileservers that store the repository, including the source.
+    pub fileservers: Vec<FileserverId>,
+    /// Fileservers that a placement rule forbids for the repository.
+    pub forbidden: BTreeSet<FileserverId>,
+}
+
+/// A replica to move off a source.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Move {
+    pub repository_id: RepositoryId,
+    pub bytes: ByteSize,
+    /// Eligible destinations, sorted by ID. Never empty.
+    pub destinations: Vec<FileserverId>,
+}
+
+/// The utilization of a whole pool, as fractions.
+#[derive(Clone, Copy)]
+struct Levels {
+    emptiest: f64,
+    mean: f64,
+    /// What disks can actually reach. A rack that stays below the mean with one replica of every
+    /// repository leaves the rest to the other racks.
+    target: f64,
+}
+
+impl Pool {
+    /// Returns the lowest utilization in the pool, or infinity if the pool is empty.
+    pub fn min_utilization(&self) -> f64 {
+        self.disks.iter().map(|disk| disk.utilization).fold(f64::INFINITY, f64::min)
+    }
+
+    /// Returns a limited number of overfull disks: the fullest of each rack, then the second
+    /// fullest, and so on. If there are as many racks as replicas, a new disk can only be filled
+    /// from its own rack, even when the other racks are fuller.
+    pub fn sources(&self) -> Vec<Source> {
+        let mut overfull: Vec<&Disk> = self.disks.iter().filter(|disk| disk.overfull).collect();
+        overfull.sort_by(|left, right| {
+            right.utilization.total_cmp(&left.utilization).then(left.id.cmp(&right.id))
+        });
+        let mut seen: BTreeMap<RackId, usize> = BTreeMap::new();
+        let mut ranked: Vec<(usize, &Disk)> = Vec::new();
+        for disk in overfull {
+            let rank_in_rack = seen.entry(disk.rack_id).or_default();
+            ranked.push((*rank_in_rack, disk));
+            *rank_in_rack += 1;
+        }
+        ranked.sort_by_key(|(rank, _)| *rank);
+        let levels = self.levels();
+        ranked.into_iter().take(MAX_SOURCES).map(|(_, disk)| self.source(disk, levels)).collect()
+    }
+
+    /// Works out the limits on moves from an overfull disk.
+    fn source(&self, disk: &Disk, levels: Levels) -> Source {
+        let Levels { mean, target, emptiest } = levels;
+        let used = disk.utilization;
+        let capacity = disk.capacity.as_u64() as f64;
+        // Rack constraints can leave an overfull disk below the mean. It then gives up only
+        // part of its gap to the emptiest disk.
+        let excess = if used > mean { used - mean } else { (used - emptiest) / 4.0 };
+        let max_replica = if used > mean { excess + self.tolerance } else { used - emptiest };
+        // A destination must end up emptier than the source. It should also stay near the
+        // target, because a moved replica does not move again soon.
+        let near_target = target + self.tolerance / 4.0;
+        let destination_limit =
+            near_target.max(used - 2.0 * self.tolerance).min(used - self.tolerance / 2.0);
+        Source {
+            disk: *disk,
+            destination_limit,
+            excess_bytes: excess * capacity,
+            max_replica_bytes: max_replica * capacity,
+        }
+    }
+
+    fn levels(&self) -> Levels {
+        let mut racks: BTreeMap<RackId, f64> = BTreeMap::new();
+        for disk in &self.disks {
+            *racks.entry(disk.rack_id).or_default() += disk.capacity.as_u64() as f64;
+        }
+        let mut used: f64 =
+            self.disks.iter().map(|disk| disk.utilization * disk.capacity.as_u64() as f64).sum();
+        let mut capacity: f64 = racks.values().sum();
+        let mean = used / capacity;
+        // With fewer racks than replicas, racks have to store several replicas of a repository.
+        // The factors leave slack in both comparisons, because sizes are approximate.
+        if racks.len() as f64 * self.dataset_bytes > 0.99 * used {
+            for rack in racks.values().filter(|rack| *rack * mean > 1.02 * self.dataset_bytes) {
+                used -= self.dataset_bytes;
+                capacity -= rack;
+            }
+        }
+        Levels { emptiest: self.min_utilization(), mean, target: used / capacity }
+    }
+
+    /// Returns the disks that can take a replica without reducing its rack diversity.
+    fn destinations(&self, source: &Source, replica: &MovableReplica) -> Vec<FileserverId> {
+        let others = replica.fileservers.iter().filter(|id| **id != source.disk.id);
+        let other_racks: Vec<RackId> =
+            others.filter_map(|id| self.racks.get(id)).copied().collect();
+        let in_rack = |rack: RackId| other_racks.iter().filter(|&&other| other == rack).count();
+        let is_eligible = |disk: &&Disk| {
+            let after =
+                disk.utilization + replica.bytes.as_u64() as f64 / disk.capacity.as_u64() as f64;
+            disk.accepts_replicas
+                && after < source.destination_limit
+                && !replica.fileservers.contains(&disk.id)
+                && !replica.forbidden.contains(&disk.id)
+                && in_rack(disk.rack_id) <= in_rack(source.disk.rack_id)
+        };
+        let mut eligible: Vec<&Disk> = self.disks.iter().filter(is_eligible).collect();
+        eligible.sort_by(|left, right| left.utilization.total_cmp(&right.utilization));
+        let mut ids: Vec<_> = eligible.iter().take(MAX_DESTINATIONS).map(|disk| disk.id).collect();
+        ids.sort_unstable();
+        ids
+    }
+}
+
+/// Selects replicas to move off `source`, until they cover its excess. Returns no moves if no
+/// replica has an eligible destination.
+///
+/// Large replicas go first, because a new disk that was filled with small ones has no space left
+/// for them.
+pub fn plan_moves(pool: &Pool, source: &Source, mut replicas: Vec<MovableReplica>) -> Vec<Move> {
+    replicas.retain(|replica| (replica.bytes.as_u64() as f64) < source.max_replica_bytes);
+    replicas.sort_by_key(|replica| (std::cmp::Reverse(replica.bytes), replica.repository_id));
+    let mut moves = Vec::new();
+    let mut moved_bytes = 0.0;
+    for replica in replicas {
+        if moves.len() == MAX_MOVES || moved_bytes >= source.excess_bytes {
+            break;
+        }
+        let destinations = pool.destinations(source, &replica);
+        if !destinations.is_empty() {
+            moved_bytes += replica.bytes.as_u64() as f64;
+            let MovableReplica { repository_id, bytes, .. } = replica;
+            moves.push(Move { repository_id, bytes, destinations });
+        }
+    }
+    moves
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Disks of 1,000 bytes, numbered from 1, each in its own rack. Only the first is overfull.
+    fn pool(utilizations: &[f64]) -> Pool {
+        let disk = |(id, utilization): (i64, &f64)| Disk {
+            id: FileserverId(id),
+            rack_id: RackId(id),
+            capacity: ByteSize::new(1_000),
+            utilization: *utilization,
+            accepts_replicas: true,
+            overfull: id == 1,
+        };
+        let disks: Vec<Disk> = (1..).zip(utilizations).map(disk).collect();
+        let racks = disks.iter().map(|disk| (disk.id, disk.rack_id)).collect();
+        Pool { disks, racks, tolerance: 0.07, dataset_bytes: 0.0 }
+    }
+
+    fn replica(id: i64, bytes: u64) -> MovableReplica {
+        MovableReplica {
+            repository_id: RepositoryId(id),
+            bytes: ByteSize::new(bytes),
+            fileservers: vec![FileserverId(1), FileserverId(2)],
+            forbidden: BTreeSet::new(),
+        }
+    }
+
+    fn moves(pool: &Pool, replicas: Vec<MovableReplica>) -> Vec<Move> {
+        plan_moves(pool, &pool.sources()[0], replicas)
+    }
+
+    #[test]
+    fn moves_largest_replicas_until_the_source_reaches_the_mean() {
+        let replicas = vec![replica(1, 50), replica(2, 120), replica(3, 400), replica(4, 100)];
+        let planned = moves(&pool(&[0.7, 0.5, 0.3]), replicas);
+        let ids: Vec<i64> = planned.iter().map(|planned| planned.repository_id.0).collect();
+        assert_eq!(ids, [2, 4]);
+    }
+
+    #[test]
+    fn destinations_exclude_forbidden_full_and_same_rack_disks() {
+        let mut pool = pool(&[0.7, 0.3, 0.3, 0.3, 0.3, 0.69, 0.3]);
+        pool.disks[2].rack_id = RackId(2);
+        pool.disks[3].accepts_replicas = false;
+        let mut replica = MovableReplica { forbidden: [FileserverId(5)].into(), ..replica(1, 10) };
+        assert_eq!(moves(&pool, vec![replica.clone()])[0].destinations, [FileserverId(7)]);
+        replica.forbidden.insert(FileserverId(7));
+        assert_eq!(moves(&pool, vec![replica]), []);
+    }
+
+    #[test]
+    fn moves_per_source_are_limited() {
+        let replicas = (1..=1_000).map(|id| replica(id, 0)).collect();
+        assert_eq!(moves(&pool(&[0.7, 0.5, 0.3]), replicas).len(), MAX_MOVES);
+    }
+}

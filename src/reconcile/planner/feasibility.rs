@@ -1,0 +1,331 @@
+//! Checks from aggregate figures whether fileservers can be evacuated, before any data moves.
+//!
+//! An evacuation with no destination would stall silently for days. This check requires enough
+//! fileservers, racks and space below the utilization limit, accounting for other evacuations and
+//! transfers in flight. A rejected evacuation cannot complete. An accepted evacuation may still
+//! stall on individual repositories, which are reported while it runs.
+
+use super::placement::accepts_replicas;
+use super::view::FleetView;
+use std::collections::{BTreeMap, BTreeSet};
+use trued_model::ByteSize;
+use trued_model::fleet::Fileserver;
+use trued_model::humanize::format_size_pair;
+use trued_model::id::{FileserverId, RackId};
+
+/// Placement demand, summed over the repositories that would become under-replicated.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EvacuationDemand {
+    pub repositories: i64,
+    /// The highest replication factor among them.
+    pub replication_factor: u32,
+    /// Total size of all replicas to create.
+    pub bytes: ByteSize,
+    /// Total size counting each repository once. No rack takes more than one replica of a
+    /// repository.
+    pub unique_bytes: ByteSize,
+    /// Size of the largest repository.
+    pub largest: ByteSize,
+    /// Bytes of these repositories on each evacuating fileserver.
+    pub bytes_by_fileserver: BTreeMap<FileserverId, ByteSize>,
+}
+
+/// The figures of a feasible evacuation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FeasibleEvacuation {
+    /// Bytes to place.
+    pub needed: ByteSize,
+    /// Bytes available.
+    pub placeable: ByteSize,
+}
+
+/// Why an evacuation is infeasible.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InfeasibleEvacuation {
+    /// Too few fileservers would remain.
+    #[error("needs {needed} other fileservers, has {has}")]
+    Fileservers {
+        /// The highest replication factor of an affected repository.
+        needed: usize,
+        /// Remaining fileservers that count.
+        has: usize,
+    },
+    /// Replicas now in separate racks would have to share a rack.
+    #[error("needs {needed} racks, has {has} others")]
+    Racks {
+        /// The smaller of the highest replication factor and the current rack count.
+        needed: usize,
+        /// Remaining racks.
+        has: usize,
+    },
+    #[error("{}", describe_shortage(*needed, location, *placeable))]
+    Bytes {
+        /// Bytes to place.
+        needed: ByteSize,
+        /// Bytes available.
+        placeable: ByteSize,
+        /// Where the space is needed, as a phrase.
+        location: String,
+    },
+    /// No fileserver has space for the largest repository.
+    #[error(
+        "its largest repository {}",
+        describe_shortage(*needed, "on one fileserver", *placeable)
+    )]
+    Largest {
+        /// Size of the largest repository.
+        needed: ByteSize,
+        /// The most free space on any one fileserver.
+        placeable: ByteSize,
+    },
+}
+
+fn describe_shortage(needed: ByteSize, location: &str, placeable: ByteSize) -> String {
+    let (needed, placeable) = format_size_pair(needed, placeable);
+    format!("needs {needed} {location}, only {placeable} available")
+}
+
+/// Checks whether all of `leaving` can be evacuated. `leaving` must contain every fileserver whose
+/// replicas would not count, including those already evacuating, and `demand` must be computed for
+/// the same set.
+///
+/// # Errors
+/// Returns the first requirement that is not met.
+pub fn check_evacuation(
+    fleet: &FleetView,
+    leaving: &BTreeSet<FileserverId>,
+    demand: &EvacuationDemand,
+) -> Result<FeasibleEvacuation, InfeasibleEvacuation> {
+    if demand.repositories == 0 {
+        return Ok(FeasibleEvacuation { needed: ByteSize::ZERO, placeable: ByteSize::ZERO });
+    }
+    let stays = |fileserver: &&Fileserver| !leaving.contains(&fileserver.id);
+    let others: Vec<&Fileserver> = fleet
+        .fileservers
+        .values()
+        .filter(stays)
+        .filter(|fileserver| fileserver.counts_for_replication)
+        .collect();
+    let replication_factor = usize::try_from(demand.replication_factor).unwrap_or(usize::MAX);
+    if others.len() < replication_factor {
+        return Err(InfeasibleEvacuation::Fileservers {
+            needed: replication_factor,
+            has: others.len(),
+        });
+    }
+    let racks: BTreeSet<RackId> = others.iter().map(|fileserver| fileserver.rack_id).collect();
+    let affected_racks: BTreeSet<RackId> = leaving
+        .iter()
+        .filter_map(|id| fleet.fileservers.get(id))
+        .map(|fileserver| fileserver.rack_id)
+        .collect();
+    let racks_before = racks.union(&affected_racks).count();
+    if racks.len() < replication_factor.min(racks_before) {
+        return Err(InfeasibleEvacuation::Racks {
+            needed: replication_factor.min(racks_before),
+            has: racks.len(),
+        });
+    }
+    let rack_space = free_space_by_rack(fleet, leaving);
+    if racks.len() <= replication_factor {
+        check_same_rack_space(fleet, demand, &rack_space)?;
+    }
+    let placeable: ByteSize =
+        rack_space.values().map(|space| space.sum.min(demand.unique_bytes)).sum();
+    if placeable < demand.bytes {
+        let location = if affected_racks.iter().any(|rack| rack_space.contains_key(rack)) {
+            "elsewhere"
+        } else {
+            "in other racks"
+        };
+        return Err(InfeasibleEvacuation::Bytes {
+            needed: demand.bytes,
+            placeable,
+            location: location.to_owned(),
+        });
+    }
+    let largest = rack_space.values().map(|space| space.largest).max().unwrap_or_default();
+    if largest < demand.largest {
+        return Err(InfeasibleEvacuation::Largest { needed: demand.largest, placeable: largest });
+    }
+    Ok(FeasibleEvacuation { needed: demand.bytes, placeable })
+}
+
+/// Free space in one rack.
+#[derive(Debug, Clone, Copy, Default)]
+struct RackSpace {
+    /// Available bytes on all of its fileservers together.
+    sum: ByteSize,
+    /// Available bytes on its emptiest fileserver.
+    largest: ByteSize,
+}
+
+/// Returns the free space per rack on remaining fileservers that accept new replicas.
+fn free_space_by_rack(
+    fleet: &FleetView,
+    leaving: &BTreeSet<FileserverId>,
+) -> BTreeMap<RackId, RackSpace> {
+    let mut by_rack: BTreeMap<RackId, RackSpace> = BTreeMap::new();
+    let destinations = fleet
+        .fileservers
+        .values()
+        .filter(|fileserver| !leaving.contains(&fileserver.id) && accepts_replicas(fileserver));
+    for fileserver in destinations {
+        let rack_total = by_rack.entry(fileserver.rack_id).or_default();
+        let space = fleet.available_bytes(fileserver);
+        rack_total.sum += space;
+        rack_total.largest = rack_total.largest.max(space);
+    }
+    by_rack
+}
+
+/// With no more racks than replicas, every rack stores every repository. Data leaving a fileserver
+/// must then stay in its rack.
+fn check_same_rack_space(
+    fleet: &FleetView,
+    demand: &EvacuationDemand,
+    rack_space: &BTreeMap<RackId, RackSpace>,
+) -> Result<(), InfeasibleEvacuation> {
+    struct RackDemand<'a> {
+        name: &'a str,
+        needed: ByteSize,
+    }
+    let mut by_rack: BTreeMap<RackId, RackDemand<'_>> = BTreeMap::new();
+    for (id, bytes) in &demand.bytes_by_fileserver {
+        let Some(fileserver) = fleet.fileservers.get(id) else { continue };
+        let empty = RackDemand { name: &fileserver.rack, needed: ByteSize::ZERO };
+        by_rack.entry(fileserver.rack_id).or_insert(empty).needed += *bytes;
+    }
+    for (rack, RackDemand { name, needed }) in by_rack {
+        if let Some(space) = rack_space.get(&rack)
+            && space.sum < needed
+        {
+            let location = format!("in rack {name}");
+            return Err(InfeasibleEvacuation::Bytes { needed, placeable: space.sum, location });
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::fleet;
+    use trued_model::fleet::{Health, Intent};
+
+    /// Builds fileservers of 1000 GiB with 400 used and a 90% fill limit, leaving 500 GiB each.
+    fn large(racks: i64, fileservers: i64) -> FleetView {
+        let mut fleet = fleet(racks, fileservers);
+        for fileserver in fleet.fileservers.values_mut() {
+            fileserver.capacity = ByteSize::gib(1_000);
+            fileserver.disk_used = ByteSize::gib(400);
+            fileserver.disk_free = ByteSize::gib(600);
+        }
+        fleet
+    }
+
+    fn need(replication_factor: u32, gib: u64) -> EvacuationDemand {
+        let bytes = ByteSize::gib(gib);
+        EvacuationDemand {
+            repositories: 10,
+            replication_factor,
+            bytes,
+            unique_bytes: bytes,
+            largest: ByteSize::gib(1),
+            bytes_by_fileserver: BTreeMap::new(),
+        }
+    }
+
+    fn outcome(fleet: &FleetView, leaving: &[i64], need: &EvacuationDemand) -> String {
+        let leaving = leaving.iter().map(|id| FileserverId(*id)).collect();
+        check_evacuation(fleet, &leaving, need)
+            .map_or_else(|error| error.to_string(), |_| "feasible".to_owned())
+    }
+
+    #[test]
+    fn requires_enough_remaining_fileservers() {
+        assert_eq!(outcome(&large(3, 3), &[1], &need(3, 4)), "needs 3 other fileservers, has 2");
+        assert_eq!(outcome(&large(4, 4), &[1], &need(3, 4)), "feasible");
+        assert_eq!(
+            outcome(&large(4, 4), &[1, 2], &need(3, 4)),
+            "needs 3 other fileservers, has 2",
+            "concurrent evacuations are checked together"
+        );
+        assert_eq!(outcome(&large(3, 3), &[1], &need(2, 4)), "feasible");
+    }
+
+    #[test]
+    fn empty_fileserver_is_always_feasible() {
+        assert_eq!(outcome(&large(1, 1), &[1], &EvacuationDemand::default()), "feasible");
+    }
+
+    #[test]
+    fn excludes_unavailable_and_reserved_space() {
+        let mut fleet = large(4, 4);
+        fleet.fileservers.get_mut(&FileserverId(2)).unwrap().intent = Intent::Quiesce;
+        fleet.fileservers.get_mut(&FileserverId(3)).unwrap().health = Health::Suspect;
+        *fleet.arriving.slot(FileserverId(4)) = ByteSize::gib(404);
+        assert_eq!(
+            outcome(&fleet, &[1], &need(3, 412)),
+            "needs 412 GiB in other racks, only 96 GiB available"
+        );
+        assert_eq!(outcome(&fleet, &[1], &need(3, 96)), "feasible");
+    }
+
+    #[test]
+    fn rack_takes_one_replica_per_repository() {
+        let mut fleet = large(4, 8);
+        fleet.fileservers.retain(|id, _| ![1, 5, 2, 6, 3, 7].contains(&id.0) || id.0 <= 3);
+        // Two replicas of 300 GiB of repositories must move. A rack with 1000 GiB free takes only
+        // one of each.
+        let mut twice = need(2, 600);
+        twice.unique_bytes = ByteSize::gib(300);
+        assert_eq!(
+            outcome(&fleet, &[1, 2], &twice),
+            "feasible",
+            "one goes to rack 3, one to rack 4"
+        );
+        fleet.fileservers.get_mut(&FileserverId(3)).unwrap().weight = 0;
+        assert_eq!(
+            outcome(&fleet, &[1, 2], &twice),
+            "needs 600 GiB in other racks, only 300 GiB available"
+        );
+    }
+
+    #[test]
+    fn data_stays_in_rack_when_racks_equal_replicas() {
+        let mut rack_demand = need(3, 600);
+        rack_demand.bytes_by_fileserver.insert(FileserverId(1), ByteSize::gib(600));
+        assert_eq!(
+            outcome(&large(3, 6), &[1], &rack_demand),
+            "needs 600 GiB in rack rack-1, only 500 GiB available"
+        );
+        assert_eq!(outcome(&large(4, 8), &[1], &rack_demand), "feasible");
+    }
+
+    #[test]
+    fn rejects_loss_of_rack_diversity() {
+        let mut fleet = large(3, 6);
+        fleet.fileservers.remove(&FileserverId(4));
+        assert_eq!(outcome(&fleet, &[1], &need(3, 1)), "needs 3 racks, has 2 others");
+        assert_eq!(
+            outcome(&large(1, 6), &[1], &need(3, 1)),
+            "feasible",
+            "the fleet only has one rack"
+        );
+    }
+
+    #[test]
+    fn largest_repository_must_fit_on_one_fileserver() {
+        let mut fleet = large(5, 5);
+        for fileserver in fleet.fileservers.values_mut() {
+            fileserver.disk_used = ByteSize::gib(880);
+        }
+        let mut need = need(3, 30);
+        need.largest = ByteSize::gib(25);
+        assert_eq!(
+            outcome(&fleet, &[1], &need),
+            "its largest repository needs 25 GiB on one fileserver, only 20 GiB available"
+        );
+    }
+}

@@ -1,0 +1,148 @@
+//! A repair definition, as read from its file.
+
+mod parse;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use trued_model::ByteSize;
+use trued_model::backoff::Backoff;
+use trued_model::goal::SubjectKind;
+use trued_model::step::Step;
+
+/// A repair definition.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Repair {
+    /// Repair name, taken from the file stem.
+    pub name: String,
+    pub summary: String,
+    /// The kind of subject that the repair applies to.
+    pub subject: SubjectKind,
+    pub step: Step,
+    /// Whether the new replica must be in a rack that has none yet. Only for [`Step::Replicate`].
+    pub distinct_rack: bool,
+    /// The program and its arguments for an `exec` repair. Otherwise empty.
+    pub exec: Vec<String>,
+    pub throttle: Throttle,
+    pub deadline: ProgressDeadline,
+    pub retry: RetryPolicy,
+    pub text: Arc<str>,
+}
+
+/// Concurrency and rate limits. A copy counts against both its source and its destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Throttle {
+    /// Maximum concurrent attempts in the fleet.
+    pub in_flight: u32,
+    /// Maximum concurrent attempts involving one fileserver.
+    pub per_fileserver: u32,
+    /// Maximum concurrent attempts involving one rack.
+    pub per_rack: u32,
+    /// Maximum attempts scheduled per minute.
+    pub starts_per_minute: u32,
+    /// Bandwidth limit of one copy. 0 means unlimited.
+    pub bytes_per_second: i64,
+}
+
+/// Maximum time that an attempt may go without progress: `base + per_gib × size`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProgressDeadline {
+    pub base: Duration,
+    pub per_gib: Duration,
+}
+
+/// Exponential backoff from `first` to `max`, with full jitter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetryPolicy {
+    pub first: Duration,
+    pub max: Duration,
+    /// Ineffective attempts before the next takes the write lock.
+    pub lock_after: i32,
+    /// Ineffective attempts before the finding is marked stuck.
+    pub stuck_after: i32,
+}
+
+impl Default for Throttle {
+    fn default() -> Self {
+        Self {
+            in_flight: 100,
+            per_fileserver: 2,
+            per_rack: 20,
+            starts_per_minute: 600,
+            bytes_per_second: 0,
+        }
+    }
+}
+
+impl Default for ProgressDeadline {
+    fn default() -> Self {
+        Self { base: Duration::from_mins(2), per_gib: Duration::from_mins(2) }
+    }
+}
+
+impl Default for RetryPolicy {
+    /// The finding is stuck long before `lock_after`, so a repair blocks pushes only on request.
+    fn default() -> Self {
+        Self {
+            first: Duration::from_secs(30),
+            max: Duration::from_hours(1),
+            lock_after: 1_000,
+            stuck_after: 12,
+        }
+    }
+}
+
+/// An error in a repair file, with its location.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{file}:{line}: {message}")]
+pub struct RepairFileError {
+    /// The file name given to the parser.
+    pub file: String,
+    /// Line number, starting at 1.
+    pub line: usize,
+    /// The error, including the key and the allowed values.
+    pub message: String,
+}
+
+impl Repair {
+    /// Parses a repair file. `name` is the file stem, and `file` is the name used in errors.
+    pub fn parse(name: &str, file: &str, text: &str) -> Result<Self, RepairFileError> {
+        parse::parse(name, file, text)
+    }
+
+    /// Returns whether attempts may be cancelled for a more urgent finding. True for checks and
+    /// for steps that may take hours.
+    pub const fn is_preemptible(&self) -> bool {
+        self.step.properties().scheduling.is_preemptible()
+    }
+
+    /// Returns whether the repair only changes where a repository is stored, as opposed to adding
+    /// a missing replica. Such a repair can always wait.
+    pub const fn is_relocation(&self) -> bool {
+        matches!(self.step, Step::Move) || self.distinct_rack
+    }
+
+    pub fn applies_to(&self, subject: SubjectKind) -> bool {
+        self.subject == subject
+    }
+}
+
+impl ProgressDeadline {
+    /// Returns the deadline for a transfer of this size, in whole milliseconds.
+    pub fn for_bytes(&self, size: ByteSize) -> Duration {
+        let transfer_millis = (self.per_gib.as_millis() * u128::from(size.as_u64())) >> 30;
+        let transfer = Duration::from_millis(u64::try_from(transfer_millis).unwrap_or(u64::MAX));
+        self.base.saturating_add(transfer)
+    }
+}
+
+impl RetryPolicy {
+    /// Returns the maximum backoff after an attempt, counted from 1, before jitter.
+    pub fn ceiling(&self, attempt: i32) -> Duration {
+        let retry = u32::try_from(attempt.saturating_sub(1)).unwrap_or(0);
+        Backoff::new(self.first, self.max).delay(retry)
+    }
+}
+
+#[cfg(test)]
+mod tests;

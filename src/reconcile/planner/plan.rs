@@ -1,0 +1,523 @@
+//! Plans a repair for one finding: step, source, destination, size and deadline.
+//!
+//! A plan leaves no choices to the worker. If there is none, a deferral explains why. The planner
+//! does not check whether the finding still applies; the worker re-runs the goal before calling an
+//! agent.
+
+use trued_model::ByteSize;
+use trued_model::attempt::Plan;
+use trued_model::finding::{Deferral, Finding, PriorityClass};
+use trued_model::fleet::{DiskState, Fileserver, Health, Intent, ReplicaState};
+use trued_model::id::FileserverId;
+use trued_model::step::Step;
+
+use crate::file::Repair;
+use crate::placement::{self, PlacementRequest, Restrictions};
+use crate::safety::check_removal;
+use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, RuleResult, is_available};
+
+mod removed;
+mod replication_factor;
+
+/// Salvage downloads every replica, so it is not planned for a finding that has already failed this
+/// many times.
+const MAX_SALVAGE_ATTEMPTS: i32 = 3;
+
+/// Plans the repair of a finding.
+pub fn plan(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+    seed: u64,
+) -> Result<Plan, Deferral> {
+    plan_with_load(finding, repair, fleet, &NoLoad, seed)
+}
+
+/// Like [`plan`], but prefers sources and destinations that are not at their limits.
+pub fn plan_with_load(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+    in_flight: &dyn InFlightLoad,
+    seed: u64,
+) -> Result<Plan, Deferral> {
+    let planner = || Planner::new(finding, repair, fleet, in_flight);
+    match repair.step {
+        Step::Resync => planner()?.plan_resync(),
+        Step::Replicate => planner()?.plan_replicate(seed),
+        Step::Move => planner()?.plan_move(seed),
+        Step::MoveRemoved => removed::plan(&planner()?, seed),
+        Step::Verify | Step::Scrub => planner()?.plan_in_place(Planner::subject_fileserver),
+        Step::Repack => planner()?.plan_in_place(Planner::fileserver_with_space),
+        Step::Resume => planner()?.plan_in_place(Planner::unfinished_fileserver),
+        Step::Remove => planner()?.plan_in_place(Planner::removal_fileserver),
+        Step::Purge | Step::PurgeUnreachable => plan_purge(finding, repair, fleet, in_flight),
+        Step::SetReplication => replication_factor::plan(finding, repair, fleet),
+        Step::RecoverPush
+        | Step::BackUp
+        | Step::VerifyBackup
+        | Step::ExpireBackups
+        | Step::ReconcileLfs
+        | Step::ScrubLfs
+        | Step::PullMirror => plan_repository_wide(finding, repair, fleet),
+        Step::Exec => plan_exec(finding, repair, fleet, in_flight),
+    }
+}
+
+/// Plans a step that selects its own replicas, so the plan names no fileserver.
+fn plan_repository_wide(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+) -> Result<Plan, Deferral> {
+    let id = finding.subject.repository().ok_or_else(subject_missing)?;
+    let bytes = match fleet.repositories.get(&id) {
+        Some(view) => view.repository.bytes,
+        None if repair.step.properties().outlives_repository => ByteSize::ZERO,
+        None => return Err(subject_missing()),
+    };
+    Ok(Plan {
+        step: repair.step,
+        repository_id: Some(id),
+        source_id: None,
+        destination_id: None,
+        bytes: ByteSize::ZERO,
+        deadline_ms: repair.deadline.for_bytes(bytes).into(),
+        bytes_per_second: repair.throttle.bytes_per_second,
+        write_lock: false,
+        path: None,
+        factor_change: None,
+    })
+}
+
+/// The inputs for planning one finding about an existing repository.
+struct Planner<'a> {
+    finding: &'a Finding,
+    repair: &'a Repair,
+    fleet: &'a FleetView,
+    repository: &'a RepositoryView,
+    in_flight: &'a dyn InFlightLoad,
+}
+
+impl<'a> Planner<'a> {
+    fn new(
+        finding: &'a Finding,
+        repair: &'a Repair,
+        fleet: &'a FleetView,
+        in_flight: &'a dyn InFlightLoad,
+    ) -> Result<Self, Deferral> {
+        let repository = finding
+            .subject
+            .repository()
+            .and_then(|id| fleet.repositories.get(&id))
+            .ok_or_else(subject_missing)?;
+        Ok(Self { finding, repair, fleet, repository, in_flight })
+    }
+
+    fn plan_resync(&self) -> Result<Plan, Deferral> {
+        let destination = self.fileserver_with_space()?;
+        // A resync without a source is a salvage.
+        if self.needs_salvage() && self.finding.tries < MAX_SALVAGE_ATTEMPTS {
+            return Ok(self.build_plan(None, destination));
+        }
+        self.plan_copy(destination)
+    }
+
+    fn plan_replicate(&self, seed: u64) -> Result<Plan, Deferral> {
+        if self.repair.is_relocation() {
+            self.require_rule_results()?;
+        }
+        match self.retain_leaving_replica() {
+            Some(plan) => Ok(plan),
+            None => self.plan_copy(self.replicate_destination(seed)?),
+        }
+    }
+
+    fn plan_move(&self, seed: u64) -> Result<Plan, Deferral> {
+        self.require_rule_results()?;
+        self.plan_copy(self.move_destination(seed)?)
+    }
+
+    fn plan_copy(&self, destination: FileserverId) -> Result<Plan, Deferral> {
+        Ok(self.build_plan(Some(self.choose_source(destination)?), destination))
+    }
+
+    /// Plans a step that has no source, on the fileserver that `destination` returns.
+    fn plan_in_place(
+        &self,
+        destination: fn(&Self) -> Result<FileserverId, Deferral>,
+    ) -> Result<Plan, Deferral> {
+        Ok(self.build_plan(None, destination(self)?))
+    }
+
+    fn build_plan(&self, source_id: Option<FileserverId>, destination_id: FileserverId) -> Plan {
+        let bytes = self.repository.repository.bytes;
+        Plan {
+            step: self.repair.step,
+            repository_id: Some(self.repository.repository.id),
+            source_id,
+            destination_id: Some(destination_id),
+            bytes,
+            deadline_ms: self.repair.deadline.for_bytes(bytes).into(),
+            bytes_per_second: self.repair.throttle.bytes_per_second,
+            // Checks and maintenance never block pushes.
+            write_lock: !self.repair.is_preemptible()
+                && self.finding.ineffective >= self.repair.retry.lock_after,
+            path: None,
+            factor_change: None,
+        }
+    }
+
+    /// Returns the fileserver of the finding's replica.
+    fn subject_fileserver(&self) -> Result<FileserverId, Deferral> {
+        let id = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        let replica = self.repository.replica_on(id).ok_or_else(subject_missing)?;
+        if !matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving) {
+            return Err(subject_missing());
+        }
+        self.check_available(id)
+    }
+
+    /// Returns the fileserver of an unfinished copy or removal.
+    fn unfinished_fileserver(&self) -> Result<FileserverId, Deferral> {
+        let id = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        let replica = self.repository.replica_on(id).ok_or_else(subject_missing)?;
+        if !matches!(replica.state, ReplicaState::Creating | ReplicaState::Removing) {
+            return Err(subject_missing());
+        }
+        self.check_available(id)
+    }
+
+    /// Returns the fileserver of the finding's replica if the other replicas are sufficient. A
+    /// removal in progress continues, because it was checked when it started.
+    fn removal_fileserver(&self) -> Result<FileserverId, Deferral> {
+        let id = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        match self.repository.replica_on(id).ok_or_else(subject_missing)?.state {
+            ReplicaState::Creating => return Err(subject_missing()),
+            ReplicaState::Removing => {}
+            ReplicaState::Live | ReplicaState::Leaving => {
+                check_removal(self.fleet, self.repository, id)?;
+            }
+        }
+        self.check_available(id)
+    }
+
+    /// Like [`Self::subject_fileserver`], but waits while its disk is full.
+    fn fileserver_with_space(&self) -> Result<FileserverId, Deferral> {
+        let id = self.subject_fileserver()?;
+        if self.fleet.fileservers.get(&id).is_some_and(|row| row.disk_state == DiskState::Full) {
+            return Err(Deferral::NoDestination {
+                causes: vec![("with a full disk".to_owned(), 1)],
+            });
+        }
+        Ok(id)
+    }
+
+    /// Checks that a fileserver is online, has its original root directory and is below its limits.
+    fn check_available(&self, id: FileserverId) -> Result<FileserverId, Deferral> {
+        check_reachable(self.fleet, id)?;
+        self.in_flight.limit_deferral(id).map_or(Ok(id), Err)
+    }
+
+    /// Plans to retain a leaving replica that is needed again. The plan has no source and copies
+    /// nothing. Its fileserver cannot take a new replica, so this may be the only option. Not used
+    /// for a last replica, because retaining it adds no redundancy.
+    fn retain_leaving_replica(&self) -> Option<Plan> {
+        let hints = &self.finding.hints;
+        let request = self.request(self.rule_results());
+        let id = placement::find_retainable_replica(
+            self.fleet,
+            self.repository,
+            &request,
+            self.in_flight,
+        )?;
+        let permitted = hints.destination_id.is_none_or(|permitted| permitted == id)
+            && self.finding.priority_class != PriorityClass::LastReplica;
+        permitted.then(|| Plan { bytes: ByteSize::ZERO, ..self.build_plan(None, id) })
+    }
+
+    fn rule_results(&self) -> &[RuleResult] {
+        self.fleet.rule_results.get(&self.repository.repository.id).map_or(&[], Vec::as_slice)
+    }
+
+    /// Returns a deferral if a placement rule cannot be evaluated.
+    fn require_rule_results(&self) -> Result<(), Deferral> {
+        let unavailable = self.rule_results().iter().find_map(|rule| {
+            let error = rule.forbidden.as_ref().err()?.to_string();
+            Some(Deferral::RuleUnavailable { goal: rule.goal.clone(), error })
+        });
+        unavailable.map_or(Ok(()), Err)
+    }
+
+    /// Builds the placement request for one more replica.
+    fn request<'r>(&'r self, rules: &'r [RuleResult]) -> PlacementRequest<'r> {
+        let hints = &self.finding.hints;
+        let bytes = hints.bytes.unwrap_or_default().max(self.repository.repository.bytes);
+        let restrictions = Restrictions {
+            distinct_rack: self.repair.distinct_rack,
+            rules,
+            destinations: &hints.destination_ids,
+            utilization_limit: hints.utilization_limit,
+        };
+        PlacementRequest::additional_replica(self.fleet, self.repository, bytes, restrictions)
+    }
+
+    /// Chooses the destination of an additional replica. A last replica is copied to a forbidden
+    /// fileserver rather than not at all.
+    fn replicate_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
+        match self.choose_destination(&self.request(self.rule_results()), seed) {
+            Err(Deferral::NoDestination { .. })
+                if self.finding.priority_class == PriorityClass::LastReplica =>
+            {
+                self.choose_destination(&self.request(&[]), seed)
+            }
+            chosen => chosen,
+        }
+    }
+
+    /// Chooses the destination of a move.
+    fn move_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
+        let moved_from = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        self.repository
+            .replica_on(moved_from)
+            .filter(|replica| replica.state == ReplicaState::Live)
+            .ok_or_else(subject_missing)?;
+        let request = self.request(self.rule_results()).replacing(self.fleet, moved_from);
+        self.choose_destination(&request, seed)
+    }
+
+    /// Chooses the goal's hint, else an unfinished replica that is still eligible, else a new
+    /// placement.
+    fn choose_destination(
+        &self,
+        request: &PlacementRequest<'_>,
+        seed: u64,
+    ) -> Result<FileserverId, Deferral> {
+        let fleet = self.fleet;
+        let repository = self.repository;
+        let in_flight = self.in_flight;
+        let check = |id| placement::check_destination(fleet, request, in_flight, id);
+        if let Some(id) = self.finding.hints.destination_id {
+            if repository
+                .replica_on(id)
+                .is_some_and(|replica| replica.state != ReplicaState::Creating)
+            {
+                return Err(Deferral::NoDestination {
+                    causes: vec![(Deferral::HAS_REPLICA.to_owned(), 1)],
+                });
+            }
+            return check(id).and_then(|()| in_flight.limit_deferral(id).map_or(Ok(id), Err));
+        }
+        let unfinished =
+            repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
+        // Any eligible rack will do for a move, because none reduces rack diversity.
+        let resumable = unfinished.map(|replica| replica.fileserver_id).find(|id| {
+            check(*id).is_ok()
+                && (self.repair.step == Step::Move
+                    || placement::is_best_rack(fleet, request, in_flight, *id))
+        });
+        match resumable {
+            Some(id) => in_flight.limit_deferral(id).map_or(Ok(id), Err),
+            None => placement::choose_with_load(fleet, request, in_flight, seed),
+        }
+    }
+
+    /// Chooses the least used reachable source that has the authoritative checksum. A hinted source
+    /// comes first and a quiesced one last. Unverified replicas are used only if there is no
+    /// verified one.
+    fn choose_source(&self, destination: FileserverId) -> Result<FileserverId, Deferral> {
+        let mut sources = self.possible_sources(destination);
+        if sources.is_empty() {
+            return Err(self.no_source_deferral());
+        }
+        // Resume from the same source, because another source has different pack files.
+        let unfinished =
+            self.repository.replica_on(destination).and_then(|replica| replica.copied_from);
+        let hint = self.finding.hints.source_id.or(unfinished);
+        let usage = |id| {
+            self.fleet.recent_sources.get(id).saturating_add(self.in_flight.source_attempts(id))
+        };
+        // An evacuating fileserver can be the source of every transfer and is never a destination,
+        // so it has free slots when the others do not. Wait for them rather than give it more than
+        // its share.
+        let fair_share = sources
+            .iter()
+            .filter(|server| server.intent == Intent::Serve)
+            .map(|server| usage(server.id))
+            .max();
+        if let Some(share) =
+            fair_share.filter(|_| self.finding.priority_class != PriorityClass::LastReplica)
+        {
+            sources.retain(|server| {
+                server.intent != Intent::Evacuate
+                    || hint == Some(server.id)
+                    || usage(server.id) <= share
+            });
+        }
+        let throttled = sources.iter().find_map(|server| self.in_flight.limit_deferral(server.id));
+        sources.retain(|server| self.in_flight.limit_deferral(server.id).is_none());
+        sources
+            .into_iter()
+            .min_by_key(|server| {
+                let not_hinted = hint != Some(server.id);
+                (
+                    not_hinted,
+                    server.intent == Intent::Quiesce,
+                    usage(server.id),
+                    self.in_flight.active_attempts(server.id),
+                    server.load,
+                    server.id,
+                )
+            })
+            .map(|server| server.id)
+            .ok_or_else(|| throttled.unwrap_or(Deferral::NoSource))
+    }
+
+    /// Returns the reachable fileservers with the authoritative checksum: those whose replica is
+    /// verified, or all of them if none is.
+    fn possible_sources(&self, destination: FileserverId) -> Vec<&'a Fileserver> {
+        let mut sources: Vec<&Fileserver> = self
+            .repository
+            .replicas
+            .iter()
+            .filter(|replica| {
+                self.repository.is_authoritative(replica) && replica.fileserver_id != destination
+            })
+            .filter_map(|replica| self.fleet.fileservers.get(&replica.fileserver_id))
+            .filter(|fileserver| is_available(fileserver))
+            .collect();
+        if sources.iter().any(|server| self.is_verified(server.id)) {
+            sources.retain(|server| self.is_verified(server.id));
+        }
+        sources
+    }
+
+    fn is_verified(&self, fileserver_id: FileserverId) -> bool {
+        self.repository
+            .replica_on(fileserver_id)
+            .is_some_and(|replica| replica.verified_at.is_some())
+    }
+
+    /// Whether no replica is healthy, even on an offline fileserver, and at least one is corrupt. A
+    /// corrupt replica has no recorded checksum and may still have the authoritative refs; a
+    /// diverged replica does not.
+    fn needs_salvage(&self) -> bool {
+        let RepositoryView { repository, replicas, .. } = self.repository;
+        repository.checksum.is_some()
+            && !replicas.iter().any(|replica| self.repository.is_authoritative(replica))
+            && replicas.iter().any(|replica| {
+                matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
+                    && !replica.in_sync
+                    && replica.checksum.is_none()
+            })
+    }
+
+    /// Explains the lack of a source: either the healthy replicas are unreachable, or there are
+    /// none and an operator must intervene.
+    fn no_source_deferral(&self) -> Deferral {
+        let is_healthy = |replica| self.repository.is_authoritative(replica);
+        if self.repository.repository.checksum.is_none()
+            || self.repository.replicas.iter().any(is_healthy)
+        {
+            return Deferral::NoSource;
+        }
+        if self.repair.step != Step::Resync && self.needs_salvage() {
+            // Only the resync can determine whether the repository is recoverable.
+            return Deferral::NoSource;
+        }
+        let reason =
+            "unrecoverable: no replica has the authoritative checksum; nothing will be removed";
+        Deferral::Stuck { reason: reason.to_owned() }
+    }
+}
+
+/// Checks that a fileserver is online and has its original root directory.
+fn check_reachable(fleet: &FleetView, id: FileserverId) -> Result<(), Deferral> {
+    let fileserver = fleet.fileservers.get(&id).ok_or_else(subject_missing)?;
+    if fileserver.health != Health::Online {
+        return Err(Deferral::FileserverDown { fileserver: fileserver.name.clone() });
+    }
+    if fileserver.empty_since.is_some() {
+        // The disk may be unmounted. Writing to the mount point would mask the real data.
+        return Err(Deferral::NoDestination { causes: vec![("with an empty root".to_owned(), 1)] });
+    }
+    Ok(())
+}
+
+/// Returns the deferral for a subject that no longer exists. The next evaluation closes its
+/// finding.
+fn subject_missing() -> Deferral {
+    Deferral::NoDestination { causes: vec![("no longer storing this replica".to_owned(), 1)] }
+}
+
+/// Plans an operator-supplied program. The finding gives the subject, and the repair file on the
+/// worker's machine gives the program. The fileserver need not be reachable, since the program may
+/// be meant to handle that.
+fn plan_exec(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+    in_flight: &dyn InFlightLoad,
+) -> Result<Plan, Deferral> {
+    let repository_id = finding.subject.repository();
+    let destination_id = finding.subject.fileserver();
+    let repository = repository_id
+        .map(|id| fleet.repositories.get(&id).ok_or_else(subject_missing))
+        .transpose()?;
+    if let Some(id) = destination_id {
+        fleet.fileservers.get(&id).ok_or_else(subject_missing)?;
+        in_flight.limit_deferral(id).map_or(Ok(()), Err)?;
+    }
+    let size = repository.map_or(ByteSize::ZERO, |view| view.repository.bytes);
+    Ok(Plan {
+        step: Step::Exec,
+        repository_id,
+        source_id: None,
+        destination_id,
+        bytes: ByteSize::ZERO,
+        deadline_ms: repair.deadline.for_bytes(size).into(),
+        bytes_per_second: 0,
+        write_lock: repository_id.is_some() && finding.ineffective >= repair.retry.lock_after,
+        path: None,
+        factor_change: None,
+    })
+}
+
+/// Plans the purge of the quarantined replica named by the goal, or else of the replica at its
+/// normal path. The repository may exist only as a tombstone. Also plans `purge-unreachable`, which
+/// likewise needs no replica row.
+///
+/// Planning rejects only removals that the database shows to be unsafe. The worker checks the other
+/// replicas' agents again before it removes anything.
+fn plan_purge(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+    in_flight: &dyn InFlightLoad,
+) -> Result<Plan, Deferral> {
+    let (Some(repository_id), Some(destination_id)) =
+        (finding.subject.repository(), finding.subject.fileserver())
+    else {
+        return Err(subject_missing());
+    };
+    check_reachable(fleet, destination_id)?;
+    if let Some(deferral) = in_flight.limit_deferral(destination_id) {
+        return Err(deferral);
+    }
+    let bytes = finding.hints.bytes.unwrap_or_default();
+    Ok(Plan {
+        step: repair.step,
+        repository_id: Some(repository_id),
+        source_id: None,
+        destination_id: Some(destination_id),
+        bytes,
+        deadline_ms: repair.deadline.for_bytes(bytes).into(),
+        bytes_per_second: 0,
+        write_lock: false,
+        path: finding.hints.path.clone(),
+        factor_change: None,
+    })
+}
+
+#[cfg(test)]
+mod tests;

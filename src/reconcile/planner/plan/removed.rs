@@ -1,0 +1,115 @@
+//! Plans the move of a removed repository's replica, which takes two attempts.
+//!
+//! The first copies the repository and marks the old replica out of sync. The second has no source,
+//! and quarantines the old replica. Each replica thus causes at most one copy, so that a move and a
+//! purge cannot undo each other for ever.
+
+use super::{Planner, subject_missing};
+use crate::safety::is_verified_healthy;
+use crate::view::{RepositoryView, is_available};
+use trued_model::ByteSize;
+use trued_model::attempt::Plan;
+use trued_model::finding::Deferral;
+use trued_model::fleet::{Fileserver, Intent, Replica, ReplicaState};
+
+pub(super) fn plan(planner: &Planner<'_>, seed: u64) -> Result<Plan, Deferral> {
+    if planner.repository.repository.removed_at.is_none() {
+        return Err(subject_missing());
+    }
+    let repository = &as_if_live(planner.repository);
+    let planner = Planner { repository, ..*planner };
+    let from = planner.finding.subject.fileserver().ok_or_else(subject_missing)?;
+    let replica = repository.replica_on(from).ok_or_else(subject_missing)?;
+    let fleet = planner.fleet;
+    let others = || repository.replicas.iter().filter(|other| other.fileserver_id != from);
+    let server = |other: &Replica| fleet.fileservers.get(&other.fileserver_id);
+    let is_counted = |other: &Replica| server(other).is_some_and(|row| row.counts_for_replication);
+    let needed = needed_replicas(&planner);
+    let verified = others().filter(|other| is_verified_healthy(fleet, repository, other));
+    if replica.in_sync && verified.count() < needed {
+        let in_sync = others().filter(|other| other.in_sync && is_counted(other)).count();
+        match planner.replicate_destination(seed) {
+            Ok(to) => return Ok(planner.build_plan(Some(planner.choose_source(to)?), to)),
+            // Nothing verifies a removed repository again, so waiting for that would never end.
+            Err(Deferral::NoDestination { .. }) if in_sync >= needed => {}
+            Err(deferral) => return Err(deferral),
+        }
+    }
+    let is_reachable = |other: &Replica| server(other).is_some_and(is_available);
+    if !others().any(|other| repository.is_authoritative(other) && is_reachable(other)) {
+        return Err(Deferral::NoSource);
+    }
+    Ok(Plan { bytes: ByteSize::ZERO, ..planner.build_plan(None, planner.check_available(from)?) })
+}
+
+/// Every replica of a removed repository is in state `removing`. Returns a view in which placement
+/// treats those in sync as live, and the others as unfinished copies that may be overwritten.
+fn as_if_live(repository: &RepositoryView) -> RepositoryView {
+    let mut view = repository.clone();
+    for replica in &mut view.replicas {
+        replica.state = if replica.in_sync { ReplicaState::Live } else { ReplicaState::Creating };
+    }
+    view
+}
+
+/// The replication factor of a removed repository cannot be lowered, so a fleet that shrinks below
+/// it needs only one replica on each remaining fileserver.
+fn needed_replicas(planner: &Planner<'_>) -> usize {
+    let stays = |server: &&Fileserver| matches!(server.intent, Intent::Serve | Intent::Quiesce);
+    let remaining = planner.fleet.fileservers.values().filter(stays).count();
+    remaining.min(planner.repository.repository.replication_factor as usize).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::plan::plan;
+    use crate::testing::{fleet, repair, replica_finding, repository};
+    use crate::view::FleetView;
+    use trued_model::Timestamp;
+    use trued_model::finding::Deferral;
+    use trued_model::fleet::{Intent, ReplicaState};
+    use trued_model::id::{FileserverId, RepositoryId};
+    use trued_model::step::Step;
+
+    /// Builds a fleet in which fileserver 1 is evacuating and repository 1 is removed.
+    fn evacuating(fileservers: i64, on: &[i64], out_of_sync: &[i64]) -> FleetView {
+        let mut fleet = fleet(fileservers, fileservers);
+        let first = fleet.fileservers.get_mut(&FileserverId(1)).unwrap();
+        first.intent = Intent::Evacuate;
+        first.counts_for_replication = false;
+        let mut view = repository(1, on);
+        view.repository.removed_at = Some(Timestamp::from_millis(1));
+        for replica in &mut view.replicas {
+            replica.state = ReplicaState::Removing;
+            replica.in_sync = !out_of_sync.contains(&replica.fileserver_id.0);
+        }
+        fleet.repositories.insert(RepositoryId(1), view);
+        fleet
+    }
+
+    fn describe(fleet: &FleetView) -> Result<String, Deferral> {
+        let finding = replica_finding(1, Step::MoveRemoved, 1, 1);
+        let plan = plan(&finding, &repair(Step::MoveRemoved), fleet, 1)?;
+        let action = if plan.source_id.is_some() { "copy to" } else { "quarantine on" };
+        Ok(format!("{action} {}", plan.destination_id.unwrap()))
+    }
+
+    #[test]
+    fn removed_replica_is_copied_before_it_is_quarantined() {
+        assert_eq!(describe(&evacuating(4, &[1, 2, 3], &[])).unwrap(), "copy to 4");
+        assert_eq!(describe(&evacuating(4, &[1, 2, 3, 4], &[4])).unwrap(), "copy to 4");
+        assert_eq!(describe(&evacuating(4, &[1, 2, 3, 4], &[1])).unwrap(), "quarantine on 1");
+        assert_eq!(describe(&evacuating(2, &[1], &[])).unwrap(), "copy to 2");
+    }
+
+    #[test]
+    fn removed_repository_does_not_keep_the_fleet_from_shrinking() {
+        assert_eq!(describe(&evacuating(3, &[1, 2, 3], &[])).unwrap(), "quarantine on 1");
+    }
+
+    #[test]
+    fn last_data_of_a_removed_repository_stays() {
+        assert!(describe(&evacuating(1, &[1], &[])).is_err());
+        assert_eq!(describe(&evacuating(4, &[1, 2], &[1, 2])), Err(Deferral::NoSource));
+    }
+}

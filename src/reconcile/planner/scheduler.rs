@@ -1,0 +1,12 @@
+//! The repair scheduler: orders and throttles findings, and decides which start. No I/O.
+//!
+//! One call decides one dispatch round. Each ready finding gets exactly one decision: a plan, a
+//! deferral, or an attempt to preempt first. Usage of limits is recomputed from the live attempts
+//! in every round.
+
+mod limits;
+mod order;
+pub mod oscillation;
+mod round;
+
+pub use round::{DEPRIORITIZE_AFTER, Decision, SchedulerInput, schedule};

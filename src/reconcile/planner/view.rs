@@ -1,0 +1,155 @@
+//! The point-in-time snapshot from which plans are made.
+//!
+//! A snapshot is small. It has all fileservers, of which there are hundreds, but only the
+//! repositories involved in the round's findings and live attempts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use trued_model::ByteSize;
+use trued_model::finding::Deferral;
+use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
+use trued_model::id::{FileserverId, RackId, RepositoryId};
+use trued_model::per_id::PerId;
+
+/// The fleet snapshot for one dispatch round.
+#[derive(Debug, Clone, Default)]
+pub struct FleetView {
+    pub fileservers: BTreeMap<FileserverId, Fileserver>,
+    /// Repositories involved in findings or live attempts.
+    pub repositories: BTreeMap<RepositoryId, RepositoryView>,
+    /// Bytes that live attempts are transferring to each fileserver.
+    pub arriving: PerId<FileserverId, ByteSize>,
+    /// Bytes about to leave each fileserver: replicas that no longer count or are being moved.
+    pub leaving: PerId<FileserverId, ByteSize>,
+    /// Attempts that recently used each fileserver as their source; older attempts count less.
+    pub recent_sources: PerId<FileserverId, u32>,
+    /// Maximum disk utilization in percent.
+    pub max_utilization: i64,
+    /// Results of the placement rules, for the repositories that may get a new replica.
+    pub rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
+}
+
+/// The result of one placement rule for one repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RuleResult {
+    pub goal: String,
+    /// The fileservers that must not store the repository, or why the rule cannot be evaluated.
+    pub forbidden: Result<Arc<BTreeSet<FileserverId>>, Arc<str>>,
+}
+
+impl RuleResult {
+    /// Returns whether the rule is known to forbid a fileserver.
+    pub fn forbids(&self, id: FileserverId) -> bool {
+        self.forbidden.as_ref().is_ok_and(|forbidden| forbidden.contains(&id))
+    }
+}
+
+/// One repository with its replicas.
+#[derive(Debug, Clone)]
+pub struct RepositoryView {
+    pub repository: Repository,
+    /// The replicas, in any state.
+    pub replicas: Vec<Replica>,
+}
+
+impl FleetView {
+    /// Returns the bytes available for placement: the smaller of the reported free space and the
+    /// space below the utilization limit, minus incoming transfers.
+    pub fn available_bytes(&self, fileserver: &Fileserver) -> ByteSize {
+        let ceiling = wide(fileserver.capacity) * i128::from(self.max_utilization) / 100;
+        let below_limit = ceiling - wide(fileserver.disk_used);
+        let arriving = wide(self.arriving.get(fileserver.id));
+        let available = below_limit.min(wide(fileserver.disk_free)) - arriving;
+        ByteSize::from_i64(i64::try_from(available.max(0)).unwrap_or(i64::MAX))
+    }
+
+    /// Returns the bytes used once all transfers in flight finish. Used for balancing but not for
+    /// free space, because outgoing replicas still occupy the disk.
+    pub fn projected_usage(&self, fileserver: &Fileserver) -> ByteSize {
+        let with_arrivals = fileserver.disk_used + self.arriving.get(fileserver.id);
+        with_arrivals.saturating_sub(self.leaving.get(fileserver.id))
+    }
+
+    /// Counts a repository's countable replicas per rack. A replica that no longer counts does not
+    /// occupy its rack.
+    pub fn replicas_per_rack(&self, repository: &RepositoryView) -> BTreeMap<RackId, u32> {
+        let mut racks = BTreeMap::new();
+        let live = repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Live);
+        let fileservers = live.filter_map(|replica| self.fileservers.get(&replica.fileserver_id));
+        for fileserver in fileservers.filter(|fileserver| fileserver.counts_for_replication) {
+            *racks.entry(fileserver.rack_id).or_insert(0) += 1;
+        }
+        racks
+    }
+
+    /// Returns a fileserver's display name.
+    pub fn name(&self, id: FileserverId) -> String {
+        self.fileservers.get(&id).map_or_else(|| id.to_string(), |server| server.name.clone())
+    }
+}
+
+/// Widens a size for arithmetic that may overflow 64 bits or go negative.
+fn wide(size: ByteSize) -> i128 {
+    size.as_u64().into()
+}
+
+impl RepositoryView {
+    pub fn replica_on(&self, fileserver: FileserverId) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.fileserver_id == fileserver)
+    }
+
+    /// Returns whether a replica serves reads and has the authoritative checksum, and so can be a
+    /// copy source.
+    pub fn is_authoritative(&self, replica: &Replica) -> bool {
+        replica.is_authoritative(&self.repository)
+    }
+}
+
+/// Returns whether a fileserver is online and has its original root directory.
+pub fn is_available(fileserver: &Fileserver) -> bool {
+    fileserver.health == Health::Online && fileserver.empty_since.is_none()
+}
+
+/// Work in flight for one repair, at one point in a dispatch round. The fleet snapshot excludes
+/// attempts scheduled earlier in the same round. The scheduler exposes them through this trait, so
+/// that plans avoid fileservers at their limits when others are available.
+pub trait InFlightLoad {
+    /// Returns the bytes that this round has assigned to a fileserver, in addition to the snapshot.
+    fn incoming_bytes(&self, id: FileserverId) -> ByteSize;
+
+    /// Returns the number of attempts of any repair that involve a fileserver.
+    fn active_attempts(&self, id: FileserverId) -> u32;
+
+    /// Live attempts, including this round's, that use a fileserver as their source.
+    fn source_attempts(&self, _id: FileserverId) -> u32 {
+        0
+    }
+
+    /// Returns the limit that keeps a fileserver from another attempt of this repair, if any.
+    fn limit_deferral(&self, id: FileserverId) -> Option<Deferral>;
+
+    /// Returns whether a fileserver is at a limit. Called for every fileserver in every plan, so it
+    /// need not build a deferral.
+    fn is_at_limit(&self, fileserver: &Fileserver) -> bool {
+        self.limit_deferral(fileserver.id).is_some()
+    }
+}
+
+/// No work in flight.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct NoLoad;
+
+impl InFlightLoad for NoLoad {
+    fn incoming_bytes(&self, _: FileserverId) -> ByteSize {
+        ByteSize::ZERO
+    }
+
+    fn active_attempts(&self, _: FileserverId) -> u32 {
+        0
+    }
+
+    fn limit_deferral(&self, _: FileserverId) -> Option<Deferral> {
+        None
+    }
+}

@@ -1,0 +1,135 @@
+//! Runs one claimed attempt under its lease: rechecks the finding, loads the snapshot and runs the
+//! step.
+
+use std::convert::identity;
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_db::attempts;
+use trued_model::attempt::Attempt;
+use trued_model::wire::OperationProgress;
+use trued_rpc::{CallControl, stalled};
+
+use super::Worker;
+use super::barrier::WriteBarrier;
+use super::lease::LeaseRenewer;
+use super::steps::{self, StepContext};
+use crate::outcome::StepOutcome;
+
+/// Lower limit of the stall timeout, regardless of the plan's deadline.
+const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Worker {
+    /// Runs a claimed attempt and records its outcome. Cancelling `abort` stops and requeues the
+    /// attempt.
+    pub(super) async fn run_attempt(&self, attempt: Attempt, abort: CancellationToken) {
+        let started = Instant::now();
+        let outcome = self.supervise(&attempt, abort).await;
+        self.record_outcome(&attempt, outcome, started.elapsed()).await;
+    }
+
+    /// Runs the attempt until it finishes, loses its lease, stalls or is aborted. Dropping the work
+    /// closes the connection to the agent, which then cancels its operation.
+    async fn supervise(&self, attempt: &Attempt, abort: CancellationToken) -> StepOutcome {
+        let deadline = attempt.plan.deadline_ms.to_duration();
+        // A program enforces its own deadline and reports no progress.
+        let stall_timeout = if attempt.plan.step.properties().runs_program {
+            deadline.saturating_add(MIN_STALL_TIMEOUT)
+        } else {
+            deadline.max(MIN_STALL_TIMEOUT)
+        };
+        let (progress, progress_rx) = watch::channel::<Option<OperationProgress>>(None);
+        let cancel = CancellationToken::new();
+        let cancel_guard = cancel.clone().drop_guard();
+        let control = CallControl {
+            cancel,
+            idle_timeout: stall_timeout.min(self.settings.agent_idle_timeout),
+            progress,
+        };
+        let barrier = WriteBarrier::default();
+        // The queue's panic layer is outside this function, so it could neither release the barrier
+        // nor record the failure.
+        let work =
+            AssertUnwindSafe(self.recheck_and_run(attempt, &control, &barrier)).catch_unwind();
+        let lease = self.lease_renewer(attempt);
+        let outcome = tokio::select! {
+            biased;
+            outcome = work => outcome.unwrap_or_else(|panic| {
+                StepOutcome::failed(format!("the step panicked: {}", panic_message(panic.as_ref())))
+            }),
+            reason = lease.renew_until_lost(progress_rx.clone()) => StepOutcome::NotOwned(reason),
+            () = stalled(progress_rx.clone(), stall_timeout) => {
+                StepOutcome::failed(format!("no progress for {} s", stall_timeout.as_secs()))
+            }
+            () = abort.cancelled() => StepOutcome::Requeue,
+        };
+        drop(cancel_guard);
+        barrier.release(&self.database).await;
+        outcome
+    }
+
+    fn lease_renewer<'a>(&'a self, attempt: &'a Attempt) -> LeaseRenewer<'a> {
+        let lease = self.settings.lease;
+        LeaseRenewer {
+            duration: lease,
+            renew_interval: self.settings.renew_interval(),
+            rng: &self.rng,
+            renew: Box::new(move |progress| {
+                async move {
+                    let db = &self.database;
+                    let id = attempt.id;
+                    let epoch = attempt.epoch;
+                    let owned = attempts::renew(db, id, epoch, lease, progress.as_deref()).await?;
+                    if owned && attempt.plan.write_lock {
+                        attempts::renew_write_lock(db, id, epoch, lease).await?;
+                    }
+                    Ok(owned)
+                }
+                .boxed()
+            }),
+        }
+    }
+
+    /// Rechecks the finding and runs the step. After a concurrent push, runs the step once more
+    /// under the write barrier.
+    async fn recheck_and_run(
+        &self,
+        attempt: &Attempt,
+        control: &CallControl,
+        barrier: &WriteBarrier,
+    ) -> StepOutcome {
+        match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
+            Some(true) => {}
+            None if !attempt.plan.is_destructive() => {}
+            Some(false) => {
+                return StepOutcome::Stale("the goal no longer reports the subject".into());
+            }
+            None => {
+                return StepOutcome::Unavailable(
+                    "cannot recheck the finding against its goal".into(),
+                );
+            }
+        }
+        let step = StepContext { worker: self, attempt, control, barrier };
+        let outcome = steps::run(step).await.unwrap_or_else(identity);
+        if outcome != StepOutcome::ConcurrentPush {
+            return outcome;
+        }
+        let Some(repository) = attempt.plan.repository_id else { return outcome };
+        match barrier.raise(&self.database, repository, attempt.epoch).await {
+            Ok(true) => steps::run(step).await.unwrap_or_else(identity),
+            Ok(false) => outcome,
+            Err(early_outcome) => early_outcome,
+        }
+    }
+}
+
+/// The payload is a `String` if the panic had format arguments, and a `&str` otherwise.
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
+    let formatted = || panic.downcast_ref::<String>().map(String::as_str);
+    panic.downcast_ref::<&str>().copied().or_else(formatted).unwrap_or("no message")
+}

@@ -1,0 +1,141 @@
+//! The repair worker: claims an attempt, rechecks its finding, runs one step under a lease and
+//! records the result.
+//!
+//! A worker deals with repositories, replicas and agents. It depends on goals only through
+//! [`Recheck`]. Each attempt runs exactly one step and writes only under the epoch of its claim. If
+//! the lease is lost, the worker disconnects from the agent and writes nothing. The worker makes no
+//! planning decisions: an attempt whose plan is out of date ends as stale.
+
+use crate::metrics::WorkerMetrics;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use trued_db::Database;
+use trued_model::finding::Subject;
+use trued_model::rng::Rng;
+use trued_model::step::Step;
+use trued_notify::{AttemptNotifier, ReconcileTrigger};
+use trued_planner::RepairRegistry;
+use trued_queue::{AttemptHandler, WorkerPoolConfig};
+use trued_replication::push::PushCoordinator;
+use trued_rpc::AgentClient;
+use trued_upstream::OutboundSettings;
+
+mod barrier;
+mod completion;
+mod execute;
+mod lease;
+pub mod metrics;
+mod outcome;
+mod settings;
+mod snapshot;
+mod steps;
+
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use settings::{BackupSettings, QueueSettings, WorkerSettings};
+pub use steps::ProgramRunner;
+
+/// Re-evaluates a goal for a single subject.
+pub trait Recheck: Send + Sync + 'static {
+    /// Returns whether the goal still reports the subject, or `None` if the query failed. On
+    /// `None`, additive repairs proceed because running one unnecessarily is harmless. Destructive
+    /// repairs wait.
+    fn is_still_violated<'a>(
+        &'a self,
+        goal: &'a str,
+        subject: &'a Subject,
+    ) -> BoxFuture<'a, Option<bool>>;
+}
+
+/// The storage that a worker uses, other than the database and the fileservers.
+#[derive(Debug, Clone, Default)]
+pub struct Stores {
+    /// The backup store, or `None` if backups are disabled.
+    pub backup: Option<trued_object_store::Store>,
+    /// The LFS store, or `None` if LFS is disabled.
+    pub lfs: Option<trued_object_store::lfs::LfsStore>,
+}
+
+/// Runs attempts on behalf of one registered component.
+pub struct Worker {
+    /// Component name. Claims use this name plus a random suffix that changes on every start.
+    pub name: String,
+    pub settings: WorkerSettings,
+    pub queue: QueueSettings,
+    /// How mirrors reach their upstreams.
+    pub outbound: OutboundSettings,
+    pub database: Database,
+    pub agents: AgentClient,
+    /// Lists and updates authoritative refs, for steps that write to a repository.
+    pub coordinator: Arc<PushCoordinator>,
+    /// Current repair definitions, which provide each repair's backoff.
+    pub repairs: RepairRegistry,
+    /// Rechecks a finding before its step runs.
+    pub recheck: Arc<dyn Recheck>,
+    /// Controls whether operator-supplied programs run on this worker.
+    pub programs: ProgramRunner,
+    pub stores: Stores,
+    /// Notifications of claimable attempts.
+    pub notifications: AttemptNotifier,
+    /// Triggers a dispatch round when an attempt ends.
+    pub trigger: ReconcileTrigger,
+    pub metrics: WorkerMetrics,
+    /// Randomness for jitter and the name suffix.
+    pub rng: Arc<Rng>,
+}
+
+impl Worker {
+    /// Runs until `stop` is cancelled. Running steps then get the grace period to finish, and the
+    /// rest are requeued.
+    pub async fn run(self, stop: CancellationToken) {
+        let workers = WorkerPoolConfig {
+            name: format!("{}-{:016x}", self.name, self.rng.next()),
+            fleet: self.agents.fleet().to_owned(),
+            concurrency: self.settings.concurrency,
+            lease: self.settings.lease,
+            steps: self.supported_steps(),
+            poll_interval: self.queue.poll_interval,
+        };
+        let database = self.database.clone();
+        let notifications = self.notifications.clone();
+        let programs = self.programs.clone();
+        let rng = Arc::clone(&self.rng);
+        let shutdown_grace = self.settings.shutdown_grace;
+        let abort = CancellationToken::new();
+        let worker = Arc::new(self);
+        let token = abort.clone();
+        let handler: AttemptHandler = Arc::new(move |attempt| {
+            let worker = Arc::clone(&worker);
+            let abort = token.clone();
+            async move { worker.run_attempt(attempt, abort).await }.boxed()
+        });
+        let grace_timer = async {
+            stop.cancelled().await;
+            tokio::time::sleep(shutdown_grace).await;
+            abort.cancel();
+            std::future::pending::<()>().await;
+        };
+        tracing::info!(worker = %workers.name, concurrency = workers.concurrency, "worker started");
+        let pool = trued_queue::run(workers, database, &notifications, handler, rng, stop.clone());
+        tokio::select! {
+            () = pool => {}
+            () = grace_timer => {}
+        }
+        programs.wait_for_exit().await;
+    }
+
+    /// Returns the steps that this worker claims: all known steps, except `Exec` if programs are
+    /// not allowed.
+    fn supported_steps(&self) -> Vec<Step> {
+        Step::ALL
+            .iter()
+            .copied()
+            .filter(|step| !step.properties().runs_program || self.programs.allowed())
+            .collect()
+    }
+}

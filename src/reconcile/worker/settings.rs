@@ -1,0 +1,115 @@
+//! The settings of a worker.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use trued_model::settings::format::{
+    address, boolean, count, duration, lease, optional, parsed, path, size,
+};
+use trued_model::settings_section;
+use trued_model::units::ByteSize;
+use trued_object_store::StoreUrl;
+
+settings_section! {
+    /// The `[worker]` section.
+    pub struct WorkerSettings {
+        /// Concurrent attempts per worker. Agents do the work, so a worker mostly waits. `scrub`,
+        /// `scrub-lfs`, `repack` and `verify-backup` get at most half of the slots. Together with
+        /// `back-up`, `expire-backups` and `reconcile-lfs`, which can also take hours, they get at
+        /// most three quarters.
+        #[format(count(1..=256))]
+        concurrency: usize = 16,
+
+        /// Duration of a worker's lease on an attempt, at most 10 minutes. Renewed after a third of
+        /// this time.
+        #[format(lease())]
+        lease: Duration = Duration::from_mins(1),
+
+        /// How long a stopping worker waits for its attempts before handing them back. `trued up`
+        /// is interactive and waits 5 s unless this is set.
+        #[format(duration())]
+        shutdown_grace: Duration = Duration::from_secs(30),
+
+        /// Address for a worker's `/livez`, `/readyz` and `/metrics` endpoints, which use plain
+        /// HTTP without authentication. Empty disables them.
+        #[format(optional(address()))]
+        metrics_listen: Option<SocketAddr> = None,
+
+        /// Whether this worker runs exec repairs (operator-supplied programs). A program must be
+        /// listed in the worker's own repair files and be writable only by root or the worker's
+        /// user. If false, other workers run these attempts.
+        #[format(boolean())]
+        exec: bool = true,
+
+        /// Directory for trial restores and mirror caches. It needs space for the largest
+        /// repositories, and its contents are disposable. Empty uses the system's temporary
+        /// directory.
+        #[format(optional(path()))]
+        scratch_directory: Option<PathBuf> = None,
+
+        /// Total size of the mirror caches that are not in use. A mirror without a cache fetches
+        /// its whole history when its upstream next changes.
+        #[format(size())]
+        mirror_cache_size: ByteSize = ByteSize::gib(10),
+
+        /// Maximum memory of each git or ssh process for mirrors and trial restores, and for the
+        /// commands that import and restore; 0 means no limit. Mapped packs do not count. Raise it
+        /// for repositories with more than about ten million objects.
+        #[format(size())]
+        git_memory: ByteSize = ByteSize::gib(4),
+    }
+    internal {
+        /// Replaces the interval that [`Self::renew_interval`] derives from the lease.
+        fixed_renew_interval: Option<Duration> = None,
+
+        /// Idle timeout for long-running agent operations, which report every second. When it
+        /// expires, the agent is considered unreachable and the attempt is cancelled.
+        agent_idle_timeout: Duration = Duration::from_secs(8),
+
+        /// Timeout for one checksum. A million loose refs take minutes.
+        checksum_timeout: Duration = Duration::from_mins(5),
+
+        /// Maximum number of replica comparisons when concurrent pushes invalidate them.
+        max_rounds: u32 = 5,
+
+        /// Retry delay after a fileserver or the database was unavailable.
+        unavailable_backoff: Duration = Duration::from_secs(5),
+
+        /// Maximum retry delay after a stale attempt.
+        stale_backoff: Duration = Duration::from_secs(10),
+    }
+}
+
+impl WorkerSettings {
+    /// A third of the lease tolerates two lost renewals.
+    pub fn renew_interval(&self) -> Duration {
+        self.fixed_renew_interval.unwrap_or(self.lease / 3)
+    }
+
+    /// Returns the directory for disposable files. Other workers and programs may share it.
+    pub fn scratch(&self) -> PathBuf {
+        self.scratch_directory.clone().unwrap_or_else(std::env::temp_dir)
+    }
+}
+
+settings_section! {
+    /// The `[queue]` section.
+    #[derive(Copy)]
+    pub struct QueueSettings {
+        /// Interval between database polls for queued attempts whose notification was lost.
+        #[format(duration())]
+        poll_interval: Duration = Duration::from_secs(1),
+    }
+}
+
+settings_section! {
+    /// The `[backup]` section.
+    pub struct BackupSettings {
+        /// Where workers store backups: an existing directory or `s3://BUCKET/PREFIX`. S3 takes its
+        /// endpoint, region and credentials from the `AWS_*` environment variables. Set the same
+        /// value for controllers and workers. Empty disables backups.
+        #[format(optional(parsed("a path or a URL")))]
+        url: Option<StoreUrl> = None,
+    }
+}

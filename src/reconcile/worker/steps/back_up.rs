@@ -1,0 +1,194 @@
+//! The back-up step: adds a backup point, or records that the repository was removed.
+
+mod source;
+
+use super::backup::{GARBAGE_AGE, current_chain, live_repository, open, wait_for_store};
+use super::lfs::RepositoryLfs;
+use super::{StepContext, StepResult};
+use crate::Worker;
+use crate::outcome::StepOutcome;
+use std::collections::BTreeSet;
+use trued_backup::{
+    BackupError, ListedPoint, Manifest, NewPoint, RepositoryBackup, RepositoryInfo,
+};
+use trued_db::backups::{self, Chain, PendingBackup, WrittenPoint};
+use trued_db::labels::{self, LabelOwner};
+use trued_model::attempt::Attempt;
+use trued_model::fleet::Repository;
+use trued_model::humanize::format_count;
+use trued_model::lfs::LfsState;
+use trued_model::units::format_rounded_size;
+use trued_model::{ByteSize, Timestamp};
+use trued_object_store::lfs::{LfsDirectory, LfsOid};
+
+/// Maximum number of points in a chain. A restore runs git once for each.
+const MAX_POINTS: u32 = 1_000;
+/// Increments may always reach this size, or a small repository would keep starting chains.
+const MIN_INCREMENT_BYTES: ByteSize = ByteSize::mib(1);
+
+pub(super) async fn run(step: StepContext<'_>) -> StepResult {
+    let StepContext { worker, attempt, control, .. } = step;
+    let db = &worker.database;
+    let backup = open(step, "backing up").await?;
+    wait_for_store(worker)?;
+    let pending = backups::pending(db, backup.id).await?;
+    let mut pending =
+        pending.ok_or_else(|| StepOutcome::Stale("the backup is up to date".into()))?;
+    let chains = backups::chains(db, backup.id).await?;
+    let points = backup.points().await?;
+    let untracked = untracked_chains(&points, &chains);
+    let mut lfs = RepositoryLfs::load(worker, backup.id, control).await?;
+    let Some(repository) = live_repository(worker, backup.id).await? else {
+        // No other step runs for a removed repository.
+        lfs.apply_purges(&backup.lfs(), &backup.lfs().list().await?).await?;
+        if points.is_empty() && chains.is_empty() {
+            // No chain will expire, so delete the LFS objects of an interrupted first backup now.
+            backup.delete_remains().await?;
+        } else {
+            backup.set_removed(true).await?;
+        }
+        backups::finish(db, attempt, pending, None, &untracked).await?;
+        return Ok(StepOutcome::succeeded("removal recorded"));
+    };
+
+    backup.set_removed(false).await?;
+    if points.iter().any(|point| !point.complete) {
+        backup.collect_garbage(pending.read_at - GARBAGE_AGE).await?;
+    }
+    lfs.compare(&backup.lfs()).await?;
+    // The Git data is backed up even while the LFS store is unavailable.
+    let live = lfs.compare_live().await.map(|(directory, _)| directory);
+    let written = async {
+        let lfs =
+            LfsSource { oids: lfs.oids(|state| !state.is_purged()), live: live.as_ref().ok() };
+        let parent = find_parent(&backup, pending, &chains, &points).await?;
+        write_point(worker, attempt, &backup, repository, parent.as_ref(), lfs, pending.read_at)
+            .await
+    };
+    let manifest = match written.await {
+        Ok(manifest) => manifest,
+        Err(WriteError::Other(outcome)) => return Err(outcome),
+        Err(WriteError::CorruptChain(reason)) => {
+            backups::request(db, backup.id, backups::BackupKind::Full).await?;
+            return Err(StepOutcome::failed(format!("{reason}; starting a new chain")));
+        }
+    };
+
+    let point = WrittenPoint {
+        chain: manifest.id.chain,
+        points: i64::from(manifest.depth) + 1,
+        bytes: manifest.base_bytes + manifest.increment_bytes,
+        version: manifest.id.version,
+    };
+    let copy_error = explain_missing_lfs(&mut lfs, live, &manifest).await.err();
+    pending.stays_due = copy_error.is_some();
+    backups::finish(db, attempt, pending, Some(point), &untracked).await?;
+    if let Some(outcome) = copy_error {
+        return Err(outcome);
+    }
+    Ok(success(&manifest))
+}
+
+fn success(manifest: &Manifest) -> StepOutcome {
+    let bytes = manifest.refs.size + manifest.pack.map_or(ByteSize::ZERO, |pack| pack.size);
+    let kind = if manifest.parent.is_some() { "incremental" } else { "full" };
+    let note = match manifest.missing_lfs.len() {
+        0 => String::new(),
+        count => format!(", without {}", format_count(count, "damaged LFS object")),
+    };
+    let message = format!("{kind} backup {}, {}{note}", manifest.id, format_rounded_size(bytes));
+    StepOutcome::Succeeded { message, bytes }
+}
+
+/// Returns the chains that the store has and the database does not, as after a database restore.
+fn untracked_chains(points: &[ListedPoint], tracked: &[Chain]) -> Vec<Timestamp> {
+    let stored: BTreeSet<Timestamp> = points.iter().map(|point| point.id.chain).collect();
+    stored.into_iter().filter(|id| tracked.iter().all(|chain| chain.chain != *id)).collect()
+}
+
+/// Records the damage that kept LFS objects out of a point. Their repair makes a backup due again.
+/// Fails if the point lacks an object that may be intact.
+async fn explain_missing_lfs(
+    lfs: &mut RepositoryLfs<'_>,
+    live: Result<LfsDirectory, StepOutcome>,
+    manifest: &Manifest,
+) -> Result<(), StepOutcome> {
+    let first_unexplained = |lfs: &RepositoryLfs<'_>| {
+        let intact = lfs.oids(|state| state == LfsState::Intact);
+        manifest.missing_lfs.iter().copied().find(|oid| intact.contains(oid))
+    };
+    if first_unexplained(lfs).is_some() {
+        lfs.check(&live?, &manifest.missing_lfs).await?;
+    }
+    first_unexplained(lfs).map_or(Ok(()), |oid| {
+        Err(StepOutcome::failed(format!("cannot copy LFS object {oid} to backup {}", manifest.id)))
+    })
+}
+
+/// The LFS objects of a new point.
+struct LfsSource<'a> {
+    oids: BTreeSet<LfsOid>,
+    live: Option<&'a LfsDirectory>,
+}
+
+/// Why a point was not written.
+enum WriteError {
+    /// The chain cannot be extended.
+    CorruptChain(String),
+    Other(StepOutcome),
+}
+
+impl From<BackupError> for WriteError {
+    fn from(error: BackupError) -> Self {
+        match error {
+            BackupError::Corrupt { .. } => Self::CorruptChain(error.to_string()),
+            other => Self::Other(other.into()),
+        }
+    }
+}
+
+/// Returns the point to build on, or `None` to start a chain. The store's newest point must belong
+/// to the database's current chain. It does not after either of them was replaced or rolled back.
+async fn find_parent(
+    backup: &RepositoryBackup,
+    pending: PendingBackup,
+    chains: &[Chain],
+    points: &[ListedPoint],
+) -> Result<Option<Manifest>, BackupError> {
+    let current = current_chain(chains).filter(|chain| chain.base_changes >= pending.full_from);
+    let newest = points.iter().rfind(|point| point.complete);
+    let newest = newest.filter(|point| current.is_some_and(|chain| chain.chain == point.id.chain));
+    let Some(newest) = newest else { return Ok(None) };
+    let parent = backup.manifest(newest.id).await?;
+    let is_full = parent.depth + 1 >= MAX_POINTS
+        || parent.increment_bytes > parent.base_bytes.max(MIN_INCREMENT_BYTES);
+    Ok((!is_full).then_some(parent))
+}
+
+async fn write_point(
+    worker: &Worker,
+    attempt: &Attempt,
+    backup: &RepositoryBackup,
+    repository: Repository,
+    parent: Option<&Manifest>,
+    lfs: LfsSource<'_>,
+    now: Timestamp,
+) -> Result<Manifest, WriteError> {
+    let haves = match parent {
+        Some(parent) => backup.refs(parent).await?.tips(),
+        None => Vec::new(),
+    };
+    let labels = labels::of(&worker.database, LabelOwner::Repository, vec![backup.id.0]).await;
+    let mut labels = labels.map_err(|error| WriteError::Other(error.into()))?;
+    let content = source::read(worker, attempt, &repository, &haves).await;
+    let source::Content { version, refs, pack } = content.map_err(WriteError::Other)?;
+    let info = RepositoryInfo {
+        name: repository.name,
+        object_format: repository.object_format,
+        replication_factor: repository.replication_factor,
+        labels: labels.remove(&backup.id.0).unwrap_or_default(),
+    };
+    let LfsSource { oids: lfs, live: live_lfs } = lfs;
+    let point = NewPoint { parent, now, version, info, refs: &refs, pack, lfs, live_lfs };
+    Ok(Box::pin(backup.write_point(point)).await?)
+}

@@ -1,0 +1,83 @@
+//! Catch-up: applies the pushes that were committed while a replica was being copied.
+//!
+//! Incremental passes run alongside pushes for as long as they keep getting shorter. The final
+//! pass runs under the write barrier, which stays raised until the caller has recorded the result.
+
+use super::ReplicaContext;
+use super::resync::{ResyncMode, build_request};
+use crate::outcome::StepOutcome;
+use crate::snapshot::RepositorySnapshot;
+use std::time::Duration;
+use tokio::time::Instant;
+use trued_model::wire::{CopyResponse, calls};
+
+/// Maximum number of passes before the barrier is raised.
+const MAX_PASSES: usize = 8;
+/// A pass this short is acceptable as a delay for pushes.
+const SHORT_PASS: Duration = Duration::from_secs(1);
+
+/// Brings the destination from the state in `copied` to the current version and updates `copied`.
+/// `round` counts the caller's tries from 1. Returns the snapshot to compare the destination with.
+pub(super) async fn catch_up(
+    ctx: &ReplicaContext<'_>,
+    copied: &mut CopyResponse,
+    round: u32,
+) -> Result<RepositorySnapshot, StepOutcome> {
+    let mut snapshot = ctx.current_snapshot().await?;
+    // In later rounds the caller has raised the barrier already.
+    if round == 1 {
+        let mut previous = Duration::MAX;
+        for _ in 0..MAX_PASSES {
+            if !needs_pass(ctx, &snapshot, copied) {
+                return Ok(snapshot);
+            }
+            let started = Instant::now();
+            run_pass(ctx, &snapshot, copied).await?;
+            let elapsed = started.elapsed();
+            if elapsed < SHORT_PASS || elapsed > previous / 4 * 3 {
+                break;
+            }
+            previous = elapsed;
+            snapshot = ctx.current_snapshot().await?;
+        }
+        ctx.pause_pushes(round).await?;
+        snapshot = ctx.current_snapshot().await?;
+    }
+    if needs_pass(ctx, &snapshot, copied) {
+        run_pass(ctx, &snapshot, copied).await?;
+    }
+    Ok(snapshot)
+}
+
+/// Returns whether another pass is needed and possible. An in-sync destination takes part in pushes
+/// and must not be overwritten. If the source is no longer usable, the progress so far is recorded
+/// and the next attempt chooses another source.
+fn needs_pass(
+    ctx: &ReplicaContext<'_>,
+    snapshot: &RepositorySnapshot,
+    copied: &CopyResponse,
+) -> bool {
+    Some(copied.checksum) != snapshot.repository.checksum
+        && snapshot.replica(ctx.destination_id()).is_some_and(|replica| !replica.in_sync)
+        && ctx.validate_plan(snapshot).is_ok_and(|endpoints| endpoints.source.is_some())
+}
+
+/// Runs one incremental resync and updates `copied` with its result.
+async fn run_pass(
+    ctx: &ReplicaContext<'_>,
+    snapshot: &RepositorySnapshot,
+    copied: &mut CopyResponse,
+) -> Result<(), StepOutcome> {
+    let request = build_request(ctx, snapshot, ResyncMode::Incremental);
+    let destination = &ctx.endpoints.destination;
+    let source = ctx.source()?;
+    let response = ctx
+        .agents()
+        .run(calls::Resync, destination, ctx.transfer_from(source), &request, ctx.control)
+        .await;
+    let response = response.map_err(|error| ctx.transfer_error(error))?;
+    copied.checksum = response.checksum;
+    copied.bytes = response.bytes;
+    copied.moved += response.moved;
+    Ok(())
+}

@@ -1,0 +1,194 @@
+//! The exec step: runs an operator-supplied program for one finding.
+//!
+//! The program always comes from the local repair file, never from the database. It receives the
+//! finding as one JSON object on standard input, and runs with a cleared environment in its own
+//! process group. Exit code 0 means success, 75 means try later (no retry is used) and any other
+//! code is a failure. The last line of output becomes the result message. The whole group is killed
+//! at the deadline. The goal's next evaluation determines whether the program helped.
+
+use super::{StepContext, StepResult};
+use crate::Worker;
+use crate::outcome::StepOutcome;
+use std::time::Duration;
+use tokio_util::task::TaskTracker;
+use trued_db::{fileservers, findings, repositories};
+use trued_model::attempt::Attempt;
+use trued_model::finding::{Finding, Subject};
+use trued_runtime::clock;
+use trued_runtime::subprocess;
+
+#[cfg(test)]
+mod tests;
+
+/// Exit code for a temporary failure (`EX_TEMPFAIL` in sysexits).
+const EX_TEMPFAIL: i32 = 75;
+
+/// Controls whether programs may run on this worker, and tracks the cleanup of programs whose
+/// attempt has ended.
+#[derive(Debug, Clone)]
+pub struct ProgramRunner {
+    allowed: bool,
+    reaper: TaskTracker,
+}
+
+impl ProgramRunner {
+    /// Creates a runner. If `allowed` is false, exec attempts are left to other workers.
+    pub fn new(allowed: bool) -> Self {
+        Self { allowed, reaper: TaskTracker::new() }
+    }
+
+    /// Whether this worker claims exec attempts.
+    pub const fn allowed(&self) -> bool {
+        self.allowed
+    }
+
+    /// Waits for cancelled programs to exit, for at most twice their termination timeout.
+    pub(crate) async fn wait_for_exit(&self) {
+        self.reaper.close();
+        let _ = tokio::time::timeout(subprocess::TERMINATION_TIMEOUT * 2, self.reaper.wait()).await;
+    }
+}
+
+/// JSON input passed to a program.
+#[derive(Debug, serde::Serialize)]
+struct ProgramInput<'a> {
+    version: u8,
+    goal: &'a str,
+    repair: &'a str,
+    subject: SubjectInput,
+    finding: i64,
+    reason: Option<&'a str>,
+    evidence: &'a serde_json::Map<String, serde_json::Value>,
+    attempt: AttemptInput,
+    deadline: String,
+    deadline_seconds: u64,
+}
+
+/// The attempt's ID and number, and the count of the finding's ineffective attempts.
+#[derive(Debug, serde::Serialize)]
+struct AttemptInput {
+    id: i64,
+    number: i32,
+    ineffective: i32,
+}
+
+/// The subject of the finding, with both names and IDs.
+#[derive(Debug, Default, serde::Serialize)]
+struct SubjectInput {
+    kind: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    repository_id: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    repository: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fileserver_id: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fileserver: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+}
+
+pub(super) async fn run(step: StepContext<'_>) -> StepResult {
+    let StepContext { worker, attempt, .. } = step;
+    let command = worker
+        .repairs
+        .snapshot()
+        .get(&attempt.repair)
+        .map(|repair| repair.exec.clone())
+        .unwrap_or_default();
+    let Some(executable) = command.first() else {
+        return Err(StepOutcome::Unavailable(format!(
+            "this worker has no repair file with a program for {}",
+            attempt.repair
+        )));
+    };
+    let failed = |error: subprocess::ProgramError| StepOutcome::failed(error.to_string());
+    let path = subprocess::check_executable(executable).map_err(failed)?;
+    let timeout = attempt.plan.deadline_ms.to_duration();
+    let Some(finding) = findings::by_id(&worker.database, attempt.finding_id).await? else {
+        return Err(StepOutcome::Stale("the finding is closed".into()));
+    };
+    let subject_input = subject_input(worker, &attempt.subject).await?;
+    let input = encode_input(attempt, &finding, subject_input, timeout)?;
+    let exit =
+        subprocess::run(&path, &command[1..], &input, timeout, None, &worker.programs.reaper).await;
+    Ok(exit_outcome(&exit.map_err(failed)?, timeout))
+}
+
+async fn subject_input(worker: &Worker, subject: &Subject) -> Result<SubjectInput, StepOutcome> {
+    let mut input = SubjectInput { kind: subject.kind().as_str(), ..SubjectInput::default() };
+    if let Some(id) = subject.repository() {
+        let Some(row) = repositories::by_id(&worker.database, id).await? else {
+            return Err(StepOutcome::repository_gone());
+        };
+        input.repository_id = Some(id.0);
+        input.repository = Some(row.name);
+    }
+    if let Some(id) = subject.fileserver() {
+        let Some(row) = fileservers::by_ids(&worker.database, &[id]).await?.pop() else {
+            return Err(StepOutcome::Stale(format!("fileserver {id} was removed from the fleet")));
+        };
+        input.fileserver_id = Some(id.0);
+        input.fileserver = Some(row.name);
+    }
+    if let Subject::Key(key) = subject {
+        input.key = Some(key.clone());
+    }
+    Ok(input)
+}
+
+fn encode_input(
+    attempt: &Attempt,
+    finding: &Finding,
+    subject: SubjectInput,
+    timeout: Duration,
+) -> Result<Vec<u8>, StepOutcome> {
+    let until = (clock::now() + timeout).as_millis();
+    let input = ProgramInput {
+        version: 1,
+        goal: &attempt.goal,
+        repair: &attempt.repair,
+        subject,
+        finding: attempt.finding_id.0,
+        reason: finding.reason.as_deref(),
+        evidence: &finding.evidence,
+        attempt: AttemptInput {
+            id: attempt.id.0,
+            number: attempt.number,
+            ineffective: finding.ineffective,
+        },
+        deadline: chrono::DateTime::from_timestamp_millis(until).unwrap_or_default().to_rfc3339(),
+        deadline_seconds: timeout.as_secs(),
+    };
+    let mut text =
+        serde_json::to_vec(&input).map_err(|error| StepOutcome::failed(error.to_string()))?;
+    text.push(b'\n');
+    Ok(text)
+}
+
+/// Maps a program's exit to an outcome. The last line of output becomes the message.
+fn exit_outcome(exit: &subprocess::ProgramOutput, timeout: Duration) -> StepOutcome {
+    let output_or =
+        |fallback: String| if exit.message.is_empty() { fallback } else { exit.message.clone() };
+    match exit.termination {
+        subprocess::Termination::Exit(0) => StepOutcome::succeeded(output_or("done".into())),
+        subprocess::Termination::Exit(EX_TEMPFAIL) => {
+            StepOutcome::Unavailable(output_or("the program requested a later retry".into()))
+        }
+        subprocess::Termination::Exit(code) => StepOutcome::failed(match exit.message.as_str() {
+            "" => format!("exit code {code} with no output"),
+            output => format!("exit code {code}: {output}"),
+        }),
+        subprocess::Termination::Signal => {
+            StepOutcome::failed(output_or("the program was killed by a signal".into()))
+        }
+        subprocess::Termination::TimedOut => StepOutcome::failed(format!(
+            "the program timed out after {} s and was killed",
+            timeout.as_secs()
+        )),
+        subprocess::Termination::OutputLimit => StepOutcome::failed(format!(
+            "the program exceeded {} MiB of output and was killed",
+            subprocess::MAX_OUTPUT_BYTES >> 20
+        )),
+    }
+}

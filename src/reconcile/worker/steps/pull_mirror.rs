@@ -1,0 +1,277 @@
+//! The pull step: makes a mirror's refs equal to those of its upstream.
+//!
+//! LFS objects are copied before the refs that need them move. A failure is recorded for the mirror
+//! and blames no fileserver.
+
+use super::progress::report_phase;
+use super::{StepContext, StepResult};
+use crate::Worker;
+use crate::outcome::StepOutcome;
+use anyhow::{Context as _, ensure};
+use cache::MirrorCache;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use trued_db::mirrors::{self, Mirror};
+use trued_db::{lfs, repositories};
+use trued_model::ByteSize;
+use trued_model::checksum::RefTarget;
+use trued_model::humanize::{format_count, truncate};
+use trued_model::id::RepositoryId;
+use trued_model::lfs::LfsState;
+use trued_model::mirror::{MirrorCredentials, matches_pattern, plan_pull};
+use trued_model::push::RefUpdateError;
+use trued_model::wire::push::RefCommand;
+use trued_object_store::StoreError;
+use trued_object_store::lfs::{LfsObject, LfsStore};
+use trued_replication::push;
+use trued_rpc::CallControl;
+use trued_upstream::{Upstream, UpstreamOptions, UpstreamUrl};
+
+mod cache;
+
+/// The pusher of a mirror's updates in the push log.
+const ACTOR: &str = "mirror";
+/// Timeout for one git command. The repair's deadline detects a stall much earlier.
+const GIT_TIMEOUT: Duration = Duration::from_hours(24);
+/// How long a failure to copy LFS objects delays the refs.
+const LFS_GRACE_PERIOD: Duration = Duration::from_mins(15);
+/// Starts the error of a pull that could not copy LFS objects.
+const LFS_FAILED: &str = "cannot copy LFS objects";
+/// Maximum length of a stored error, in characters.
+const MAX_ERROR_LEN: usize = 1_000;
+
+pub(super) async fn run(step: StepContext<'_>) -> StepResult {
+    let StepContext { worker, control, .. } = step;
+    let id = step.repository()?;
+    let Some(mirror) = mirrors::by_id(&worker.database, id).await? else {
+        return Err(StepOutcome::Stale("the repository is not a mirror".into()));
+    };
+    let pull = Pull { worker, mirror: &mirror, control };
+    match Box::pin(pull.run()).await {
+        Ok(outcome) => {
+            mirrors::record_pull(&worker.database, &mirror).await?;
+            Ok(outcome)
+        }
+        Err(error) => {
+            let message = truncate(&format!("{error:#}"), MAX_ERROR_LEN);
+            mirrors::record_error(&worker.database, id, &message).await?;
+            if must_wait(worker, id, &error).await? {
+                return Err(StepOutcome::Unavailable(message));
+            }
+            Err(StepOutcome::failed(message))
+        }
+    }
+}
+
+/// Whether a pull ended because the repository cannot take an update at the moment.
+async fn must_wait(
+    worker: &Worker,
+    id: RepositoryId,
+    error: &anyhow::Error,
+) -> trued_db::Result<bool> {
+    use RefUpdateError::{DatabaseDown, NoAuthoritativeReplica, NoQuorum, Push, ShuttingDown};
+    Ok(match error.downcast_ref() {
+        Some(DatabaseDown | NoAuthoritativeReplica | NoQuorum(_) | ShuttingDown) => true,
+        Some(Push(_)) => {
+            let blockers = trued_db::pushes::blockers(&worker.database, id).await?;
+            blockers.open_push.is_some() || blockers.lock.is_some()
+        }
+        _ => false,
+    })
+}
+
+/// One pull of one mirror.
+struct Pull<'a> {
+    worker: &'a Worker,
+    mirror: &'a Mirror,
+    control: &'a CallControl,
+}
+
+impl Pull<'_> {
+    async fn run(&self) -> anyhow::Result<StepOutcome> {
+        let Self { worker, mirror, control } = *self;
+        let db = &worker.database;
+        let id = mirror.repository_id;
+        let name = format!("{}-{id}", worker.agents.fleet());
+        let git_memory = worker.settings.git_memory.nonzero();
+        let cache =
+            MirrorCache::lock(&worker.settings.scratch(), name, git_memory, control).await?;
+        let upstream = self.connect(&cache).await?;
+        let remote = upstream.list_refs().await?;
+        let format =
+            repositories::by_id(db, id).await?.context("no such repository")?.object_format;
+        ensure!(
+            remote.format.is_none_or(|remote| remote == format),
+            "the upstream does not use the repository's object format, {format}"
+        );
+        // Git fails if a ref that is named exactly does not exist.
+        let exists = |pattern: &&str| remote.refs.keys().any(|name| matches_pattern(pattern, name));
+        let patterns: Vec<_> = mirror.refs.split(' ').filter(exists).map(str::to_owned).collect();
+        let current = push::list_refs(&worker.coordinator, id).await?;
+        let head = remote.head;
+        let listed = remote.refs.into_iter().map(|(name, oid)| (name, RefTarget::Object(oid)));
+        let is_equal = plan_pull(&current, &mirror.refs, head.as_deref(), listed)?.is_empty();
+        let rescan = self.rescans_lfs().await?;
+        if is_equal && (!rescan || patterns.is_empty()) {
+            return Ok(StepOutcome::succeeded("already up to date"));
+        }
+
+        cache.evict_others(worker.settings.mirror_cache_size).await?;
+        // Refs may have moved since the listing, so the fetched ones decide.
+        let fetched = cache.fetch(&upstream, format, &patterns).await?;
+        let all_tips = object_ids(fetched.iter().map(|(_, target)| target));
+        let commands = plan_pull(&current, &mirror.refs, head.as_deref(), fetched)?;
+        let known = cache.existing(&object_ids(current.refs.values())).await?;
+        let pointers = cache.lfs_pointers(&all_tips, if rescan { &[] } else { &known }).await?;
+        let warning = self.copy_lfs(&upstream, &pointers).await?;
+        if rescan || warning.is_some() {
+            mirrors::set_lfs_warning(db, id, warning.as_deref()).await?;
+        }
+
+        let count = commands.len();
+        let bytes = if commands.is_empty() {
+            ByteSize::ZERO
+        } else {
+            self.commit(&cache, commands, &known).await?
+        };
+        let note = warning.map_or_else(String::new, |warning| format!("; {warning}"));
+        let message = format!("updated {}{note}", format_count(count, "ref"));
+        Ok(StepOutcome::Succeeded { message, bytes })
+    }
+
+    /// Updates the refs, with the objects that `known` does not reach. Returns the pack's size.
+    async fn commit(
+        &self,
+        cache: &MirrorCache,
+        commands: Vec<RefCommand>,
+        known: &[String],
+    ) -> anyhow::Result<ByteSize> {
+        let id = self.mirror.repository_id;
+        let tips = object_ids(commands.iter().filter_map(|command| command.new.as_ref()));
+        let pack = cache.pack(&tips, known).await?;
+        let size = pack.as_ref().map_or(ByteSize::ZERO, |pack| pack.size);
+        let latest = mirrors::by_id(&self.worker.database, id).await?;
+        let is_same = latest.is_some_and(|latest| latest.created_at == self.mirror.created_at);
+        ensure!(is_same, "the mirror was removed during the pull");
+        let content = pack.map(|pack| pack.content);
+        let update =
+            push::update_refs_with_pack(&self.worker.coordinator, id, ACTOR, commands, content);
+        self.without_deadline("committing", update).await.context("cannot update the refs")?;
+        Ok(size)
+    }
+
+    async fn connect(&self, cache: &MirrorCache) -> anyhow::Result<Upstream> {
+        let stored = mirrors::credentials(&self.worker.database, self.mirror).await?;
+        // A parse error could quote a secret.
+        let credentials: MirrorCredentials = stored
+            .and_then(|text| serde_json::from_str(&text).ok())
+            .context("the mirror's credentials are missing or invalid")?;
+        let options = UpstreamOptions {
+            git: cache.git.clone(),
+            scratch: cache.temporary_directory(),
+            outbound: self.worker.outbound.clone(),
+            timeout: GIT_TIMEOUT,
+            cancel: self.control.cancel.clone(),
+        };
+        let url: UpstreamUrl = self.mirror.url.parse()?;
+        Upstream::connect(&url, credentials.into(), options).await
+    }
+
+    /// Whether to check the LFS objects of the whole history: on the first pull, and on a requested
+    /// pull while objects are missing.
+    async fn rescans_lfs(&self) -> trued_db::Result<bool> {
+        let Mirror { repository_id, pulled_at, due_at, interval_ms, lfs_warning, .. } = self.mirror;
+        let Some(pulled_at) = pulled_at else { return Ok(true) };
+        let is_requested = *due_at < *pulled_at + interval_ms.to_duration();
+        if !is_requested || self.worker.stores.lfs.is_none() {
+            return Ok(false);
+        }
+        let lost = lfs::oldest(&self.worker.database, *repository_id, LfsState::Lost, 1).await?;
+        Ok(lfs_warning.is_some() || !lost.is_empty())
+    }
+
+    /// Copies the LFS objects that the repository lacks. Returns a warning if any stay missing.
+    async fn copy_lfs(
+        &self,
+        upstream: &Upstream,
+        objects: &[LfsObject],
+    ) -> anyhow::Result<Option<String>> {
+        let Some(store) = &self.worker.stores.lfs else {
+            let warning = "LFS objects are not copied, because lfs.url is not set";
+            return Ok((!objects.is_empty()).then(|| warning.to_owned()));
+        };
+        let Mirror { error, now, due_at, .. } = self.mirror;
+        let keeps_failing = now.since(*due_at) > LFS_GRACE_PERIOD
+            && error.as_ref().is_some_and(|error| error.starts_with(LFS_FAILED));
+        let copy = self.download_lfs(upstream, store, objects);
+        match self.without_deadline("copying LFS objects", copy).await.context(LFS_FAILED) {
+            Ok(0) => Ok(None),
+            Ok(count) => Ok(Some(format!(
+                "{} missing or corrupt upstream",
+                format_count(count, "LFS object")
+            ))),
+            Err(error) if keeps_failing => Ok(Some(truncate(&format!("{error:#}"), MAX_ERROR_LEN))),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the number of objects that are missing or corrupt upstream.
+    async fn download_lfs(
+        &self,
+        upstream: &Upstream,
+        store: &LfsStore,
+        objects: &[LfsObject],
+    ) -> anyhow::Result<usize> {
+        let db = &self.worker.database;
+        let id = self.mirror.repository_id;
+        let mut needed = Vec::new();
+        for object in objects {
+            let record = lfs::find(db, id, vec![object.oid.to_string()]).await?.pop();
+            let is_needed = match record.map(|record| record.state) {
+                Some(LfsState::Intact) => store.size(id, &object.oid).await? != Some(object.size),
+                Some(state) => state.is_damaged(),
+                None => !store.is_purged(id, &object.oid).await?,
+            };
+            if is_needed {
+                needed.push(*object);
+            }
+        }
+        let stored = &AtomicUsize::new(0);
+        let result = upstream
+            .download_lfs(&needed, |object, body| async move {
+                match store.upload(id, &object, body).await {
+                    Err(StoreError::Mismatch(_)) => return Ok(()),
+                    result => result?,
+                }
+                lfs::record_stored(db, id, &object.oid.to_string(), object.size).await?;
+                stored.fetch_add(1, Ordering::Relaxed);
+                anyhow::Ok(())
+            })
+            .await;
+        result.map(|_| needed.len() - stored.load(Ordering::Relaxed))
+    }
+
+    /// Reports progress while running work that has its own idle timeouts.
+    async fn without_deadline<T>(&self, phase: &str, work: impl Future<Output = T>) -> T {
+        let mut work = Box::pin(work);
+        let mut seconds = 0_u64;
+        loop {
+            report_phase(&self.control.progress, format!("{phase} ({seconds} s)"));
+            if let Ok(result) = tokio::time::timeout(Duration::from_secs(1), &mut work).await {
+                return result;
+            }
+            seconds += 1;
+        }
+    }
+}
+
+/// Returns the object IDs among `targets`.
+fn object_ids<'a>(targets: impl Iterator<Item = &'a RefTarget>) -> Vec<String> {
+    let mut ids = Vec::new();
+    for target in targets {
+        if let RefTarget::Object(oid) = target {
+            ids.push(oid.clone());
+        }
+    }
+    ids
+}

@@ -1,0 +1,60 @@
+//! The reconcile-lfs step: compares the records with both stores, restores damaged objects and
+//! completes purges.
+
+use super::backup::open_if_enabled;
+use super::lfs::{RepositoryLfs, StoreErrors, wait_for_store};
+use super::{StepContext, StepResult};
+use crate::outcome::StepOutcome;
+use trued_db::lfs;
+use trued_model::humanize::format_count;
+use trued_model::lfs::LfsState;
+
+pub(super) async fn run(step: StepContext<'_>) -> StepResult {
+    let StepContext { worker, control, .. } = step;
+    wait_for_store(worker)?;
+    let mut lfs = RepositoryLfs::load(worker, step.repository()?, control).await?;
+    // A purge that the comparison discovers in the second store has not reached the first.
+    let purging = lfs.select(|state| state == LfsState::Purging);
+    let backup = async {
+        let backup = open_if_enabled(worker, lfs.id, control, "comparing").await?;
+        let Some(backup) = backup.map(|backup| backup.lfs()) else { return Ok(None) };
+        let listing = lfs.compare(&backup).await?;
+        Ok::<_, StepOutcome>(Some((backup, listing)))
+    };
+    // Losses are reported even while the backup store is unavailable.
+    let backup = backup.await;
+    let (live, in_live) = lfs.compare_live().await?;
+    let backup = backup?;
+    for (_, record) in &purging {
+        lfs::record_states(lfs.db(), lfs.id, &[(record, LfsState::Purged)]).await?;
+    }
+
+    let mut errors = StoreErrors::default();
+    let mut repaired = 0_usize;
+    let mut lost = 0_usize;
+    for (oid, record) in lfs.select(LfsState::is_damaged) {
+        let live_copy = in_live.sizes.contains_key(&oid).then_some(&live);
+        let backup_copy = backup.as_ref().filter(|(_, listing)| listing.sizes.contains_key(&oid));
+        match lfs.repair(oid, live_copy, backup_copy.map(|(directory, _)| directory)).await {
+            Ok(Some(object)) => {
+                lfs::record_stored(lfs.db(), lfs.id, &record.oid, object.size).await?;
+                repaired += 1;
+            }
+            Ok(None) => {
+                lost += 1;
+                if record.state != LfsState::Lost {
+                    lfs::record_states(lfs.db(), lfs.id, &[(&record, LfsState::Lost)]).await?;
+                }
+            }
+            Err(error) => errors.add(oid, &error)?,
+        }
+    }
+    errors.finish()?;
+    lfs::record_comparison(lfs.db(), lfs.id).await?;
+    let message = format!(
+        "{} compared: {repaired} repaired, {lost} lost, {} purged",
+        format_count(lfs.records.len(), "LFS object"),
+        purging.len()
+    );
+    Ok(StepOutcome::succeeded(message))
+}

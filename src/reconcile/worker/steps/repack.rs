@@ -1,0 +1,35 @@
+//! The repack step: repacks a replica in place. Refs do not change, so no checksums are compared.
+
+use super::{ReplicaContext, StepContext, StepResult};
+use crate::outcome::{StepOutcome, require_written};
+use crate::snapshot::RepositorySnapshot;
+use trued_db::maintenance;
+use trued_db::replicas::PackStats;
+use trued_model::wire::route::Empty;
+use trued_model::wire::{RepackResponse, calls};
+
+pub(super) async fn run(step: StepContext<'_>) -> StepResult {
+    let (ctx, _) = step.load_replica(RepositorySnapshot::require_replica).await?;
+    let destination = &ctx.endpoints.destination;
+    let response =
+        ctx.agents().run(calls::Repack, destination, ctx.scope(), &Empty, ctx.control).await;
+    let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
+    record_repack(&ctx, &response).await?;
+    Ok(StepOutcome::succeeded(response.message))
+}
+
+/// Records the destination's pack statistics and size.
+pub(super) async fn record_repack(
+    ctx: &ReplicaContext<'_>,
+    response: &RepackResponse,
+) -> Result<(), StepOutcome> {
+    let packed =
+        PackStats { packs: response.packs, loose: response.loose, indexed: response.indexed };
+    let db = &ctx.worker.database;
+    let id = ctx.repository;
+    let fileserver = ctx.destination_id();
+    require_written(
+        maintenance::record_pack_stats(db, id, fileserver, ctx.epoch(), &packed, response.bytes)
+            .await?,
+    )
+}

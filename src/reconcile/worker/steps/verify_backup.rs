@@ -1,0 +1,87 @@
+//! The verify-backup step: restores the newest point of the current chain to a temporary directory,
+//! and records the result.
+
+use super::backup::{current_chain, open, wait_for_store};
+use super::lfs::RepositoryLfs;
+use super::{StepContext, StepResult};
+use crate::Worker;
+use crate::outcome::StepOutcome;
+use trued_backup::{BackupError, PointId, RepositoryBackup};
+use trued_db::backups;
+use trued_git::Git;
+use trued_model::humanize::format_count;
+use trued_model::lfs::LfsState;
+use trued_object_store::lfs::LfsOid;
+use trued_rpc::CallControl;
+
+pub(super) async fn run(step: StepContext<'_>) -> StepResult {
+    let StepContext { worker, attempt, control, .. } = step;
+    let db = &worker.database;
+    let backup = open(step, "restoring").await?;
+    wait_for_store(worker)?;
+    let chains = backups::chains(db, backup.id).await?;
+    let chain = current_chain(&chains)
+        .ok_or_else(|| StepOutcome::Stale("the repository has no current backup".into()))?;
+    let mut points = backup.points().await?;
+    points.retain(|point| point.complete && point.id.chain == chain.chain);
+    let is_whole = i64::try_from(points.len()).is_ok_and(|stored| stored >= chain.points);
+    let error = if let Some(newest) = points.last().filter(|_| is_whole) {
+        let (directory, git) = scratch_directory(worker).await?;
+        let path = directory.path().join("repository.git");
+        match Box::pin(backup.assemble(&git, newest.id, &path)).await {
+            Ok(()) => find_omitted_lfs(worker, control, &backup, newest.id)
+                .await?
+                .map(|oid| format!("backup point {} lacks LFS object {oid}", newest.id)),
+            Err(corrupt @ BackupError::Corrupt { .. }) => Some(corrupt.to_string()),
+            Err(unknown) => return Err(unknown.into()),
+        }
+    } else {
+        let expected = format_count(chain.points, "point");
+        Some(format!(
+            "the store has {} of {expected} of chain {}",
+            points.len(),
+            chain.chain.as_millis()
+        ))
+    };
+    backups::record_verification(db, attempt, backup.id, chain.chain, error.as_deref()).await?;
+    if let Some(error) = error {
+        return Err(StepOutcome::failed(format!("{error}; starting a new chain")));
+    }
+    let bytes = points.iter().map(|point| point.bytes).sum();
+    Ok(StepOutcome::Succeeded {
+        message: format!("chain {} restored", chain.chain.as_millis()),
+        bytes,
+    })
+}
+
+/// Returns an intact LFS object that `point` should have, but does not list.
+async fn find_omitted_lfs(
+    worker: &Worker,
+    control: &CallControl,
+    backup: &RepositoryBackup,
+    point: PointId,
+) -> Result<Option<LfsOid>, StepOutcome> {
+    let lfs = RepositoryLfs::load(worker, backup.id, control).await?;
+    let mut omitted = lfs.oids(|state| state == LfsState::Intact);
+    // A new record makes a backup due in the same transaction, so the order of the reads matters.
+    if omitted.is_empty() || backups::pending(&worker.database, backup.id).await?.is_some() {
+        return Ok(None);
+    }
+    for (object, _) in backup.point_lfs(point).await?.objects {
+        omitted.remove(&object.oid);
+    }
+    Ok(omitted.first().copied())
+}
+
+async fn scratch_directory(worker: &Worker) -> Result<(tempfile::TempDir, Git), StepOutcome> {
+    let parent = worker.settings.scratch();
+    let git_memory = worker.settings.git_memory.nonzero();
+    let created = tokio::task::spawn_blocking(move || {
+        let directory = std::fs::create_dir_all(&parent)
+            .and_then(|()| tempfile::Builder::new().prefix("trued-verify-").tempdir_in(&parent))
+            .map_err(|error| format!("cannot write to {}: {error}", parent.display()))?;
+        let git = Git::find(directory.path()).map_err(|error| format!("{error:#}"))?;
+        Ok::<_, String>((directory, git.with_memory_limit(git_memory)))
+    });
+    created.await.map_err(|error| error.to_string()).flatten().map_err(StepOutcome::failed)
+}

@@ -1,0 +1,100 @@
+//! Tests that a leaving replica is retained without a transfer when it is needed again.
+
+use crate::testing::{Ended, WorkerTestFleet, fleet, same_engine_as};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{fileservers, repositories};
+use trued_model::attempt::Plan;
+use trued_model::finding::Subject;
+use trued_model::fleet::ReplicaState;
+use trued_model::step::Step;
+use trued_planner::plan::plan;
+use trued_planner::testing::{repair, under_replicated};
+use trued_planner::view::{FleetView, RepositoryView};
+use trued_testkit::on_each_engine;
+
+/// Creates four fileservers with a replication factor of three. The replica on the second was moved
+/// to the fourth and is leaving, and the first is being evacuated. Every fileserver stores a
+/// replica.
+async fn evacuating_fleet(scratch: ScratchDatabase) -> WorkerTestFleet {
+    let mut fleet = fleet(scratch, 4, 3).await;
+    fleet.enqueue_for(fleet.replica_subject(2), Step::Move, Some(1), 4).await;
+    assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
+    assert_eq!(fleet.replica(2).await.unwrap().state, ReplicaState::Leaving);
+    let evacuate_sql = r"
+        UPDATE fileservers
+           SET intent = 'evacuate', counts_for_replication = false
+         WHERE name = 'fs-1'
+        RETURNING id";
+    fleet.query_i64(evacuate_sql).await;
+    fleet
+}
+
+/// Returns the dispatcher's plan for an additional replica.
+async fn plan_replicate(fleet: &WorkerTestFleet) -> Plan {
+    let db = fleet.db();
+    let id = fleet.repository.id;
+    let view = RepositoryView {
+        repository: repositories::by_ids(db, &[id]).await.unwrap().remove(0),
+        replicas: repositories::replicas_of(db, &[id]).await.unwrap(),
+    };
+    let all = fileservers::all(db).await.unwrap();
+    let view = FleetView {
+        fileservers: all.into_iter().map(|fileserver| (fileserver.id, fileserver)).collect(),
+        repositories: [(id, view)].into(),
+        ..FleetView::default()
+    };
+    plan(&under_replicated(1, id.0), &repair(Step::Replicate), &view, 1).unwrap()
+}
+
+on_each_engine! {
+    async fn drain_completes_by_retaining_leaving_replica(scratch) {
+        let mut fleet = evacuating_fleet(scratch).await;
+        let plan = plan_replicate(&fleet).await;
+        let before = fleet.calls();
+        assert_eq!(plan.source_id, None);
+        assert_eq!(plan.destination_id, Some(fleet.ids[1]));
+        assert_eq!(plan.bytes.as_u64(), 0);
+        fleet.enqueue_plan("one-more", Subject::Repository(fleet.repository.id), plan).await;
+        let Ended { outcome, message } = fleet.run_until_idle().await;
+        assert_eq!(outcome, "succeeded");
+        assert_eq!(message, "kept the leaving replica on fs-2 because it is needed again");
+        assert_eq!(fleet.replica(2).await.unwrap().state, ReplicaState::Live);
+        assert_eq!(fleet.calls(), before, "no agent should be called");
+        fleet.enqueue(Step::Remove, None, 1).await;
+        assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
+        assert!(fleet.replica(1).await.is_none(), "the evacuated fileserver should be empty");
+    }
+
+    async fn ineligible_leaving_replica_is_unchanged(scratch) {
+        let changes = [
+            (
+                r"UPDATE replicas
+                     SET state = 'removing'
+                   WHERE state = 'leaving'
+                  RETURNING fileserver_id",
+                ReplicaState::Removing,
+            ),
+            (
+                r"UPDATE replicas
+                     SET in_sync = false
+                   WHERE state = 'leaving'
+                  RETURNING fileserver_id",
+                ReplicaState::Leaving,
+            ),
+            (
+                "UPDATE fileservers SET intent = 'evacuate' WHERE name = 'fs-2' RETURNING id",
+                ReplicaState::Leaving,
+            ),
+        ];
+        for (change, state) in changes {
+            let mut fleet = evacuating_fleet(same_engine_as(&scratch).await).await;
+            let plan = plan_replicate(&fleet).await;
+            fleet.enqueue_plan("one-more", Subject::Repository(fleet.repository.id), plan).await;
+            fleet.query_i64(change).await;
+            let Ended { outcome, message } = fleet.run_until_idle().await;
+            assert_eq!(outcome, "stale", "{change}");
+            assert_eq!(message, "the replica on fs-2 can no longer be kept", "{change}");
+            assert_eq!(fleet.replica(2).await.unwrap().state, state, "{change}");
+        }
+    }
+}

@@ -1,0 +1,443 @@
+//! Tracks the replicas on this fileserver and detects external modifications.
+//!
+//! Each repository has an expected fingerprint, persisted after every write by the agent, and the
+//! fingerprint last observed by the scan. If they differ, the entry is marked `changed` until it is
+//! verified. This also detects corruption that occurred while the agent was down. Repositories that
+//! a repair is writing are skipped. File contents are never read.
+
+mod change;
+mod failures;
+pub(super) mod fingerprint;
+pub(super) mod scan;
+
+pub(super) use change::{ChangedFiles, TrackedChange};
+
+use super::durable::{self, Durability};
+use super::fetch_cache::{FetchCache, Scope};
+use super::layout::RootLayout;
+use super::ref_cache::RefCache;
+use super::storage::identity;
+use failures::FailureTracker;
+use fingerprint::{DiskSnapshot, MetadataDigest};
+use parking_lot::{Condvar, Mutex};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::io;
+use std::ops::Bound;
+use std::sync::Arc;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{InventoryEntry, InventoryPage};
+use trued_model::{ByteSize, Timestamp};
+
+/// Maximum number of entries in a page.
+pub(super) const MAX_PAGE_SIZE: usize = 5_000;
+
+/// A snapshot of a repository's state that can later be accepted as the expected state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Fingerprint {
+    digest: Option<MetadataDigest>,
+    /// The expected digest at the same time. Its later changes are the agent's own.
+    expected: Option<MetadataDigest>,
+    /// Whether the repository was already flagged.
+    was_flagged: bool,
+    /// The inventory generation at the time of the snapshot.
+    generation: i64,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ScanProgress {
+    pub(super) generation: i64,
+    /// Whether the first scan has ended, so that a missing entry means a missing replica.
+    pub(super) complete: bool,
+}
+
+/// In-memory index of all replicas, at 80 bytes per repository.
+#[derive(Debug)]
+pub(super) struct Inventory {
+    layout: RootLayout,
+    inner: Mutex<InventoryState>,
+    /// Notified when a repository leaves `InventoryState::locked`.
+    unlocked: Condvar,
+}
+
+/// The mutable state of the [`Inventory`]. Every update of an entry increments `generation`.
+#[derive(Debug, Default)]
+struct InventoryState {
+    entries: BTreeMap<RepositoryId, Entry>,
+    activity: HashMap<RepositoryId, Activity>,
+    generation: i64,
+    complete: bool,
+    /// Total size of all entries.
+    used: ByteSize,
+    scan_error: Option<String>,
+    locks_removed: u64,
+    failed: FailureTracker,
+    cache: Option<Arc<FetchCache>>,
+    refs: Arc<RefCache>,
+    /// Repositories with a running inspection or tracked change.
+    locked: HashSet<RepositoryId>,
+}
+
+/// One replica's observed and expected fingerprints and its size.
+#[derive(Debug, Clone, Copy, Default)]
+struct Entry {
+    observed: Option<MetadataDigest>,
+    expected: Option<MetadataDigest>,
+    generation: i64,
+    bytes: ByteSize,
+    /// Bytes outside packs, as last measured. See [`DiskSnapshot::non_pack_bytes`].
+    non_pack_bytes: i64,
+    changed: bool,
+    /// Version from the identity file; 0 if unknown.
+    version: i64,
+    /// The last scan that found this repository.
+    last_scan: u32,
+}
+
+/// The repairs that are running in a repository. Pushes use [`TrackedChange`] instead.
+#[derive(Debug, Clone, Copy, Default)]
+struct Activity {
+    writing: u32,
+    verifying: Option<i64>,
+}
+
+/// Marks a repository as being written or verified, until dropped.
+#[derive(Debug)]
+pub(super) struct ActivityGuard {
+    inventory: Arc<Inventory>,
+    id: RepositoryId,
+    writes: bool,
+}
+
+/// Contents of a `.seen` file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+struct PersistedEntry {
+    expected: MetadataDigest,
+    /// Bytes outside packs.
+    rest: i64,
+    #[serde(default)]
+    version: i64,
+}
+
+impl Inventory {
+    pub(super) fn new(layout: RootLayout) -> Arc<Self> {
+        Arc::new(Self { layout, inner: Mutex::default(), unlocked: Condvar::new() })
+    }
+
+    /// Makes every flag and external change remove the repository's cached responses.
+    pub(super) fn invalidate_on_change(&self, cache: Arc<FetchCache>) {
+        self.inner.lock().cache = Some(cache);
+    }
+
+    /// Returns the ref cache, whose entries expire at every flag, external change and repair.
+    pub(super) fn ref_cache(&self) -> Arc<RefCache> {
+        Arc::clone(&self.inner.lock().refs)
+    }
+
+    /// Marks the start of a repair's write. The scan skips the repository until the guard is
+    /// dropped.
+    pub(super) fn mark_writing(self: &Arc<Self>, id: RepositoryId) -> ActivityGuard {
+        let mut inner = self.inner.lock();
+        inner.activity.entry(id).or_default().writing += 1;
+        inner.refs.expire(id);
+        ActivityGuard { inventory: Arc::clone(self), id, writes: true }
+    }
+
+    /// Marks the start of a verification. The returned fingerprint is accepted only once the
+    /// verification completes, so neither a concurrent change nor an aborted verification counts as
+    /// verified.
+    pub(super) fn mark_verifying(
+        self: &Arc<Self>,
+        id: RepositoryId,
+    ) -> io::Result<(ActivityGuard, Fingerprint)> {
+        let fingerprint = self.fingerprint(id)?;
+        self.inner.lock().activity.entry(id).or_default().verifying = Some(fingerprint.generation);
+        Ok((ActivityGuard { inventory: Arc::clone(self), id, writes: false }, fingerprint))
+    }
+
+    /// Computes the current fingerprint.
+    pub(super) fn fingerprint(self: &Arc<Self>, id: RepositoryId) -> io::Result<Fingerprint> {
+        let _lock = self.lock_files(id);
+        self.load_if_unknown(id)?;
+        let generation = self.inner.lock().generation;
+        let expected = self.expected(id);
+        let was_flagged = self.is_flagged(id);
+        let digest =
+            fingerprint::inspect(&self.layout.repository(id))?.map(|snapshot| snapshot.digest);
+        Ok(Fingerprint { digest, expected, was_flagged, generation })
+    }
+
+    fn expected(&self, id: RepositoryId) -> Option<MetadataDigest> {
+        self.inner.lock().entries.get(&id).and_then(|entry| entry.expected)
+    }
+
+    /// Whether the repository awaits verification.
+    pub(super) fn is_flagged(&self, id: RepositoryId) -> bool {
+        self.inner.lock().entries.get(&id).is_some_and(|entry| entry.changed)
+    }
+
+    /// Whether a repair is writing to the repository.
+    pub(super) fn is_being_written(&self, id: RepositoryId) -> bool {
+        self.inner.lock().is_being_written(id)
+    }
+
+    /// Records that the agent modified or verified this repository. See
+    /// [`super::store::ReplicaStore::record_write`].
+    pub(super) fn record_write(&self, id: RepositoryId) -> io::Result<i64> {
+        let activity = self.inner.lock().activity.get(&id).copied().unwrap_or_default();
+        if let Some(generation) = activity.verifying {
+            // The server accepts the fingerprint when the verification completes.
+            return Ok(generation);
+        }
+        let generation = self.inner.lock().generation;
+        let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
+        self.record_expected(id, snapshot.as_ref(), generation)
+    }
+
+    /// Accepts `fingerprint` as the expected state. Returns the generation up to which the
+    /// `changed` flag is resolved. A change detected after the fingerprint was taken stays flagged.
+    pub(super) fn accept(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        fingerprint: Fingerprint,
+    ) -> io::Result<i64> {
+        let _lock = self.lock_files(id);
+        let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
+        let current = snapshot.as_ref().map(|snapshot| snapshot.digest);
+        // Changes made by pushes during the verification are expected.
+        let pushed = match (fingerprint.expected, self.expected(id)) {
+            (Some(before), Some(now)) => fingerprint::xor(before, now),
+            _ => MetadataDigest::default(),
+        };
+        let verified = fingerprint.digest.map(|digest| fingerprint::xor(digest, pushed));
+        if current == verified {
+            // Pushes raise the generation too, which must not keep a busy replica flagged.
+            let covered = if fingerprint.was_flagged { i64::MAX } else { fingerprint.generation };
+            return self.record_expected(id, snapshot.as_ref(), covered);
+        }
+        let mut inner = self.inner.lock();
+        inner.update_entry(id, |entry| {
+            entry.expected = verified;
+            entry.observed = current;
+            entry.changed = true;
+        });
+        let entry = inner.entries.get(&id).copied().unwrap_or_default();
+        drop(inner);
+        self.persist(id, entry)?;
+        Ok(fingerprint.generation)
+    }
+
+    /// Flags the repository for verification because git failed while serving it or a peer received
+    /// corrupt data from it.
+    pub(super) fn flag(&self, id: RepositoryId) {
+        let mut inner = self.inner.lock();
+        inner.failed.record_failure(id);
+        inner.invalidate_cache(id);
+        if inner.entries.get(&id).is_some_and(|entry| entry.observed.is_some() && !entry.changed) {
+            inner.update_entry(id, |entry| entry.changed = true);
+        }
+    }
+
+    /// Like [`Self::flag`], for corruption that the agent verified itself: the hourly limit on deep
+    /// checks is lifted.
+    pub(super) fn flag_corrupt(&self, id: RepositoryId) {
+        self.inner.lock().failed.forget(id);
+        self.flag(id);
+    }
+
+    /// Whether the repository was flagged since its last clean full check and needs another.
+    /// Limited to once an hour, regardless of client requests.
+    pub(super) fn needs_full_check(&self, id: RepositoryId, now: Timestamp) -> bool {
+        self.inner.lock().failed.is_due(id, now)
+    }
+
+    /// Returns the number of failures since the last clean full check.
+    pub(super) fn failures(&self, id: RepositoryId) -> u64 {
+        self.inner.lock().failed.count(id)
+    }
+
+    /// Records a clean full check that started when the failure count was `failures`.
+    pub(super) fn record_clean_check(&self, id: RepositoryId, failures: u64, now: Timestamp) {
+        self.inner.lock().failed.record_clean_check(id, failures, now);
+    }
+
+    /// Clears the failure history after the replica has been rebuilt.
+    pub(super) fn record_rebuild(&self, id: RepositoryId) {
+        self.inner.lock().failed.forget(id);
+    }
+
+    /// Returns entries with a generation above `since`, ordered by repository ID and starting after
+    /// `after`.
+    pub(super) fn page(
+        &self,
+        start_id: &str,
+        since: i64,
+        after: RepositoryId,
+        limit: usize,
+    ) -> InventoryPage {
+        let limit = limit.clamp(1, MAX_PAGE_SIZE);
+        let inner = self.inner.lock();
+        let mut page = InventoryPage {
+            start_id: start_id.to_owned(),
+            generation: inner.generation,
+            entries: Vec::new(),
+            more: false,
+        };
+        if since >= inner.generation {
+            return page;
+        }
+        let remaining = inner.entries.range((Bound::Excluded(after), Bound::Unbounded));
+        for (id, entry) in remaining.filter(|(_, entry)| entry.generation > since) {
+            if page.entries.len() == limit {
+                page.more = true;
+                break;
+            }
+            page.entries.push(InventoryEntry {
+                repository: *id,
+                generation: entry.generation,
+                present: entry.observed.is_some(),
+                changed: entry.changed,
+                bytes: entry.bytes,
+                version: entry.version,
+            });
+        }
+        page
+    }
+
+    pub(super) fn progress(&self) -> ScanProgress {
+        let inner = self.inner.lock();
+        ScanProgress { generation: inner.generation, complete: inner.complete }
+    }
+
+    /// Returns the number of stale git lock files removed since startup.
+    pub(super) fn locks_removed(&self) -> i64 {
+        i64::try_from(self.inner.lock().locks_removed).unwrap_or(i64::MAX)
+    }
+
+    /// Counts stale git lock files that another operation removed.
+    pub(super) fn record_removed_locks(&self, removed: usize) {
+        self.inner.lock().locks_removed += removed as u64;
+    }
+
+    /// Returns the highest repository ID in the inventory.
+    pub(super) fn highest(&self) -> RepositoryId {
+        self.inner.lock().entries.keys().next_back().copied().unwrap_or(RepositoryId(0))
+    }
+
+    /// Returns the last measured size of a repository.
+    pub(super) fn bytes(&self, id: RepositoryId) -> ByteSize {
+        self.inner.lock().entries.get(&id).map_or(ByteSize::ZERO, |entry| entry.bytes)
+    }
+
+    /// Returns the total size of all repositories.
+    pub(super) fn used(&self) -> ByteSize {
+        self.inner.lock().used
+    }
+
+    /// Returns the error that made the last scan incomplete, if any.
+    pub(super) fn scan_error(&self) -> Option<String> {
+        self.inner.lock().scan_error.clone()
+    }
+
+    /// Records the current state as expected. The `changed` flag stays set if it was raised after
+    /// the given generation.
+    fn record_expected(
+        &self,
+        id: RepositoryId,
+        snapshot: Option<&DiskSnapshot>,
+        snapshot_generation: i64,
+    ) -> io::Result<i64> {
+        let bytes = match snapshot {
+            Some(_) => fingerprint::disk_usage(&self.layout.repository(id))?,
+            None => ByteSize::ZERO,
+        };
+        let version = self.committed_version(id);
+        let mut inner = self.inner.lock();
+        let changed_since = inner
+            .entries
+            .get(&id)
+            .is_some_and(|entry| entry.changed && entry.generation > snapshot_generation);
+        let digest = snapshot.map(|snapshot| snapshot.digest);
+        let generation = inner.update_entry(id, |entry| {
+            entry.expected = digest;
+            entry.observed = digest;
+            entry.changed = changed_since;
+            entry.bytes = bytes;
+            entry.version = version;
+            entry.non_pack_bytes = snapshot.map_or(0, |snapshot| snapshot.non_pack_bytes(bytes));
+        });
+        let entry = inner.entries.get(&id).copied().unwrap_or_default();
+        drop(inner);
+        self.persist(id, entry)?;
+        Ok(if entry.changed { snapshot_generation } else { generation })
+    }
+
+    /// Persists the expected state without fsync. Losing it in a power failure only causes an extra
+    /// verification.
+    fn persist(&self, id: RepositoryId, entry: Entry) -> io::Result<()> {
+        let path = self.layout.fingerprint_file(id);
+        let Some(expected) = entry.expected else {
+            return match std::fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                _ => Ok(()),
+            };
+        };
+        let text = serde_json::to_vec(&PersistedEntry {
+            expected,
+            rest: entry.non_pack_bytes,
+            version: entry.version,
+        })?;
+        durable::write_json(&path, &text, Durability::Atomic)
+    }
+
+    /// Returns the last committed version from the identity file, or 0 if the file is unreadable.
+    fn committed_version(&self, id: RepositoryId) -> i64 {
+        identity::read(&self.layout.identity(id)).map_or(0, |identity| identity.version)
+    }
+}
+
+impl InventoryState {
+    /// Whether the agent is currently writing to the repository.
+    fn is_being_written(&self, id: RepositoryId) -> bool {
+        self.activity.get(&id).is_some_and(|activity| activity.writing > 0)
+    }
+
+    /// Updates an entry under a new generation and maintains the byte total.
+    fn update_entry(&mut self, id: RepositoryId, change: impl FnOnce(&mut Entry)) -> i64 {
+        self.generation += 1;
+        let entry = self.entries.entry(id).or_default();
+        self.used = self.used.saturating_sub(entry.bytes);
+        change(entry);
+        entry.generation = self.generation;
+        self.used += entry.bytes;
+        if entry.changed {
+            self.invalidate_cache(id);
+        }
+        self.generation
+    }
+
+    fn invalidate_cache(&self, id: RepositoryId) {
+        self.refs.expire(id);
+        if let Some(cache) = &self.cache {
+            cache.invalidate(id, Scope::Objects);
+        }
+    }
+}
+
+impl Drop for ActivityGuard {
+    fn drop(&mut self) {
+        let mut inner = self.inventory.inner.lock();
+        let Some(activity) = inner.activity.get_mut(&self.id) else { return };
+        if self.writes {
+            activity.writing = activity.writing.saturating_sub(1);
+        } else {
+            activity.verifying = None;
+        }
+        if activity.writing == 0 && activity.verifying.is_none() {
+            inner.activity.remove(&self.id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,413 @@
+//! The fileserver daemon. It owns a root directory of replicas and serves signed RPCs about them.
+//!
+//! The agent knows nothing about SQL, goals or repairs. It performs one safe, grant-authorized
+//! action at a time and reports the result.
+
+pub mod layout;
+pub mod metrics;
+
+mod admission;
+mod auth;
+mod bandwidth;
+mod durable;
+mod fencing;
+mod fetch_cache;
+mod inventory;
+mod operation;
+mod operation_log;
+mod peer_connector;
+mod pins;
+mod push;
+mod ref_cache;
+mod root;
+mod server;
+mod settings;
+mod space;
+mod staging_gc;
+mod status;
+mod storage;
+mod store;
+#[cfg(test)]
+pub(crate) mod testing;
+mod trusted_keys;
+mod upload_pack;
+
+pub use root::lock_exclusive;
+pub use settings::{AdmissionSettings, AgentSettings, FetchCacheSettings, OperationLogSettings};
+
+use admission::{Admission, Machine};
+use auth::Authorizer;
+use bandwidth::BandwidthLimiter;
+use fencing::EpochRegistry;
+use inventory::scan::InventoryScanner;
+use layout::RootLayout;
+use operation_log::OperationLog;
+use push::PushSessions;
+use server::AgentState;
+use status::StatusMonitor;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, SystemTime};
+use store::ReplicaStore;
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use trued_git::Git;
+use trued_model::ByteSize;
+use trued_model::Timestamp;
+use trued_model::grant::{Credentials, Role};
+use trued_model::wire::AgentStatus;
+use trued_runtime::fair_share::FairSemaphore;
+use trued_runtime::listener::Transport;
+use trued_runtime::shutdown::Shutdown;
+use trusted_keys::TrustedKeys;
+use upload_pack::ReadServer;
+
+/// Time allowed for running work to stop at shutdown. Git gets SIGTERM, then SIGKILL two seconds
+/// later.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Maximum number of client requests that wait for one limit. Each holds a connection, so all
+/// queues together must stay below the connection limit.
+const MAX_WAITERS: usize = 512;
+
+/// Maximum number of responses to clients in progress, unless more git processes are allowed.
+const MAX_RESPONSES: usize = 2_048;
+
+/// The address or socket on which the agent listens.
+#[derive(Debug)]
+pub enum Listen {
+    /// Binds this address. Port 0 selects a free port.
+    At(SocketAddr),
+    /// Uses a socket that is already bound and listening.
+    Bound(std::net::TcpListener),
+}
+
+/// Gives the agent's own process access to its status. Clones refer to the same agent.
+#[derive(Debug, Clone, Default)]
+pub struct StatusHandle(Arc<OnceLock<Weak<AgentState>>>);
+
+impl StatusHandle {
+    /// Returns the status without disk I/O, or `None` unless the agent is serving.
+    pub fn get(&self) -> Option<AgentStatus> {
+        Some(self.0.get()?.upgrade()?.status())
+    }
+}
+
+/// Startup options of an agent.
+#[derive(Debug)]
+pub struct AgentOptions {
+    /// The agent's identity, trusted keys and checksum key.
+    pub credentials: Credentials,
+    /// Root directory. Created and initialized on first use.
+    pub root: PathBuf,
+    pub listen: Listen,
+    pub settings: AgentSettings,
+    pub fetch_cache: FetchCacheSettings,
+    pub admission: AdmissionSettings,
+    pub operation_log: OperationLogSettings,
+    /// Reports the status once the agent serves.
+    pub status: StatusHandle,
+}
+
+impl AgentOptions {
+    pub fn new(credentials: Credentials, root: impl Into<PathBuf>, listen: Listen) -> Self {
+        Self {
+            credentials,
+            root: root.into(),
+            listen,
+            settings: AgentSettings::default(),
+            fetch_cache: FetchCacheSettings::default(),
+            admission: AdmissionSettings::default(),
+            operation_log: OperationLogSettings::default(),
+            status: StatusHandle::default(),
+        }
+    }
+}
+
+/// An error that prevents the agent from starting.
+#[derive(Debug, thiserror::Error)]
+pub enum AgentError {
+    /// The root directory belongs to another agent.
+    #[error("{} is not this agent's root: {reason}", root.display())]
+    WrongRoot { root: PathBuf, reason: String },
+    /// The root was written by a newer version.
+    #[error(
+        "{} has format {found}, but this version supports formats up to {supported}",
+        root.display()
+    )]
+    NewerRoot { root: PathBuf, found: u32, supported: u32 },
+    #[error("{} is in use by another agent", root.display())]
+    RootInUse { root: PathBuf },
+    #[error("{address} is in use by another program")]
+    PortInUse { address: SocketAddr },
+    /// Binding the listen address failed for another reason.
+    #[error("cannot listen on {address}")]
+    Listen {
+        address: SocketAddr,
+        #[source]
+        source: io::Error,
+    },
+    /// The credentials are for another role or lack a key.
+    #[error("invalid credentials: {0}")]
+    InvalidCredentials(String),
+    /// Git is missing, too old or cannot be run.
+    #[error("git is not usable: {0}")]
+    GitUnusable(String),
+    /// Git does not recognize an fsck message ID or severity.
+    #[error("agent.fsck is invalid: {0}")]
+    Fsck(String),
+    /// A disk or network operation failed.
+    #[error("{operation} failed")]
+    Io {
+        operation: String,
+        #[source]
+        source: io::Error,
+    },
+}
+
+impl AgentError {
+    fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        let operation = operation.into();
+        move |source| Self::Io { operation, source }
+    }
+}
+
+/// Runs an agent until `shutdown` is cancelled. Calls `ready` with the listen address once it
+/// serves. At shutdown, running work is cancelled and awaited for up to eight seconds.
+///
+/// # Errors
+/// Fails if the agent cannot start. A root directory that belongs to another agent is left
+/// unmodified.
+pub async fn run(
+    options: AgentOptions,
+    shutdown: CancellationToken,
+    ready: impl FnOnce(SocketAddr),
+) -> Result<(), AgentError> {
+    validate_credentials(&options.credentials)?;
+    let settings = options.settings;
+    let (listener, address) = listen(options.listen).await?;
+    let root = std::path::absolute(&options.root)
+        .map_err(AgentError::io("resolving the root directory"))?;
+    let layout = RootLayout::new(root);
+    let root = lock_root(layout.clone(), options.credentials.clone()).await?;
+    let (git, fsck) = find_git(&layout, &settings.fsck).await?;
+    clean_staging(&layout)?;
+    let trusted_keys = TrustedKeys::load(&layout, &options.credentials)
+        .map_err(AgentError::io("reading trusted-keys.json"))?;
+    let mut store =
+        ReplicaStore::new(layout, git, &options.credentials, settings.capacity.nonzero())
+            .map_err(AgentError::InvalidCredentials)?;
+    store.bandwidth = Arc::new(BandwidthLimiter::new(settings.bytes_per_second.as_i64()));
+    store.fsck = fsck;
+    let machine = Machine::detect(&options.admission);
+    store.limit_git_memory(settings.max_git_memory, machine.memory);
+    store.cache.set_max_size(options.fetch_cache.max_size);
+    let config = store.peers.identity().server_config();
+    let config = config.map_err(io::Error::other).map_err(AgentError::io("initializing TLS"))?;
+    let transport = Transport::MutualTls { config, trusted: trusted_keys.subscribe() };
+
+    let admission = Admission::new(options.admission, machine);
+    let agent = build_state(store, trusted_keys, admission, root.owner.clone(), &settings);
+    agent.operation_log.spawn_writer(&agent.tasks, &agent.store, options.operation_log.max_size);
+    push::recover_interrupted(&agent).await;
+    spawn_background_tasks(&agent, root.owner.clone(), settings.scan_interval).await;
+    if settings.pack_verify_rate > ByteSize::ZERO {
+        let store = Arc::clone(&agent.store);
+        let rate = settings.pack_verify_rate.as_i64();
+        agent.tasks.spawn("pack-verifier", move |stop| {
+            storage::pack_verifier::run(Arc::clone(&store), rate, stop)
+        });
+    }
+    tracing::info!(fileserver.name = agent.store.fileserver, %address, "agent listening");
+    options.status.0.get_or_init(|| Arc::downgrade(&agent));
+    ready(address);
+    server::serve(listener, transport, Arc::clone(&agent), shutdown).await;
+    if !agent.tasks.finish(SHUTDOWN_TIMEOUT).await {
+        tracing::warn!("agent stopped with work still running");
+    }
+    // Keep the root directory locked until all work has stopped.
+    drop(root);
+    Ok(())
+}
+
+/// Checks [`AgentSettings::fsck`] with the installed git, without a root directory.
+pub async fn check_fsck(fsck: &str) -> Result<(), AgentError> {
+    if fsck.is_empty() {
+        return Ok(());
+    }
+    let scratch = tempfile::tempdir().map_err(AgentError::io("creating a temporary directory"))?;
+    find_git(&RootLayout::new(scratch.path()), fsck).await.map(drop)
+}
+
+/// Checks that an agent named `name`, which has no credentials yet, could start with this root and
+/// listen address. Creates the root directory but does not initialize it. Returns the ID of the
+/// fleet that owns the root, if any.
+///
+/// # Errors
+/// Fails if the address cannot be bound, if the root belongs to another fileserver or is not
+/// writable, or if git is not usable.
+pub async fn check_before_join(
+    name: &str,
+    root: &Path,
+    address: SocketAddr,
+) -> Result<Option<String>, AgentError> {
+    listen(Listen::At(address)).await?;
+    let root = std::path::absolute(root).map_err(AgentError::io("resolving the root directory"))?;
+    root::create_root(&root)?;
+    let owner = root::checked_owner(&RootLayout::new(&root), None, name)?;
+    let scratch = tempfile::tempdir_in(&root)
+        .map_err(AgentError::io(format!("writing to {}", root.display())))?;
+    Git::find(scratch.path()).map_err(|error| AgentError::GitUnusable(format!("{error:#}")))?;
+    Ok(owner.map(|owner| owner.fleet))
+}
+
+async fn lock_root(
+    layout: RootLayout,
+    credentials: Credentials,
+) -> Result<root::LockedRoot, AgentError> {
+    tokio::task::spawn_blocking(move || root::acquire(&layout, &credentials))
+        .await
+        .map_err(io::Error::other)
+        .map_err(AgentError::io("locking the root directory"))?
+}
+
+fn build_state(
+    store: ReplicaStore,
+    trusted_keys: TrustedKeys,
+    admission: Arc<Admission>,
+    owner: root::RootOwner,
+    settings: &AgentSettings,
+) -> Arc<AgentState> {
+    let store = Arc::new(store);
+    let tasks = Shutdown::new();
+    let operation_log = OperationLog::new();
+    let read_server = ReadServer::new(
+        Arc::clone(&store),
+        tasks.clone(),
+        Arc::clone(&admission),
+        Arc::clone(&operation_log),
+    );
+    let max_responses = MAX_RESPONSES.max(settings.max_concurrent_reads);
+    Arc::new(AgentState {
+        authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), trusted_keys),
+        epochs: EpochRegistry::new(store.layout.clone()),
+        store,
+        monitor: StatusMonitor::new(owner),
+        reads: read_server,
+        admission,
+        operation_log,
+        tasks,
+        transfer_permits: Arc::new(Semaphore::new(settings.max_transfers)),
+        check_permits: Arc::new(Semaphore::new(settings.max_checks)),
+        peer_read_permits: Arc::new(Semaphore::new(settings.max_concurrent_reads)),
+        response_permits: FairSemaphore::new("the limit on concurrent responses", max_responses, 0),
+        read_permits: client_limit("agent.max_concurrent_reads", settings.max_concurrent_reads),
+        ref_list_permits: client_limit("the limit on concurrent ref listings", settings.max_checks),
+        pushes: PushSessions::new(settings.clone()),
+    })
+}
+
+/// Finds git, and returns it with the normalized fsck severities.
+async fn find_git(layout: &RootLayout, fsck: &str) -> Result<(Git, String), AgentError> {
+    let git =
+        Git::find(layout.root()).map_err(|error| AgentError::GitUnusable(format!("{error:#}")))?;
+    let fsck = storage::severities(&git, layout, fsck).await.map_err(|reason| match reason {
+        storage::SeverityError::Invalid(reason) => AgentError::Fsck(reason),
+        storage::SeverityError::Git(reason) => AgentError::GitUnusable(reason),
+    })?;
+    Ok((git, fsck))
+}
+
+/// Creates a limit that Git clients share.
+fn client_limit(name: &'static str, capacity: usize) -> FairSemaphore {
+    FairSemaphore::new(name, capacity, MAX_WAITERS)
+}
+
+/// Starts the background tasks, after sampling the disk once for the first status response.
+async fn spawn_background_tasks(
+    agent: &Arc<AgentState>,
+    owner: root::RootOwner,
+    scan_interval: Duration,
+) {
+    let store = &agent.store;
+    let monitor = &agent.monitor;
+    let tasks = &agent.tasks;
+    let scanner = Arc::new(InventoryScanner {
+        inventory: Arc::clone(&store.inventory),
+        epochs: Arc::clone(&agent.epochs),
+        owner,
+        min_period: scan_interval,
+    });
+    monitor.sample(store).await;
+    tasks.spawn("inventory-scan", move |stop| Arc::clone(&scanner).run(stop));
+    let layout = store.layout.clone();
+    let space = Arc::clone(&store.space);
+    let epochs = Arc::clone(&agent.epochs);
+    tasks.spawn("staging-gc", move |stop| {
+        staging_gc::run(layout.clone(), Arc::clone(&space), Arc::clone(&epochs), stop)
+    });
+    let cache = Arc::clone(&store.cache);
+    tasks.spawn("fetch-cache", move |stop| Arc::clone(&cache).run_eviction(stop));
+    let admission = Arc::clone(&agent.admission);
+    tasks.spawn("admission", move |stop| Arc::clone(&admission).run(stop));
+    let pushes = Arc::clone(&agent.pushes);
+    tasks.spawn("pushes", move |stop| Arc::clone(&pushes).run_expiry(stop));
+    let status_monitor = Arc::clone(monitor);
+    let status_store = Arc::clone(store);
+    tasks.spawn("status", move |stop| {
+        Arc::clone(&status_monitor).run_sampling(Arc::clone(&status_store), stop)
+    });
+    let test_monitor = Arc::clone(monitor);
+    let test_store = Arc::clone(store);
+    tasks.spawn("self-test", move |stop| {
+        Arc::clone(&test_monitor).run_self_tests(Arc::clone(&test_store), stop)
+    });
+}
+
+fn validate_credentials(credentials: &Credentials) -> Result<(), AgentError> {
+    let invalid = |reason: &str| Err(AgentError::InvalidCredentials(reason.to_owned()));
+    if credentials.component.role != Role::Agent {
+        return invalid(&format!("they belong to a {}", credentials.component.role));
+    }
+    if credentials.checksum_key.is_none() {
+        return invalid("the checksum key is missing");
+    }
+    if credentials.signing_key().is_none() {
+        return invalid("the secret key is malformed");
+    }
+    Ok(())
+}
+
+async fn listen(listen: Listen) -> Result<(TcpListener, SocketAddr), AgentError> {
+    let listener = match listen {
+        Listen::At(address) => {
+            TcpListener::bind(address).await.map_err(|error| match error.kind() {
+                io::ErrorKind::AddrInUse => AgentError::PortInUse { address },
+                _ => AgentError::Listen { address, source: error },
+            })
+        }
+        Listen::Bound(listener) => listener
+            .set_nonblocking(true)
+            .and_then(|()| TcpListener::from_std(listener))
+            .map_err(AgentError::io("adopting the listening socket")),
+    }?;
+    let address = listener.local_addr().map_err(AgentError::io("reading the listen address"))?;
+    Ok((listener, address))
+}
+
+fn clean_staging(layout: &RootLayout) -> Result<(), AgentError> {
+    let cleared = staging_gc::collect_at_startup(layout, system_time(trued_runtime::clock::now()))
+        .map_err(AgentError::io("removing abandoned staging entries"))?;
+    if cleared > 0 {
+        tracing::info!(cleared, "removed abandoned staging entries");
+    }
+    Ok(())
+}
+
+/// Converts a timestamp for comparison with file times.
+fn system_time(time: Timestamp) -> SystemTime {
+    SystemTime::UNIX_EPOCH + time.since(Timestamp::EPOCH)
+}

@@ -1,0 +1,32 @@
+//! The metrics that an agent serves itself, derived from the status that it reports to controllers.
+
+use trued_model::wire::AgentStatus;
+
+trued_runtime::metrics! {
+    /// All but `agent_ready` are absent until the agent has a status.
+    pub struct AgentMetrics {
+        #[metric("agent_ready", "1 while the agent passes its self-test")]
+        ready: Gauge,
+        #[metric("agent_disk_capacity_bytes", "Usable disk capacity")]
+        disk_capacity: Gauge[],
+        #[metric("agent_disk_used_bytes", "Disk space used")]
+        disk_used: Gauge[],
+        #[metric("agent_disk_free_bytes", "Disk space for new replicas")]
+        disk_free: Gauge[],
+        #[metric("agent_git_processes", "Running git processes")]
+        git_processes: Gauge[],
+        #[metric("agent_saturated", "1 while a limit delays clients")]
+        saturated: Gauge[],
+    }
+}
+
+impl AgentMetrics {
+    pub fn set(&self, status: &AgentStatus) {
+        self.ready.set(i64::from(status.self_test_error.is_none()));
+        self.disk_capacity.with([]).set(status.capacity.as_i64());
+        self.disk_used.with([]).set(status.disk_used.as_i64());
+        self.disk_free.with([]).set(status.disk_free.as_i64());
+        self.git_processes.with([]).set(status.processes);
+        self.saturated.with([]).set(i64::from(status.saturation.is_some()));
+    }
+}

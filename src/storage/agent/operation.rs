@@ -1,0 +1,215 @@
+//! Runs long operations in their own tasks and streams a progress line at least once a second.
+//!
+//! A client disconnect cancels the operation's token. The task is always awaited, so its resources,
+//! such as a repository's write lock, are released only after it has fully stopped.
+
+use super::store::OperationContext;
+use axum::body::{Body, Bytes};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use futures::{FutureExt as _, StreamExt as _};
+use serde::Serialize;
+use std::marker::PhantomData;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_model::ByteSize;
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, StreamMessage};
+use trued_runtime::shutdown::Shutdown;
+
+/// Interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(800);
+/// Time allowed for the caller to accept the final line.
+const RESULT_SEND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The response of a long-running operation whose result is a `T`.
+pub(super) struct ProgressStream<T> {
+    lines: Body,
+    result: PhantomData<fn() -> T>,
+}
+
+impl<T> IntoResponse for ProgressStream<T> {
+    fn into_response(self) -> Response {
+        let headers =
+            [(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")];
+        (headers, self.lines).into_response()
+    }
+}
+
+/// Runs an operation and streams its progress and result as NDJSON. A disconnect cancels `cancel`.
+pub(super) fn ndjson_stream<T, F, Fut>(
+    tasks: &Shutdown,
+    cancel: CancellationToken,
+    work: F,
+) -> ProgressStream<T>
+where
+    T: Serialize + Send + 'static,
+    F: FnOnce(OperationContext) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<T, RpcError>> + Send,
+{
+    let (sender, receiver) = mpsc::channel::<Bytes>(4);
+    let cancel_on_drop = cancel.clone().drop_guard();
+    let (progress, latest) = watch::channel(OperationProgress {
+        phase: "starting".to_owned(),
+        bytes: ByteSize::ZERO,
+        total: ByteSize::ZERO,
+    });
+    let context = OperationContext {
+        cancel: cancel.clone(),
+        progress: Arc::new(move |update| drop(progress.send_replace(update))),
+    };
+    let work = async move {
+        let mut running = std::pin::pin!(catch_panic(work(context)));
+        let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
+        let result = loop {
+            tokio::select! {
+                result = &mut running => break result,
+                _ = ticker.tick() => {
+                    let line = encode_line(&StreamMessage::<T>::Progress(latest.borrow().clone()));
+                    // A full channel means a slow reader. Drop the line, because the next one
+                    // supersedes it.
+                    if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(line) {
+                        cancel.cancel();
+                    }
+                }
+            }
+        };
+        let last = match result {
+            Ok(value) => StreamMessage::Done(value),
+            Err(error) => StreamMessage::Error(error),
+        };
+        // If the caller is gone, it will retry and find the work done.
+        let _ = sender.send_timeout(encode_line(&last), RESULT_SEND_TIMEOUT).await;
+    };
+    tasks.spawn_once(work.in_current_span());
+    // The body owns the drop guard, so a disconnect cancels the operation.
+    let lines = futures::stream::unfold(
+        (receiver, cancel_on_drop),
+        |(mut receiver, cancel_on_drop)| async move {
+            receiver.recv().await.map(|line| (line, (receiver, cancel_on_drop)))
+        },
+    );
+    let lines = Body::from_stream(lines.map(Ok::<_, std::convert::Infallible>));
+    ProgressStream { lines, result: PhantomData }
+}
+
+/// Like [`ndjson_stream`], for a step of a push. The progress lines only show that the agent is
+/// alive while it waits for its disk. A disconnect drops `step`.
+pub(super) fn push_step<T: Serialize + Send + 'static>(
+    tasks: &Shutdown,
+    step: impl Future<Output = Result<T, RpcError>> + Send + 'static,
+) -> ProgressStream<T> {
+    ndjson_stream(tasks, CancellationToken::new(), |work| async move {
+        let result = work.cancel.run_until_cancelled(step).await;
+        result.unwrap_or_else(|| Err(RpcError::new(RpcErrorCode::Cancelled, "the caller left")))
+    })
+}
+
+/// Runs an operation that returns a single value. A disconnect cancels the token, but `tasks` still
+/// awaits the operation.
+pub(super) async fn run_detached<T, F, Fut>(
+    tasks: &Shutdown,
+    cancel: CancellationToken,
+    work: F,
+) -> Result<T, RpcError>
+where
+    T: Send + 'static,
+    F: FnOnce(OperationContext) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<T, RpcError>> + Send,
+{
+    let (sender, receiver) = oneshot::channel();
+    let context = OperationContext { cancel: cancel.clone(), progress: Arc::new(|_| {}) };
+    let _cancel_on_drop = cancel.drop_guard();
+    let work = async move {
+        let _ = sender.send(catch_panic(work(context)).await);
+    };
+    tasks.spawn_once(work.in_current_span());
+    receiver.await.unwrap_or_else(|_| {
+        Err(RpcError::new(RpcErrorCode::Failed, "the operation ended without a result"))
+    })
+}
+
+/// Converts a panic into an error for this operation only.
+async fn catch_panic<T>(work: impl Future<Output = Result<T, RpcError>>) -> Result<T, RpcError> {
+    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|_| {
+        tracing::error!("operation panicked");
+        Err(RpcError::new(RpcErrorCode::Failed, "internal error; see the agent's log"))
+    })
+}
+
+fn encode_line<T: Serialize>(line: &StreamMessage<T>) -> Bytes {
+    let mut encoded = serde_json::to_vec(line).unwrap_or_default();
+    encoded.push(b'\n');
+    encoded.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn read(response: impl IntoResponse) -> Vec<StreamMessage<u32>> {
+        let body = response.into_response().into_body();
+        let body = axum::body::to_bytes(body, 1 << 20).await.unwrap();
+        body.split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty())
+            .map(|line| serde_json::from_slice(line).unwrap())
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn streams_progress_then_result() {
+        let tasks = Shutdown::new();
+        let (end, ended) = oneshot::channel::<()>();
+        let response = ndjson_stream(&tasks, CancellationToken::new(), |work| async move {
+            work.report_bytes("copying", ByteSize::new(5), ByteSize::new(9));
+            ended.await.unwrap();
+            Ok(3_u32)
+        });
+        let mut body = response.into_response().into_body().into_data_stream();
+        let started = std::time::Instant::now();
+        for _ in 0..3 {
+            let line: StreamMessage<u32> =
+                serde_json::from_slice(&body.next().await.unwrap().unwrap()).unwrap();
+            assert!(
+                matches!(&line, StreamMessage::Progress(progress) if progress.bytes.as_u64() == 5),
+                "{line:?}"
+            );
+        }
+        assert!(started.elapsed() >= PROGRESS_INTERVAL, "progress lines should be rate-limited");
+        end.send(()).unwrap();
+        let rest = read(Response::new(Body::from_stream(body))).await;
+        assert_eq!(rest.last(), Some(&StreamMessage::Done(3)));
+    }
+
+    #[tokio::test]
+    async fn disconnect_cancels_and_awaits_operation() {
+        let tasks = Shutdown::new();
+        let (started, mut wait) = mpsc::channel(1);
+        let ended = Arc::new(std::sync::atomic::AtomicBool::new(false));
+        let ended_flag = Arc::clone(&ended);
+        let response = ndjson_stream(&tasks, CancellationToken::new(), move |work| async move {
+            started.send(()).await.unwrap();
+            work.cancel.cancelled().await;
+            ended_flag.store(true, std::sync::atomic::Ordering::SeqCst);
+            Err::<u32, _>(RpcError::new(RpcErrorCode::Cancelled, "ended"))
+        });
+        wait.recv().await.unwrap();
+        drop(response);
+        assert!(tasks.finish(Duration::from_secs(10)).await);
+        assert!(ended.load(std::sync::atomic::Ordering::SeqCst));
+    }
+
+    #[tokio::test]
+    async fn panic_fails_only_that_operation() {
+        let tasks = Shutdown::new();
+        let response = ndjson_stream::<u32, _, _>(&tasks, CancellationToken::new(), |_| async {
+            panic!("in a test")
+        });
+        let lines = read(response).await;
+        let Some(StreamMessage::Error(error)) = lines.last() else { panic!("{lines:?}") };
+        assert_eq!(error.code, RpcErrorCode::Failed);
+    }
+}

@@ -1,0 +1,280 @@
+//! The life cycle of a push on an agent: announced, receiving, ready, prepared, finished.
+//!
+//! Push sessions are limited in age and number. A prepared push runs in its own task, which holds
+//! the push lock and always ends the transaction, whatever happens to the caller. A commit or abort
+//! request, a fence, a newer push, a local timeout or shutdown ends it. Sessions are not persisted;
+//! interrupted pushes are recovered at the next startup.
+
+mod finished;
+mod record;
+mod sessions;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_model::id::RepositoryId;
+use trued_model::traffic::OperationOutcome;
+use trued_model::wire::push::{FinishRequest, FinishResponse, PrepareRequest, Vote};
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+use super::fencing::{PushPurpose, WriteGuard};
+use super::server::AgentState;
+use super::storage::{self, PreparedPush};
+use super::store::OperationContext;
+use sessions::ActiveBatch;
+
+pub(super) use record::PushRecord;
+pub(super) use sessions::{FinishTarget, PushDecision, PushSessions};
+
+/// How long to wait for a previous agent's git process before leaving the repository to push
+/// recovery.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(15);
+const ORPHAN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Prepares a push with the rest of its batch and returns the vote. A disconnect before the vote
+/// aborts the push.
+///
+/// # Errors
+/// See [`storage::prepare`]. Also returns `StaleEpoch` if the epoch is fenced, or `NotFound` if no
+/// such push is ready.
+pub(super) async fn prepare(
+    agent: &Arc<AgentState>,
+    id: RepositoryId,
+    ingest: &str,
+    epoch: i64,
+    request: PrepareRequest,
+) -> Result<Vote, RpcError> {
+    let batch = agent.pushes.take(id, ingest, &request.batched)?;
+    let cancel = agent.tasks.token().child_token();
+    let (vote_sender, vote_receiver) = oneshot::channel();
+    let cancel_on_drop = cancel.clone().drop_guard();
+    // The first push is charged for the ref transaction.
+    let meter = batch.records.first().map(|record| Arc::clone(&record.meter)).unwrap_or_default();
+    let push = run_push(Arc::clone(agent), batch, epoch, request, cancel, vote_sender);
+    agent.tasks.spawn_once(meter.scope(push).in_current_span());
+    let vote = vote_receiver.await.unwrap_or_else(|_| Err(no_result_error()));
+    cancel_on_drop.disarm();
+    vote
+}
+
+/// Commits or aborts a prepared push. For a limited time, a retry returns the same response.
+///
+/// # Errors
+/// Returns `NotFound` for an unknown push, or `Cancelled` if it has already ended another way. A
+/// commit also returns git's rejection and disk errors.
+pub(super) async fn finish(
+    agent: &AgentState,
+    id: RepositoryId,
+    ingest: &str,
+    epoch: i64,
+    request: &FinishRequest,
+) -> Result<FinishResponse, RpcError> {
+    let decision_sender = match agent.pushes.finish(id, ingest, epoch, request)? {
+        FinishTarget::Prepared(decision_sender) => decision_sender,
+        FinishTarget::Finished(response) => return Ok(*response),
+    };
+    let (reply, replied) = oneshot::channel();
+    decision_sender
+        .send(PushDecision { commit: request.commit, reply })
+        .await
+        .map_err(|_| aborted_error())?;
+    replied.await.unwrap_or_else(|_| Err(aborted_error()))
+}
+
+struct Preparation {
+    vote: Vote,
+    /// `None` if a ref does not have its expected old value. The push lock is then released.
+    locked: Option<LockedPush>,
+}
+
+/// A prepared push and the push lock, which it holds until its transaction ends.
+struct LockedPush {
+    prepared: PreparedPush,
+    writer: WriteGuard,
+}
+
+async fn lock_and_prepare(
+    agent: &AgentState,
+    batch: &mut ActiveBatch,
+    epoch: i64,
+    request: &PrepareRequest,
+    cancel: &CancellationToken,
+) -> Result<Preparation, RpcError> {
+    let id = batch.id;
+    let writer = agent.epochs.push(id, epoch, PushPurpose::Prepare, cancel).await?;
+    let (prepared, vote) =
+        storage::prepare(&agent.store, id, &mut batch.staged, epoch, request, &writer.cancel)
+            .await?;
+    let locked = prepared.map(|prepared| LockedPush { prepared, writer });
+    Ok(Preparation { vote, locked })
+}
+
+/// Releases a batch that was not prepared before it replies, because the router may prepare the
+/// same pushes again as soon as it has the response.
+fn release_and_reply(
+    batch: ActiveBatch,
+    vote_sender: oneshot::Sender<Result<Vote, RpcError>>,
+    vote: Result<Vote, RpcError>,
+) {
+    drop(batch);
+    let _ = vote_sender.send(vote);
+}
+
+/// Drives one batch from prepare to commit or abort.
+async fn run_push(
+    agent: Arc<AgentState>,
+    mut batch: ActiveBatch,
+    epoch: i64,
+    request: PrepareRequest,
+    cancel: CancellationToken,
+    vote_sender: oneshot::Sender<Result<Vote, RpcError>>,
+) {
+    let store = Arc::clone(&agent.store);
+    let id = batch.id;
+    let preparation = lock_and_prepare(&agent, &mut batch, epoch, &request, &cancel).await;
+    let Preparation { vote, locked } = match preparation {
+        Ok(preparation) => preparation,
+        Err(error) => {
+            batch.set_error(&error);
+            return release_and_reply(batch, vote_sender, Err(error));
+        }
+    };
+    let Some(LockedPush { prepared, writer }) = locked else {
+        return release_and_reply(batch, vote_sender, Ok(vote));
+    };
+    let (decision_sender, decision_receiver) = mpsc::channel(1);
+    batch.prepared(epoch, decision_sender);
+    let vote_delivered = vote_sender.send(Ok(vote)).is_ok();
+    let decision = if vote_delivered {
+        wait_for_decision(&batch, decision_receiver, &writer.cancel).await
+    } else {
+        None
+    };
+    let commit = decision.as_ref().is_some_and(|decision| decision.commit);
+    let reply = decision.map(|decision| decision.reply);
+    let result = if commit { prepared.commit(&store).await } else { prepared.abort(&store).await };
+    let committed = matches!(&result, Ok(response) if response.committed);
+    let outcome = match &result {
+        Ok(_) if committed => OperationOutcome::Ok,
+        Ok(_) => OperationOutcome::Abandoned,
+        Err(error) => {
+            tracing::warn!(
+                repository.id = id.0,
+                push.epoch = epoch,
+                %error,
+                "failed to finish push"
+            );
+            OperationOutcome::Failed
+        }
+    };
+    batch.records.iter().for_each(|record| record.set_outcome(outcome));
+    // A retry may only receive a response that the router asked for.
+    let response = if reply.is_some() { result.clone().ok() } else { None };
+    batch.complete(response);
+    drop(writer);
+    if let Some(reply) = reply {
+        let _ = reply.send(result);
+    }
+    if committed {
+        merge_small_packs(&agent, id, &cancel).await;
+        pack_refs_when_idle(&agent, id, epoch, &cancel).await;
+    }
+}
+
+/// Merges the packs of recent pushes, unless a repair or another merge is running or a verification
+/// is due.
+async fn merge_small_packs(agent: &AgentState, id: RepositoryId, cancel: &CancellationToken) {
+    let store = &agent.store;
+    if store.inventory.is_flagged(id) || storage::has_too_many_packs(store, id).await != Ok(true) {
+        return;
+    }
+    let Some(writer) = agent.epochs.try_write_background(id, cancel) else { return };
+    let work = OperationContext { cancel: writer.cancel.clone(), progress: Arc::new(drop) };
+    if let Err(error) = storage::merge_small_packs(store, id, &work).await
+        && error.code != RpcErrorCode::Cancelled
+    {
+        tracing::warn!(repository.id = id.0, %error, "failed to merge small packs");
+    }
+}
+
+/// Packs loose refs once the repository has been idle. Only the next push waits for this, and
+/// cancels it.
+async fn pack_refs_when_idle(
+    agent: &AgentState,
+    id: RepositoryId,
+    epoch: i64,
+    cancel: &CancellationToken,
+) {
+    let settings = agent.pushes.settings();
+    let is_due = agent.store.refs.loose_count(id) > settings.max_loose_refs;
+    if !is_due || tokio::time::timeout(settings.pack_refs_delay, cancel.cancelled()).await.is_ok() {
+        return;
+    }
+    // This is rejected if another push has arrived meanwhile.
+    let Ok(writer) = agent.epochs.push(id, epoch, PushPurpose::Prepare, cancel).await else {
+        return;
+    };
+    if let Err(error) = storage::pack_loose_refs(&agent.store, id, &writer.cancel).await
+        && error.code != RpcErrorCode::Cancelled
+    {
+        tracing::warn!(repository.id = id.0, %error, "failed to pack loose refs");
+    }
+}
+
+/// Waits for the decision to commit or abort. Returns `None` on a fence, a newer push, shutdown or
+/// timeout.
+async fn wait_for_decision(
+    batch: &ActiveBatch,
+    mut decision_receiver: mpsc::Receiver<PushDecision>,
+    cancel: &CancellationToken,
+) -> Option<PushDecision> {
+    tokio::select! {
+        biased;
+        () = cancel.cancelled() => None,
+        decision = decision_receiver.recv() => decision,
+        () = batch.abandoned() => None,
+    }
+}
+
+/// Recovers the pushes that a previous agent left unfinished. Runs before the agent serves.
+pub(super) async fn recover_interrupted(agent: &AgentState) {
+    let interrupted = storage::interrupted_pushes(&agent.store).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot list interrupted pushes");
+        Vec::new()
+    });
+    let deadline = tokio::time::Instant::now() + ORPHAN_TIMEOUT;
+    for id in interrupted {
+        let writer = loop {
+            match agent.epochs.try_write(id) {
+                None if tokio::time::Instant::now() < deadline => {
+                    tokio::time::sleep(ORPHAN_POLL_INTERVAL).await;
+                }
+                attempt => break attempt,
+            }
+        };
+        let result = match writer {
+            Some(_writer) => storage::recover_push(&agent.store, id).await,
+            None => Err(RpcError::new(
+                RpcErrorCode::Busy,
+                "a git process started by a previous agent is still running",
+            )),
+        };
+        if let Err(error) = result {
+            tracing::warn!(repository.id = id.0, %error, "cannot recover interrupted push");
+        }
+    }
+}
+
+fn aborted_error() -> RpcError {
+    RpcError::new(
+        RpcErrorCode::Cancelled,
+        "the prepared push was aborted by a fence, a timeout or shutdown",
+    )
+}
+
+fn no_result_error() -> RpcError {
+    RpcError::new(RpcErrorCode::Failed, "the push task ended without a result")
+}

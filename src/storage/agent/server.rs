@@ -1,0 +1,292 @@
+//! The agent's HTTP server: a handler for each of the [`calls`](trued_model::wire::calls), and
+//! error responses. Every connection uses mutual TLS.
+
+mod deadline;
+mod git;
+mod guards;
+mod handler;
+mod imports;
+mod metadata;
+mod objects;
+mod pushes;
+mod repairs;
+mod shares;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::{StatusCode, header};
+use axum::middleware::{self, Next};
+use axum::response::{IntoResponse, Response};
+use tokio::net::TcpListener;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_model::traffic::TrafficStatus;
+use trued_model::wire::{AgentStatus, RpcError, RpcErrorCode};
+use trued_runtime::fair_share::{self, FairSemaphore, LimitReached};
+use trued_runtime::listener::{self, ListenerSettings, Transport};
+use trued_runtime::memory::{MemoryBudget, MemoryError};
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::traces::{self, TraceParent};
+
+use self::handler::Handler;
+use super::admission::Admission;
+use super::auth::Authorizer;
+use super::fencing::EpochRegistry;
+use super::operation_log::OperationLog;
+use super::push::PushSessions;
+use super::status::{ServerStatus, StatusMonitor};
+use super::store::ReplicaStore;
+use super::upload_pack::{ROUTER_SEND_TIMEOUT, ReadServer};
+
+/// Maximum concurrent connections.
+const MAX_CONNECTIONS: usize = 4_096;
+/// Timeout for calls that are neither long operations nor streams.
+const CALL_TIMEOUT: Duration = Duration::from_mins(1);
+/// How long a call waits for a concurrency permit before it is rejected.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// State shared by all request handlers.
+#[derive(Debug)]
+pub(super) struct AgentState {
+    pub(super) store: Arc<ReplicaStore>,
+    pub(super) authorizer: Authorizer,
+    pub(super) epochs: Arc<EpochRegistry>,
+    pub(super) monitor: Arc<StatusMonitor>,
+    pub(super) reads: Arc<ReadServer>,
+    pub(super) admission: Arc<Admission>,
+    pub(super) operation_log: Arc<OperationLog>,
+    /// Tracks tasks that outlive their request.
+    pub(super) tasks: Shutdown,
+    /// Limits concurrent transfers, imports and verifications.
+    pub(super) transfer_permits: Arc<Semaphore>,
+    /// Limits concurrent checksum and ref listing requests for repairs.
+    pub(super) check_permits: Arc<Semaphore>,
+    /// Limits responses to clients, including those that are queued or served from the cache.
+    pub(super) response_permits: FairSemaphore,
+    /// Limits the git processes that serve clients.
+    pub(super) read_permits: FairSemaphore,
+    /// Limits concurrent ref listings for pushes.
+    pub(super) ref_list_permits: FairSemaphore,
+    /// Limits concurrent fetches by other agents. Separate from client reads, so that clients
+    /// cannot delay a repair.
+    pub(super) peer_read_permits: Arc<Semaphore>,
+    pub(super) pushes: Arc<PushSessions>,
+}
+
+impl AgentState {
+    /// Builds the status report without disk I/O.
+    pub(super) fn status(&self) -> AgentStatus {
+        let [sessions, uploads] = self.pushes.limits();
+        let limits =
+            [&self.response_permits, &self.read_permits, &self.ref_list_permits, sessions, uploads];
+        let traffic = TrafficStatus {
+            dropped_records: self.operation_log.dropped(),
+            cache_bytes: self.store.cache.size(),
+            admission: self.admission.status(),
+            ..self.operation_log.counters.snapshot()
+        };
+        let saturation = fair_share::saturation(&limits)
+            .or_else(|| MemoryBudget::process().saturation())
+            .or_else(|| self.admission.saturation());
+        let server = ServerStatus {
+            components: self.authorizer.trusted_keys().revision(),
+            long_reads: self.reads.long_running_count(),
+            highest_epochs: self.epochs.highest(),
+            saturation,
+            traffic,
+            quotas_digest: self.admission.quotas_digest(),
+        };
+        self.monitor.status(&self.store, server)
+    }
+}
+
+/// Converts the rejection of a client's request. Routers avoid a `Busy` fileserver for all clients,
+/// so a client that has only reached its own share gets a different code.
+pub(super) fn limit_error(reached: &LimitReached) -> RpcError {
+    let is_share = reached.share_of.is_some();
+    let code = if is_share { RpcErrorCode::OverShare } else { RpcErrorCode::Busy };
+    RpcError::new(code, reached.to_string())
+}
+
+/// Converts a refusal of memory. It is never `Busy`, because smaller requests may still fit.
+pub(super) fn memory_error(error: &MemoryError) -> RpcError {
+    RpcError::new(RpcErrorCode::OverShare, error.to_string())
+}
+
+/// Waits for a concurrency permit with the default timeout.
+async fn acquire_permit(
+    permits: &Arc<Semaphore>,
+    kind: &str,
+) -> Result<OwnedSemaphorePermit, RpcError> {
+    acquire_permit_within(permits, kind, PERMIT_TIMEOUT).await
+}
+
+/// Like [`acquire_permit`], with an explicit timeout.
+async fn acquire_permit_within(
+    permits: &Arc<Semaphore>,
+    kind: &str,
+    timeout: Duration,
+) -> Result<OwnedSemaphorePermit, RpcError> {
+    match tokio::time::timeout(timeout, Arc::clone(permits).acquire_owned()).await {
+        Ok(Ok(permit)) => Ok(permit),
+        Ok(Err(_)) | Err(_) => Err(RpcError::new(
+            RpcErrorCode::Busy,
+            format!("too many concurrent {kind} on this fileserver"),
+        )),
+    }
+}
+
+/// Accepts connections until cancelled. Running requests then finish in the agent's tasks.
+pub(super) async fn serve(
+    socket: TcpListener,
+    transport: Transport,
+    agent: Arc<AgentState>,
+    stop: CancellationToken,
+) {
+    // The handlers time out stalled streams. A minimum rate would fail an import that pauses for
+    // its slowest agent, and a short send timeout would fail a read whose client pauses.
+    let settings = ListenerSettings {
+        connections: MAX_CONNECTIONS,
+        send_timeout: Some(ROUTER_SEND_TIMEOUT),
+        upload: None,
+        ..ListenerSettings::default()
+    };
+    let serving = listener::serve(socket, transport, settings, routes(&agent), agent.tasks.clone());
+    stop.run_until_cancelled(serving).await;
+}
+
+/// Calls that the agent fails after [`CALL_TIMEOUT`].
+fn short_calls() -> Vec<Handler> {
+    vec![
+        Handler::new(metadata::status),
+        Handler::new(metadata::trusted_keys),
+        Handler::new(metadata::set_trusted_keys),
+        Handler::new(metadata::set_quota_overrides),
+        Handler::new(metadata::traffic),
+        Handler::new(metadata::inventory),
+        Handler::new(metadata::contents),
+        Handler::new(metadata::list_quarantine),
+        Handler::new(metadata::epochs),
+        Handler::new(metadata::put_identity),
+        Handler::new(metadata::put_removal_marker),
+        Handler::new(objects::list_refs),
+        Handler::new(objects::select_refs),
+        Handler::new(objects::version),
+        Handler::new(objects::inspect),
+        Handler::new(objects::pin),
+        Handler::new(objects::release),
+    ]
+}
+
+/// Calls that take as long as their work or their stream.
+fn long_calls() -> Vec<Handler> {
+    vec![
+        Handler::new(metadata::checksum),
+        Handler::new(repairs::verify),
+        Handler::new(repairs::scrub),
+        Handler::new(repairs::repack),
+        Handler::new(repairs::prune),
+        Handler::new(repairs::replicate),
+        Handler::new(repairs::resync),
+        Handler::new(repairs::salvage),
+        Handler::new(repairs::quarantine),
+        Handler::new(repairs::purge),
+        Handler::new(imports::pack),
+        Handler::new(imports::finish),
+        Handler::new(pushes::begin),
+        Handler::new(pushes::pack),
+        Handler::new(pushes::staged_pack),
+        Handler::new(pushes::prepare),
+        Handler::new(pushes::renew),
+        Handler::new(pushes::finish),
+        Handler::new(pushes::discard),
+        Handler::new(pushes::fence),
+        Handler::new(pushes::catch_up),
+        Handler::new(objects::file),
+        Handler::new(git::advertisement),
+        Handler::new(git::upload_pack),
+        Handler::new(git::upload_archive),
+        Handler::new(git::staged_advertisement),
+        Handler::new(git::staged_upload_pack),
+        Handler::new(git::read_failure),
+    ]
+}
+
+fn routes(agent: &Arc<AgentState>) -> Router {
+    handler::router(short_calls())
+        .layer(middleware::from_fn(call_timeout))
+        .merge(handler::router(long_calls()))
+        .fallback(async || RpcErrorResponse(handler::no_such_path()))
+        .method_not_allowed_fallback(async || {
+            let error = RpcError::new(RpcErrorCode::BadRequest, "method not allowed for this path");
+            (StatusCode::METHOD_NOT_ALLOWED, axum::Json(error))
+        })
+        .layer(middleware::from_fn(deadline::enforce))
+        .layer(middleware::from_fn(propagate_trace))
+        .with_state(Arc::clone(agent))
+}
+
+/// Middleware that fails a request after [`CALL_TIMEOUT`].
+async fn call_timeout(request: Request, next: Next) -> Response {
+    match tokio::time::timeout(CALL_TIMEOUT, next.run(request)).await {
+        Ok(response) => response,
+        Err(_) => RpcErrorResponse(RpcError::new(
+            RpcErrorCode::Failed,
+            "the request timed out after one minute",
+        ))
+        .into_response(),
+    }
+}
+
+/// Converts an RPC error into an HTTP response.
+#[derive(Debug)]
+struct RpcErrorResponse(RpcError);
+
+impl IntoResponse for RpcErrorResponse {
+    fn into_response(self) -> Response {
+        let status = match self.0.code {
+            RpcErrorCode::Forbidden => StatusCode::FORBIDDEN,
+            RpcErrorCode::NotFound => StatusCode::NOT_FOUND,
+            RpcErrorCode::StaleEpoch | RpcErrorCode::Exists | RpcErrorCode::DatabaseBehind => {
+                StatusCode::CONFLICT
+            }
+            RpcErrorCode::DiskFull => StatusCode::INSUFFICIENT_STORAGE,
+            RpcErrorCode::Busy
+            | RpcErrorCode::OverShare
+            | RpcErrorCode::Cancelled
+            | RpcErrorCode::Expired => StatusCode::SERVICE_UNAVAILABLE,
+            RpcErrorCode::BadRequest => StatusCode::BAD_REQUEST,
+            RpcErrorCode::Rejected => StatusCode::UNPROCESSABLE_ENTITY,
+            RpcErrorCode::SourceFailed | RpcErrorCode::SourceCorrupt => StatusCode::BAD_GATEWAY,
+            RpcErrorCode::Corrupt | RpcErrorCode::DiskFailing | RpcErrorCode::Failed => {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+        };
+        let mut response = (status, axum::Json(self.0)).into_response();
+        if status == StatusCode::SERVICE_UNAVAILABLE {
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, header::HeaderValue::from_static("5"));
+        }
+        response
+    }
+}
+
+/// Runs the request in a span of the caller's trace, if the request has a trace header.
+async fn propagate_trace(request: Request, next: Next) -> Response {
+    let header = request.headers().get(traces::HEADER).and_then(|header| header.to_str().ok());
+    let Some(caller) = header.and_then(TraceParent::parse) else { return next.run(request).await };
+    let span = tracing::info_span!(
+        "agent.request", method = %request.method(), path = request.uri().path(),
+        trace_id = tracing::field::Empty,
+    );
+    traces::set_parent(&span, caller);
+    next.run(request).instrument(span).await
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,89 @@
+//! Handlers that create a replica from a client's pack and refs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::body::Body;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio_util::io::StreamReader;
+use trued_model::grant::Grant;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ImportResponse, PackResponse, RpcError, calls};
+use trued_runtime::body::with_idle_timeout;
+
+use super::AgentState;
+use super::guards::{WriterGuards, check_same_repository, lock_exclusive};
+use super::handler::Authorized;
+use crate::{operation, storage};
+
+/// Idle timeout for a pack upload. It exceeds the time that the client waits for its slowest
+/// replica; otherwise one hung replica would make the others time out.
+pub(super) const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
+/// How long to drain the body of a rejected request, so that the sender can read the error.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn pack(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::UploadImportPack>,
+) -> Result<Json<PackResponse>, RpcError> {
+    let id = call.repository()?;
+    let format = call.query()?.object_format;
+    let guards = lock_or_drain(&agent, id, &call.verified.grant, &mut call.body).await?;
+    let blocks = with_idle_timeout(call.body.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
+    let store = Arc::clone(&agent.store);
+    let response =
+        operation::run_detached(&agent.tasks, guards.cancel_token(), move |work| async move {
+            let mut pack = StreamReader::new(blocks);
+            let response = storage::import_pack(&store, id, format, &mut pack, &work).await;
+            drop(guards);
+            if response.is_err() {
+                drain_body(&mut pack).await;
+            }
+            response
+        });
+    Ok(Json(response.await?))
+}
+
+pub(super) async fn finish(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::FinishImport>,
+) -> Result<Json<ImportResponse>, RpcError> {
+    let id = call.repository()?;
+    // Take the permit before reading the body, which limits memory to the body size times the
+    // transfer limit.
+    let guards = lock_or_drain(&agent, id, &call.verified.grant, &mut call.body).await?;
+    let request = call.json().await?;
+    check_same_repository(id, request.identity.repository)?;
+    let store = Arc::clone(&agent.store);
+    let response =
+        operation::run_detached(&agent.tasks, guards.cancel_token(), move |_| async move {
+            let _guards = guards;
+            storage::import_finish(&store, id, &request).await
+        });
+    Ok(Json(response.await?))
+}
+
+/// Like [`lock_exclusive`], but drains the body on rejection. A client with a large body would
+/// otherwise see a broken connection instead of the error.
+async fn lock_or_drain(
+    agent: &AgentState,
+    id: RepositoryId,
+    grant: &Grant,
+    body: &mut Body,
+) -> Result<WriterGuards, RpcError> {
+    let guards = lock_exclusive(agent, id, grant).await;
+    if guards.is_err() {
+        let blocks =
+            with_idle_timeout(std::mem::take(body).into_data_stream(), UPLOAD_IDLE_TIMEOUT);
+        drain_body(&mut StreamReader::new(blocks)).await;
+    }
+    guards
+}
+
+/// Discards the rest of a body, for a limited time.
+pub(super) async fn drain_body(rest: &mut (impl AsyncRead + Unpin)) {
+    let mut buffer = vec![0; 64 * 1024];
+    let read = async { while let Ok(1..) = rest.read(&mut buffer).await {} };
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, read).await;
+}

@@ -1,0 +1,252 @@
+//! Handlers for the steps of repairs. Each excludes other repairs of the repository and runs in a
+//! task that outlives the request.
+//!
+//! The quarantine and purge handlers take exclusive access to the repository, under an epoch that
+//! is persisted before any rename.
+
+use std::io;
+use std::sync::Arc;
+
+use axum::Json;
+use tokio::sync::OwnedSemaphorePermit;
+use trued_git::GitThrottle;
+use trued_model::grant::Grant;
+use trued_model::id::RepositoryId;
+use trued_model::wire::route::Call as _;
+use trued_model::wire::{
+    ChecksumRequest, CopyResponse, PruneResponse, PurgeResponse, QuarantineResponse,
+    RepackResponse, RpcError, RpcErrorCode, VerifyResponse, calls,
+};
+
+use super::guards::{
+    WriterGuards, check_same_repository, fence, lock_concurrent, lock_exclusive, source,
+};
+use super::handler::Authorized;
+use super::{AgentState, acquire_permit};
+use crate::fencing::WriteGuard;
+use crate::inventory::fingerprint::is_permanent;
+use crate::inventory::{ActivityGuard, Fingerprint};
+use crate::operation::{self, ProgressStream};
+use crate::space::ballast;
+use crate::storage;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Depth {
+    /// Refs, their tips and pack trailers.
+    Shallow,
+    EveryObject,
+}
+
+/// The guards held during a verification, in drop order.
+struct VerificationGuards {
+    _activity: ActivityGuard,
+    _permit: OwnedSemaphorePermit,
+    _writer: WriteGuard,
+}
+
+pub(super) async fn verify(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Verify>,
+) -> Result<ProgressStream<VerifyResponse>, RpcError> {
+    let id = call.repository()?;
+    let request = call.json().await?;
+    check_replica(&agent, id, &call.verified.grant, &request, Depth::Shallow).await
+}
+
+pub(super) async fn scrub(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Scrub>,
+) -> Result<ProgressStream<VerifyResponse>, RpcError> {
+    let id = call.repository()?;
+    let request = call.json().await?;
+    check_replica(&agent, id, &call.verified.grant, &request, Depth::EveryObject).await
+}
+
+/// Verifies a replica, at least to this depth.
+async fn check_replica(
+    agent: &AgentState,
+    id: RepositoryId,
+    grant: &Grant,
+    request: &ChecksumRequest,
+    depth: Depth,
+) -> Result<ProgressStream<VerifyResponse>, RpcError> {
+    fence(agent, id, grant, request.fence).await?;
+    let writer = agent.epochs.write_concurrent(id, grant.epoch, &agent.tasks.token()).await?;
+    let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
+    let (activity, fingerprint) = begin_verification(agent, id).await?;
+    let store = Arc::clone(&agent.store);
+    // Git failed while serving this replica, and refs and pack trailers may not reveal the cause.
+    let is_suspected = store.inventory.needs_full_check(id, trued_runtime::clock::now());
+    let deep = depth == Depth::EveryObject || is_suspected;
+    // A check of suspected corruption keeps other repairs waiting, so it must not pause for load.
+    let throttle = if is_suspected { GitThrottle::steady() } else { GitThrottle::default() };
+    let cancel = writer.cancel.clone();
+    let guards = VerificationGuards { _activity: activity, _permit: permit, _writer: writer };
+    Ok(operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
+        let _guards = guards;
+        let mut response = if deep {
+            storage::scrub(&store, id, throttle, &work).await?
+        } else {
+            storage::verify(&store, id, &work).await?
+        };
+        response.generation = store.accept(id, fingerprint).await;
+        Ok(response)
+    }))
+}
+
+pub(super) async fn resync(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Resync>,
+) -> Result<ProgressStream<CopyResponse>, RpcError> {
+    let id = call.repository()?;
+    let source = source(&call.verified)?;
+    let request = call.json().await?;
+    check_same_repository(id, request.identity.repository)?;
+    fence(&agent, id, &call.verified.grant, request.fence).await?;
+    let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
+        let _guards = guards;
+        storage::resync(&store, id, &source, &request, &work).await
+    }))
+}
+
+pub(super) async fn salvage(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Salvage>,
+) -> Result<ProgressStream<CopyResponse>, RpcError> {
+    let id = call.repository()?;
+    let request = call.json().await?;
+    check_same_repository(id, request.identity.repository)?;
+    let mut sources = Vec::new();
+    for grant in &request.source_grants {
+        let action = calls::Salvage::ROUTE.action;
+        let now = trued_runtime::clock::now();
+        let verified = agent.authorizer.check(call.peer, Some(grant), action, Some(id), now)?;
+        sources.push(source(&verified)?);
+    }
+    fence(&agent, id, &call.verified.grant, Some(request.fence)).await?;
+    let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
+        let _guards = guards;
+        storage::salvage(&store, &sources, &request, &work).await
+    }))
+}
+
+pub(super) async fn replicate(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Replicate>,
+) -> Result<ProgressStream<CopyResponse>, RpcError> {
+    let id = call.repository()?;
+    let source = source(&call.verified)?;
+    let request = call.json().await?;
+    check_same_repository(id, request.identity.repository)?;
+    let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
+        let _guards = guards;
+        storage::replicate(&store, id, &source, &request, &work).await
+    }))
+}
+
+/// Marks the start of a verification and returns the current fingerprint. An unreadable replica is
+/// reported as corrupt so that it gets rebuilt.
+async fn begin_verification(
+    agent: &AgentState,
+    id: RepositoryId,
+) -> Result<(ActivityGuard, Fingerprint), RpcError> {
+    let inventory = Arc::clone(&agent.store.inventory);
+    tokio::task::spawn_blocking(move || inventory.mark_verifying(id))
+        .await
+        .map_err(io::Error::other)
+        .flatten()
+        .map_err(|error| {
+            let code =
+                if is_permanent(&error) { RpcErrorCode::Corrupt } else { RpcErrorCode::Failed };
+            RpcError::new(code, format!("cannot inspect repository {id}: {error}"))
+        })
+}
+
+pub(super) async fn repack(
+    agent: Arc<AgentState>,
+    call: Authorized<calls::Repack>,
+) -> Result<ProgressStream<RepackResponse>, RpcError> {
+    let id = call.repository()?;
+    let guards = lock_for_repack(&agent, id, &call.verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
+        let _guards = guards;
+        storage::repack(&store, id, &work).await
+    }))
+}
+
+pub(super) async fn prune(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Prune>,
+) -> Result<ProgressStream<PruneResponse>, RpcError> {
+    let id = call.repository()?;
+    let request = call.json().await?;
+    let guards = lock_for_repack(&agent, id, &call.verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
+        let _guards = guards;
+        storage::prune(&store, id, &request, &work).await
+    }))
+}
+
+/// Like [`lock_concurrent`], and releases the pins of superseded transfers.
+async fn lock_for_repack(
+    agent: &AgentState,
+    id: RepositoryId,
+    grant: &Grant,
+) -> Result<WriterGuards, RpcError> {
+    let guards = lock_concurrent(agent, id, grant).await?;
+    let recorded = agent.epochs.recorded(id).await?;
+    // A fenced epoch is stale even if no later push has arrived.
+    storage::release_stale_pins(
+        &agent.store,
+        id,
+        recorded.repair,
+        recorded.pushed.max(recorded.push.saturating_add(1)),
+    );
+    Ok(guards)
+}
+
+/// Lets a removal write its record on a full disk.
+async fn make_room_for_removal(agent: &AgentState) {
+    let layout = agent.store.layout.clone();
+    let _ = tokio::task::spawn_blocking(move || ballast::make_room_for_record(&layout)).await;
+}
+
+pub(super) async fn quarantine(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Quarantine>,
+) -> Result<Json<QuarantineResponse>, RpcError> {
+    let id = call.repository()?;
+    let request = call.json().await?;
+    make_room_for_removal(&agent).await;
+    let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    let result =
+        operation::run_detached(&agent.tasks, guards.cancel_token(), move |_| async move {
+            let _guards = guards;
+            storage::quarantine(&store, id, &request).await
+        });
+    Ok(Json(result.await?))
+}
+
+pub(super) async fn purge(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Purge>,
+) -> Result<ProgressStream<PurgeResponse>, RpcError> {
+    let id = call.repository()?;
+    let request = call.json().await?;
+    make_room_for_removal(&agent).await;
+    let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |_| async move {
+        let _guards = guards;
+        storage::purge(&store, id, &request).await
+    }))
+}

@@ -1,0 +1,162 @@
+//! Operations on stored replicas: checksums, verification, replication and import.
+//!
+//! Callers have already checked the grant and epoch, and hold the repository's write lock for any
+//! change. New replicas are built in staging and installed atomically. Replaced or corrupt replicas
+//! are quarantined, never deleted.
+
+mod derived;
+mod disk;
+pub(super) mod identity;
+mod import;
+mod inspect;
+mod manifest;
+mod objects;
+mod pack_moves;
+pub(super) mod pack_verifier;
+mod packs;
+mod peer;
+mod prune;
+mod push;
+mod quarantine;
+mod ref_backups;
+pub(crate) mod ref_check;
+mod ref_writer;
+mod repack;
+mod replica_dir;
+mod replicate;
+mod resync;
+mod salvage;
+mod sanitize;
+mod scrub;
+mod staging;
+mod verify;
+
+pub use self::import::{import_finish, import_pack};
+pub use self::inspect::inspect;
+#[cfg(test)]
+pub use self::manifest::PinOwner;
+pub use self::manifest::{is_pinned, open_file, pin, release_pin, release_stale_pins, renew_pins};
+pub use self::prune::prune;
+pub use self::push::{
+    PreparedPush, SeverityError, StagedObjects, ingest, interrupted_pushes, pack_loose_refs,
+    prepare, recover_push, severities,
+};
+pub use self::quarantine::{list_quarantined, purge, quarantine};
+pub use self::repack::geometric::{has_too_many_packs, merge_small_packs};
+pub use self::repack::repack;
+pub use self::replicate::replicate;
+pub use self::resync::resync;
+pub use self::salvage::salvage;
+pub use self::scrub::scrub;
+pub use self::verify::verify;
+
+use super::store::ReplicaStore;
+use std::path::PathBuf;
+use std::sync::Arc;
+use trued_git::refs::RefSnapshot;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::RefSelection;
+use trued_model::wire::{ChecksumResponse, ReplicaIdentity, RpcError, RpcErrorCode};
+
+/// Computes the checksum of a replica's refs.
+pub async fn checksum(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<ChecksumResponse, RpcError> {
+    let replica = replica_dir::open(store, id).await?;
+    let format = replica.format;
+    let identity_path = store.layout.identity(id);
+    let (refs, journal_version) = disk::blocking(move || {
+        let version = identity::version(&identity_path)?;
+        Ok((RefSnapshot::read(&replica.path, format)?, version))
+    })
+    .await?;
+    // The caller may declare these refs authoritative, even if this agent did not write them.
+    store.cache.invalidate(id, crate::fetch_cache::Scope::Tags);
+    store.refs.expire(id);
+    store.ref_checks.forget(id);
+    let checksum = refs.checksum(&store.key, format);
+    Ok(ChecksumResponse { checksum, refs: refs.count(), journal_version })
+}
+
+/// Reads a replica's identity file. Returns `None` if it is missing or corrupt.
+pub async fn read_identity(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<Option<ReplicaIdentity>, RpcError> {
+    let identity_path = store.layout.identity(id);
+    disk::blocking(move || identity::try_read(&identity_path)).await
+}
+
+/// Rewrites a replica's identity file, for example after a rename. Preserves the highest committed
+/// version.
+pub async fn update_identity(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    new: ReplicaIdentity,
+) -> Result<(), RpcError> {
+    replica_dir::open(store, id).await?;
+    let identity_path = store.layout.identity(id);
+    disk::blocking(move || {
+        let before = identity::try_read(&identity_path)?;
+        let version = before.as_ref().map_or(new.version, |before| before.version);
+        let new = ReplicaIdentity { version, ..new };
+        if before.as_ref() == Some(&new) { Ok(()) } else { identity::write(&identity_path, &new) }
+    })
+    .await
+}
+
+/// Returns the highest repository ID ever stored on this fileserver.
+pub async fn highest_repository_id(store: &ReplicaStore) -> Result<RepositoryId, RpcError> {
+    let layout = store.layout.clone();
+    let present = store.inventory.highest();
+    disk::blocking(move || Ok(identity::highest_id(&layout)?.max(present))).await
+}
+
+/// Returns HEAD and all refs in the text format of [`wire`](trued_model::wire).
+pub async fn list_refs(store: &ReplicaStore, id: RepositoryId) -> Result<Vec<u8>, RpcError> {
+    let replica = replica_dir::open(store, id).await?;
+    disk::blocking(move || Ok(RefSnapshot::read(&replica.path, replica.format)?.to_text())).await
+}
+
+/// Returns the response to a [`RefSelection`].
+pub async fn select_refs(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    selection: RefSelection,
+) -> Result<Vec<u8>, RpcError> {
+    let source = replica_dir::open(store, id).await?.ref_source(store, id);
+    let cache = Arc::clone(&store.refs);
+    let inventory = Arc::clone(&store.inventory);
+    disk::blocking(move || {
+        let (checksum, refs) = cache.select(&source, &selection).inspect_err(|error| {
+            if error.code == RpcErrorCode::Corrupt {
+                inventory.flag(id);
+            }
+        })?;
+        let checksum = serde_json::to_vec(&checksum).map_err(|error| {
+            RpcError::new(RpcErrorCode::Failed, format!("cannot encode a checksum: {error}"))
+        })?;
+        Ok([checksum, b"\n".to_vec(), refs.to_text()].concat())
+    })
+    .await
+}
+
+/// Returns a replica's directory after making it safe for git: checks for symlinks and replaces a
+/// modified `config`.
+pub async fn directory(store: &ReplicaStore, id: RepositoryId) -> Result<PathBuf, RpcError> {
+    Ok(replica_dir::open(store, id).await?.path)
+}
+
+fn check_same_repository(path: RepositoryId, requested: RepositoryId) -> Result<(), RpcError> {
+    if path == requested {
+        return Ok(());
+    }
+    Err(RpcError::new(
+        RpcErrorCode::BadRequest,
+        "the request body and path name different repositories",
+    ))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,178 @@
+//! File system helpers: synced writes, sizes and classification of I/O errors.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::Path;
+use trued_git::io_error::write_error_code;
+use trued_model::ByteSize;
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+/// Runs blocking work on the blocking thread pool.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, RpcError> + Send + 'static,
+) -> Result<T, RpcError> {
+    match tokio::task::spawn_blocking(work).await {
+        Ok(result) => result,
+        Err(join_error) => Err(RpcError::new(
+            RpcErrorCode::Failed,
+            format!("file operation aborted: {join_error}"),
+        )),
+    }
+}
+
+/// Describes an I/O error, with the code of [`write_error_code`].
+pub(super) fn io_error(operation: &str, path: &Path, error: &io::Error) -> RpcError {
+    RpcError::new(write_error_code(error), format!("{operation} {}: {error}", path.display()))
+}
+
+/// Syncs a directory so that its entries are durable.
+pub(super) fn sync_directory(path: &Path) -> Result<(), RpcError> {
+    sync(path)
+}
+
+/// Syncs a directory, or a file written by another process.
+pub(super) fn sync(path: &Path) -> Result<(), RpcError> {
+    let synced = File::open(path).and_then(|opened| opened.sync_all());
+    synced.map_err(|error| io_error("cannot sync", path, &error))
+}
+
+/// Syncs every file and directory of a tree.
+pub(super) fn sync_tree(path: &Path) -> Result<(), RpcError> {
+    walk(path, &mut |entry, _| File::open(entry)?.sync_all())
+        .map_err(|error| io_error("cannot sync", path, &error))
+}
+
+/// Returns the total size of a tree, or 0 if it does not exist.
+pub(super) fn usage(path: &Path) -> ByteSize {
+    let mut bytes = ByteSize::ZERO;
+    // Ignore errors caused by concurrent deletion.
+    let _ = walk(path, &mut |_, metadata| {
+        bytes += ByteSize::new(metadata.len());
+        Ok(())
+    });
+    bytes
+}
+
+/// Visits a tree's files before their directory. Skips symlinks.
+fn walk(
+    path: &Path,
+    visit: &mut dyn FnMut(&Path, &fs::Metadata) -> io::Result<()>,
+) -> io::Result<()> {
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        if kind.is_dir() {
+            walk(&entry.path(), visit)?;
+        } else if kind.is_file() {
+            visit(&entry.path(), &entry.metadata()?)?;
+        }
+    }
+    visit(path, &fs::metadata(path)?)
+}
+
+/// Atomically writes a file and syncs it and its directory.
+pub(super) fn write_atomic(path: &Path, content: &[u8]) -> Result<(), RpcError> {
+    let parent = path.parent().unwrap_or(Path::new("/"));
+    let write = || -> io::Result<()> {
+        let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(parent)?;
+        file.write_all(content)?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        Ok(())
+    };
+    write().map_err(|error| io_error("cannot write", path, &error))?;
+    sync_directory(parent)
+}
+
+/// Creates a directory and its ancestors below `root`, syncing the parent of each new one.
+pub(super) fn create_directories(root: &Path, path: &Path) -> Result<(), RpcError> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    if let Some(parent) = path.parent()
+        && path != root
+    {
+        create_directories(root, parent)?;
+        match crate::durable::private_directory().create(path) {
+            Ok(()) => sync_directory(parent),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            Err(error) => Err(io_error("cannot create", path, &error)),
+        }
+    } else {
+        fs::create_dir_all(path).map_err(|error| io_error("cannot create", path, &error))
+    }
+}
+
+/// Syncs the ancestors of `path` up to `root`. An existing directory may be unsynced if its creator
+/// crashed or is still running.
+pub(super) fn sync_ancestors(root: &Path, path: &Path) -> Result<(), RpcError> {
+    path.ancestors()
+        .skip(1)
+        .take_while(|ancestor| ancestor.starts_with(root))
+        .try_for_each(sync_directory)
+}
+
+/// Renames a directory and syncs both parents. Fails with `AlreadyExists` instead of replacing the
+/// target.
+pub(super) fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
+    use rustix::fs::{CWD, RenameFlags, renameat_with};
+    match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
+        Ok(()) => {}
+        // The file system lacks `RENAME_NOREPLACE`. Checking first is safe because the caller holds
+        // the repository's lock.
+        Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => {
+            if fs::symlink_metadata(to).is_ok() {
+                return Err(io::ErrorKind::AlreadyExists.into());
+            }
+            fs::rename(from, to)?;
+        }
+        Err(errno) => return Err(errno.into()),
+    }
+    for parent in [to.parent(), from.parent()].into_iter().flatten() {
+        File::open(parent)?.sync_all()?;
+    }
+    Ok(())
+}
+
+/// Removes those files that exist, and syncs their directories.
+pub(super) fn remove_files(paths: &[std::path::PathBuf]) -> Result<(), RpcError> {
+    let mut directories = std::collections::BTreeSet::new();
+    for path in paths {
+        match fs::remove_file(path) {
+            Ok(()) => directories.extend(path.parent()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(io_error("cannot remove", path, &error)),
+        }
+    }
+    directories.into_iter().try_for_each(sync_directory)
+}
+
+/// Removes a tree if it exists.
+pub(super) fn remove_tree(path: &Path) -> Result<(), RpcError> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(io_error("cannot remove", path, &error))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::io::Errno;
+    use trued_git::io_error::read_error;
+
+    #[test]
+    fn transient_errors_are_not_corruption() {
+        let code = |error: io::Error| read_error("cannot read HEAD", &error).code;
+        for transient in [Errno::MFILE, Errno::NFILE, Errno::NOMEM] {
+            assert_eq!(code(transient.into()), RpcErrorCode::Busy, "{transient}");
+        }
+        for permanent in
+            [Errno::IO.into(), Errno::NOENT.into(), io::ErrorKind::UnexpectedEof.into()]
+        {
+            assert_eq!(code(permanent), RpcErrorCode::Corrupt);
+        }
+    }
+}

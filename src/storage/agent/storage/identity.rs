@@ -1,0 +1,141 @@
+//! The identity file and removal marker next to each replica. Unknown keys in the identity file are
+//! preserved on write.
+//!
+//! A separate file stores the [`RemovalMarker`]. Only `trued inventory import` acts on it.
+
+use std::path::Path;
+
+use parking_lot::Mutex;
+use serde_json::{Map, Value};
+use trued_model::contents::RemovalMarker;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
+
+use super::disk;
+use crate::inventory::fingerprint::contents_if_readable;
+use crate::layout::RootLayout;
+use crate::store::ReplicaStore;
+
+/// Key of the optional checksum. Without it, a bit flip in `version` would look like a database
+/// rollback and block repairs.
+const CRC_KEY: &str = "crc32";
+
+fn crc(identity: &ReplicaIdentity) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(
+        format!("{} {} {}", identity.repository, identity.version, identity.name).as_bytes(),
+    );
+    crc.sum()
+}
+
+/// Returns `None` if the file is malformed or fails its checksum.
+fn parse(text: &[u8]) -> Option<ReplicaIdentity> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(text).ok()?;
+    let stored = fields.remove(CRC_KEY);
+    let identity: ReplicaIdentity = serde_json::from_value(fields.into()).ok()?;
+    stored.is_none_or(|stored| stored == crc(&identity)).then_some(identity)
+}
+
+/// Reads the file. Returns `None` if it is missing or unreadable.
+pub(crate) fn read(path: &Path) -> Option<ReplicaIdentity> {
+    parse(&std::fs::read(path).ok()?)
+}
+
+/// Reads the file for callers that act on the result. A transient error is returned instead of
+/// being treated as a missing file.
+pub(super) fn try_read(path: &Path) -> Result<Option<ReplicaIdentity>, RpcError> {
+    let text = contents_if_readable(std::fs::read(path))
+        .map_err(|error| disk::io_error("cannot read", path, &error))?;
+    Ok(text.and_then(|text| parse(&text)))
+}
+
+/// Returns the last committed version, or 0 if the file is missing or corrupt.
+pub(super) fn version(path: &Path) -> Result<i64, RpcError> {
+    Ok(try_read(path)?.map_or(0, |found| found.version))
+}
+
+/// Writes the file atomically.
+pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcError> {
+    let found = std::fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let mut fields: Map<String, Value> = found.unwrap_or_default();
+    let encode_error = |error: &serde_json::Error| {
+        RpcError::new(
+            RpcErrorCode::Failed,
+            format!("cannot encode the replica's identity: {error}"),
+        )
+    };
+    let new = serde_json::to_value(identity).map_err(|error| encode_error(&error))?;
+    if let Value::Object(new) = new {
+        fields.extend(new);
+    }
+    fields.insert(CRC_KEY.to_owned(), crc(identity).into());
+    let text = serde_json::to_vec_pretty(&fields).map_err(|error| encode_error(&error))?;
+    disk::write_atomic(path, &text)
+}
+
+/// Makes comparing and replacing the highest repository ID atomic.
+static HIGHEST_ID_LOCK: Mutex<()> = Mutex::new(());
+
+/// Returns the highest repository ID ever stored, or 0 if the record is missing or corrupt.
+pub(crate) fn highest_id(layout: &RootLayout) -> Result<RepositoryId, RpcError> {
+    let path = layout.highest_repository();
+    let json = contents_if_readable(std::fs::read(&path))
+        .map_err(|error| disk::io_error("cannot read", &path, &error))?;
+    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
+}
+
+/// Records durably that `id` is in use. The record outlives the replica, because backups and LFS
+/// objects are stored by ID: a restored database must not assign it to another repository.
+pub(super) fn record_id(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
+    let _guard = HIGHEST_ID_LOCK.lock();
+    if highest_id(layout)? >= id {
+        return Ok(());
+    }
+    disk::create_directories(layout.root(), &layout.journal())?;
+    disk::write_atomic(&layout.highest_repository(), id.to_string().as_bytes())
+}
+
+/// Makes comparing and replacing a marker atomic. Removals are rare, so one lock covers all
+/// repositories.
+static MARKER_LOCK: Mutex<()> = Mutex::new(());
+
+/// Returns the marker, or `None` if it is absent or corrupt.
+pub(crate) async fn read_removal_marker(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<Option<RemovalMarker>, RpcError> {
+    let path = store.layout.removal_marker(id);
+    disk::blocking(move || read_marker_file(&path)).await
+}
+
+/// Stores the marker durably, unless a newer one exists or the replica is gone.
+pub(crate) async fn write_removal_marker(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    marker: RemovalMarker,
+) -> Result<(), RpcError> {
+    let path = store.layout.removal_marker(id);
+    let replica = store.layout.repository(id);
+    disk::blocking(move || {
+        let _guard = MARKER_LOCK.lock();
+        let exists = replica
+            .try_exists()
+            .map_err(|error| disk::io_error("cannot read", &replica, &error))?;
+        if !exists
+            || read_marker_file(&path)?.is_some_and(|stored| stored.changed_at > marker.changed_at)
+        {
+            return Ok(());
+        }
+        let json = serde_json::to_vec(&marker).map_err(|error| {
+            RpcError::new(RpcErrorCode::Failed, format!("cannot encode a removal marker: {error}"))
+        })?;
+        disk::write_atomic(&path, &json)
+    })
+    .await
+}
+
+fn read_marker_file(path: &Path) -> Result<Option<RemovalMarker>, RpcError> {
+    let json = contents_if_readable(std::fs::read(path))
+        .map_err(|error| disk::io_error("cannot read", path, &error))?;
+    Ok(json.and_then(|json| serde_json::from_slice(&json).ok()))
+}

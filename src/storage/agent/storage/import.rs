@@ -1,0 +1,241 @@
+//! Creates a replica from a client's stream: stages a pack, then writes the exact refs.
+//!
+//! Objects are not checked with fsck, because old histories contain malformed ones. The only
+//! requirement is that everything reachable from a ref is present.
+
+use super::objects::{self, GitContext};
+use super::staging::StagingDir;
+use super::{disk, packs, ref_writer, replica_dir};
+use crate::store::{OperationContext, ReplicaStore, Reservation};
+use base64::Engine as _;
+use std::ffi::OsString;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_util::sync::CancellationToken;
+use trued_git::RunningGit;
+use trued_git::refs::RefSnapshot;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::Receipt;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, RpcError, RpcErrorCode};
+use trued_runtime::clock;
+
+/// Suffix of an import's staging directory.
+const STAGING_SUFFIX: &str = "import";
+
+/// Stages a streamed pack for an import, replacing any earlier one. Git syncs the pack and its
+/// index, and [`import_finish`] syncs the rest.
+///
+/// # Errors
+/// Returns `Exists`, `DiskFull`, `Cancelled`, or `BadRequest` with git's message.
+pub async fn import_pack(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    format: ObjectFormat,
+    pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<PackResponse, RpcError> {
+    if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
+        return Err(RpcError::new(
+            RpcErrorCode::Exists,
+            format!("repository {id} already exists on this fileserver"),
+        ));
+    }
+    let staging = StagingDir::begin(store, id, STAGING_SUFFIX, format).await?;
+    match index_pack(store, &staging, pack, work).await {
+        Ok(bytes) => {
+            let path = staging.path().to_path_buf();
+            let objects = disk::blocking(move || packs::count_packed(&path)).await?;
+            staging.keep();
+            Ok(PackResponse { bytes, objects })
+        }
+        Err(error) => {
+            staging.discard().await;
+            Err(error)
+        }
+    }
+}
+
+/// Streams into `index-pack`, which hashes every object and writes the index.
+async fn index_pack(
+    store: &ReplicaStore,
+    staging: &StagingDir,
+    pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<ByteSize, RpcError> {
+    let arguments = ["index-pack", "--stdin"].map(OsString::from).to_vec();
+    let mut git = store
+        .git
+        .command(Some(staging.path()), arguments)
+        .spawn()
+        .map_err(|error| objects::process_error(&error))?;
+    let feed_result = tokio::select! {
+        biased;
+        () = work.cancel.cancelled() => Err(super::peer::cancelled()),
+        feed_result = feed(store, &mut git, pack, work) => feed_result,
+    };
+    let (bytes, _reservation) = match feed_result {
+        Ok(feed_result) => feed_result,
+        Err(failure) => {
+            git.terminate().await;
+            return Err(failure);
+        }
+    };
+    work.report_bytes("indexing", bytes, bytes);
+    let output = git
+        .finish(objects::GIT_TIMEOUT, &work.cancel)
+        .await
+        .map_err(|error| objects::process_error(&error))?;
+    if output.ok() {
+        Ok(bytes)
+    } else {
+        Err(objects::exit_error(RpcErrorCode::BadRequest, &output))
+    }
+}
+
+/// Copies the pack to git's stdin. Returns its size and the space reserved for it.
+async fn feed(
+    store: &ReplicaStore,
+    git: &mut RunningGit,
+    mut pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<(ByteSize, Reservation), RpcError> {
+    let mut reservation = store.reserve(ByteSize::ZERO)?;
+    let mut bytes = ByteSize::ZERO;
+    let mut buffer = vec![0; 128 * 1024];
+    let Some(mut stdin) = git.stdin.take() else { return Ok((bytes, reservation)) };
+    loop {
+        let count = pack.read(&mut buffer).await.map_err(|error| {
+            RpcError::new(RpcErrorCode::Cancelled, format!("the upload was interrupted: {error}"))
+        })?;
+        if count == 0 {
+            return Ok((bytes, reservation));
+        }
+        let received = ByteSize::from_usize(count);
+        bytes += received;
+        reservation.reserve_and_record(received)?;
+        if stdin.write_all(&buffer[..count]).await.is_err() {
+            // Git has exited. Its exit status carries the reason.
+            return Ok((bytes, reservation));
+        }
+        work.report_bytes("receiving", bytes, ByteSize::ZERO);
+    }
+}
+
+/// Writes HEAD and refs to a staged import and installs the replica.
+///
+/// # Errors
+/// Returns `Exists` if a replica with different content exists, `BadRequest` or `Failed`.
+pub async fn import_finish(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    request: &ImportRequest,
+) -> Result<ImportResponse, RpcError> {
+    let format = request.identity.object_format;
+    if request.identity.repository != id {
+        return Err(bad_request("the request body and path name different repositories"));
+    }
+    let refs = decode_refs(request)?;
+    let checksum = refs.checksum(&store.key, format);
+    if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
+        return confirm_existing(store, id, checksum).await;
+    }
+    let staging = StagingDir::resume(store, id, STAGING_SUFFIX, format).await?;
+    check_and_write_refs(store, &staging, &refs, format).await?;
+    staging.sync().await?;
+    staging.publish(store, &request.identity).await?;
+    store.record_write(id).await;
+    build_response(store, id, checksum).await
+}
+
+/// Decodes the request's ref list and checks it against the request's HEAD.
+fn decode_refs(request: &ImportRequest) -> Result<RefSnapshot, RpcError> {
+    let text = base64::engine::general_purpose::STANDARD.decode(&request.refs);
+    let text =
+        text.map_err(|error| bad_request(&format!("the ref list is not valid base64: {error}")))?;
+    let refs = RefSnapshot::parse(&text, request.identity.object_format)
+        .map_err(|error| bad_request(&error.to_string()))?;
+    if refs.head == request.head {
+        Ok(refs)
+    } else {
+        Err(bad_request("HEAD does not match the ref list"))
+    }
+}
+
+async fn check_and_write_refs(
+    store: &ReplicaStore,
+    staging: &StagingDir,
+    refs: &RefSnapshot,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
+    // A disconnect does not cancel this. The next request would only have to redo the work.
+    let cancel = CancellationToken::new();
+    let context = GitContext {
+        git: &store.git,
+        repository: staging.path(),
+        lock: None,
+        cancel: &cancel,
+        on_progress: None,
+    };
+    let tips = refs.tips();
+    if !tips.is_empty()
+        && let Err(error) = objects::check_connectivity(context, &tips).await
+    {
+        if error.code != RpcErrorCode::Corrupt {
+            return Err(error);
+        }
+        return Err(bad_request(&match objects::missing(context, &tips).await?.first() {
+            Some(first) => format!("a ref points to object {first}, which was not sent"),
+            None => format!("the uploaded pack is incomplete: {}", error.message),
+        }));
+    }
+    ref_writer::write_initial(context, refs, format).await
+}
+
+/// Handles a repeated import: succeeds if the existing replica has the same content.
+async fn confirm_existing(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    expected: Checksum,
+) -> Result<ImportResponse, RpcError> {
+    let replica = replica_dir::open(store, id).await?;
+    let path = replica.path;
+    let format = replica.format;
+    let found = disk::blocking(move || RefSnapshot::read(&path, format)).await?;
+    if found.checksum(&store.key, format) != expected {
+        // A replica that has received pushes is not an interrupted import, so its ID must not be
+        // abandoned.
+        super::quarantine::reject_if_ahead(&store.layout, id, Some(1))?;
+        return Err(RpcError::new(
+            RpcErrorCode::Exists,
+            format!("repository {id} already exists on this fileserver with different content"),
+        ));
+    }
+    // The agent may have crashed between the rename and the directory sync. Sync before confirming.
+    let replica_path = store.layout.repository(id);
+    disk::blocking(move || replica_path.parent().map_or(Ok(()), disk::sync_directory)).await?;
+    Ok(ImportResponse { existed: true, ..build_response(store, id, expected).await? })
+}
+
+async fn build_response(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    checksum: Checksum,
+) -> Result<ImportResponse, RpcError> {
+    let path = store.layout.repository(id);
+    let bytes = disk::blocking(move || Ok(disk::usage(&path))).await?;
+    let receipt = Receipt {
+        fleet: store.fleet.clone(),
+        fileserver: store.fileserver.clone(),
+        repository: id,
+        checksum,
+        bytes,
+        at: clock::now(),
+    };
+    Ok(ImportResponse { receipt: receipt.sign(&store.signer), checksum, existed: false })
+}
+
+fn bad_request(message: &str) -> RpcError {
+    RpcError::new(RpcErrorCode::BadRequest, message)
+}

@@ -1,0 +1,53 @@
+//! Looks up objects and their ancestry, for the push log and for undo.
+
+use super::objects::{self, GitContext};
+use super::replica_dir;
+use crate::store::ReplicaStore;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_model::id::RepositoryId;
+use trued_model::wire::read::{InspectRequest, InspectResponse};
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+/// Time for all history walks of one request. The remaining updates stay unknown.
+const WALK_BUDGET: Duration = Duration::from_secs(5);
+
+/// Reports which objects are missing and which updates are forced.
+pub async fn inspect(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    request: &InspectRequest,
+) -> Result<InspectResponse, RpcError> {
+    let updated = request.updates.iter().flat_map(|(old, new)| [old, new]);
+    let is_hex = |oid: &String| oid.bytes().all(|byte| byte.is_ascii_hexdigit());
+    if !request.objects.iter().chain(updated).all(is_hex) {
+        return Err(RpcError::new(RpcErrorCode::BadRequest, "invalid object ID"));
+    }
+    let _pin = store.pins.read(id).await;
+    let replica = replica_dir::open(store, id).await?;
+    let cancel = CancellationToken::new();
+    let context = GitContext {
+        git: &store.client_git,
+        repository: &replica.path,
+        lock: None,
+        cancel: &cancel,
+        on_progress: None,
+    };
+    let missing = objects::missing(context, &request.objects).await?;
+    let deadline = Instant::now() + WALK_BUDGET;
+    let mut forced = Vec::new();
+    for (old, new) in &request.updates {
+        let arguments = ["merge-base", "--is-ancestor", old.as_str(), new.as_str()];
+        let walk = tokio::time::timeout_at(deadline, context.output(&arguments, b"", 1024));
+        let Ok(Ok(output)) = walk.await else { break };
+        // Older versions of git also exit with 1 if they cannot read part of the history.
+        forced.push(match output.code {
+            Some(0) => Some(false),
+            Some(1) if output.stderr.is_empty() => Some(true),
+            _ => None,
+        });
+    }
+    forced.resize(request.updates.len(), None);
+    Ok(InspectResponse { missing, forced })
+}

@@ -1,0 +1,235 @@
+//! Crash-safe installation and deletion of packs.
+//!
+//! A pack consists of several files, and the agent may crash between any two. A marker file
+//! therefore exists from before the first file moves until after the last. An incomplete pack with
+//! a marker is ignored; one without a marker is corruption.
+
+use super::disk;
+use crate::inventory::ChangedFiles;
+use crate::store::ReplicaStore;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use trued_model::id::RepositoryId;
+use trued_model::wire::RpcError;
+use trued_runtime::shutdown::failpoint;
+
+/// Directory for new packs. Git does not search it, and abandoned files in it are removed with
+/// git's temporary files.
+pub(super) const REPACK_TMP_DIR: &str = "objects/tmp_repack";
+/// Extension of the marker for a pack that is being installed or deleted.
+pub(super) const MOVING: &str = "moving";
+/// Extension of the marker for a replaced pack, which is deleted once no reader needs it.
+pub(super) const REPLACED: &str = "replaced";
+/// A pack's files in deletion order, index first.
+const DELETION_ORDER: &[&str] = &["idx", "bitmap", "rev", "mtimes", "keep", "pack", REPLACED];
+
+/// Installs the synced packs from these directories in a replica, syncs its pack directory once and
+/// records the change in the inventory.
+pub(super) async fn install(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    sources: Vec<PathBuf>,
+) -> Result<(), RpcError> {
+    let inventory = Arc::clone(&store.inventory);
+    let to = pack_directory(store, id);
+    disk::blocking(move || {
+        let mut packs = BTreeSet::new();
+        for from in &sources {
+            packs.append(&mut stems_with_extension(&list_names(from)?, "pack"));
+        }
+        let _change = inventory
+            .begin_change(id, changed_files(&packs))
+            .map_err(|error| disk::io_error("cannot inspect", &to, &error))?;
+        sources.iter().try_for_each(|from| move_packs(from, &to))?;
+        disk::sync_directory(&to)
+    })
+    .await
+}
+
+/// Deletes packs of a replica that are no longer read or needed, and records the change in the
+/// inventory.
+pub(super) async fn delete(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    packs: BTreeSet<String>,
+) -> Result<(), RpcError> {
+    let change = store.begin_change(id, changed_files(&packs)).await?;
+    let directory = pack_directory(store, id);
+    disk::blocking(move || {
+        let _change = change;
+        delete_files(&directory, &packs)
+    })
+    .await
+}
+
+/// Returns the directory of a replica's packs.
+pub(super) fn pack_directory(store: &ReplicaStore, id: RepositoryId) -> PathBuf {
+    store.layout.repository(id).join("objects/pack")
+}
+
+fn changed_files(packs: &BTreeSet<String>) -> ChangedFiles {
+    let files = |stem| ["pack", "idx"].map(|extension| format!("objects/pack/{stem}.{extension}"));
+    ChangedFiles::Listed(packs.iter().flat_map(files).map(PathBuf::from).collect())
+}
+
+fn move_packs(from: &Path, to: &Path) -> Result<(), RpcError> {
+    let mut files = list_names(from)?;
+    // Git discovers packs by their indexes, so move those last.
+    files.sort_by_key(|name| match name.rsplit_once('.') {
+        Some((_, "pack")) => 0,
+        Some((_, "idx")) => 2,
+        _ => 1,
+    });
+    let packs = stems_with_extension(&files, "pack");
+    create_markers(to, &packs, MOVING)?;
+    // The same pack may already exist. If it was a cruft pack, its timestamps no longer apply. If
+    // it was marked as replaced, it is needed again.
+    for extension in ["mtimes", REPLACED] {
+        remove_with_extension(to, &packs, extension)?;
+    }
+    for name in &files {
+        let target = to.join(name);
+        // Packs are named by content hash, so an existing file is identical.
+        if fs::symlink_metadata(&target).is_err() {
+            let moved = fs::rename(from.join(name), &target);
+            moved.map_err(|error| disk::io_error("cannot install", &target, &error))?;
+        }
+        failpoint("packs.installing");
+    }
+    remove_with_extension(to, &packs, MOVING)
+}
+
+fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
+    create_markers(directory, packs, MOVING)?;
+    disk::sync_directory(directory)?;
+    for extension in DELETION_ORDER {
+        remove_with_extension(directory, packs, extension)?;
+        failpoint("packs.deleting");
+    }
+    disk::sync_directory(directory)?;
+    remove_with_extension(directory, packs, MOVING)
+}
+
+/// Cleans up after a crash: unmarks complete packs and deletes incomplete ones. Requires exclusive
+/// access, because a pack that a push is installing looks the same.
+pub(super) fn clean_up(directory: &Path) -> Result<(), RpcError> {
+    let names = list_names(directory)?;
+    delete_files(directory, &incomplete(&names))?;
+    remove_with_extension(directory, &stems_with_extension(&names, MOVING), MOVING)
+}
+
+/// Marks packs as replaced by newer ones.
+pub(super) fn mark_replaced(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
+    create_markers(directory, packs, REPLACED)?;
+    disk::sync_directory(directory)
+}
+
+/// Returns the packs marked as replaced.
+pub(super) fn replaced(directory: &Path) -> Result<BTreeSet<String>, RpcError> {
+    Ok(stems_with_extension(&list_names(directory)?, REPLACED))
+}
+
+/// Returns the incomplete packs that have a marker, which are not part of the replica. `names` is
+/// the sorted directory listing.
+pub(super) fn incomplete(names: &[String]) -> BTreeSet<String> {
+    let exists =
+        |stem: &str, extension: &str| names.binary_search(&format!("{stem}.{extension}")).is_ok();
+    let moving = stems_with_extension(names, MOVING).into_iter();
+    moving.filter(|stem| !exists(stem, "pack") || !exists(stem, "idx")).collect()
+}
+
+/// Returns the stems of the names with this extension.
+pub(super) fn stems_with_extension(names: &[String], extension: &str) -> BTreeSet<String> {
+    let split = names.iter().filter_map(|name| name.rsplit_once('.'));
+    split.filter(|(_, found)| *found == extension).map(|(stem, _)| stem.to_owned()).collect()
+}
+
+fn create_markers(directory: &Path, packs: &BTreeSet<String>, mark: &str) -> Result<(), RpcError> {
+    for stem in packs {
+        let path = directory.join(format!("{stem}.{mark}"));
+        File::create(&path).map_err(|error| disk::io_error("cannot create", &path, &error))?;
+    }
+    Ok(())
+}
+
+fn remove_with_extension(
+    directory: &Path,
+    packs: &BTreeSet<String>,
+    extension: &str,
+) -> Result<(), RpcError> {
+    for stem in packs {
+        let path = directory.join(format!("{stem}.{extension}"));
+        match fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(disk::io_error("cannot remove", &path, &error));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Lists a directory in sorted order.
+pub(super) fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
+    let entries = fs::read_dir(directory);
+    let entries = entries.map_err(|error| disk::io_error("cannot list", directory, &error))?;
+    let mut names: Vec<String> =
+        entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    names.sort_unstable();
+    Ok(names)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::packs;
+    use super::*;
+
+    #[test]
+    fn incomplete_pack_is_corrupt_unless_marked() {
+        let temp = tempfile::tempdir().unwrap();
+        let directory = temp.path().join("objects/pack");
+        fs::create_dir_all(&directory).unwrap();
+        let stem = format!("pack-{}", "1".repeat(40));
+        let file = |extension: &str| directory.join(format!("{stem}.{extension}"));
+        let pack_count = || packs::scan(temp.path()).unwrap().packs.len();
+        for (present, lost) in [("pack", "idx"), ("idx", "pack")] {
+            fs::write(file(present), "").unwrap();
+            assert_eq!(
+                pack_count(),
+                1,
+                "a pack without its {lost} must be listed so that checks detect it"
+            );
+            fs::write(file(MOVING), "").unwrap();
+            assert_eq!(pack_count(), 0);
+            fs::write(file(lost), "").unwrap();
+            assert_eq!(pack_count(), 1, "the pack is complete");
+            clean_up(&directory).unwrap();
+            assert_eq!(list_names(&directory).unwrap().len(), 2, "a complete pack must be kept");
+            fs::write(file(MOVING), "").unwrap();
+            fs::remove_file(file(lost)).unwrap();
+            clean_up(&directory).unwrap();
+            assert_eq!(list_names(&directory).unwrap().len(), 0);
+        }
+    }
+
+    #[test]
+    fn reinstalled_pack_loses_replaced_marker() {
+        let temp = tempfile::tempdir().unwrap();
+        let [from, to] = ["from", "to"].map(|name| temp.path().join(name));
+        let stem = format!("pack-{}", "1".repeat(40));
+        for directory in [&from, &to] {
+            fs::create_dir(directory).unwrap();
+            for extension in ["pack", "idx"] {
+                fs::write(directory.join(format!("{stem}.{extension}")), "").unwrap();
+            }
+        }
+        let packs = BTreeSet::from([stem]);
+        mark_replaced(&to, &packs).unwrap();
+        assert_eq!(replaced(&to).unwrap(), packs);
+        move_packs(&from, &to).unwrap();
+        assert_eq!(replaced(&to).unwrap(), BTreeSet::new());
+    }
+}

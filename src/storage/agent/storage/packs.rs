@@ -1,0 +1,335 @@
+//! Lists object files and checks their integrity, without parsing objects.
+//!
+//! There are two levels. The *trailer* check compares each pack's trailer and object count with its
+//! index, which detects truncated or mismatched files in a few reads. The *full* check hashes every
+//! byte against the trailer and is used after a transfer.
+
+use super::{derived, disk, pack_moves};
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+use trued_git::io_error::read_error;
+use trued_git::pack::PackHeader;
+use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{ManifestFile, RpcError, RpcErrorCode};
+
+/// Extensions of the files that belong to a pack and are transferred with it.
+const PACK_EXTENSIONS: &[&str] = &["pack", "idx", "rev", "bitmap", "mtimes"];
+
+/// The object files of a repository.
+#[derive(Debug, Default)]
+pub(super) struct ObjectListing {
+    /// Pack names without extension: `pack-<hash>`.
+    pub(super) packs: BTreeSet<String>,
+    /// Number of loose objects.
+    pub(super) loose: i64,
+    /// Whether both a bitmap and a commit-graph exist.
+    pub(super) indexed: bool,
+    /// All object files with their sizes, packs first.
+    pub(super) files: Vec<ManifestFile>,
+}
+
+impl ObjectListing {
+    /// Paths of the loose objects, relative to the repository.
+    pub(super) fn loose_paths(&self) -> impl Iterator<Item = &String> {
+        self.files.iter().map(|file| &file.path).filter(|path| !path.starts_with("objects/pack/"))
+    }
+
+    pub(super) fn bytes(&self) -> ByteSize {
+        self.files.iter().map(|file| file.bytes).sum()
+    }
+}
+
+/// Whether a manifest path names a valid object file. No other path is ever read or written for a
+/// transfer.
+pub(super) fn is_object_path(path: &str) -> bool {
+    if let Some(name) = path.strip_prefix("objects/pack/") {
+        return name.split_once('.').is_some_and(|(stem, extension)| {
+            PACK_EXTENSIONS.contains(&extension) && is_pack_name(stem)
+        });
+    }
+    let rest = path.strip_prefix("objects/").and_then(|rest| rest.split_once('/'));
+    rest.is_some_and(|(prefix, suffix)| {
+        prefix.len() == 2 && is_hex(prefix) && matches!(suffix.len(), 38 | 62) && is_hex(suffix)
+    })
+}
+
+fn is_pack_name(stem: &str) -> bool {
+    stem.strip_prefix("pack-").is_some_and(|hash| matches!(hash.len(), 40 | 64) && is_hex(hash))
+}
+
+fn is_hex(text: &str) -> bool {
+    text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Lists object files. A symlink or a pack with a non-standard name counts as corruption.
+pub(super) fn scan(repository: &Path) -> Result<ObjectListing, RpcError> {
+    let mut objects = ObjectListing::default();
+    let root = repository.join("objects");
+    let mut fanout_dirs = Vec::new();
+    for name in list_names(&root)? {
+        if name == "pack" {
+            scan_directory(repository, "objects/pack", &mut objects)?;
+        } else if name.len() == 2 && is_hex(&name) {
+            fanout_dirs.push(format!("objects/{name}"));
+        }
+    }
+    fanout_dirs.sort();
+    for fanout_dir in fanout_dirs {
+        scan_directory(repository, &fanout_dir, &mut objects)?;
+    }
+    objects.indexed =
+        has_commit_graph(&root) && objects.files.iter().any(|file| file.path.ends_with(".bitmap"));
+    Ok(objects)
+}
+
+/// Whether a single or split commit-graph exists.
+pub(super) fn has_commit_graph(objects: &Path) -> bool {
+    ["info/commit-graph", "info/commit-graphs/commit-graph-chain"].iter().any(|name| {
+        fs::symlink_metadata(objects.join(name)).is_ok_and(|metadata| metadata.is_file())
+    })
+}
+
+fn scan_directory(
+    repository: &Path,
+    directory: &str,
+    into: &mut ObjectListing,
+) -> Result<(), RpcError> {
+    let mut files = list_names(&repository.join(directory))?;
+    files.sort();
+    let incomplete = pack_moves::incomplete(&files);
+    for name in files {
+        if name.split_once('.').is_some_and(|(stem, _)| incomplete.contains(stem)) {
+            continue;
+        }
+        let path = format!("{directory}/{name}");
+        if !is_object_path(&path) {
+            let is_misnamed_pack =
+                Path::new(&name).extension().is_some_and(|extension| extension == "pack");
+            if is_misnamed_pack {
+                return Err(corrupt_error(format!("{path} is not a valid pack name")));
+            }
+            continue;
+        }
+        let full = repository.join(&path);
+        let metadata = match fs::symlink_metadata(&full) {
+            Ok(metadata) => metadata,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
+            Err(error) => return Err(read_error(&format!("cannot inspect {path}"), &error)),
+        };
+        if !metadata.is_file() {
+            return Err(corrupt_error(format!("{path} is not a regular file")));
+        }
+        match path.strip_prefix("objects/pack/").and_then(|name| name.split_once('.')) {
+            Some((stem, "pack" | "idx")) => {
+                into.packs.insert(stem.to_owned());
+            }
+            Some(_) => {}
+            None => into.loose += 1,
+        }
+        into.files.push(ManifestFile { path, bytes: ByteSize::new(metadata.len()) });
+    }
+    Ok(())
+}
+
+fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
+    let entries = fs::read_dir(directory);
+    let entries = entries
+        .map_err(|error| read_error(&format!("cannot list {}", directory.display()), &error))?;
+    Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+}
+
+/// Verifies each index's checksum and compares each pack's trailer with its index.
+pub(super) fn check_trailers(
+    repository: &Path,
+    packs: &BTreeSet<String>,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
+    for stem in packs {
+        check_pack_against_index(&repository.join("objects/pack"), stem, format)
+            .map_err(|error| with_subject(&format!("{stem}:"), &error))?;
+    }
+    Ok(())
+}
+
+fn check_pack_against_index(
+    directory: &Path,
+    stem: &str,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
+    let length = format.hex_len() / 2;
+    let index = directory.join(format!("{stem}.idx"));
+    verify_checksum(&index, format).map_err(|failure| with_subject("the index", &failure))?;
+    let index =
+        read_index(&index, length).map_err(|error| read_error("cannot read the index", &error))?;
+    let pack = directory.join(format!("{stem}.pack"));
+    let PackEnds { header, trailer } =
+        read_pack(&pack, length).map_err(|error| read_error("cannot read the pack", &error))?;
+    let Some(header) = PackHeader::parse(&header).filter(|header| header.is_supported()) else {
+        return Err(corrupt_error("invalid pack header".to_owned()));
+    };
+    if header.objects != index.objects {
+        return Err(corrupt_error(
+            "the pack and its index have different object counts".to_owned(),
+        ));
+    }
+    if trailer != index.pack_checksum {
+        return Err(corrupt_error(
+            "the pack trailer does not match the index: the pack is truncated or was replaced"
+                .to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+/// What an index records about its pack.
+struct IndexSummary {
+    pack_checksum: Vec<u8>,
+    objects: u32,
+}
+
+struct PackEnds {
+    header: [u8; PackHeader::LEN],
+    trailer: Vec<u8>,
+}
+
+/// `length` is that of a hash in bytes.
+fn read_index(path: &Path, length: usize) -> std::io::Result<IndexSummary> {
+    let mut file = File::open(path)?;
+    let mut start = [0; 8];
+    file.read_exact(&mut start)?;
+    // Version 2 has an 8-byte header. In both versions, the last fan-out entry is the object count.
+    let table = if start[..4] == *b"\xfftOc" { 8 } else { 0 };
+    let mut count = [0; 4];
+    file.seek(SeekFrom::Start(table + 255 * 4))?;
+    file.read_exact(&mut count)?;
+    let mut recorded = vec![0; length];
+    file.seek(SeekFrom::End(-2 * i64::try_from(length).unwrap_or(0)))?;
+    file.read_exact(&mut recorded)?;
+    Ok(IndexSummary { pack_checksum: recorded, objects: u32::from_be_bytes(count) })
+}
+
+/// Reads a pack's trailer of `length` bytes and its header.
+fn read_pack(path: &Path, length: usize) -> std::io::Result<PackEnds> {
+    let mut file = File::open(path)?;
+    let mut header = [0; PackHeader::LEN];
+    file.read_exact(&mut header)?;
+    let mut trailer = vec![0; length];
+    file.seek(SeekFrom::End(-i64::try_from(length).unwrap_or(0)))?;
+    file.read_exact(&mut trailer)?;
+    Ok(PackEnds { header, trailer })
+}
+
+/// Verifies the trailing checksum of a pack or related file.
+pub(super) fn verify_checksum(path: &Path, format: ObjectFormat) -> Result<(), RpcError> {
+    match format {
+        ObjectFormat::Sha1 => verify_checksum_with::<sha1::Sha1>(path),
+        ObjectFormat::Sha256 => verify_checksum_with::<sha2::Sha256>(path),
+    }
+}
+
+/// Whether a file is readable and matches its trailing checksum. Resource exhaustion is an error.
+pub(super) fn has_valid_checksum(path: &Path, format: ObjectFormat) -> Result<bool, RpcError> {
+    match verify_checksum(path, format) {
+        Err(error) if error.code == RpcErrorCode::Corrupt => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+fn verify_checksum_with<D: sha1::Digest>(path: &Path) -> Result<(), RpcError> {
+    let unreadable = |error: std::io::Error| read_error("cannot be read", &error);
+    let mut file = File::open(path).map_err(unreadable)?;
+    let length = <D as sha1::Digest>::output_size();
+    let size = file.metadata().map_err(unreadable)?.len();
+    let mut remaining =
+        size.checked_sub(length as u64).ok_or_else(|| corrupt_error("is truncated".to_owned()))?;
+    let mut hasher = D::new();
+    let mut buffer = vec![0; 256 * 1024];
+    while remaining > 0 {
+        let chunk_size = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len());
+        let count = file.read(&mut buffer[..chunk_size]).map_err(unreadable)?;
+        if count == 0 {
+            return Err(corrupt_error("shrank while being read".to_owned()));
+        }
+        hasher.update(&buffer[..count]);
+        remaining -= count as u64;
+    }
+    let mut trailer = vec![0; length];
+    file.read_exact(&mut trailer).map_err(unreadable)?;
+    if hasher.finalize()[..] == trailer[..] {
+        Ok(())
+    } else {
+        Err(corrupt_error("does not match its checksum".to_owned()))
+    }
+}
+
+/// Deletes corrupt derived files, verifies the checksums of all other pack files, and compares
+/// packs with their indexes.
+pub(super) fn verify_pack_files(
+    repository: &Path,
+    format: ObjectFormat,
+) -> Result<ObjectListing, RpcError> {
+    derived::remove_corrupt(repository, format)?;
+    let objects = scan(repository)?;
+    for file in objects.files.iter().filter(|file| file.path.starts_with("objects/pack/")) {
+        verify_checksum(&repository.join(&file.path), format)
+            .map_err(|error| with_subject(&file.path, &error))?;
+    }
+    check_trailers(repository, &objects.packs, format)?;
+    Ok(objects)
+}
+
+/// Sums the object counts in a repository's pack headers.
+pub(super) fn count_packed(repository: &Path) -> Result<i64, RpcError> {
+    let mut count = 0;
+    for stem in scan(repository)?.packs {
+        let path = repository.join(format!("objects/pack/{stem}.pack"));
+        let PackEnds { header, .. } =
+            read_pack(&path, 0).map_err(|error| disk::io_error("cannot read", &path, &error))?;
+        // The count is still usable if the signature is corrupt.
+        count += header.last_chunk().map_or(0, |objects| i64::from(u32::from_be_bytes(*objects)));
+    }
+    Ok(count)
+}
+
+/// Prefixes an error's message with the file that it concerns.
+fn with_subject(text: &str, error: &RpcError) -> RpcError {
+    RpcError::new(error.code, format!("{text} {}", error.message))
+}
+
+fn corrupt_error(text: String) -> RpcError {
+    RpcError::new(RpcErrorCode::Corrupt, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn accepts_only_object_file_paths() {
+        let hash = "0123456789abcdef0123456789abcdef01234567";
+        for good in [
+            format!("objects/pack/pack-{hash}.pack"),
+            format!("objects/pack/pack-{hash}.idx"),
+            format!("objects/ab/{}", &hash[2..]),
+        ] {
+            assert!(is_object_path(&good), "{good}");
+        }
+        let bad = [
+            "config".to_owned(),
+            "hooks/post-update".to_owned(),
+            "objects/info/alternates".to_owned(),
+            format!("objects/pack/../../pack-{hash}.pack"),
+            format!("objects/pack/pack-{hash}.keep"),
+            format!("objects/pack/pack-{hash}.pack/x"),
+            format!("/objects/ab/{}", &hash[2..]),
+            format!("objects/../{}", &hash[2..]),
+            format!("objects/AB/{}", &hash[2..]),
+        ];
+        for bad in bad {
+            assert!(!is_object_path(&bad), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! Deletes a repository's unreachable objects from this fileserver, together with every other copy
+//! of the repository that the agent has kept.
+
+use super::{disk, repack};
+use crate::layout::{INGEST_SUFFIX, RootLayout};
+use crate::store::{OperationContext, ReplicaStore};
+use std::path::{Path, PathBuf};
+use std::{fs, io};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{PruneRequest, PruneResponse, RpcError};
+
+/// Prunes the replica, if the database has one here, and then deletes quarantined replicas,
+/// unfinished transfers and ref backups. The repack reads every reachable object, so a replica that
+/// lacks one fails before its quarantined copy is deleted.
+///
+/// # Errors
+/// Like [`repack`](super::repack()). Returns `Busy` if readers still use the old packs.
+pub async fn prune(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    request: &PruneRequest,
+    work: &OperationContext,
+) -> Result<PruneResponse, RpcError> {
+    let repack = match &request.keep {
+        Some(keep) => Some(repack::repack_or_prune(store, id, Some(keep.as_slice()), work).await?),
+        None => None,
+    };
+    let layout = store.layout.clone();
+    disk::blocking(move || {
+        let quarantined = remove_leftovers(&layout, id)?;
+        let orphan = repack.is_none() && fs::symlink_metadata(layout.repository(id)).is_ok();
+        Ok(PruneResponse { repack, quarantined, orphan })
+    })
+    .await
+}
+
+/// Returns the number of quarantined replicas that were deleted.
+fn remove_leftovers(layout: &RootLayout, id: RepositoryId) -> Result<usize, RpcError> {
+    remove_entries(&layout.staging(), id)?;
+    for day in list(&layout.ref_backups())? {
+        remove_entries(&day, id)?;
+    }
+    remove_entries(&layout.quarantine(), id)
+}
+
+/// Deletes the entries named `<id>-…`, except the objects of running pushes. Returns the number of
+/// directories among them.
+fn remove_entries(directory: &Path, id: RepositoryId) -> Result<usize, RpcError> {
+    let prefix = format!("{id}-");
+    let paths = list(directory)?.into_iter().filter(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        name.starts_with(&prefix) && !name.ends_with(INGEST_SUFFIX)
+    });
+    let (trees, files): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_dir());
+    for tree in &trees {
+        disk::remove_tree(tree)?;
+        disk::sync_directory(directory)?;
+    }
+    disk::remove_files(&files).map(|()| trees.len())
+}
+
+fn list(directory: &Path) -> Result<Vec<PathBuf>, RpcError> {
+    let paths = fs::read_dir(directory)
+        .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect());
+    match paths {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        paths => paths.map_err(|error| disk::io_error("cannot list", directory, &error)),
+    }
+}

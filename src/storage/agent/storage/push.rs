@@ -1,0 +1,31 @@
+//! Applies a push to one replica: stages its objects, then prepares and commits or aborts the ref
+//! update.
+//!
+//! The caller holds the push lock from before `prepare` until the transaction ends. A commit is
+//! confirmed only once objects, refs, their directories and the version are on disk. After a crash
+//! during a commit, [`recover_push`] leaves the replica in the old or the new state. Whether the
+//! push as a whole is committed is decided elsewhere.
+
+mod commit;
+mod connectivity;
+mod fsck;
+mod ingest;
+mod object_sizes;
+mod prepare;
+mod transaction;
+
+pub use commit::{pack_loose_refs, recover_push};
+pub use fsck::{SeverityError, severities};
+pub use ingest::{StagedObjects, ingest};
+pub use prepare::{PreparedPush, interrupted_pushes, prepare};
+
+use trued_model::wire::push::LIMIT_EXCEEDED;
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+fn rejected(reason: impl Into<String>) -> RpcError {
+    RpcError::new(RpcErrorCode::Rejected, reason)
+}
+
+fn limit_exceeded(reason: &str) -> RpcError {
+    rejected(format!("{LIMIT_EXCEEDED}{reason}"))
+}

@@ -1,0 +1,356 @@
+//! Receives a push's objects into a private staging directory and validates them as untrusted
+//! input.
+//!
+//! Even small packs are not unpacked: a pack is atomic, git syncs only two files, and small
+//! packs are merged later. If a repack may have deleted objects since the connectivity check, the
+//! check is repeated before the push is prepared.
+//!
+//! A push must pass git's strict fsck checks, except for harmless legacy faults and as overridden
+//! by `agent.fsck`.
+//!
+//! Only client pushes are checked. Replication and import accept objects unchanged, because old
+//! histories would otherwise be rejected.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_util::sync::CancellationToken;
+use trued_git::pack::PackHeader;
+use trued_git::{GitCommand, GitOutput, RunningGit};
+use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
+use trued_model::humanize::format_size;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{IngestLimits, IngestRequest, IngestResult, RefCommand, RefName};
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+use super::super::objects::{GIT_TIMEOUT, exit_error, process_error};
+use super::super::{disk, pack_moves, peer, replica_dir};
+use super::fsck::{strict_option, with_setting_hint};
+use super::object_sizes::ObjectSizeCheck;
+use super::{connectivity, limit_exceeded, rejected};
+use crate::durable;
+use crate::pins::PackPin;
+use crate::space::ballast;
+use crate::store::{OperationContext, ReplicaStore, Reservation};
+
+/// The staged objects of a push. Dropping this deletes their directory.
+#[derive(Debug)]
+pub struct StagedObjects {
+    pub(super) repository: PathBuf,
+    /// The staging directory, or `None` once the objects are installed.
+    pub(super) objects: Option<PathBuf>,
+    pub(super) bytes: ByteSize,
+    /// The refs of the push.
+    names: BTreeSet<RefName>,
+    pub(super) format: ObjectFormat,
+    limits: IngestLimits,
+    /// Whether the objects come from an import or were checked by other replicas, so that the
+    /// memory limit for clients does not apply.
+    is_trusted: bool,
+    reservation: Reservation,
+    /// `None` if the pin was released, so that objects that the push depends on may have been
+    /// deleted.
+    pin: Option<PackPin>,
+}
+
+impl Drop for StagedObjects {
+    fn drop(&mut self) {
+        if let Some(objects) = &self.objects {
+            // On failure, the directory is removed at the next startup.
+            let _ = fs::remove_dir_all(objects);
+        }
+    }
+}
+
+/// Receives an optional pack and checks the connectivity of each command.
+///
+/// # Errors
+/// Returns `NotFound`, `Corrupt`, `DiskFull`, `Cancelled`, `Failed`, or `Rejected` with git's
+/// message.
+pub async fn ingest(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    name: &str,
+    request: &IngestRequest,
+    pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<(StagedObjects, IngestResult), RpcError> {
+    let mut staged = begin(store, id, name, request).await?;
+    let objects = staged.receive_pack(store, request, pack, work).await?;
+    work.report_bytes("checking connectivity", staged.bytes, ByteSize::ZERO);
+    let rejected =
+        connectivity::rejected_commands(store, id, &staged, &request.commands, &work.cancel)
+            .await?;
+    if objects == 0 {
+        staged.discard().await?;
+    }
+    let ready = IngestResult { bytes: staged.bytes, objects, rejected };
+    Ok((staged, ready))
+}
+
+async fn begin(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    name: &str,
+    request: &IngestRequest,
+) -> Result<StagedObjects, RpcError> {
+    let pin = store.pins.read(id).await;
+    let replica = replica_dir::open(store, id).await?;
+    let objects = store.layout.ingest(id, name);
+    let staged = StagedObjects {
+        repository: replica.path,
+        objects: Some(objects.clone()),
+        bytes: ByteSize::ZERO,
+        names: request.commands.iter().map(|command| command.name.clone()).collect(),
+        format: replica.format,
+        limits: request.limits,
+        is_trusted: request.skip_fsck,
+        reservation: store.reserve(ByteSize::ZERO)?,
+        pin: Some(pin),
+    };
+    let deletes_only = request.commands.iter().all(|command| command.new.is_none());
+    let deleted_refs = deletes_only.then_some(request.commands.len());
+    let packed_refs = staged.repository.join("packed-refs");
+    let layout = store.layout.clone();
+    disk::blocking(move || {
+        if let Some(refs) = deleted_refs {
+            ballast::make_room_for_deletion(&layout, refs, &packed_refs);
+        }
+        // The directories need no sync, because the files are moved out of them before the vote.
+        let created = durable::private_directory().recursive(true).create(objects.join("pack"));
+        created.map_err(|error| disk::io_error("cannot create", &objects, &error))
+    })
+    .await?;
+    Ok(staged)
+}
+
+impl StagedObjects {
+    /// Returns the staging directory, or `None` if the push has no objects.
+    pub fn objects(&self) -> Option<&Path> {
+        self.objects.as_deref()
+    }
+
+    /// Releases the pack pin so that a repack can finish while the push waits.
+    pub fn release_pin(&mut self) {
+        self.pin = None;
+    }
+
+    fn may_lack_objects(&self) -> bool {
+        self.pin.as_ref().is_none_or(PackPin::objects_were_dropped)
+    }
+
+    /// Builds a git command that also sees the staged objects and writes new objects only to
+    /// staging.
+    pub(super) fn git(&self, store: &ReplicaStore, arguments: &[&str]) -> GitCommand {
+        let arguments = arguments.iter().map(OsString::from).collect();
+        let git = if self.is_trusted { &store.git } else { &store.client_git };
+        let command = git.command(Some(&self.repository), arguments);
+        match &self.objects {
+            Some(objects) => command
+                .env("GIT_OBJECT_DIRECTORY", objects.clone().into())
+                .env("GIT_ALTERNATE_OBJECT_DIRECTORIES", self.repository.join("objects").into())
+                .env("GIT_QUARANTINE_PATH", objects.clone().into()),
+            None => command,
+        }
+    }
+
+    /// Rejects the push if git failed because it reached the memory limit for clients.
+    pub(super) fn check_memory(
+        &self,
+        store: &ReplicaStore,
+        output: &GitOutput,
+    ) -> Result<(), RpcError> {
+        match store.client_memory_limit() {
+            Some(limit) if !self.is_trusted && output.failed_to_allocate() => {
+                Err(limit_exceeded(&format!(
+                    "checking the push needs more memory than {limit}; push fewer commits at a time"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Rejects the push if the bytes received so far make the repository too large.
+    fn check_repository_size(&self) -> Result<(), RpcError> {
+        let IngestLimits { max_repository_size, repository_size, .. } = self.limits;
+        if max_repository_size == ByteSize::ZERO
+            || repository_size + self.bytes <= max_repository_size
+        {
+            return Ok(());
+        }
+        Err(limit_exceeded(&format!(
+            "the push would grow the repository from {} to more than push.max_repository_size ({})",
+            format_size(repository_size),
+            format_size(max_repository_size)
+        )))
+    }
+
+    /// Streams the pack into git and returns its object count.
+    async fn receive_pack(
+        &mut self,
+        store: &ReplicaStore,
+        request: &IngestRequest,
+        mut pack: impl AsyncRead + Send + Unpin,
+        work: &OperationContext,
+    ) -> Result<i64, RpcError> {
+        let header = tokio::select! {
+            biased;
+            () = work.cancel.cancelled() => return Err(peer::cancelled()),
+            header = read_pack_header(&mut pack) => header?,
+        };
+        let Some(header) = header else { return Ok(0) };
+        let max_bytes = request.max_bytes;
+        let size_limit = format!("--max-input-size={}", max_bytes.as_i64());
+        let strict = strict_option(&store.fsck);
+        let mut arguments =
+            vec!["index-pack", "--stdin", "--fix-thin", "--no-rev-index", &size_limit];
+        if !request.skip_fsck {
+            arguments.push(&strict);
+        }
+        let command = self.git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
+        let mut git = command.spawn().map_err(|error| process_error(&error))?;
+        let feed_result = tokio::select! {
+            biased;
+            () = work.cancel.cancelled() => Err(peer::cancelled()),
+            feed_result = self.feed(&mut git, header, pack, max_bytes, work) => feed_result,
+        };
+        if let Err(failure) = feed_result {
+            git.terminate().await;
+            return Err(failure);
+        }
+        work.report_bytes("indexing", self.bytes, ByteSize::ZERO);
+        let output =
+            git.finish(GIT_TIMEOUT, &work.cancel).await.map_err(|error| process_error(&error))?;
+        self.check_memory(store, &output)?;
+        if output.ok() {
+            Ok(i64::from(header.objects))
+        } else {
+            Err(with_setting_hint(exit_error(RpcErrorCode::Rejected, &output)))
+        }
+    }
+
+    async fn feed(
+        &mut self,
+        git: &mut RunningGit,
+        header: PackHeader,
+        mut pack: impl AsyncRead + Send + Unpin,
+        max_bytes: ByteSize,
+        work: &OperationContext,
+    ) -> Result<(), RpcError> {
+        let Some(mut stdin) = git.stdin.take() else { return Ok(()) };
+        let mut buffer = vec![0; 128 * 1024];
+        buffer[..PackHeader::LEN].copy_from_slice(&header.encode());
+        let mut count = PackHeader::LEN;
+        let limits = self.limits;
+        let has_size_limit =
+            limits.max_object_size > ByteSize::ZERO || limits.max_inflated_size > ByteSize::ZERO;
+        let mut sizes =
+            has_size_limit.then(|| ObjectSizeCheck::new(limits, self.format, header.objects));
+        while count > 0 {
+            let received = ByteSize::from_usize(count);
+            self.bytes += received;
+            if max_bytes > ByteSize::ZERO && self.bytes > max_bytes {
+                return Err(rejected(format!(
+                    "pack exceeds maximum allowed size ({} bytes)",
+                    max_bytes.as_u64()
+                )));
+            }
+            if header.objects > 0 {
+                self.check_repository_size()?;
+            }
+            self.reservation.reserve_and_record(received)?;
+            if stdin.write_all(&buffer[..count]).await.is_err() {
+                // Git has exited. Its exit status carries the reason.
+                return Ok(());
+            }
+            work.report_bytes("receiving", self.bytes, ByteSize::ZERO);
+            count = pack.read(&mut buffer).await.map_err(|error| upload_error(&error))?;
+            // The check may block, so it takes the buffer to another thread and returns it.
+            if let Some(mut check) = sizes.take_if(|_| count > 0) {
+                (sizes, buffer) = disk::blocking(move || {
+                    check.update(&buffer[..count])?;
+                    Ok((Some(check), buffer))
+                })
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the staging directory of an empty pack.
+    async fn discard(&mut self) -> Result<(), RpcError> {
+        let Some(objects) = self.objects.take() else { return Ok(()) };
+        disk::blocking(move || disk::remove_tree(&objects)).await
+    }
+}
+
+/// Moves the objects of a batch into the replica, and blocks pack deletion until the batch ends.
+/// Rechecks connectivity first if a repack may have deleted objects.
+///
+/// # Errors
+/// Returns `Rejected` if objects are missing, or `Corrupt`, `Cancelled` or `Failed`.
+pub(super) async fn install(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    batch: &mut [StagedObjects],
+    commands: &[RefCommand],
+    cancel: &CancellationToken,
+) -> Result<(), RpcError> {
+    let blocked = async {
+        let mut pin = store.pins.read(id).await;
+        pin.block_deletion().await;
+        pin
+    };
+    let pin = cancel.run_until_cancelled(blocked).await.ok_or_else(peer::cancelled)?;
+    for staged in batch.iter().filter(|staged| staged.may_lack_objects()) {
+        // An update through a symbolic ref has another name than the client's command.
+        let is_own = |command: &&RefCommand| {
+            staged.names.contains(&command.name)
+                || batch.iter().all(|other| !other.names.contains(&command.name))
+        };
+        let own: Vec<_> = commands.iter().filter(is_own).cloned().collect();
+        let missing = connectivity::rejected_commands(store, id, staged, &own, cancel).await?;
+        if let Some(command) = missing.first() {
+            return Err(rejected(format!("{}: {}", command.name, command.reason)));
+        }
+    }
+    let directories: Vec<_> = batch.iter().filter_map(|staged| staged.objects.clone()).collect();
+    if !directories.is_empty() {
+        let packs = directories.iter().map(|objects| objects.join("pack")).collect();
+        pack_moves::install(store, id, packs).await?;
+    }
+    // One pin is enough for the whole batch.
+    let mut pin = Some(pin);
+    for staged in batch {
+        staged.objects = None;
+        staged.pin = pin.take();
+    }
+    disk::blocking(move || directories.iter().try_for_each(|objects| disk::remove_tree(objects)))
+        .await
+}
+
+/// Reads the pack header. Returns `None` if the stream is empty.
+async fn read_pack_header(
+    pack: &mut (impl AsyncRead + Unpin),
+) -> Result<Option<PackHeader>, RpcError> {
+    let mut header = [0; PackHeader::LEN];
+    let mut filled = 0;
+    while filled < PackHeader::LEN {
+        match pack.read(&mut header[filled..]).await.map_err(|error| upload_error(&error))? {
+            0 if filled == 0 => return Ok(None),
+            0 => return Err(rejected("eof before pack header was fully read")),
+            count => filled += count,
+        }
+    }
+    PackHeader::parse(&header)
+        .map(Some)
+        .ok_or_else(|| rejected("protocol error (pack signature mismatch detected)"))
+}
+
+fn upload_error(error: &std::io::Error) -> RpcError {
+    RpcError::new(RpcErrorCode::Cancelled, format!("the pack upload was interrupted: {error}"))
+}

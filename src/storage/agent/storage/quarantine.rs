@@ -1,0 +1,361 @@
+//! Quarantines, lists and purges replicas. A replica is quarantined by renaming it, with a metadata
+//! file that records the reason.
+//!
+//! The metadata is written first, and both directories are synced after the rename. After a crash,
+//! the replica is complete in one of the two locations. Every quarantined replica has metadata,
+//! unless the disk was full and it was about to be purged. Quarantined replicas are never served.
+
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    PurgeRequest, PurgeResponse, PurgeTarget, QuarantineEntry, QuarantinePage, QuarantineRequest,
+    QuarantineResponse, ReplicaIdentity, RpcError, RpcErrorCode,
+};
+use trued_model::{ByteSize, Timestamp};
+use trued_runtime::clock;
+use trued_runtime::shutdown::failpoint;
+
+use super::{disk, identity};
+use crate::durable::{self, Durability};
+use crate::layout::RootLayout;
+use crate::store::ReplicaStore;
+
+/// Maximum number of entries in a page.
+const MAX_PAGE_SIZE: usize = 5_000;
+const PATH_PREFIX: &str = "quarantine/";
+
+/// Metadata stored next to a quarantined replica.
+#[derive(Debug, Serialize, Deserialize)]
+struct QuarantineMetadata {
+    repository: RepositoryId,
+    at: Timestamp,
+    reason: String,
+    #[serde(default)]
+    bytes: ByteSize,
+    #[serde(default)]
+    identity: Option<ReplicaIdentity>,
+}
+
+/// What happens to a replica after it is quarantined.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Disposition {
+    /// It is kept for some days and may be restored.
+    Retain,
+    /// It is purged immediately. The metadata is skipped on a full disk, so that space can still be
+    /// freed.
+    Purge,
+}
+
+/// Renames the replica into quarantine if it exists.
+pub(super) async fn move_to_quarantine(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    reason: &str,
+    disposition: Disposition,
+) -> Result<QuarantineResponse, RpcError> {
+    let layout = store.layout.clone();
+    let reason = reason.to_owned();
+    let now = clock::now();
+    let response =
+        disk::blocking(move || rename_into_quarantine(&layout, id, reason, disposition, now))
+            .await?;
+    store.record_write(id).await;
+    Ok(response)
+}
+
+/// Quarantines a replica and removes its identity file. A retry returns the quarantine path.
+pub async fn quarantine(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    request: &QuarantineRequest,
+) -> Result<QuarantineResponse, RpcError> {
+    reject_if_ahead(&store.layout, id, request.version)?;
+    let response = move_to_quarantine(store, id, &request.reason, Disposition::Retain).await?;
+    let layout = store.layout.clone();
+    disk::blocking(move || {
+        remove_identity(&layout, id)?;
+        if response.path.is_some() {
+            return Ok(response);
+        }
+        let found = latest_entry(&layout, id)?;
+        Ok(found.map_or(response, |entry| QuarantineResponse {
+            path: Some(entry.path),
+            bytes: entry.bytes,
+        }))
+    })
+    .await
+}
+
+/// Rejects the operation if the replica's version is ahead of the database, because it may hold the
+/// only record of lost pushes.
+pub(super) fn reject_if_ahead(
+    layout: &RootLayout,
+    id: RepositoryId,
+    version: Option<i64>,
+) -> Result<(), RpcError> {
+    let exists = std::fs::symlink_metadata(layout.repository(id)).is_ok();
+    let committed = identity::version(&layout.identity(id))?;
+    match version {
+        Some(version) if exists && committed > version => Err(RpcError::new(
+            RpcErrorCode::DatabaseBehind,
+            format!(
+                "the replica of repository {id} has version {committed}, ahead of version \
+                 {version}"
+            ),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Removes the identity file and removal marker of an absent replica, which would mislead a rebuild
+/// of the database from disk.
+pub(super) fn remove_identity(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
+    if std::fs::symlink_metadata(layout.repository(id)).is_ok() {
+        return Ok(());
+    }
+    for path in [layout.identity(id), layout.removal_marker(id)] {
+        if let Err(error) = std::fs::remove_file(&path)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(disk::io_error("cannot remove", &path, &error));
+        }
+    }
+    Ok(())
+}
+
+fn rename_into_quarantine(
+    layout: &RootLayout,
+    id: RepositoryId,
+    reason: String,
+    disposition: Disposition,
+    now: Timestamp,
+) -> Result<QuarantineResponse, RpcError> {
+    let from = layout.repository(id);
+    if std::fs::symlink_metadata(&from).is_err() {
+        return Ok(QuarantineResponse { path: None, bytes: ByteSize::ZERO });
+    }
+    let bytes = disk::usage(&from);
+    let quarantine = layout.quarantine();
+    disk::create_directories(layout.root(), &quarantine)?;
+    let metadata = QuarantineMetadata {
+        repository: id,
+        at: now,
+        reason,
+        bytes,
+        identity: identity::try_read(&layout.identity(id))?,
+    };
+    let text = serde_json::to_vec_pretty(&metadata).map_err(|error| {
+        RpcError::new(RpcErrorCode::Failed, format!("cannot encode quarantine metadata: {error}"))
+    })?;
+    let name = unused_name(&quarantine, id, now);
+    let metadata_path = quarantine.join(format!("{name}.json"));
+    let written = durable::write(&metadata_path, &text, Durability::Durable);
+    match written.map_err(|error| disk::io_error("cannot write", &metadata_path, &error)) {
+        Err(failure)
+            if disposition == Disposition::Purge && failure.code == RpcErrorCode::DiskFull => {}
+        written => written?,
+    }
+    failpoint("quarantine.metadata-written");
+    let to = quarantine.join(format!("{name}.git"));
+    disk::rename_no_replace(&from, &to)
+        .map_err(|error| disk::io_error("cannot quarantine", &from, &error))?;
+    failpoint("quarantine.renamed");
+    Ok(QuarantineResponse { path: Some(format!("{PATH_PREFIX}{name}.git")), bytes })
+}
+
+/// Returns an unused name of the form `<id>-<time>`, adding a millisecond on each collision.
+fn unused_name(quarantine: &Path, id: RepositoryId, now: Timestamp) -> String {
+    let now = now.as_millis();
+    let names = (now..).map(|time| format!("{id}-{time}"));
+    let mut free = names.filter(|name| !quarantine.join(format!("{name}.git")).exists());
+    free.next().unwrap_or_else(|| format!("{id}-{now}"))
+}
+
+/// The parts of `<id>-<time>.git`.
+struct EntryName {
+    repository: RepositoryId,
+    since: Timestamp,
+}
+
+/// Returns `None` unless the name is in the exact form that [`unused_name`] produces.
+fn parse_name(name: &str) -> Option<EntryName> {
+    let (id, time) = name.strip_suffix(".git")?.split_once('-')?;
+    let id = id.parse().ok()?;
+    let time = time.parse().ok()?;
+    let parsed = EntryName { repository: RepositoryId(id), since: Timestamp::from_millis(time) };
+    (format!("{id}-{time}.git") == name).then_some(parsed)
+}
+
+/// Returns the entry name in `path`, or `None` if it is not a quarantine path of this repository.
+pub(super) fn entry_name(path: &str, id: RepositoryId) -> Option<&str> {
+    let name = path.strip_prefix(PATH_PREFIX)?;
+    parse_name(name).filter(|parsed| parsed.repository == id).map(|_| name)
+}
+
+/// Lists one page of quarantined replicas.
+pub async fn list_quarantined(
+    store: &ReplicaStore,
+    after: String,
+    limit: usize,
+) -> Result<QuarantinePage, RpcError> {
+    let layout = store.layout.clone();
+    disk::blocking(move || {
+        let mut names = list_names(&layout)?;
+        names.sort_unstable();
+        let after = after.strip_prefix(PATH_PREFIX).unwrap_or(&after);
+        let begin = names.partition_point(|name| name.as_str() <= after);
+        let end = names.len().min(begin + limit.clamp(1, MAX_PAGE_SIZE));
+        let entries = names.get(begin..end).unwrap_or_default();
+        let entries = entries.iter().filter_map(|name| describe_entry(&layout, name)).collect();
+        Ok(QuarantinePage { entries, more: end < names.len() })
+    })
+    .await
+}
+
+fn list_names(layout: &RootLayout) -> Result<Vec<String>, RpcError> {
+    let directory = layout.quarantine();
+    let failed = |error: &std::io::Error| disk::io_error("cannot list", &directory, error);
+    let entries = match std::fs::read_dir(&directory) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(|error| failed(&error))?,
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        let name = entry.map_err(|error| failed(&error))?.file_name();
+        names.extend(name.into_string().ok().filter(|name| parse_name(name).is_some()));
+    }
+    Ok(names)
+}
+
+/// Describes an entry from its metadata, or from its name alone if the metadata is unreadable.
+fn describe_entry(layout: &RootLayout, name: &str) -> Option<QuarantineEntry> {
+    let EntryName { repository, since } = parse_name(name)?;
+    let metadata = layout.quarantine().join(name).with_extension("json");
+    let metadata: Option<QuarantineMetadata> =
+        std::fs::read(metadata).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let bytes = metadata.as_ref().map_or(ByteSize::ZERO, |metadata| metadata.bytes);
+    let reason = metadata.map_or_else(|| "unknown reason".to_owned(), |metadata| metadata.reason);
+    Some(QuarantineEntry { repository, path: format!("{PATH_PREFIX}{name}"), since, reason, bytes })
+}
+
+/// Returns the repository's most recently quarantined replica.
+fn latest_entry(
+    layout: &RootLayout,
+    id: RepositoryId,
+) -> Result<Option<QuarantineEntry>, RpcError> {
+    let names = list_names(layout)?;
+    let own =
+        names.iter().filter(|name| parse_name(name).is_some_and(|parsed| parsed.repository == id));
+    let latest = own.max_by_key(|name| parse_name(name).map(|parsed| parsed.since));
+    Ok(latest.and_then(|name| describe_entry(layout, name)))
+}
+
+/// Deletes the requested replica. Succeeds if it does not exist.
+///
+/// Only quarantined replicas are deleted. A live replica is first renamed into quarantine, so that
+/// readers never see a partial one. The metadata file is deleted last, so that an interrupted purge
+/// can be identified and retried. Purging needs no free space and therefore works on a full disk.
+///
+/// # Errors
+/// Returns `BadRequest` for an invalid path, `DatabaseBehind` or `Failed`.
+pub async fn purge(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    request: &PurgeRequest,
+) -> Result<PurgeResponse, RpcError> {
+    let path = match &request.target {
+        PurgeTarget::Quarantined { path } => Some(path.clone()),
+        PurgeTarget::Active { reason } => {
+            reject_if_ahead(&store.layout, id, request.version)?;
+            move_to_quarantine(store, id, reason, Disposition::Purge).await?.path
+        }
+    };
+    let layout = store.layout.clone();
+    let response = disk::blocking(move || {
+        remove_identity(&layout, id)?;
+        let Some(path) = path else {
+            return Ok(PurgeResponse { existed: false, bytes: ByteSize::ZERO });
+        };
+        let name = entry_name(&path, id).ok_or_else(|| {
+            let message = format!("{path:?} is not a quarantined replica of repository {id}");
+            RpcError::new(RpcErrorCode::BadRequest, message)
+        })?;
+        let replica = layout.quarantine().join(name);
+        let existed = std::fs::symlink_metadata(&replica).is_ok();
+        let bytes = if existed { disk::usage(&replica) } else { ByteSize::ZERO };
+        disk::remove_tree(&replica)?;
+        let metadata_path = replica.with_extension("json");
+        match std::fs::remove_file(&metadata_path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(disk::io_error("cannot remove", &metadata_path, &error));
+            }
+            _ => {}
+        }
+        if existed {
+            disk::sync_directory(&layout.quarantine())?;
+        }
+        Ok(PurgeResponse { existed, bytes })
+    })
+    .await?;
+    store.record_write(id).await;
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::fill_disk_for;
+
+    #[test]
+    fn purge_skips_metadata_on_full_disk() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = RootLayout::new(root.path());
+        let id = RepositoryId(7);
+        let replica_path = layout.repository(id);
+        let metadata = layout.quarantine().join("7-1.json");
+        for directory in [&replica_path, &layout.quarantine()] {
+            std::fs::create_dir_all(directory).unwrap();
+        }
+        let quarantine_with = |disposition| {
+            fill_disk_for(&metadata);
+            rename_into_quarantine(
+                &layout,
+                id,
+                "because".to_owned(),
+                disposition,
+                Timestamp::from_millis(1),
+            )
+        };
+        assert_eq!(quarantine_with(Disposition::Retain).unwrap_err().code, RpcErrorCode::DiskFull);
+        assert!(
+            replica_path.exists(),
+            "a replica to be retained must not be moved without metadata"
+        );
+        assert_eq!(
+            quarantine_with(Disposition::Purge).unwrap().path.as_deref(),
+            Some("quarantine/7-1.git")
+        );
+        assert!(!replica_path.exists() && !metadata.exists());
+    }
+
+    #[test]
+    fn accepts_only_canonical_quarantine_paths() {
+        let id = RepositoryId(7);
+        assert_eq!(entry_name("quarantine/7-1700000000000.git", id), Some("7-1700000000000.git"));
+        for other in [
+            "quarantine/8-1.git",
+            "quarantine/7-1",
+            "quarantine/7-01.git",
+            "quarantine/../repositories/00/07/7.git",
+            "quarantine/7-1.git/..",
+            "repositories/00/07/7.git",
+            "/quarantine/7-1.git",
+            "quarantine/+7-1.git",
+            "",
+        ] {
+            assert_eq!(entry_name(other, id), None, "{other}");
+        }
+    }
+}

@@ -1,0 +1,510 @@
+//! Repacks a replica into one pack of reachable objects with a bitmap and one cruft pack, and
+//! writes a multi-pack index and a commit-graph.
+//!
+//! New packs are written to a temporary directory, synced, and installed together. The old packs
+//! are deleted once the readers that predate the new packs and all transfers have finished;
+//! otherwise the next repack deletes them first. Pushes continue meanwhile, so objects that became
+//! reachable again are repacked just before the deletion.
+//!
+//! Unreachable objects are kept for 30 days from the first repack that finds them unreachable. A
+//! push may need them, and so may an operator who restores overwritten refs. A prune
+//! writes no cruft pack, and deletes them at once.
+
+pub(super) mod geometric;
+
+use super::objects::{self, GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
+use super::packs::{self, ObjectListing};
+use super::{derived, disk, is_pinned, pack_moves, replica_dir, sanitize};
+use crate::store::{OperationContext, ReplicaStore};
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::Instant;
+use trued_git::GitThrottle;
+use trued_git::refs::RefSnapshot;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::push::UNDO_RETENTION_DAYS;
+use trued_model::wire::{RepackResponse, RpcError, RpcErrorCode};
+use trued_runtime::clock;
+
+/// Pack count that needs no repack: one pack and one cruft pack.
+const MAX_PACKS: usize = 2;
+/// Loose object count that needs no repack.
+const MAX_LOOSE_OBJECTS: i64 = 100;
+/// How long to wait for readers to finish.
+const READER_WAIT_TIMEOUT: Duration =
+    if cfg!(test) { Duration::from_secs(1) } else { Duration::from_mins(2) };
+/// Interval between checks for readers.
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Timeout of the final reachability pass, which blocks readers and pushes.
+const FINAL_PASS_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Repacks a replica into one pack with a bitmap, a cruft pack and a commit-graph. Nothing that a
+/// reader needs is deleted, and unreachable objects are kept for 30 days.
+///
+/// # Errors
+/// Returns `NotFound`, `Corrupt`, `DiskFull`, `Cancelled` or `Failed`. `Failed` includes the case
+/// that packs replaced by the last repack cannot be deleted yet.
+pub async fn repack(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> Result<RepackResponse, RpcError> {
+    repack_or_prune(store, id, None, work).await
+}
+
+/// With `keep`, prunes the replica: deletes every object that neither a ref nor one of these
+/// objects reaches.
+pub(super) async fn repack_or_prune(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    keep: Option<&[String]>,
+    work: &OperationContext,
+) -> Result<RepackResponse, RpcError> {
+    let replica = replica_dir::open(store, id).await?;
+    let lock = store.layout.lock(id);
+    let mut repacker = Repacker::new(store, id, &replica, &lock, work);
+    if keep.is_some() {
+        repacker.throttle = GitThrottle::steady();
+    }
+    let result = repacker.run(keep).await;
+    if result.is_err() {
+        // Temporary files may be as large as the replica. The next repack removes any that remain.
+        let path = repacker.path();
+        let _ = disk::blocking(move || sanitize::remove_temporary(&path)).await;
+    }
+    store.record_repack(id).await;
+    result
+}
+
+/// State of one repack.
+struct Repacker<'a> {
+    store: &'a ReplicaStore,
+    id: RepositoryId,
+    context: GitContext<'a>,
+    work: &'a OperationContext,
+    format: ObjectFormat,
+    throttle: GitThrottle,
+}
+
+impl<'a> Repacker<'a> {
+    fn new(
+        store: &'a ReplicaStore,
+        id: RepositoryId,
+        replica: &'a replica_dir::OpenReplica,
+        lock: &'a Path,
+        work: &'a OperationContext,
+    ) -> Self {
+        let context = GitContext {
+            git: &store.git,
+            repository: &replica.path,
+            lock: Some(lock),
+            cancel: &work.cancel,
+            on_progress: None,
+        };
+        Self { store, id, context, work, format: replica.format, throttle: GitThrottle::default() }
+    }
+
+    async fn run(&self, keep: Option<&[String]>) -> Result<RepackResponse, RpcError> {
+        // A corrupt commit-graph or bitmap could make git omit reachable objects from the new pack.
+        let path = self.path();
+        let format = self.format;
+        disk::blocking(move || derived::remove_corrupt(&path, format)).await?;
+        let found = self.scan().await?;
+        let packs = found.packs.len();
+        let loose = found.loose;
+        let before =
+            if self.delete_previously_replaced().await? { self.scan().await? } else { found };
+        let _reservation = self.store.reserve(before.bytes())?;
+        let has_bitmap = before.files.iter().any(|file| file.path.ends_with(".bitmap"));
+        let well_packed =
+            before.packs.len() <= MAX_PACKS && before.loose <= MAX_LOOSE_OBJECTS && has_bitmap;
+        let retained = match keep {
+            Some(keep) => {
+                self.prune(&before, keep).await?;
+                0
+            }
+            None if well_packed => 0,
+            None => self.pack(&before).await?,
+        };
+        self.write_indexes().await?;
+        let after = self.scan().await?;
+        let path = self.path();
+        let bytes = disk::blocking(move || Ok(disk::usage(&path))).await?;
+        Ok(RepackResponse {
+            bytes,
+            packs: i64::try_from(after.packs.len()).unwrap_or(i64::MAX),
+            loose: after.loose,
+            indexed: after.indexed || after.packs.is_empty(),
+            message: format_summary(packs, loose, &after, retained),
+        })
+    }
+
+    /// Removes temporary files, checks pack trailers and lists the object files.
+    async fn scan(&self) -> Result<ObjectListing, RpcError> {
+        let path = self.path();
+        let format = self.format;
+        disk::blocking(move || {
+            sanitize::remove_temporary(&path)?;
+            let objects = packs::scan(&path)?;
+            packs::check_trailers(&path, &objects.packs, format)?;
+            Ok(objects)
+        })
+        .await
+    }
+
+    /// Deletes packs that the previous repack replaced, and returns whether there were any. This
+    /// must succeed before another full pack is written, or a replica that always has readers would
+    /// fill the disk.
+    async fn delete_previously_replaced(&self) -> Result<bool, RpcError> {
+        let directory = self.pack_dir();
+        let old = disk::blocking(move || pack_moves::replaced(&directory)).await?;
+        if old.is_empty() {
+            return Ok(false);
+        }
+        let count = old.len();
+        // Probe for readers first and release the guard, because the reachability walk is slow.
+        let no_readers = self.wait_for_readers().await?.is_some();
+        if no_readers && self.delete_replaced(&[], Vec::new()).await? {
+            return Ok(true);
+        }
+        // Each push adds a pack. A multi-pack index keeps reads cheap meanwhile.
+        self.write_indexes().await?;
+        let message =
+            format!("repack skipped: {count} old packs stay because readers are still using them");
+        Err(RpcError::new(RpcErrorCode::Busy, message))
+    }
+
+    /// Writes new packs and deletes the old ones. Returns how many could not be deleted.
+    async fn pack(&self, before: &ObjectListing) -> Result<usize, RpcError> {
+        self.refresh_mtimes(before).await?;
+        let tips = self.tips().await?;
+        let reachable = self.pack_reachable(&tips).await?;
+        let cruft = self.pack_unreachable(&reachable, &before.packs).await?;
+        let old = &before.packs - &(&reachable | &cruft);
+        let count = old.len();
+        self.replace(old).await?;
+        Ok(if self.delete_replaced(&tips, Vec::new()).await? { 0 } else { count })
+    }
+
+    /// Packs the history of the refs and of `keep`, and deletes all other objects of `before`.
+    async fn prune(&self, before: &ObjectListing, keep: &[String]) -> Result<(), RpcError> {
+        // Git trusts a commit-graph, so it would accept a push whose parent was deleted.
+        let path = self.path();
+        disk::blocking(move || derived::remove_commit_graph(&path)).await?;
+        let mut tips = self.tips().await?;
+        tips.extend(self.complete_histories(keep).await?);
+        tips.sort_unstable();
+        let old = &before.packs - &self.pack_reachable(&tips).await?;
+        self.replace(old).await?;
+        let loose = before.loose_paths().map(|path| self.path().join(path)).collect();
+        if self.delete_replaced(&tips, loose).await? {
+            return Ok(());
+        }
+        let message = "not pruned yet: old packs stay because readers are still using them";
+        Err(RpcError::new(RpcErrorCode::Busy, message))
+    }
+
+    /// Returns those of `tips` that exist, or none if the history of one is incomplete. An
+    /// interrupted fetch can leave such a tip, which must not prevent the prune.
+    async fn complete_histories(&self, tips: &[String]) -> Result<Vec<String>, RpcError> {
+        let missing: BTreeSet<_> =
+            objects::missing(self.context, tips).await?.into_iter().collect();
+        let tips: Vec<_> = tips.iter().filter(|tip| !missing.contains(*tip)).cloned().collect();
+        let on_progress = self.work.cpu_progress("checking connectivity");
+        let context = GitContext { on_progress: Some(&on_progress), ..self.context };
+        match objects::check_connectivity(context, &tips).await {
+            Err(error) if error.code == RpcErrorCode::Corrupt => Ok(Vec::new()),
+            checked => checked.map(|()| tips),
+        }
+    }
+
+    /// Installs the new packs and marks `old` for deletion.
+    async fn replace(&self, old: BTreeSet<String>) -> Result<(), RpcError> {
+        self.install().await?;
+        self.redirect_readers().await?;
+        let directory = self.pack_dir();
+        disk::blocking(move || pack_moves::mark_replaced(&directory, &old)).await
+    }
+
+    /// Makes later readers independent of the packs that the installed ones replace.
+    async fn redirect_readers(&self) -> Result<(), RpcError> {
+        let directory = self.pack_dir();
+        // The multi-pack index would direct new readers to the old packs.
+        disk::blocking(move || remove_multi_pack_index(&directory)).await?;
+        self.store.pins.packs_replaced(self.id);
+        Ok(())
+    }
+
+    /// Starts the retention period of newly unreachable objects. Git uses a file's modification
+    /// time as the age of its objects, but an object in an old pack may have become unreachable
+    /// just now.
+    async fn refresh_mtimes(&self, before: &ObjectListing) -> Result<(), RpcError> {
+        let path = self.path();
+        let files = files_without_mtimes(before);
+        let now = crate::system_time(clock::now());
+        disk::blocking(move || {
+            for file in files {
+                let file = path.join(file);
+                let touched = File::open(&file).and_then(|open| open.set_modified(now));
+                touched.map_err(|error| {
+                    disk::io_error("cannot set the modification time of", &file, &error)
+                })?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Returns the objects that HEAD and the refs currently point to.
+    async fn tips(&self) -> Result<Vec<String>, RpcError> {
+        let path = self.path();
+        let format = self.format;
+        disk::blocking(move || Ok(RefSnapshot::read(&path, format)?.tips())).await
+    }
+
+    /// Writes all reachable objects to one pack with a bitmap. Git reads the refs later, so `tips`
+    /// is passed to include their history even if the refs have moved.
+    async fn pack_reachable(&self, tips: &[String]) -> Result<BTreeSet<String>, RpcError> {
+        let arguments = ["--all", "--write-bitmap-index"].map(str::to_owned).to_vec();
+        self.pack_objects(arguments, &lines(tips), "packing reachable objects", None).await
+    }
+
+    /// Writes unexpired unreachable objects to a cruft pack.
+    async fn pack_unreachable(
+        &self,
+        reachable: &BTreeSet<String>,
+        before: &BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, RpcError> {
+        let arguments = vec![
+            "--cruft".to_owned(),
+            format!("--cruft-expiration={UNDO_RETENTION_DAYS}.days.ago"),
+        ];
+        let kept_packs = reachable.iter().map(|stem| format!("{stem}.pack\n"));
+        let discarded_packs = before.difference(reachable).map(|stem| format!("-{stem}.pack\n"));
+        let input: String = kept_packs.chain(discarded_packs).collect();
+        self.pack_objects(arguments, &input, "packing unreachable objects", None).await
+    }
+
+    /// Packs objects that a push made reachable again and that exist only in replaced packs. The
+    /// history of `known` is already in retained packs. Returns the current tips.
+    async fn pack_newly_reachable(
+        &self,
+        known: &[String],
+        timeout: Option<Duration>,
+    ) -> Result<Vec<String>, RpcError> {
+        let tips = self.tips().await?;
+        let new: Vec<String> =
+            tips.iter().filter(|tip| known.binary_search(tip).is_err()).cloned().collect();
+        if new.is_empty() {
+            return Ok(tips);
+        }
+        let path = self.path();
+        let directory = self.pack_dir();
+        let kept_packs = disk::blocking(move || {
+            Ok(&packs::scan(&path)?.packs - &pack_moves::replaced(&directory)?)
+        })
+        .await?;
+        let kept_packs = kept_packs.iter().map(|stem| format!("--keep-pack={stem}.pack"));
+        let arguments = std::iter::once("--revs".to_owned()).chain(kept_packs).collect();
+        let mut input = lines(&new);
+        input.extend(known.iter().map(|tip| format!("^{tip}\n")));
+        self.pack_objects(arguments, &input, "packing newly reachable objects", timeout).await?;
+        self.install().await?;
+        Ok(tips)
+    }
+
+    /// Writes packs to the temporary directory and returns their names. Runs throttled, or at full
+    /// speed if a timeout is given.
+    async fn pack_objects(
+        &self,
+        arguments: Vec<String>,
+        input: &str,
+        phase: &str,
+        timeout: Option<Duration>,
+    ) -> Result<BTreeSet<String>, RpcError> {
+        let temp_dir = self.path().join(pack_moves::REPACK_TMP_DIR);
+        let directory = temp_dir.join("pack");
+        disk::blocking(move || {
+            fs::create_dir_all(&directory)
+                .map_err(|error| disk::io_error("cannot create", &directory, &error))
+        })
+        .await?;
+        let fixed =
+            ["pack-objects", "--non-empty", "--delta-base-offset", "-q"].map(OsString::from);
+        let base_name = format!("{}/pack/pack", pack_moves::REPACK_TMP_DIR);
+        let arguments = fixed
+            .into_iter()
+            .chain(arguments.into_iter().chain([base_name]).map(OsString::from))
+            .collect();
+        let command = self.context.git.command(Some(self.context.repository), arguments);
+        // This command must see the previous pack, which is not installed yet.
+        let command = command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", temp_dir.into());
+        let command = match self.context.lock {
+            Some(lock) => command.inherit_lock(lock.to_path_buf()),
+            None => command,
+        };
+        self.work.report(phase);
+        let input = input.as_bytes();
+        let cancel = self.context.cancel;
+        let on_progress = |state: &str, run_time: Duration| {
+            self.work.report(format!("{phase}, {state}: {} s", run_time.as_secs()));
+        };
+        let output = if let Some(timeout) = timeout {
+            command.run(input, 1 << 20, timeout, cancel).await
+        } else {
+            let git = command.spawn().map_err(|error| process_error(&error))?;
+            git.finish_throttled(input, self.throttle, GIT_TIMEOUT, cancel, on_progress).await
+        };
+        let output = output.map_err(|error| process_error(&error))?;
+        if !output.ok() {
+            return Err(exit_error(RpcErrorCode::Corrupt, &output));
+        }
+        let text = String::from_utf8_lossy(&output.stdout);
+        Ok(text.split_whitespace().map(|hash| format!("pack-{hash}")).collect())
+    }
+
+    /// Syncs and installs the new packs.
+    async fn install(&self) -> Result<(), RpcError> {
+        let temp_dir = self.path().join(pack_moves::REPACK_TMP_DIR);
+        let written = temp_dir.clone();
+        let packs = temp_dir.join("pack");
+        disk::blocking(move || disk::sync_tree(&written)).await?;
+        pack_moves::install(self.store, self.id, vec![packs]).await?;
+        // Files that already existed stay behind. Installing them again without their `.mtimes`
+        // file would discard the object timestamps.
+        disk::blocking(move || disk::remove_tree(&temp_dir)).await
+    }
+
+    /// Writes the multi-pack index and the commit-graph.
+    async fn write_indexes(&self) -> Result<(), RpcError> {
+        self.work.report("writing indexes");
+        let objects = self.scan().await?;
+        if objects.packs.is_empty() {
+            return Ok(());
+        }
+        let all: Vec<String> = objects.packs.iter().map(|stem| format!("{stem}.idx\n")).collect();
+        let arguments =
+            ["multi-pack-index", "write", "--no-progress", "--stdin-packs"].map(OsString::from);
+        self.context
+            .run_checked(arguments.to_vec(), all.concat().as_bytes(), RpcErrorCode::Corrupt)
+            .await?;
+        let arguments =
+            ["commit-graph", "write", "--reachable", "--no-progress"].map(OsString::from);
+        self.context.run_checked(arguments.to_vec(), b"", RpcErrorCode::Corrupt).await?;
+        self.sync().await
+    }
+
+    /// Waits for permission to delete replaced packs. Returns `None` after [`READER_WAIT_TIMEOUT`].
+    async fn wait_for_readers(&self) -> Result<Option<crate::pins::DeletionGuard>, RpcError> {
+        let deadline = Instant::now() + READER_WAIT_TIMEOUT;
+        loop {
+            if let Some(guard) = self.store.pins.delete(self.id).await
+                && !is_pinned(self.store, self.id, clock::now())
+            {
+                return Ok(Some(guard));
+            }
+            if Instant::now() > deadline {
+                return Ok(None);
+            }
+            self.work.report("waiting for readers to finish");
+            let pause = tokio::time::sleep(READER_POLL_INTERVAL);
+            let waited = self.context.cancel.run_until_cancelled(pause).await;
+            waited.ok_or_else(super::peer::cancelled)?;
+        }
+    }
+
+    /// Deletes replaced packs, the files in `loose` and redundant loose objects once no reader
+    /// needs them. Returns whether it did. The history of `known` is already in retained packs.
+    async fn delete_replaced(
+        &self,
+        known: &[String],
+        loose: Vec<PathBuf>,
+    ) -> Result<bool, RpcError> {
+        let known = self.pack_newly_reachable(known, None).await?;
+        let Some(deletion) = self.wait_for_readers().await? else { return Ok(false) };
+        deletion.drops_objects();
+        // Repeat for the pushes that arrived meanwhile. Later pushes are blocked, and very little
+        // work remains.
+        self.pack_newly_reachable(&known, Some(FINAL_PASS_TIMEOUT)).await?;
+        let directory = self.pack_dir();
+        // List these only now: packs are named by content, so a replaced pack may have been written
+        // or pushed again.
+        let old = disk::blocking(move || {
+            let incomplete = pack_moves::incomplete(&pack_moves::list_names(&directory)?);
+            Ok(&pack_moves::replaced(&directory)? | &incomplete)
+        });
+        self.delete_packs(old.await?).await?;
+        let directory = self.pack_dir();
+        disk::blocking(move || pack_moves::clean_up(&directory)).await?;
+        disk::blocking(move || disk::remove_files(&loose)).await?;
+        drop(deletion);
+        let arguments = ["prune-packed", "-q"].map(OsString::from).to_vec();
+        self.context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;
+        Ok(true)
+    }
+
+    /// Deletes packs, and first the multi-pack index that may refer to them.
+    async fn delete_packs(&self, packs: BTreeSet<String>) -> Result<(), RpcError> {
+        let directory = self.pack_dir();
+        disk::blocking(move || remove_multi_pack_index(&directory)).await?;
+        pack_moves::delete(self.store, self.id, packs).await
+    }
+
+    async fn sync(&self) -> Result<(), RpcError> {
+        let objects = self.path().join("objects");
+        disk::blocking(move || {
+            disk::sync_tree(&objects.join("pack"))?;
+            let info = objects.join("info");
+            if info.is_dir() { disk::sync_tree(&info) } else { Ok(()) }
+        })
+        .await
+    }
+
+    fn path(&self) -> PathBuf {
+        self.context.repository.to_path_buf()
+    }
+
+    fn pack_dir(&self) -> PathBuf {
+        self.context.repository.join("objects/pack")
+    }
+}
+
+/// Returns the files without per-object timestamps: loose objects and all packs except cruft packs.
+fn files_without_mtimes(objects: &ObjectListing) -> Vec<String> {
+    let paths = || objects.files.iter().map(|file| file.path.as_str());
+    let dated: BTreeSet<&str> = paths().filter_map(|path| path.strip_suffix(".mtimes")).collect();
+    let is_undated = |path: &&str| match path.strip_suffix(".pack") {
+        Some(stem) => !dated.contains(stem),
+        None => !path.starts_with("objects/pack/"),
+    };
+    paths().filter(is_undated).map(str::to_owned).collect()
+}
+
+fn remove_multi_pack_index(directory: &Path) -> Result<(), RpcError> {
+    let entries = fs::read_dir(directory)
+        .map_err(|error| disk::io_error("cannot list", directory, &error))?;
+    for entry in entries.flatten() {
+        if entry.file_name().to_str().is_some_and(|name| name.starts_with("multi-pack-index")) {
+            let path = entry.path();
+            fs::remove_file(&path)
+                .map_err(|error| disk::io_error("cannot remove", &path, &error))?;
+        }
+    }
+    disk::sync_directory(directory)
+}
+
+fn format_summary(packs: usize, loose: i64, after: &ObjectListing, retained: usize) -> String {
+    let suffix = match retained {
+        0 => String::new(),
+        retained => format!("; {retained} old packs stay because readers are still using them"),
+    };
+    format!(
+        "repacked {packs} packs and {loose} loose objects into {} and {}{suffix}",
+        after.packs.len(),
+        after.loose
+    )
+}

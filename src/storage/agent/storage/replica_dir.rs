@@ -1,0 +1,60 @@
+//! Opens a replica for git, after checking its layout and restoring the standard configuration.
+
+use super::{disk, identity, sanitize};
+use crate::ref_cache::RefSource;
+use crate::store::ReplicaStore;
+use std::path::PathBuf;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+/// A replica that is safe to pass to git.
+#[derive(Debug)]
+pub(super) struct OpenReplica {
+    /// The Git directory.
+    pub(super) path: PathBuf,
+    pub(super) format: ObjectFormat,
+    /// Description of any fix applied while opening.
+    pub(super) fix_applied: Option<String>,
+}
+
+impl OpenReplica {
+    /// Returns the arguments for reading the replica's refs through the cache.
+    pub(super) fn ref_source(&self, store: &ReplicaStore, id: RepositoryId) -> RefSource {
+        RefSource { id, repository: self.path.clone(), format: self.format, key: store.key.clone() }
+    }
+}
+
+/// Opens a replica. Call this before running git in it.
+pub(super) async fn open(store: &ReplicaStore, id: RepositoryId) -> Result<OpenReplica, RpcError> {
+    let path = store.layout.repository(id);
+    let identity_path = store.layout.identity(id);
+    disk::blocking(move || {
+        match std::fs::symlink_metadata(&path) {
+            Ok(metadata) if metadata.is_dir() => {}
+            Ok(_) => {
+                return Err(RpcError::new(
+                    RpcErrorCode::Corrupt,
+                    "the replica's path is not a directory",
+                ));
+            }
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return Err(RpcError::new(
+                    RpcErrorCode::NotFound,
+                    format!("repository {id} does not exist on this fileserver"),
+                ));
+            }
+            Err(error) => return Err(disk::io_error("cannot inspect", &path, &error)),
+        }
+        sanitize::check_layout(&path)?;
+        let format = if let Some(identity) = identity::try_read(&identity_path)? {
+            identity.object_format
+        } else {
+            let config = std::fs::read_to_string(path.join("config")).unwrap_or_default();
+            sanitize::parse_object_format(&config)
+        };
+        let fix_applied = sanitize::restore_config(&path, format)?;
+        Ok(OpenReplica { path, format, fix_applied })
+    })
+    .await
+}

@@ -1,0 +1,310 @@
+//! Creates a new replica: streams files into staging, verifies them, fetches later changes and
+//! installs the result atomically. An interrupted transfer resumes at its last byte, even after an
+//! agent restart.
+//!
+//! The source's refs are read before its files are listed, so the manifest covers them. They are
+//! read again at the end, and git fetches the difference. Only object files are transferred;
+//! configuration, hooks, alternates and symlinks never are.
+
+use super::objects::{self, GitContext};
+use super::peer::{self, PeerClient};
+use super::staging::StagingDir;
+use super::{disk, ref_writer};
+use crate::store::{OperationContext, ReplicaStore, Reservation, SourceReplica};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+use trued_git::refs::RefSnapshot;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
+use trued_model::wire::query::ReleaseQuery;
+use trued_model::wire::{
+    CopyResponse, Manifest, ReplicaIdentity, ReplicateRequest, RpcError, RpcErrorCode,
+};
+
+/// Number of concurrent file downloads.
+const CONCURRENT_DOWNLOADS: usize = 4;
+/// Extra space reserved for refs and later changes.
+pub(super) const SPACE_MARGIN: ByteSize = ByteSize::mib(1);
+
+/// A complete, verified and synced replica in staging.
+pub(super) struct StagedReplica {
+    pub(super) staging: StagingDir,
+    pub(super) checksum: Checksum,
+    pub(super) ref_count: i64,
+    /// Bytes transferred over the network.
+    pub(super) transferred: ByteSize,
+}
+
+/// Creates a new replica from the source.
+pub async fn replicate(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    source: &SourceReplica,
+    request: &ReplicateRequest,
+    work: &OperationContext,
+) -> Result<CopyResponse, RpcError> {
+    super::check_same_repository(id, request.identity.repository)?;
+    let identity = &request.identity;
+    let replica_path = store.layout.repository(identity.repository);
+    if tokio::fs::symlink_metadata(&replica_path).await.is_ok() {
+        return Err(RpcError::new(
+            RpcErrorCode::Exists,
+            format!("repository {} already exists on this fileserver", identity.repository),
+        ));
+    }
+    let staged = prepare(store, source, identity, request.bytes_per_second, work).await?;
+    let message =
+        format!("copied {} from {}", format_count(staged.ref_count, "ref"), source.endpoint.name);
+    publish(store, identity, staged, message).await
+}
+
+/// Installs a staged replica and builds the response.
+pub(super) async fn publish(
+    store: &ReplicaStore,
+    identity: &ReplicaIdentity,
+    staged: StagedReplica,
+
+    message: String,
+) -> Result<CopyResponse, RpcError> {
+    let StagedReplica { staging, checksum, ref_count, transferred } = staged;
+    staging.publish(store, identity).await?;
+    store.inventory.record_rebuild(identity.repository);
+    let generation = store.record_write(identity.repository).await;
+    let replica_path = store.layout.repository(identity.repository);
+    let bytes = disk::blocking(move || Ok(disk::usage(&replica_path))).await?;
+    Ok(CopyResponse {
+        checksum,
+        moved: transferred,
+        bytes,
+        refs_changed: ref_count,
+        rebuilt: false,
+        generation,
+        message,
+    })
+}
+
+/// Builds a complete, verified and synced replica in staging.
+pub(super) async fn prepare(
+    store: &ReplicaStore,
+    source: &SourceReplica,
+    identity: &ReplicaIdentity,
+    bytes_per_second: i64,
+    work: &OperationContext,
+) -> Result<StagedReplica, RpcError> {
+    let peer = PeerClient::new(store, source, &work.cancel);
+    let id = identity.repository;
+    let format = identity.object_format;
+    let initial_refs = peer.list_refs(id, format).await?;
+    let manifest = peer.pin(id, format).await?;
+    let mut transferred = ByteSize::ZERO;
+    let result = loop {
+        let (staging, resumed_bytes) =
+            StagingDir::resume_transfer(store, id, "copy", format, &manifest.files).await?;
+        let lock = store.layout.lock(id);
+        let transfer = ReplicaTransfer {
+            store,
+            peer: &peer,
+            identity,
+            work,
+            staging: &staging,
+            lock,
+            transferred: AtomicU64::new(transferred.as_u64()),
+            resumed_bytes,
+        };
+        let result = transfer.run(&initial_refs, &manifest, bytes_per_second).await;
+        transferred = ByteSize::new(transfer.transferred.into_inner());
+        match result {
+            Ok(refs) => {
+                let checksum = refs.checksum(&store.key, format);
+                break Ok(StagedReplica {
+                    checksum,
+                    ref_count: refs.count(),
+                    transferred,
+                    staging,
+                });
+            }
+            // Resumed data may have been corrupted by a power failure or come from another source.
+            // Start over before blaming this source.
+            Err(error) if is_source_corrupt(&error) && resumed_bytes > ByteSize::ZERO => {
+                staging.discard().await;
+            }
+            Err(error) => {
+                if !is_resumable(error.code) {
+                    staging.discard().await;
+                }
+                break Err(error);
+            }
+        }
+    };
+    let corrupt = result.as_ref().is_err_and(is_source_corrupt);
+    peer.release(id, &manifest.pin, ReleaseQuery { corrupt }).await;
+    result
+}
+
+fn is_source_corrupt(error: &RpcError) -> bool {
+    error.code == RpcErrorCode::SourceCorrupt
+}
+
+/// Whether to keep partial data for the next attempt, which is the case if the source or caller
+/// went away. A full disk needs the space back, and after a local failure the next attempt usually
+/// picks another fileserver.
+const fn is_resumable(code: RpcErrorCode) -> bool {
+    matches!(code, RpcErrorCode::SourceFailed | RpcErrorCode::Cancelled | RpcErrorCode::Busy)
+}
+
+/// State of one attempt to transfer a replica into staging.
+struct ReplicaTransfer<'a> {
+    store: &'a ReplicaStore,
+    peer: &'a PeerClient<'a>,
+    identity: &'a ReplicaIdentity,
+    work: &'a OperationContext,
+    staging: &'a StagingDir,
+    lock: PathBuf,
+    transferred: AtomicU64,
+    /// Bytes kept from an earlier attempt.
+    resumed_bytes: ByteSize,
+}
+
+impl ReplicaTransfer<'_> {
+    async fn run(
+        &self,
+        initial_refs: &RefSnapshot,
+        manifest: &Manifest,
+        rate: i64,
+    ) -> Result<RefSnapshot, RpcError> {
+        let total: ByteSize = manifest.files.iter().map(|file| file.bytes).sum();
+        let reservation =
+            self.store.reserve(total.saturating_sub(self.resumed_bytes) + SPACE_MARGIN)?;
+        self.download_files(manifest, total, rate, &reservation).await?;
+        self.report("checking packs", total);
+        self.check_files().await?;
+        let final_refs =
+            self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
+        self.report("checking connectivity", total);
+        self.catch_up(initial_refs, &final_refs, total).await?;
+        self.report("writing refs", total);
+        ref_writer::write_initial(self.context(), &final_refs, self.identity.object_format).await?;
+        self.staging.sync().await?;
+        Ok(final_refs)
+    }
+
+    fn context(&self) -> GitContext<'_> {
+        let lock = Some(self.lock.as_path());
+        GitContext {
+            git: &self.store.git,
+            repository: self.staging.path(),
+            lock,
+            cancel: &self.work.cancel,
+            on_progress: None,
+        }
+    }
+
+    fn report(&self, phase: &str, total: ByteSize) {
+        self.work.report_bytes(phase, self.received_bytes(), total);
+    }
+
+    /// Returns the bytes received, including those of an earlier attempt.
+    fn received_bytes(&self) -> ByteSize {
+        self.resumed_bytes + ByteSize::new(self.transferred.load(Ordering::Relaxed))
+    }
+
+    /// Downloads all files, a few at a time, at no more than `rate` bytes per second.
+    async fn download_files(
+        &self,
+        manifest: &Manifest,
+        total: ByteSize,
+        rate: i64,
+        reservation: &Reservation,
+    ) -> Result<(), RpcError> {
+        let started = Instant::now();
+        let on_chunk = |count: usize| {
+            let bytes = ByteSize::from_usize(count);
+            reservation.record_written(bytes);
+            let before = self.transferred.fetch_add(bytes.as_u64(), Ordering::Relaxed);
+            let transferred = ByteSize::new(before) + bytes;
+            self.report("copying packs", total);
+            let due = earliest_elapsed(transferred, rate);
+            async move {
+                if let Some(due) = due {
+                    tokio::time::sleep_until(started + due).await;
+                }
+                self.store.bandwidth.acquire(count).await;
+            }
+        };
+        let files = manifest.files.iter().map(|file| {
+            let id = self.identity.repository;
+            let on_chunk = &on_chunk;
+            self.peer.file(id, file, self.staging.path(), on_chunk).boxed()
+        });
+        // Boxed because the compiler cannot prove through the closures above that the future is
+        // `Send`.
+        let streams = futures::stream::iter(files)
+            .buffer_unordered(CONCURRENT_DOWNLOADS)
+            .try_collect::<()>()
+            .boxed();
+        tokio::select! {
+            biased;
+            () = self.work.cancel.cancelled() => Err(peer::cancelled()),
+            result = streams => result,
+        }
+    }
+
+    /// Verifies the checksums of all packs and loose objects, to detect corruption in transit.
+    async fn check_files(&self) -> Result<(), RpcError> {
+        objects::verify_files(self.context(), self.identity.object_format)
+            .await
+            .map_err(|error| self.attribute_to_source(error))
+    }
+
+    /// Fetches objects added since the manifest was created, then checks connectivity.
+    async fn catch_up(
+        &self,
+        initial_refs: &RefSnapshot,
+        final_refs: &RefSnapshot,
+        total: ByteSize,
+    ) -> Result<(), RpcError> {
+        let tips = final_refs.tips();
+        if tips.is_empty() {
+            return Ok(());
+        }
+        // The manifest covers the initial refs, so only a change can require a fetch.
+        let missing = if initial_refs == final_refs {
+            Vec::new()
+        } else {
+            objects::missing(self.context(), &tips).await?
+        };
+        let on_progress =
+            self.work.cpu_progress_after("checking connectivity", self.received_bytes(), total);
+        let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
+        if !missing.is_empty() {
+            let fetched =
+                objects::fetch(context, self.peer, self.identity.repository, &missing).await;
+            fetched.map_err(|error| self.attribute_to_source(error))?;
+        }
+        objects::check_connectivity(context, &tips)
+            .await
+            .map_err(|error| self.attribute_to_source(error))
+    }
+
+    /// Attributes corruption in staging to the source. The caller handles resumed data separately.
+    fn attribute_to_source(&self, error: RpcError) -> RpcError {
+        if error.code == RpcErrorCode::Corrupt {
+            let message =
+                format!("source {} sent corrupt data: {}", self.peer.name(), error.message);
+            return RpcError::new(RpcErrorCode::SourceCorrupt, message);
+        }
+        error
+    }
+}
+
+/// Returns the time since the start at which this many bytes are within `rate`, or `None` if
+/// unlimited.
+pub(super) fn earliest_elapsed(transferred: ByteSize, rate: i64) -> Option<Duration> {
+    let rate = u64::try_from(rate).ok()?;
+    transferred.as_u64().saturating_mul(1_000).checked_div(rate).map(Duration::from_millis)
+}

@@ -1,0 +1,304 @@
+//! Makes a replica match its source, in place if possible and otherwise by rebuilding it.
+//!
+//! An in-place repair fetches objects, checks connectivity and applies the ref diff. It gives up on
+//! corruption, such as a truncated pack, unreadable refs or missing objects. A new replica is then
+//! built in staging, and the old one is quarantined and replaced only once the new one is complete.
+
+use std::path::{Path, PathBuf};
+
+use trued_git::refs::RefSnapshot;
+use trued_model::ByteSize;
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
+use trued_model::wire::query::ReleaseQuery;
+use trued_model::wire::{CopyResponse, ReplicaIdentity, ResyncRequest, RpcError, RpcErrorCode};
+
+use super::objects::{self, GitContext};
+use super::peer::{self, PeerClient};
+use super::ref_backups::back_up_refs;
+use super::ref_writer::RefDiff;
+use super::{derived, disk, identity, packs, quarantine, replicate, sanitize};
+use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+
+/// Makes a replica match the source. Quarantines and rebuilds it if it cannot be repaired in place.
+pub async fn resync(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    source: &SourceReplica,
+    request: &ResyncRequest,
+    work: &OperationContext,
+) -> Result<CopyResponse, RpcError> {
+    super::check_same_repository(id, request.identity.repository)?;
+    let replica_path = store.layout.repository(id);
+    let committed = identity::version(&store.layout.identity(id))?;
+    let exists = tokio::fs::symlink_metadata(&replica_path).await.is_ok();
+    if exists && committed > request.identity.version {
+        let message = format!(
+            "the replica of repository {id} has version {committed}, ahead of version {}",
+            request.identity.version
+        );
+        return Err(RpcError::new(RpcErrorCode::DatabaseBehind, message));
+    }
+    if !exists {
+        return rebuild(store, source, request, work, "the replica was missing").await;
+    }
+    if request.rebuild {
+        return rebuild(store, source, request, work, "the replica could not be repaired in place")
+            .await;
+    }
+    match repair_in_place(store, source, request, work).await {
+        Err(error) if error.code == RpcErrorCode::Corrupt => {
+            rebuild(store, source, request, work, &error.message).await
+        }
+        result => result,
+    }
+}
+
+/// Builds a new replica, then replaces the old one if it exists.
+async fn rebuild(
+    store: &ReplicaStore,
+    source: &SourceReplica,
+    request: &ResyncRequest,
+    work: &OperationContext,
+    reason: &str,
+) -> Result<CopyResponse, RpcError> {
+    let identity = &request.identity;
+    let staged =
+        replicate::prepare(store, source, identity, request.bytes_per_second, work).await?;
+    if work.cancel.is_cancelled() {
+        staged.staging.discard().await;
+        return Err(peer::cancelled());
+    }
+    let quarantined = quarantine::move_to_quarantine(
+        store,
+        identity.repository,
+        reason,
+        quarantine::Disposition::Retain,
+    )
+    .await?;
+    let message = match &quarantined.path {
+        Some(path) => {
+            format!("rebuilt from {}, old replica moved to {path}: {reason}", source.endpoint.name)
+        }
+        None => format!("rebuilt from {}: {reason}", source.endpoint.name),
+    };
+    let response = replicate::publish(store, identity, staged, message).await?;
+    Ok(CopyResponse { rebuilt: true, ..response })
+}
+
+/// State of one resync that updates the existing replica instead of rebuilding it.
+struct InPlaceResync<'a> {
+    store: &'a ReplicaStore,
+    identity: &'a ReplicaIdentity,
+    incremental: bool,
+    work: &'a OperationContext,
+    peer: PeerClient<'a>,
+    replica_path: PathBuf,
+    lock: PathBuf,
+}
+
+struct InspectedReplica {
+    /// The files that were deleted or restored, for the summary.
+    removed: Vec<String>,
+    refs: RefSnapshot,
+}
+
+async fn repair_in_place(
+    store: &ReplicaStore,
+    source: &SourceReplica,
+    request: &ResyncRequest,
+    work: &OperationContext,
+) -> Result<CopyResponse, RpcError> {
+    let identity = &request.identity;
+    let repair = InPlaceResync {
+        store,
+        identity,
+        incremental: request.incremental,
+        work,
+        peer: PeerClient::new(store, source, &work.cancel),
+        replica_path: store.layout.repository(identity.repository),
+        lock: store.layout.lock(identity.repository),
+    };
+    repair.run().await
+}
+
+impl InPlaceResync<'_> {
+    async fn run(&self) -> Result<CopyResponse, RpcError> {
+        self.work.report("inspecting the replica");
+        let InspectedReplica { removed, refs: local_refs } = self.inspect().await?;
+        let desired =
+            self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
+        let transferred = match self.fetch_and_check(&desired, &local_refs).await {
+            Err(error) if error.code == RpcErrorCode::SourceFailed && !self.incremental => {
+                self.verify_local(&local_refs).await?;
+                return Err(error);
+            }
+            result => result?,
+        };
+        self.work.report("updating refs");
+        let diff = RefDiff::between(&local_refs, &desired);
+        if diff.count() > 0 {
+            back_up_refs(self.store, self.identity.repository, &local_refs).await?;
+            let applied = diff.apply(self.context(), self.identity.object_format).await;
+            // Record the change as expected even if the update was interrupted.
+            self.store.record_write(self.identity.repository).await;
+            applied?;
+        }
+        self.finish(&desired, &diff, transferred, &removed).await
+    }
+
+    /// Checks whether local corruption explains a failed fetch. Returns `Corrupt` if it does.
+    async fn verify_local(&self, refs: &RefSnapshot) -> Result<(), RpcError> {
+        let progress = self.work.cpu_progress("verifying the replica after a failed fetch");
+        let context = GitContext { on_progress: Some(&progress), ..self.context() };
+        objects::check_connectivity(context, &refs.tips()).await?;
+        objects::verify_files(context, self.identity.object_format).await
+    }
+
+    fn context(&self) -> GitContext<'_> {
+        GitContext {
+            git: &self.store.git,
+            repository: &self.replica_path,
+            lock: Some(&self.lock),
+            cancel: &self.work.cancel,
+            on_progress: None,
+        }
+    }
+
+    /// Removes disallowed and stale files, checks the packs and reads the refs. Returns `Corrupt`
+    /// if an in-place repair is impossible.
+    async fn inspect(&self) -> Result<InspectedReplica, RpcError> {
+        let replica_path = self.replica_path.clone();
+        let format = self.identity.object_format;
+        let incremental = self.incremental;
+        let id = self.identity.repository.0;
+        let inventory = std::sync::Arc::clone(&self.store.inventory);
+        disk::blocking(move || {
+            let mut removed = sanitize::remove_disallowed(&replica_path)?;
+            let stale = sanitize::remove_stale(&replica_path)?;
+            for path in &stale {
+                tracing::warn!(repository.id = id, path, "removed stale git file");
+            }
+            inventory.record_removed_locks(
+                stale.iter().filter(|path| path.as_bytes().ends_with(b".lock")).count(),
+            );
+            removed.extend(stale);
+            sanitize::check_layout(&replica_path)?;
+            if sanitize::restore_config(&replica_path, format)?.is_some() {
+                removed.push("config".to_owned());
+            }
+            if !incremental {
+                removed.extend(derived::remove_corrupt(&replica_path, format)?);
+            }
+            let objects = packs::scan(&replica_path)?;
+            packs::check_trailers(&replica_path, &objects.packs, format)?;
+            Ok(InspectedReplica { removed, refs: RefSnapshot::read(&replica_path, format)? })
+        })
+        .await
+    }
+
+    /// Fetches missing tips and checks the connectivity of the desired refs. Returns the bytes
+    /// received.
+    async fn fetch_and_check(
+        &self,
+        desired: &RefSnapshot,
+        current: &RefSnapshot,
+    ) -> Result<ByteSize, RpcError> {
+        let mut tips = desired.tips();
+        let missing = objects::missing(self.context(), &tips).await?;
+        let before = scan_bytes(&self.replica_path).await?;
+        if !missing.is_empty() {
+            self.work.report("fetching objects");
+            let fetched = self.fetch(&missing, before).await;
+            self.store.record_write(self.identity.repository).await;
+            fetched?;
+            let replica_path = self.replica_path.clone();
+            disk::blocking(move || disk::sync_tree(&replica_path.join("objects"))).await?;
+        }
+        let transferred = scan_bytes(&self.replica_path).await?.saturating_sub(before);
+        if self.incremental {
+            tips.extend(current.tips().iter().map(|tip| format!("^{tip}")));
+        }
+        self.work.report("checking connectivity");
+        let on_progress = self.work.cpu_progress("checking connectivity");
+        objects::check_connectivity(
+            GitContext { on_progress: Some(&on_progress), ..self.context() },
+            &tips,
+        )
+        .await?;
+        Ok(transferred)
+    }
+
+    /// Fetches objects after reserving the size difference between the source and this replica. No
+    /// better estimate exists, because git builds the pack on demand.
+    async fn fetch(&self, missing: &[String], local_bytes: ByteSize) -> Result<(), RpcError> {
+        let id = self.identity.repository;
+        let manifest = self.peer.pin(id, self.identity.object_format).await?;
+        let source_bytes: ByteSize = manifest.files.iter().map(|file| file.bytes).sum();
+        let needed = source_bytes.saturating_sub(local_bytes) + replicate::SPACE_MARGIN;
+        let on_progress = self.work.cpu_progress("fetching objects");
+        let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
+        let fetched = match self.store.reserve(needed) {
+            Ok(_reservation) => objects::fetch(context, &self.peer, id, missing).await,
+            Err(error) => Err(error),
+        };
+        self.peer.release(id, &manifest.pin, ReleaseQuery { corrupt: false }).await;
+        fetched
+    }
+
+    /// Writes the identity file and rereads the refs, so that the response reports the actual
+    /// state.
+    async fn finish(
+        &self,
+        desired: &RefSnapshot,
+        diff: &RefDiff,
+        transferred: ByteSize,
+        removed: &[String],
+    ) -> Result<CopyResponse, RpcError> {
+        let replica_path = self.replica_path.clone();
+        let format = self.identity.object_format;
+        let identity_path = self.store.layout.identity(self.identity.repository);
+        let identity = self.identity.clone();
+        let (found, bytes) = disk::blocking(move || {
+            let found = RefSnapshot::read(&replica_path, format)?;
+            identity::write(&identity_path, &identity)?;
+            Ok((found, disk::usage(&replica_path)))
+        })
+        .await?;
+        let generation = self.store.record_write(self.identity.repository).await;
+        if found != *desired {
+            let message = "the refs still differ from the source after the update";
+            return Err(RpcError::new(RpcErrorCode::Corrupt, message));
+        }
+        Ok(CopyResponse {
+            checksum: found.checksum(&self.store.key, format),
+            moved: transferred,
+            bytes,
+            refs_changed: diff.count(),
+            rebuilt: false,
+            generation,
+            message: format_summary(self.peer.name(), diff.count(), removed),
+        })
+    }
+}
+
+fn format_summary(source: &str, changed: i64, removed: &[String]) -> String {
+    let mut text = match changed {
+        0 => format!("refs already match {source}"),
+        count => format!("updated {} to match {source}", format_count(count, "ref")),
+    };
+    if !removed.is_empty() {
+        let shown = &removed[..removed.len().min(5)];
+        text.push_str("; removed ");
+        text.push_str(&shown.join(", "));
+        if shown.len() < removed.len() {
+            text.push_str(" and more");
+        }
+    }
+    text
+}
+
+async fn scan_bytes(replica_path: &Path) -> Result<ByteSize, RpcError> {
+    let replica_path = replica_path.to_path_buf();
+    disk::blocking(move || Ok(packs::scan(&replica_path)?.bytes())).await
+}

@@ -1,0 +1,331 @@
+//! Checks every object of a replica at a throttled rate and classifies the output of `git fsck`.
+//!
+//! Only storage corruption counts. Complaints about malformed history apply to every replica and
+//! cannot be repaired. The commit-graph and multi-pack index are checked too; invalid ones are
+//! deleted and recreated by the next repack.
+
+use super::objects::{GitContext, exit_error, process_error, verify_files};
+use super::{disk, packs, replica_dir, verify};
+use crate::store::{OperationContext, ReplicaStore};
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::path::Path;
+use std::time::Duration;
+use trued_git::{GitError, GitOutput, GitThrottle};
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode, VerifyResponse};
+use trued_runtime::clock;
+
+/// Timeout of a scrub: enough for 2 TB at a third of a disk's time.
+const SCRUB_TIMEOUT: Duration = Duration::from_hours(72);
+/// Maximum bytes of git's output to report.
+const MAX_REPORT_LEN: usize = 2_000;
+/// Fsck message IDs about content, known to all supported git versions. Ignored because they would
+/// hide real errors.
+const IGNORED_FSCK_IDS: &[&str] = &[
+    "badDate",
+    "badDateOverflow",
+    "badEmail",
+    "badName",
+    "badTimezone",
+    "missingEmail",
+    "missingNameBeforeEmail",
+    "missingSpaceBeforeDate",
+    "missingSpaceBeforeEmail",
+    "zeroPaddedDate",
+    "zeroPaddedFilemode",
+    "fullPathname",
+    "nullSha1",
+];
+
+/// Checks every object at a throttled rate, unless the shallow verification already finds
+/// corruption. Corruption is reported in the response, not as an error. Earlier read failures are
+/// cleared only if the check completes and finds nothing.
+pub async fn scrub(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    throttle: GitThrottle,
+    work: &OperationContext,
+) -> Result<VerifyResponse, RpcError> {
+    let failures = store.inventory.failures(id);
+    let mut response = verify::verify(store, id, work).await?;
+    if response.checksum.is_none() {
+        return Ok(response);
+    }
+    let replica = replica_dir::open(store, id).await?;
+    let context = GitContext {
+        git: &store.git,
+        repository: &replica.path,
+        lock: None,
+        cancel: &work.cancel,
+        on_progress: None,
+    };
+    let problem = find_corruption(context, replica.format, throttle, work).await?;
+    if problem.is_none() {
+        remove_invalid_indexes(context).await?;
+        response.indexed &= packs::has_commit_graph(&replica.path.join("objects"));
+    }
+    // Refs may have changed during the check, so report the current checksum.
+    response.checksum = Some(super::checksum(store, id).await?.checksum);
+    if problem.is_none() {
+        store.inventory.record_clean_check(id, failures, clock::now());
+    }
+    response.problem = problem;
+    response.deep = true;
+    Ok(response)
+}
+
+/// Returns a description of the first corruption found, or `None` if the replica is healthy.
+async fn find_corruption(
+    context: GitContext<'_>,
+    format: ObjectFormat,
+    throttle: GitThrottle,
+    work: &OperationContext,
+) -> Result<Option<String>, RpcError> {
+    match run_fsck(context, throttle, work).await {
+        Ok(None) => check_peeled_refs(context).await,
+        // Corrupt data can crash git or make it run out of memory. File checksums separate that
+        // from an overloaded host.
+        Err(error) if error.code == RpcErrorCode::Failed => {
+            match verify_files(context, format).await {
+                Err(found) if found.code == RpcErrorCode::Corrupt => Ok(Some(found.message)),
+                _ => Err(error),
+            }
+        }
+        result => result,
+    }
+}
+
+/// Verifies the peeled tag values cached in `packed-refs`. Git advertises them to clients, but
+/// neither `git fsck` nor the ref checksum covers them.
+async fn check_peeled_refs(context: GitContext<'_>) -> Result<Option<String>, RpcError> {
+    let path = context.repository.join("packed-refs");
+    let cached = disk::blocking(move || match std::fs::read(&path) {
+        Ok(bytes) => Ok(peeled_values(&String::from_utf8_lossy(&bytes))),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+        Err(error) => Err(disk::io_error("cannot read", &path, &error)),
+    })
+    .await?;
+    let input = cached.iter().flat_map(|(oid, _)| [oid.as_str(), "^{}\n"]).collect::<String>();
+    let arguments = ["cat-file", "--buffer", "--batch-check=%(objectname)"];
+    let output = context.output(&arguments, input.as_bytes(), 2 * input.len() + 1).await?;
+    if !output.ok() {
+        return Err(exit_error(RpcErrorCode::Failed, &output));
+    }
+    let actual = String::from_utf8_lossy(&output.stdout);
+    for ((oid, peeled), actual) in cached.iter().zip(actual.lines()) {
+        // An entry that a loose ref overrides may name a pruned object.
+        if !actual.ends_with(" missing") && !peeled.eq_ignore_ascii_case(actual) {
+            return Ok(Some(format!("packed-refs peels {oid} to {peeled} instead of {actual}")));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns `(object ID, peeled object ID)` for each entry whose peeled value `packed-refs` records
+/// or implies.
+fn peeled_values(packed_refs: &str) -> BTreeSet<(String, String)> {
+    let mut lines = packed_refs.lines().peekable();
+    let complete = lines
+        .next_if(|line| line.starts_with('#'))
+        .is_some_and(|header| header.contains(" fully-peeled"));
+    let mut values = BTreeSet::new();
+    while let Some((oid, _)) = lines.next().and_then(|line| line.split_once(' ')) {
+        let peeled = lines.next_if(|line| line.starts_with('^')).map(|line| &line[1..]);
+        values.extend(
+            peeled.or(complete.then_some(oid)).map(|peeled| (oid.to_owned(), peeled.to_owned())),
+        );
+    }
+    values
+}
+
+/// Runs `git fsck` and returns its report of any corruption.
+async fn run_fsck(
+    context: GitContext<'_>,
+    throttle: GitThrottle,
+    work: &OperationContext,
+) -> Result<Option<String>, RpcError> {
+    let on_progress = |state: &str, run_time: Duration| {
+        work.report(format!("checking all objects, {state}: {} s", run_time.as_secs()));
+    };
+    let command =
+        context.git.command(Some(context.repository), fsck_arguments()).with_noise(is_benign);
+    let git = command.spawn().map_err(|error| process_error(&error))?;
+    match git.finish_throttled(b"", throttle, SCRUB_TIMEOUT, context.cancel, on_progress).await {
+        Ok(output) => classify(&output),
+        Err(GitError::OutputTooLarge(_)) => {
+            Ok(Some("git fsck reported more errors than the output limit allows".to_owned()))
+        }
+        Err(error) => Err(process_error(&error)),
+    }
+}
+
+fn fsck_arguments() -> Vec<OsString> {
+    // Read the objects themselves, not these caches.
+    let mut arguments: Vec<OsString> =
+        ["-c", "core.commitGraph=false", "-c", "core.multiPackIndex=false"]
+            .map(OsString::from)
+            .to_vec();
+    for name in IGNORED_FSCK_IDS {
+        arguments.extend(["-c".into(), format!("fsck.{name}=ignore").into()]);
+    }
+    arguments.extend(
+        ["fsck", "--full", "--no-dangling", "--no-reflogs", "--no-progress"].map(OsString::from),
+    );
+    arguments
+}
+
+/// Separates corruption from complaints about content.
+fn classify(output: &GitOutput) -> Result<Option<String>, RpcError> {
+    if output.ok() {
+        return Ok(None);
+    }
+    if output.hit_read_error() {
+        return Ok(Some("disk read error: git was terminated by SIGBUS".to_owned()));
+    }
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let lines =
+        || output.stderr.lines().chain(stdout.lines()).filter(|line| !line.trim().is_empty());
+    let mut errors = lines().filter(|line| !is_benign(line)).peekable();
+    if errors.peek().is_none() && output.code.is_some() && lines().next().is_some() {
+        return Ok(None);
+    }
+    let mut report: String = errors.take(20).collect::<Vec<_>>().join("; ");
+    if report.is_empty() {
+        report = output.error_message();
+    }
+    if output.code.is_none() || output.ran_out_of_resources() {
+        return Err(RpcError::new(RpcErrorCode::Failed, format!("git fsck was aborted: {report}")));
+    }
+    report.truncate(report.floor_char_boundary(MAX_REPORT_LEN));
+    Ok(Some(report))
+}
+
+/// Whether a line concerns object content or a dangling ref, which are the same on every replica.
+fn is_benign(line: &str) -> bool {
+    const PREFIXES: &[&str] = &[
+        "error in ",
+        "warning in ",
+        "warning: ",
+        "notice: ",
+        "dangling ",
+        "unreachable ",
+        "Checking ",
+    ];
+    let is_dangling_ref = line.contains("pointer 0000000000000000000000000000000000000000");
+    PREFIXES.iter().any(|prefix| line.starts_with(prefix))
+        || is_dangling_ref
+        || line.ends_with(": not a commit")
+}
+
+/// Verifies the commit-graph and multi-pack index and deletes them if invalid.
+async fn remove_invalid_indexes(context: GitContext<'_>) -> Result<(), RpcError> {
+    let objects = context.repository.join("objects");
+    if packs::has_commit_graph(&objects) && !passes_verification(context, "commit-graph").await? {
+        tracing::warn!(
+            repository = %context.repository.display(),
+            "deleted an invalid commit-graph"
+        );
+        remove(&objects, &["info/commit-graph", "info/commit-graphs"]).await?;
+    }
+    if objects.join("pack/multi-pack-index").is_file()
+        && !passes_verification(context, "multi-pack-index").await?
+    {
+        tracing::warn!(
+            repository = %context.repository.display(),
+            "deleted an invalid multi-pack index"
+        );
+        remove(&objects, &["pack/multi-pack-index"]).await?;
+    }
+    Ok(())
+}
+
+async fn passes_verification(context: GitContext<'_>, command: &str) -> Result<bool, RpcError> {
+    let output = context.output(&[command, "verify", "--no-progress"], b"", 1 << 20).await?;
+    Ok(output.ok())
+}
+
+async fn remove(objects: &Path, names: &'static [&'static str]) -> Result<(), RpcError> {
+    let objects = objects.to_path_buf();
+    disk::blocking(move || {
+        for name in names {
+            let path = objects.join(name);
+            match std::fs::symlink_metadata(&path) {
+                Err(_) => {}
+                Ok(metadata) if metadata.is_dir() => disk::remove_tree(&path)?,
+                Ok(_) => std::fs::remove_file(&path)
+                    .map_err(|error| disk::io_error("cannot remove", &path, &error))?,
+            }
+        }
+        Ok(())
+    })
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn classify_output(code: i32, stderr: &str, stdout: &str) -> Option<String> {
+        let stdout = stdout.as_bytes().to_vec();
+        let stderr = stderr.to_owned();
+        classify(&GitOutput { code: Some(code), stdout, stderr, ..GitOutput::default() }).unwrap()
+    }
+
+    #[test]
+    fn separates_corruption_from_content_warnings() {
+        assert_eq!(classify_output(0, "notice: No default references", ""), None);
+        assert_eq!(
+            classify_output(
+                1,
+                "error in commit 12ab: missingAuthor: invalid format - expected 'author' line",
+                ""
+            ),
+            None
+        );
+        let dangling = format!("error: refs/s/x: invalid sha1 pointer {}", "0".repeat(40));
+        assert_eq!(classify_output(2, &dangling, ""), None);
+        let empty = "error: object file ./objects/ab/cd is empty";
+        assert_eq!(
+            classify_output(1, &format!("warning in tree 12: x\n{empty}"), ""),
+            Some(empty.to_owned())
+        );
+        assert_eq!(
+            classify_output(2, "", "missing blob 12ab"),
+            Some("missing blob 12ab".to_owned())
+        );
+        assert!(
+            classify_output(128, "", "").unwrap().contains("128"),
+            "a failure without output must be reported"
+        );
+    }
+
+    fn killed_by(signal: rustix::process::Signal) -> GitOutput {
+        GitOutput {
+            cpu: Duration::ZERO,
+            code: None,
+            signal: Some(signal.as_raw()),
+            stdout: vec![],
+            stderr: String::new(),
+        }
+    }
+
+    #[test]
+    fn out_of_memory_is_not_corruption() {
+        let stderr = "fatal: Out of memory, malloc failed".to_owned();
+        let killed = killed_by(rustix::process::Signal::KILL);
+        assert_eq!(classify(&killed).unwrap_err().code, RpcErrorCode::Failed);
+        assert_eq!(exit_error(RpcErrorCode::Corrupt, &killed).code, RpcErrorCode::Failed);
+        let out_of_memory = GitOutput { code: Some(128), stderr, ..GitOutput::default() };
+        assert_eq!(classify(&out_of_memory).unwrap_err().code, RpcErrorCode::Failed);
+        assert_eq!(exit_error(RpcErrorCode::Corrupt, &out_of_memory).code, RpcErrorCode::Failed);
+    }
+
+    #[test]
+    fn sigbus_is_corruption() {
+        let read_error = killed_by(rustix::process::Signal::BUS);
+        assert!(classify(&read_error).unwrap().is_some());
+        assert_eq!(exit_error(RpcErrorCode::Corrupt, &read_error).code, RpcErrorCode::Corrupt);
+    }
+}

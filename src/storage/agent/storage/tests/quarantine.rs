@@ -1,0 +1,123 @@
+//! Tests that quarantined replicas stay intact and are not served, and that a purge deletes only
+//! its target.
+
+use super::support::*;
+use crate::storage;
+use trued_model::fleet::ObjectFormat::Sha1;
+use trued_model::wire::{PurgeRequest, PurgeTarget, QuarantineRequest, RpcErrorCode};
+
+fn quarantine_request(reason: &str) -> QuarantineRequest {
+    QuarantineRequest { reason: reason.to_owned(), version: None }
+}
+
+fn purge_request(path: &str) -> PurgeRequest {
+    PurgeRequest { target: PurgeTarget::Quarantined { path: path.to_owned() }, version: None }
+}
+
+#[tokio::test]
+async fn quarantined_replica_is_intact_and_not_served() {
+    let (_, target) = pair(&Origin::new(Sha1)).await;
+    let response =
+        storage::quarantine(&target.store, ID, &quarantine_request("because")).await.unwrap();
+    let path = response.path.clone().unwrap();
+    assert_connected(&target.root.path().join(&path));
+    assert!(response.bytes.as_u64() > 0 && !target.path().exists());
+    assert!(
+        !target.store.layout.identity(ID).exists(),
+        "the identity should move to the quarantine metadata"
+    );
+    let codes = [
+        storage::checksum(&target.store, ID).await.unwrap_err().code,
+        storage::list_refs(&target.store, ID).await.unwrap_err().code,
+        storage::directory(&target.store, ID).await.unwrap_err().code,
+        storage::pin(&target.store, ID, storage::PinOwner::Reader).await.unwrap_err().code,
+    ];
+    assert_eq!(codes, [RpcErrorCode::NotFound; 4]);
+    let verified = storage::verify(&target.store, ID, &operation_context()).await.unwrap();
+    assert_eq!(verified.checksum, None);
+    assert_eq!(verified.problem.as_deref(), Some("missing"));
+    // A retry, as after a crash, returns the quarantine path.
+    let again = storage::quarantine(&target.store, ID, &quarantine_request("again")).await.unwrap();
+    assert_eq!(again.path, response.path);
+    assert_eq!(again.bytes, response.bytes);
+}
+
+#[tokio::test]
+async fn lists_quarantine_in_pages_with_reasons() {
+    let (source, target) = pair(&Origin::new(Sha1)).await;
+    let mut paths = Vec::new();
+    for reason in ["first", "second", "third"] {
+        paths.extend(
+            storage::quarantine(&target.store, ID, &quarantine_request(reason)).await.unwrap().path,
+        );
+        target.replicate_from(&source).await.unwrap();
+    }
+    let page = storage::list_quarantined(&target.store, String::new(), 2).await.unwrap();
+    assert!(page.more && page.entries.len() == 2);
+    assert_eq!(page.entries[0].reason.as_str(), "first");
+    assert_eq!(page.entries[0].repository, ID);
+    assert!(page.entries[0].bytes.as_u64() > 0 && page.entries[0].path == paths[0]);
+    let rest =
+        storage::list_quarantined(&target.store, page.entries[1].path.clone(), 2).await.unwrap();
+    assert_eq!(rest.entries.len(), 1);
+    assert_eq!(rest.entries[0].path.as_str(), paths[2].as_str());
+    assert!(!rest.more);
+}
+
+#[tokio::test]
+async fn purge_deletes_only_target_and_is_idempotent() {
+    let (source, target) = pair(&Origin::new(Sha1)).await;
+    let path = storage::quarantine(&target.store, ID, &quarantine_request("because"))
+        .await
+        .unwrap()
+        .path
+        .unwrap();
+    target.replicate_from(&source).await.unwrap();
+    let response = storage::purge(&target.store, ID, &purge_request(&path)).await.unwrap();
+    assert!(response.existed && response.bytes.as_u64() > 0);
+    assert_eq!(
+        std::fs::read_dir(target.store.layout.quarantine()).unwrap().count(),
+        0,
+        "the metadata should be deleted too"
+    );
+    assert!(!storage::purge(&target.store, ID, &purge_request(&path)).await.unwrap().existed);
+    assert_connected(target.path().as_ref());
+    assert!(target.store.layout.identity(ID).exists(), "the live replica must be untouched");
+    for invalid in
+        ["quarantine/../repositories/00/07/7.git", "quarantine/99-1.git", "staging/7-1.git"]
+    {
+        let error = storage::purge(&target.store, ID, &purge_request(invalid)).await.unwrap_err();
+        assert_eq!(error.code, RpcErrorCode::BadRequest, "{invalid}");
+    }
+}
+
+#[tokio::test]
+async fn purges_live_replica_and_identity() {
+    let (_, target) = pair(&Origin::new(Sha1)).await;
+    let request = PurgeRequest {
+        target: PurgeTarget::Active { reason: "removed".to_owned() },
+        version: Some(5),
+    };
+    assert!(storage::purge(&target.store, ID, &request).await.unwrap().existed);
+    assert!(!target.path().exists() && !target.store.layout.identity(ID).exists());
+    assert_eq!(std::fs::read_dir(target.store.layout.quarantine()).unwrap().count(), 0);
+    assert!(!storage::purge(&target.store, ID, &request).await.unwrap().existed);
+}
+
+#[tokio::test]
+async fn rejects_quarantine_and_purge_of_replica_ahead_of_database() {
+    let (_, target) = pair(&Origin::new(Sha1)).await;
+    storage::identity::write(&target.store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
+    let request = QuarantineRequest { version: Some(6), ..quarantine_request("spare") };
+    let error = storage::quarantine(&target.store, ID, &request).await.unwrap_err();
+    assert_eq!(error.code, RpcErrorCode::DatabaseBehind);
+    let request = PurgeRequest {
+        target: PurgeTarget::Active { reason: "untracked".to_owned() },
+        version: Some(6),
+    };
+    assert_eq!(
+        storage::purge(&target.store, ID, &request).await.unwrap_err().code,
+        RpcErrorCode::DatabaseBehind
+    );
+    assert_connected(target.path().as_ref());
+}

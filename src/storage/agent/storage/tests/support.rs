@@ -1,0 +1,466 @@
+//! Test fixtures: origin repositories created with git, and fileservers that serve the read routes
+//! directly from the storage functions.
+
+use crate::layout::RootLayout;
+use crate::storage;
+use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+use crate::testing::{endpoint, tls_identity};
+use axum::body::{Body, Bytes};
+use axum::extract::{Path as At, RawQuery, State};
+use axum::http::{HeaderMap, Response, StatusCode};
+use axum::routing::{delete, get, post};
+use base64::Engine as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
+use tokio_util::sync::CancellationToken;
+use trued_git::Git;
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
+    CopyResponse, ImportRequest, ImportResponse, Manifest, RepackResponse, ReplicaIdentity,
+    ReplicateRequest, ResyncRequest, RpcError, RpcErrorCode, VerifyResponse,
+};
+use trued_testkit::git::git_command;
+use trued_testkit::mtls::serve_mtls;
+use trued_testkit::process::output_with_input;
+
+pub(super) const ID: RepositoryId = RepositoryId(0x1234);
+
+/// Runs the system git in a repository, bypassing the agent.
+pub(super) fn git(at: &Path, arguments: &[&str], input: &[u8]) -> Vec<u8> {
+    let (code, output, stderr) = try_git(at, arguments, input);
+    assert_eq!(code, Some(0), "git {arguments:?}: {stderr}");
+    output
+}
+
+pub(super) fn try_git(
+    at: &Path,
+    arguments: &[&str],
+    input: &[u8],
+) -> (Option<i32>, Vec<u8>, String) {
+    let mut command = git_command(at);
+    // Fixed dates make object IDs reproducible.
+    for date in ["GIT_AUTHOR_DATE", "GIT_COMMITTER_DATE"] {
+        command.env(date, "1000000000 +0000");
+    }
+    let output = output_with_input(command.args(arguments), input);
+    (output.status.code(), output.stdout, String::from_utf8_lossy(&output.stderr).into_owned())
+}
+
+fn trimmed(output: Vec<u8>) -> String {
+    String::from_utf8(output).unwrap().trim().to_owned()
+}
+
+/// A repository outside the fleet.
+pub(super) struct Origin {
+    _temp: tempfile::TempDir,
+    pub(super) path: PathBuf,
+    pub(super) format: ObjectFormat,
+}
+
+impl Origin {
+    pub(super) fn empty(format: ObjectFormat) -> Self {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("origin.git");
+        git(
+            temp.path(),
+            &[
+                "init",
+                "-q",
+                "--bare",
+                "-b",
+                "main",
+                &format!("--object-format={format}"),
+                "origin.git",
+            ],
+            b"",
+        );
+        Self { _temp: temp, path, format }
+    }
+
+    /// Creates an origin with a short history on `main`.
+    pub(super) fn new(format: ObjectFormat) -> Self {
+        let origin = Self::empty(format);
+        let first = origin.commit("one", None);
+        let second = origin.commit("two", Some(&first));
+        origin.set_ref("refs/heads/main", &second);
+        origin.set_ref("refs/heads/old", &first);
+        origin
+    }
+
+    pub(super) fn git(&self, arguments: &[&str], input: &[u8]) -> String {
+        trimmed(git(&self.path, arguments, input))
+    }
+
+    pub(super) fn blob(&self, content: &str) -> String {
+        self.git(&["hash-object", "-w", "--stdin"], content.as_bytes())
+    }
+
+    pub(super) fn commit(&self, content: &str, parent: Option<&str>) -> String {
+        let blob = self.blob(content);
+        let tree = self.git(&["mktree"], format!("100644 blob {blob}\tfile\n").as_bytes());
+        let message = &content[..content.len().min(40)];
+        let mut arguments = vec!["commit-tree", "-m", message, &tree];
+        arguments.extend(parent.iter().flat_map(|parent| ["-p", *parent]));
+        self.git(&arguments, b"")
+    }
+
+    pub(super) fn set_ref(&self, name: &str, oid: &str) {
+        self.git(&["update-ref", "--no-deref", name, oid], b"");
+    }
+
+    pub(super) fn symbolic(&self, name: &str, to: &str) {
+        self.git(&["symbolic-ref", name, to], b"");
+    }
+
+    pub(super) fn pack(&self) -> Vec<u8> {
+        git(&self.path, &["pack-objects", "-q", "--all", "--stdout"], b"")
+    }
+
+    fn request(&self, version: i64) -> ImportRequest {
+        let ref_snapshot = storage::RefSnapshot::read(&self.path, self.format).unwrap();
+        let head = ref_snapshot.head.clone();
+        let text = base64::engine::general_purpose::STANDARD.encode(ref_snapshot.to_text());
+        ImportRequest { identity: identity(self.format, version), head, refs: text }
+    }
+}
+
+pub(super) fn identity(object_format: ObjectFormat, version: i64) -> ReplicaIdentity {
+    ReplicaIdentity {
+        repository: ID,
+        name: "a/b".to_owned(),
+        object_format,
+        replication_factor: 3,
+        version,
+    }
+}
+
+/// Describes a repository's refs and HEAD, including dangling symbolic refs.
+pub(super) fn ref_snapshot(repository: &Path) -> String {
+    let listed =
+        git(repository, &["for-each-ref", "--format=%(objectname) %(refname) %(symref)"], b"");
+    let head = std::fs::read_to_string(repository.join("HEAD")).unwrap();
+    let found = Command::new("grep")
+        .args(["-rs", "^ref:", "refs"])
+        .current_dir(repository)
+        .output()
+        .unwrap();
+    let mut symbolic: Vec<_> =
+        String::from_utf8(found.stdout).unwrap().lines().map(str::to_owned).collect();
+    symbolic.sort();
+    format!("{head}{}{}", listed.escape_ascii(), symbolic.join("\n"))
+}
+
+pub(super) fn assert_connected(repository: &Path) {
+    let (code, _, stderr) = try_git(repository, &["fsck", "--connectivity-only"], b"");
+    assert_eq!(code, Some(0), "{stderr}");
+}
+
+/// Asserts that `git fsck` has the same result as on the origin, since it also fails on dangling
+/// symbolic refs.
+pub(super) fn assert_same_fsck_result(repository: &Path, origin: &Path) {
+    let [one, two] =
+        [repository, origin].map(|at| try_git(at, &["fsck", "--connectivity-only"], b""));
+    assert_eq!(one.0, two.0, "{}", one.2);
+}
+
+pub(super) fn operation_context() -> OperationContext {
+    OperationContext { cancel: CancellationToken::new(), progress: Arc::new(|_| {}) }
+}
+
+/// A root directory and an HTTPS server for peers.
+pub(super) struct TestFileserver {
+    pub(super) root: tempfile::TempDir,
+    pub(super) store: Arc<ReplicaStore>,
+    pub(super) url: String,
+    /// Number of further file downloads to interrupt.
+    pub(super) interruptions: Arc<AtomicI64>,
+    _server: tokio::task::JoinSet<()>,
+}
+
+#[derive(Clone)]
+struct ServerState {
+    store: Arc<ReplicaStore>,
+    interruptions: Arc<AtomicI64>,
+}
+
+impl TestFileserver {
+    pub(super) async fn start(name: &str) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        let layout = RootLayout::new(root.path());
+        for directory in
+            [layout.repositories(), layout.staging(), layout.quarantine(), layout.journal()]
+        {
+            std::fs::create_dir_all(directory).unwrap();
+        }
+        let store = Arc::new(store(root.path(), name));
+        let interruptions = Arc::new(AtomicI64::new(0));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("https://{}", listener.local_addr().unwrap());
+        let routes = routes(ServerState {
+            store: Arc::clone(&store),
+            interruptions: Arc::clone(&interruptions),
+        });
+        let mut server = tokio::task::JoinSet::new();
+        server.spawn(serve_mtls(listener, tls_identity(name), routes));
+        Self { root, store, url, interruptions, _server: server }
+    }
+
+    pub(super) fn path(&self) -> PathBuf {
+        self.store.layout.repository(ID)
+    }
+
+    pub(super) fn source(&self) -> SourceReplica {
+        SourceReplica {
+            endpoint: endpoint(&self.store.fileserver, &self.url),
+            grant: "grant".to_owned(),
+        }
+    }
+
+    pub(super) async fn import(&self, origin: &Origin) -> Result<ImportResponse, RpcError> {
+        let request = origin.request(1);
+        if !git(&origin.path, &["for-each-ref"], b"").is_empty()
+            || matches!(request.head, RefTarget::Object(_))
+        {
+            storage::import_pack(
+                &self.store,
+                ID,
+                origin.format,
+                &origin.pack()[..],
+                &operation_context(),
+            )
+            .await?;
+        }
+        storage::import_finish(&self.store, ID, &request).await
+    }
+
+    pub(super) async fn replicate_from(&self, from: &Self) -> Result<CopyResponse, RpcError> {
+        let request = ReplicateRequest { identity: from.identity(), bytes_per_second: 0 };
+        storage::replicate(&self.store, ID, &from.source(), &request, &operation_context()).await
+    }
+
+    pub(super) async fn resync_from(&self, from: &Self) -> Result<CopyResponse, RpcError> {
+        let request = ResyncRequest {
+            identity: from.identity(),
+            fence: None,
+            bytes_per_second: 0,
+            rebuild: false,
+            incremental: false,
+        };
+        storage::resync(&self.store, ID, &from.source(), &request, &operation_context()).await
+    }
+
+    pub(super) async fn verify(&self) -> VerifyResponse {
+        storage::verify(&self.store, ID, &operation_context()).await.unwrap()
+    }
+
+    pub(super) async fn scrub(&self) -> VerifyResponse {
+        storage::scrub(&self.store, ID, trued_git::GitThrottle::steady(), &operation_context())
+            .await
+            .unwrap()
+    }
+
+    pub(super) async fn repack(&self) -> RepackResponse {
+        storage::repack(&self.store, ID, &operation_context()).await.unwrap()
+    }
+
+    pub(super) fn identity(&self) -> ReplicaIdentity {
+        storage::identity::read(&self.store.layout.identity(ID)).unwrap()
+    }
+
+    pub(super) fn staging_is_empty(&self) -> bool {
+        std::fs::read_dir(self.store.layout.staging()).unwrap().next().is_none()
+    }
+}
+
+fn store(root: &Path, name: &str) -> ReplicaStore {
+    let git = Git::find(root).unwrap();
+    ReplicaStore::new(RootLayout::new(root), git, &crate::testing::credentials("fleet", name), None)
+        .unwrap()
+}
+
+/// Starts two fileservers: the first imports the origin, and the second replicates from the first.
+pub(super) async fn pair(origin: &Origin) -> (TestFileserver, TestFileserver) {
+    let one = TestFileserver::start("fs1").await;
+    let two = TestFileserver::start("fs2").await;
+    one.import(origin).await.unwrap();
+    two.replicate_from(&one).await.unwrap();
+    (one, two)
+}
+
+fn routes(state: ServerState) -> axum::Router {
+    axum::Router::new()
+        .route("/v1/repositories/{id}/refs", get(list_refs))
+        .route("/v1/repositories/{id}/pins", post(pin))
+        .route("/v1/repositories/{id}/pins/{pin}", delete(release))
+        .route("/v1/repositories/{id}/files/{*path}", get(file))
+        .route("/v1/repositories/{id}/git/info/refs", get(advertise))
+        .route("/v1/repositories/{id}/git/git-upload-pack", post(upload))
+        .with_state(state)
+}
+
+type HandlerResult = Result<Response<Body>, (StatusCode, axum::Json<RpcError>)>;
+
+fn reject(error: RpcError) -> (StatusCode, axum::Json<RpcError>) {
+    (StatusCode::CONFLICT, axum::Json(error))
+}
+
+fn check_grant(headers: &HeaderMap) -> Result<(), (StatusCode, axum::Json<RpcError>)> {
+    if headers.get("trued-grant").is_some_and(|grant| grant == "grant") {
+        return Ok(());
+    }
+    Err(reject(RpcError::new(RpcErrorCode::Forbidden, "no grant")))
+}
+
+async fn list_refs(
+    State(state): State<ServerState>,
+    At(id): At<i64>,
+    headers: HeaderMap,
+) -> HandlerResult {
+    check_grant(&headers)?;
+    let text = storage::list_refs(&state.store, RepositoryId(id)).await.map_err(reject)?;
+    Ok(Response::new(text.into()))
+}
+
+async fn pin(
+    State(state): State<ServerState>,
+    At(id): At<i64>,
+    headers: HeaderMap,
+) -> Result<axum::Json<Manifest>, (StatusCode, axum::Json<RpcError>)> {
+    check_grant(&headers)?;
+    storage::pin(&state.store, RepositoryId(id), storage::PinOwner::Reader)
+        .await
+        .map(axum::Json)
+        .map_err(reject)
+}
+
+async fn release(
+    State(state): State<ServerState>,
+    At((id, pin_id)): At<(i64, String)>,
+    headers: HeaderMap,
+) -> HandlerResult {
+    check_grant(&headers)?;
+    storage::release_pin(&state.store, RepositoryId(id), &pin_id).map_err(reject)?;
+    Ok(Response::new(Body::empty()))
+}
+
+async fn file(
+    State(state): State<ServerState>,
+    At((id, path)): At<(i64, String)>,
+    headers: HeaderMap,
+) -> HandlerResult {
+    check_grant(&headers)?;
+    let (mut file, size) =
+        storage::open_file(&state.store, RepositoryId(id), &path).await.map_err(reject)?;
+    let range = headers.get("range").map(|range| range.to_str().unwrap().to_owned());
+    let from = range.map_or(0, |range| {
+        range.strip_prefix("bytes=").unwrap().trim_end_matches('-').parse().unwrap()
+    });
+    file.seek(std::io::SeekFrom::Start(from)).await.unwrap();
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes).await.unwrap();
+    assert_eq!(bytes.len() as u64, size - from);
+    let mut parts: Vec<Result<Bytes, std::io::Error>> = vec![Ok(bytes.clone().into())];
+    if bytes.len() > 1 && state.interruptions.fetch_sub(1, Ordering::SeqCst) > 0 {
+        let forever = state.interruptions.load(Ordering::SeqCst) > 1_000_000;
+        bytes.truncate(if forever { 0 } else { bytes.len() / 2 });
+        parts = vec![Ok(bytes.into()), Err(std::io::Error::other("cut"))];
+    }
+    // Pause so that the sent data arrives before the connection breaks.
+    let stream = futures::StreamExt::then(futures::stream::iter(parts), |part| async {
+        if part.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        part
+    });
+    let status = if from > 0 { StatusCode::PARTIAL_CONTENT } else { StatusCode::OK };
+    Ok(Response::builder().status(status).body(Body::from_stream(stream)).unwrap())
+}
+
+async fn upload_pack(
+    state: &ServerState,
+    id: i64,
+    headers: &HeaderMap,
+    extra_arguments: &[&str],
+    input: &[u8],
+) -> Result<Vec<u8>, (StatusCode, axum::Json<RpcError>)> {
+    let directory = storage::directory(&state.store, RepositoryId(id)).await.map_err(reject)?;
+    let mut arguments = vec!["upload-pack".into(), "--strict".into(), "--stateless-rpc".into()];
+    arguments.extend(extra_arguments.iter().map(std::ffi::OsString::from));
+    arguments.push(".".into());
+    let protocol = headers.get("git-protocol").map_or("version=0", |value| value.to_str().unwrap());
+    let command =
+        state.store.git.command(Some(&directory), arguments).env("GIT_PROTOCOL", protocol.into());
+    let output = command
+        .run(input, 1 << 28, Duration::from_mins(1), &CancellationToken::new())
+        .await
+        .unwrap();
+    assert!(output.ok(), "{}", output.error_message());
+    Ok(output.stdout)
+}
+
+async fn advertise(
+    State(state): State<ServerState>,
+    At(id): At<i64>,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> HandlerResult {
+    check_grant(&headers)?;
+    assert_eq!(query.as_deref(), Some("service=git-upload-pack"));
+    assert_eq!(headers["git-protocol"], "version=2");
+    let text = upload_pack(&state, id, &headers, &["--http-backend-info-refs"], b"").await?;
+    let response =
+        Response::builder().header("content-type", "application/x-git-upload-pack-advertisement");
+    Ok(response.body(text.into()).unwrap())
+}
+
+async fn upload(
+    State(state): State<ServerState>,
+    At(id): At<i64>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> HandlerResult {
+    check_grant(&headers)?;
+    let body =
+        if headers.contains_key("content-encoding") { inflate(&body) } else { body.to_vec() };
+    let text = upload_pack(&state, id, &headers, &[], &body).await?;
+    let response =
+        Response::builder().header("content-type", "application/x-git-upload-pack-result");
+    Ok(response.body(text.into()).unwrap())
+}
+
+fn inflate(body: &[u8]) -> Vec<u8> {
+    use std::io::Write as _;
+    let mut child = Command::new("gzip")
+        .arg("-dc")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    let body = body.to_vec();
+    let feeding = std::thread::spawn(move || stdin.write_all(&body).unwrap());
+    let output = child.wait_with_output().unwrap();
+    feeding.join().unwrap();
+    output.stdout
+}
+
+impl TestFileserver {
+    pub(super) async fn finish(&self, origin: &Origin) -> Result<ImportResponse, RpcError> {
+        storage::import_finish(&self.store, ID, &origin.request(1)).await
+    }
+
+    pub(super) async fn stream(&self, format: ObjectFormat, pack: &[u8]) -> Result<(), RpcError> {
+        storage::import_pack(&self.store, ID, format, pack, &operation_context()).await.map(drop)
+    }
+
+    pub(super) async fn import_as_is(&self, origin: &Origin) -> Result<ImportResponse, RpcError> {
+        self.stream(origin.format, &origin.pack()).await?;
+        self.finish(origin).await
+    }
+}

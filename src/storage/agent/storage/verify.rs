@@ -1,0 +1,104 @@
+//! Shallow verification of a replica: reads its identity, computes its ref checksum and checks its
+//! packs and tips.
+//!
+//! Modified configuration and added hooks are fixed here and do not count as corruption. Such
+//! changes are usually made to every replica, which would leave no healthy source for a repair.
+
+use super::objects::{self, GitContext};
+use super::packs;
+use super::{derived, disk, identity, replica_dir, sanitize};
+use crate::store::{OperationContext, ReplicaStore};
+use trued_git::refs::RefSnapshot;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode, VerifyResponse};
+
+/// Computes a replica's checksum and checks its pack trailers. A corrupt or missing replica is
+/// reported in the response, not as an error.
+pub async fn verify(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> Result<VerifyResponse, RpcError> {
+    // Take the generation first, so that any later change is flagged and verified again.
+    let generation = store.record_write(id).await;
+    let journal_version = identity::version(&store.layout.identity(id))?;
+    let mut response = VerifyResponse {
+        checksum: None,
+        problem: None,
+        journal_version,
+        bytes: ByteSize::ZERO,
+        packs: 0,
+        loose: 0,
+        indexed: false,
+        generation,
+        deep: false,
+    };
+    match inspect(store, id, work, &mut response).await {
+        Ok(checksum) => response.checksum = Some(checksum),
+        Err(error) => match error.code {
+            RpcErrorCode::NotFound => response.problem = Some("missing".to_owned()),
+            RpcErrorCode::Corrupt => response.problem = Some(error.message),
+            _ => return Err(error),
+        },
+    }
+    Ok(response)
+}
+
+/// Runs the checks and returns the checksum of the refs. The statistics in `response` are set even
+/// if a later check fails.
+async fn inspect(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+    response: &mut VerifyResponse,
+) -> Result<Checksum, RpcError> {
+    let replica = replica_dir::open(store, id).await?;
+    if let Some(fix) = &replica.fix_applied {
+        tracing::warn!(repository.id = id.0, detail = fix, "fixed replica configuration");
+    }
+    work.report("measuring");
+    let path = replica.path.clone();
+    let format = replica.format;
+    let (bytes, objects) = disk::blocking(move || {
+        derived::remove_corrupt(&path, format)?;
+        Ok((disk::usage(&path), packs::scan(&path)?))
+    })
+    .await?;
+    response.bytes = bytes;
+    response.packs = i64::try_from(objects.packs.len()).unwrap_or(i64::MAX);
+    response.loose = objects.loose;
+    response.indexed = objects.indexed;
+    work.report("checking packs and refs");
+    let path = replica.path.clone();
+    let refs = disk::blocking(move || {
+        for fix in sanitize::remove_harmless(&path) {
+            tracing::warn!(
+                repository.id = id.0,
+                detail = fix,
+                "removed disallowed file from replica"
+            );
+        }
+        if let Some(disallowed) = sanitize::find_disallowed(&path).into_iter().next() {
+            return Err(RpcError::new(RpcErrorCode::Corrupt, disallowed));
+        }
+        packs::check_trailers(&path, &objects.packs, format)?;
+        RefSnapshot::read(&path, format)
+    })
+    .await?;
+    work.report("checking ref tips");
+    let context = GitContext {
+        git: &store.git,
+        repository: &replica.path,
+        lock: None,
+        cancel: &work.cancel,
+        on_progress: None,
+    };
+    let missing = objects::missing(context, &refs.tips()).await?;
+    if let [first, rest @ ..] = missing.as_slice() {
+        let message = format!("refs point to missing objects: {first} and {} more", rest.len());
+        return Err(RpcError::new(RpcErrorCode::Corrupt, message));
+    }
+    Ok(refs.checksum(&store.key, format))
+}

@@ -1,0 +1,477 @@
+//! Serves reads: connects `git upload-pack` or `git upload-archive` to an HTTP request and its
+//! response.
+//!
+//! A request first tries the fetch cache. Otherwise a [`producer`] runs git, under admission
+//! control. Either way, the [`response`] is read from a spool.
+//!
+//! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore
+//! reports the exit to the router, which compares replicas. The agent flags a replica itself only
+//! if no client chose git's input, or if its refs fail [`crate::storage::ref_check`].
+
+mod archive;
+mod body;
+mod command;
+mod gate;
+mod output;
+mod producer;
+mod read_test;
+mod request;
+mod response;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use futures::future::Either;
+use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+use trued_git::Git;
+use trued_model::client::Client;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::RepositoryId;
+use trued_model::traffic::{AdmissionMode, CacheResult, Operation, OperationOutcome};
+use trued_model::wire::read::{CloneFilter, FailureKind, Frame, GitFailure, ReadService, RefState};
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::fair_share::FairPermit;
+use trued_runtime::memory::MemoryBudget;
+use trued_runtime::shutdown::Shutdown;
+
+use crate::admission::{Admission, Ticket};
+use crate::fetch_cache::{CacheKey, CacheLookup, CachedResponse, SpoolReader, SpoolWriter};
+use crate::operation_log::{OperationLog, PendingOperation};
+use crate::pins::PackPin;
+use crate::server::memory_error;
+use crate::store::ReplicaStore;
+use body::RequestBody;
+use gate::Gate;
+use producer::{Producer, Progress};
+use read_test::ReadTests;
+use request::{CanonicalRequest, RequestSummary, Version};
+use response::ReadResponse;
+
+/// How long a router may accept no data. Only the router can detect a stalled client: socket
+/// buffers hide a slow client's progress from the agent for minutes. This limit covers a hung
+/// router.
+pub(super) const ROUTER_SEND_TIMEOUT: Duration = Duration::from_hours(1);
+/// How long git may take to exit after closing its output.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Duration after which a read is reported as long-running.
+const LONG_READ_THRESHOLD: Duration = Duration::from_mins(1);
+
+/// Serves the reads of one agent.
+#[derive(Debug)]
+pub(super) struct ReadServer {
+    store: Arc<ReplicaStore>,
+    tasks: Shutdown,
+    admission: Arc<Admission>,
+    log: Arc<OperationLog>,
+    tests: Arc<ReadTests>,
+    /// Start times of the responses in progress, by an increasing ID.
+    started: Mutex<BTreeMap<u64, Instant>>,
+}
+
+/// A permit to run git for a peer or for a client.
+pub(super) type ReadPermit = Either<OwnedSemaphorePermit, FairPermit>;
+
+/// Registers a response until dropped.
+#[derive(Debug)]
+pub(super) struct ReadGuard {
+    server: Arc<ReadServer>,
+    read_id: u64,
+    _permit: Option<FairPermit>,
+}
+
+impl Drop for ReadGuard {
+    fn drop(&mut self) {
+        self.server.started.lock().remove(&self.read_id);
+    }
+}
+
+/// The kind of read request.
+#[derive(Debug)]
+pub(super) enum GitReadRequest {
+    /// The ref advertisement, or the capabilities in protocol 2.
+    Advertisement,
+    Service {
+        request: Body,
+        encoding: ContentEncoding,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ContentEncoding {
+    Identity,
+    Gzip,
+}
+
+/// The origin of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadCaller {
+    /// A router that forwards a client's request and expects [`Frame`]s.
+    Router,
+    /// Another agent that fetches for a repair.
+    Peer,
+    /// A worker that fetches for a backup. It may pause for as long as its store does.
+    Worker,
+    /// Any other git client with a grant, such as a pre-receive hook.
+    Direct,
+}
+
+/// Parameters of one read.
+#[derive(Debug)]
+pub(super) struct ReadOptions {
+    pub(super) caller: ReadCaller,
+    pub(super) client: Client,
+    pub(super) service: ReadService,
+    pub(super) protocol: Option<&'static str>,
+    pub(super) filters: Vec<CloneFilter>,
+    pub(super) hidden_refs: HiddenRefs,
+    /// The oldest refs that the replica may list, if the caller knows them.
+    pub(super) expected_refs: Option<RefState>,
+    /// Object directory of an uncommitted push, served in addition to the replica's objects.
+    pub(super) staged_objects: Option<PathBuf>,
+}
+
+/// Validates the `Git-Protocol` header so that no other client parameter reaches git.
+pub(super) fn protocol(header: Option<&str>) -> Option<&'static str> {
+    ["version=0", "version=1", "version=2"].into_iter().find(|known| header == Some(known))
+}
+
+impl ReadOptions {
+    /// Returns whether the read is a client's. Repairs and pre-receive hooks are not cached, queued
+    /// or logged.
+    fn is_client_traffic(&self) -> bool {
+        !self.is_repair() && self.staged_objects.is_none()
+    }
+
+    /// Returns whether trued itself chose the request.
+    pub(super) const fn is_repair(&self) -> bool {
+        matches!(self.caller, ReadCaller::Peer | ReadCaller::Worker)
+    }
+
+    /// Returns the command builder with the memory limit for this read.
+    const fn git<'a>(&self, store: &'a ReplicaStore) -> &'a Git {
+        if self.is_repair() { &store.git } else { &store.client_git }
+    }
+
+    fn version(&self) -> Version {
+        if self.protocol == Some("version=2") { Version::Two } else { Version::ZeroOrOne }
+    }
+}
+
+/// Which of the two exchanges of the smart HTTP protocol a read is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Exchange {
+    Advertisement,
+    Service,
+}
+
+struct ParsedRead {
+    id: RepositoryId,
+    path: PathBuf,
+    options: ReadOptions,
+    exchange: Exchange,
+    body: RequestBody,
+    summary: RequestSummary,
+    log: Option<Arc<PendingOperation>>,
+}
+
+impl ReadServer {
+    pub(super) fn new(
+        store: Arc<ReplicaStore>,
+        tasks: Shutdown,
+        admission: Arc<Admission>,
+        log: Arc<OperationLog>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            tasks,
+            admission,
+            log,
+            tests: Arc::default(),
+            started: Mutex::default(),
+        })
+    }
+
+    /// Registers a response. A client's response also holds a permit.
+    pub(super) fn begin(self: &Arc<Self>, permit: Option<FairPermit>) -> ReadGuard {
+        let mut started = self.started.lock();
+        let read_id = started.last_key_value().map_or(0, |(read_id, _)| read_id + 1);
+        started.insert(read_id, Instant::now());
+        ReadGuard { server: Arc::clone(self), read_id, _permit: permit }
+    }
+
+    /// Returns the number of reads that have run for over a minute.
+    pub(super) fn long_running_count(&self) -> i64 {
+        let started = self.started.lock();
+        let long = started.values().take_while(|at| at.elapsed() > LONG_READ_THRESHOLD);
+        i64::try_from(long.count()).unwrap_or(i64::MAX)
+    }
+
+    /// Queues a background test of whether git can read the replica.
+    pub(super) fn schedule_read_test(&self, id: RepositoryId) {
+        self.tests.schedule(&self.store, &self.tasks, id);
+    }
+
+    /// Returns the response body for a read. `permit` is awaited only if git must run. Git stops
+    /// when the last body that needs its output is dropped.
+    ///
+    /// # Errors
+    /// `NotFound` or `Corrupt` if the replica cannot be opened, the error of `permit`, or `Failed`
+    /// if git cannot start. If git fails before any output: `BadRequest`, `Corrupt` or `Failed`,
+    /// except for a routed client request, which gets a [`Frame::Exit`].
+    pub(super) async fn serve(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        options: ReadOptions,
+        request: GitReadRequest,
+        guard: ReadGuard,
+        permit: impl Future<Output = Result<ReadPermit, RpcError>>,
+    ) -> Result<Body, RpcError> {
+        let read = self.parse(id, options, request).await?;
+        let advertisement = read.exchange == Exchange::Advertisement;
+        let log = read.log.clone();
+        let for_router = read.options.caller == ReadCaller::Router;
+        let mut head = Vec::new();
+        if advertisement && read.options.version() == Version::ZeroOrOne {
+            head.push(Frame::Data(Bytes::from_static(b"001e# service=git-upload-pack\n0000")));
+        }
+        let pacer = read
+            .options
+            .is_client_traffic()
+            .then(|| Box::new(self.admission.pacer(&read.options.client, id)) as Box<_>);
+        let reader = self.open(read, permit).await.inspect_err(|error| {
+            let is_limit = matches!(error.code, RpcErrorCode::Busy | RpcErrorCode::OverShare);
+            let outcome = if is_limit { OperationOutcome::Shed } else { OperationOutcome::Failed };
+            if let Some(log) = &log {
+                log.update(|record| record.outcome = outcome);
+            }
+        })?;
+        let response = ReadResponse { reader, pacer, log, bytes_sent: 0, _guard: guard };
+        let mut frames = response.into_frames().fuse().boxed();
+        // A routed request gets its headers at once, so that an expensive request does not look
+        // like a hung fileserver.
+        if advertisement || !for_router {
+            match frames.next().await {
+                _ if self.tasks.token().is_cancelled() => {
+                    let reason = "the agent is shutting down";
+                    return Err(RpcError::new(RpcErrorCode::Cancelled, reason));
+                }
+                Some(Frame::Exit(Err(failure))) => return Err(to_rpc_error(failure)),
+                Some(Frame::Exit(Ok(()))) if advertisement => {
+                    let reason = "git exited without an advertisement";
+                    return Err(RpcError::new(RpcErrorCode::Failed, reason));
+                }
+                frame => head.extend(frame),
+            }
+        }
+        // At shutdown the response ends without an exit, which the caller treats as a lost
+        // connection.
+        let frames = stream::iter(head).chain(frames);
+        let shutdown = self.tasks.token();
+        Ok(if for_router {
+            Body::from_stream(response::framed_body(frames).take_until(shutdown.cancelled_owned()))
+        } else {
+            response::plain_body(frames.take_until(shutdown.cancelled_owned()))
+        })
+    }
+
+    async fn parse(
+        &self,
+        id: RepositoryId,
+        options: ReadOptions,
+        request: GitReadRequest,
+    ) -> Result<ParsedRead, RpcError> {
+        // This also sanitizes the replica's configuration before git reads it.
+        let path = crate::storage::directory(&self.store, id).await?;
+        let memory = MemoryBudget::process().account(&options.client).empty();
+        let exchange = match request {
+            GitReadRequest::Advertisement => Exchange::Advertisement,
+            GitReadRequest::Service { .. } => Exchange::Service,
+        };
+        let body = match request {
+            GitReadRequest::Advertisement => {
+                RequestBody::buffer(Body::empty(), ContentEncoding::Identity, memory)
+            }
+            GitReadRequest::Service { request, encoding } => {
+                RequestBody::buffer(request, encoding, memory)
+            }
+        };
+        let body = body.await.map_err(|error| memory_error(&error))?;
+        let summary = if exchange == Exchange::Advertisement {
+            RequestSummary::advertisement(options.version())
+        } else if options.service == ReadService::UploadArchive {
+            RequestSummary::ARCHIVE
+        } else if body.is_complete() {
+            RequestSummary::parse(&body.head, options.version())
+        } else {
+            RequestSummary::parse_start(&body.head, options.version())
+        };
+        let log = options
+            .is_client_traffic()
+            .then(|| self.log.begin(id, &options.client, summary.operation));
+        Ok(ParsedRead { id, path, options, exchange, body, summary, log })
+    }
+
+    /// Returns a reader of the response, from the cache or from a new git process.
+    async fn open(
+        self: &Arc<Self>,
+        mut read: ParsedRead,
+        permit: impl Future<Output = Result<ReadPermit, RpcError>>,
+    ) -> Result<SpoolReader, RpcError> {
+        if read.summary.operation == Operation::Archive {
+            let account = MemoryBudget::process().account(&read.options.client);
+            let prefix = read.body.into_prefix(account.empty()).await;
+            let prefix = prefix.map_err(|error| memory_error(&error))?;
+            let checked = match archive::checked_request(&prefix) {
+                Ok(checked) => Body::from(checked),
+                Err(reason) => return Ok(archive::rejection(reason).await),
+            };
+            let body = RequestBody::buffer(checked, ContentEncoding::Identity, account.empty());
+            read.body = body.await.map_err(|error| memory_error(&error))?;
+        }
+        let cache = &self.store.cache;
+        let size = self.store.inventory.bytes(read.id);
+        // Such a clone would evict every other entry and still not fit.
+        let too_large = read.summary.operation == Operation::Clone && size > cache.limit();
+        let key = read.cache_key().filter(|_| !too_large);
+        if let Some(found) = key.and_then(|key| cache.get(&key)) {
+            return Ok(self.follow(&read, found));
+        }
+        let permit = permit.await?;
+        // No await may separate the new entry from its producer: cancelling this request would fail
+        // the requests that have joined it.
+        let pin = self.store.pins.read(read.id).await;
+        let ticket = read.options.is_client_traffic().then(|| {
+            self.admission.ticket(&read.options.client, read.id, read.summary.operation, size)
+        });
+        let job = ticket.as_ref().map(Ticket::id);
+        let (spool, reader) = match key.map_or(CacheLookup::Bypass, |key| cache.start(key, job)) {
+            CacheLookup::Found(found) => return Ok(self.follow(&read, found)),
+            CacheLookup::Miss(spool, reader) => {
+                read.log_cache(CacheResult::Miss);
+                (spool, reader)
+            }
+            CacheLookup::Bypass => SpoolWriter::new(None),
+        };
+        self.spawn_producer(read, spool, ticket, permit, pin)?;
+        Ok(reader)
+    }
+
+    /// Starts git, and a task that writes its output to `spool`.
+    fn spawn_producer(
+        self: &Arc<Self>,
+        read: ParsedRead,
+        spool: SpoolWriter,
+        ticket: Option<Ticket>,
+        permit: ReadPermit,
+        pin: PackPin,
+    ) -> Result<(), RpcError> {
+        let ParsedRead { id, path, options, exchange, body, summary, log } = read;
+        let cannot_start =
+            |error: &dyn std::error::Error| RpcError::new(RpcErrorCode::Failed, error.to_string());
+        let command = command::build_command(&self.store, &path, &options, exchange);
+        let is_gated = ticket.is_some()
+            && self.admission.mode() != AdmissionMode::Off
+            && !matches!(summary.operation, Operation::List | Operation::Archive);
+        let (command, gate) = if is_gated {
+            let (command, gate) = Gate::install(command).map_err(|error| cannot_start(&error))?;
+            (command, Some(gate))
+        } else {
+            (command, None)
+        };
+        let git = command.spawn().map_err(|error| cannot_start(&error))?;
+        let producer = Producer {
+            server: Arc::clone(self),
+            id,
+            path,
+            options,
+            summary,
+            exchange,
+            spool,
+            ticket,
+            log,
+            permit: Some(permit),
+            progress: Progress::default(),
+        };
+        self.tasks.spawn_once(Box::pin(producer.run(git, gate, body, pin)));
+        Ok(())
+    }
+
+    fn follow(&self, read: &ParsedRead, found: CachedResponse) -> SpoolReader {
+        match found {
+            CachedResponse::Complete(reader) => {
+                read.log_cache(CacheResult::Hit);
+                reader
+            }
+            CachedResponse::Filling(reader, job) => {
+                read.log_cache(CacheResult::Shared);
+                if let Some(job) = job {
+                    self.admission.share(job, &read.options.client, read.id);
+                }
+                reader
+            }
+        }
+    }
+}
+
+impl ParsedRead {
+    /// Returns `None` if the response must not be cached.
+    fn cache_key(&self) -> Option<CacheKey> {
+        let CanonicalRequest { scope, hash } = self.summary.canonical?;
+        // Destructured, so that a new option cannot be left out of the key by accident.
+        let ReadOptions {
+            caller,
+            client: _,
+            service,
+            protocol,
+            filters,
+            hidden_refs,
+            // An entry was checked when it was filled, and every write removes it.
+            expected_refs: _,
+            staged_objects: _,
+        } = &self.options;
+        let options = format!("{:?}", (caller, service, protocol, filters, hidden_refs.patterns()));
+        let digest = blake3::Hasher::new().update(&hash).update(options.as_bytes()).finalize();
+        let key = CacheKey { repository: self.id, scope, digest: digest.into() };
+        self.options.is_client_traffic().then_some(key)
+    }
+
+    fn log_cache(&self, result: CacheResult) {
+        if let Some(log) = &self.log {
+            log.update(|record| record.cache = result);
+        }
+    }
+}
+
+fn to_rpc_error(failure: GitFailure) -> RpcError {
+    let code = match failure.kind {
+        FailureKind::BadBody | FailureKind::InvalidRequest | FailureKind::Rejected => {
+            RpcErrorCode::BadRequest
+        }
+        FailureKind::Overloaded => RpcErrorCode::OverShare,
+        FailureKind::Interrupted => RpcErrorCode::Failed,
+        FailureKind::WrongRefs | FailureKind::Transfer | FailureKind::Other => {
+            RpcErrorCode::Corrupt
+        }
+    };
+    RpcError::new(code, failure.reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_protocols_reach_git() {
+        assert_eq!(protocol(Some("version=2")), Some("version=2"));
+        for other in ["version=3", "version=2:x", "version=2 ", "", "VERSION=2"] {
+            assert_eq!(protocol(Some(other)), None, "{other}");
+        }
+        assert_eq!(protocol(None), None);
+    }
+}

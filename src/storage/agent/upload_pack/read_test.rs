@@ -1,0 +1,106 @@
+//! Background read tests, for failures that either the request or the replica may have caused.
+//!
+//! A read test packs the whole replica with no client input and discards the output. A replica that
+//! fails it is flagged for verification. A replica that passes gets no finding and occupies no
+//! repair slot.
+
+use super::EXIT_TIMEOUT;
+use crate::storage;
+use crate::store::ReplicaStore;
+use parking_lot::Mutex;
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_model::id::RepositoryId;
+use trued_runtime::shutdown::Shutdown;
+
+/// Maximum number of queued replicas. Others wait for their next failure or scrub.
+const MAX_QUEUED: usize = 1_000;
+const TIMEOUT: Duration = Duration::from_mins(30);
+/// Idle time after a test that found no fault, as a multiple of its duration. Limits the load that
+/// clients can cause.
+const IDLE_FACTOR: u32 = 4;
+/// The first command walks the history. The second inflates every reachable object, because git
+/// does not check the bytes that it reuses from a pack. Neither depends on a particular pack, so a
+/// repack need not wait for them.
+const COMMANDS: [&str; 2] = [
+    "rev-list --all --objects --quiet",
+    "-c pack.allowPackReuse=false pack-objects --all --stdout --quiet --window=0 \
+     --no-reuse-object --compression=0",
+];
+
+/// The queue of read tests. Tests run one at a time.
+#[derive(Debug, Default)]
+pub(crate) struct ReadTests {
+    queued: Mutex<HashSet<RepositoryId>>,
+    running: tokio::sync::Mutex<()>,
+}
+
+impl ReadTests {
+    /// Queues a test unless the replica is already queued or the queue is full.
+    pub(crate) fn schedule(
+        self: &Arc<Self>,
+        store: &Arc<ReplicaStore>,
+        tasks: &Shutdown,
+        id: RepositoryId,
+    ) {
+        let mut queued = self.queued.lock();
+        if queued.len() >= MAX_QUEUED || !queued.insert(id) {
+            return;
+        }
+        let tests = Arc::clone(self);
+        let store = Arc::clone(store);
+        let cancel = tasks.token();
+        tasks.spawn_once(async move {
+            cancel.run_until_cancelled(tests.run(&store, id, &cancel)).await;
+        });
+    }
+
+    async fn run(&self, store: &ReplicaStore, id: RepositoryId, cancel: &CancellationToken) {
+        let _running = self.running.lock().await;
+        self.queued.lock().remove(&id);
+        let started = Instant::now();
+        match tokio::time::timeout(TIMEOUT, find_fault(store, id, cancel)).await {
+            Ok(Ok(Some(reason))) => {
+                tracing::warn!(repository.id = id.0, reason, "read test failed; replica flagged");
+                store.inventory.flag(id);
+                return;
+            }
+            Ok(Ok(None)) => tracing::debug!(repository.id = id.0, "read test passed"),
+            Ok(Err(error)) => {
+                tracing::warn!(repository.id = id.0, %error, "read test could not run");
+            }
+            Err(_) => tracing::warn!(repository.id = id.0, "read test timed out"),
+        }
+        tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
+    }
+}
+
+/// Returns git's error message if git cannot read the replica.
+async fn find_fault(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    cancel: &CancellationToken,
+) -> anyhow::Result<Option<String>> {
+    let path = storage::directory(store, id).await?;
+    for command in COMMANDS {
+        let mut git =
+            store.git.command(Some(&path), command.split(' ').map(Into::into).collect()).spawn()?;
+        git.stdin = None;
+        if let Some(mut stdout) = git.stdout.take() {
+            tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await?;
+        }
+        let exit = git.finish(EXIT_TIMEOUT, cancel).await?;
+        if !exit.ok() {
+            anyhow::ensure!(
+                !exit.ran_out_of_resources(),
+                "git ran out of resources: {}",
+                exit.error_message()
+            );
+            return Ok(Some(exit.error_message()));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,125 @@
+//! Serves one client from a spool: paces the output, logs the result and encodes the body.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use futures::{Stream, StreamExt as _, stream};
+use trued_model::ByteSize;
+use trued_model::traffic::OperationOutcome;
+use trued_model::wire::read::{FailureKind, Frame, GitFailure, ROUTER_CLOSES_AFTER};
+use trued_runtime::body::ByteStream;
+
+use super::{ROUTER_SEND_TIMEOUT, ReadGuard};
+use crate::fetch_cache::{SpoolItem, SpoolReader};
+use crate::operation_log::PendingOperation;
+
+/// One response and everything that it holds.
+pub(super) struct ReadResponse {
+    pub(super) reader: SpoolReader,
+    /// Charges a number of bytes and returns the pause before sending them.
+    pub(super) pacer: Option<Box<dyn Fn(ByteSize) -> Duration + Send + Sync>>,
+    pub(super) log: Option<Arc<PendingOperation>>,
+    pub(super) bytes_sent: usize,
+    pub(super) _guard: ReadGuard,
+}
+
+impl ReadResponse {
+    /// Returns the frames up to and including the exit.
+    pub(super) fn into_frames(self) -> impl Stream<Item = Frame> + Send {
+        stream::unfold(Some(self), |response| async move {
+            let mut response = response?;
+            let frame = response.next().await;
+            let rest = matches!(frame, Frame::Data(_)).then_some(response);
+            Some((frame, rest))
+        })
+    }
+
+    async fn next(&mut self) -> Frame {
+        match self.reader.next().await {
+            SpoolItem::Notice(packet) => Frame::Data(packet),
+            SpoolItem::Data(block) => {
+                self.bytes_sent = self.bytes_sent.saturating_add(block.len());
+                let pause =
+                    self.pacer.as_ref().map(|pacer| pacer(ByteSize::from_usize(block.len())));
+                if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
+                    tokio::time::sleep(pause).await;
+                }
+                Frame::Data(block)
+            }
+            SpoolItem::Exit(result) => {
+                let outcome = match result.as_ref().map_err(|failure| failure.kind) {
+                    Ok(()) => OperationOutcome::Ok,
+                    Err(FailureKind::Overloaded) => OperationOutcome::Shed,
+                    Err(_) => OperationOutcome::Failed,
+                };
+                if let Some(log) = &self.log {
+                    log.update(|record| record.outcome = outcome);
+                }
+                Frame::Exit(result)
+            }
+        }
+    }
+}
+
+impl Drop for ReadResponse {
+    fn drop(&mut self) {
+        let Some(log) = &self.log else { return };
+        let waited = self.reader.time_queued();
+        log.update(|record| {
+            record.queued |= !waited.is_zero();
+            record.wait_ms = waited.into();
+            record.bytes = ByteSize::from_usize(self.bytes_sent);
+        });
+    }
+}
+
+/// Encodes frames for a router. After a long response, the body stays open until the router closes
+/// the connection; see [`ROUTER_CLOSES_AFTER`].
+pub(super) fn framed_body(frames: impl Stream<Item = Frame> + Send + 'static) -> ByteStream {
+    let frames = stream::unfold((frames.boxed(), 0_usize), |(mut frames, sent)| async move {
+        let Some(frame) = frames.next().await else {
+            if sent > ROUTER_CLOSES_AFTER {
+                tokio::time::sleep(ROUTER_SEND_TIMEOUT).await;
+            }
+            return None;
+        };
+        let size = if let Frame::Data(data) = &frame { data.len() } else { 0 };
+        Some((frame, (frames, sent.saturating_add(size))))
+    });
+    frames.flat_map(|frame| stream::iter(frame.encode().map(Ok))).boxed()
+}
+
+/// Builds a body that ends cleanly only if git succeeded or the output ends with a rejection. An
+/// abort discards unsent data, so the client would not see the reason.
+pub(super) fn plain_body(frames: impl Stream<Item = Frame> + Send + 'static) -> Body {
+    Body::from_stream(stream::try_unfold(frames.boxed(), |mut frames| async move {
+        match frames.next().await {
+            Some(Frame::Data(data)) => Ok(Some((data, frames))),
+            Some(Frame::Exit(
+                Ok(())
+                | Err(GitFailure { kind: FailureKind::Rejected | FailureKind::Overloaded, .. }),
+            )) => Ok(None),
+            Some(Frame::Exit(Err(failure))) => Err(io::Error::other(failure.reason)),
+            None => Err(io::Error::other("the read was aborted")),
+        }
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn plain_response_ends_cleanly_only_after_git_exits() {
+        let killed = GitFailure { kind: FailureKind::Interrupted, reason: "killed".into() };
+        for (exit, clean) in [(Some(Ok(())), true), (Some(Err(killed)), false), (None, false)] {
+            let frames = std::iter::once(Frame::Data("PACK".into())).chain(exit.map(Frame::Exit));
+            assert_eq!(
+                axum::body::to_bytes(plain_body(stream::iter(frames)), 100).await.is_ok(),
+                clean
+            );
+        }
+    }
+}

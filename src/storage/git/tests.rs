@@ -1,0 +1,303 @@
+//! Tests that run the installed git.
+
+use super::*;
+use futures::FutureExt as _;
+use std::time::Duration;
+use trued_testkit::{secs, wait_until_async};
+
+const MINUTE: Duration = Duration::from_mins(1);
+
+fn git() -> (tempfile::TempDir, Git) {
+    let root = tempfile::tempdir().unwrap();
+    let git = Git::find(root.path()).unwrap();
+    (root, git)
+}
+
+fn args(list: &[&str]) -> Vec<OsString> {
+    list.iter().map(OsString::from).collect()
+}
+
+async fn run(git: &Git, repository: Option<&Path>, arguments: &[&str]) -> GitOutput {
+    let command = git.command(repository, args(arguments));
+    command.run(b"", 1 << 20, MINUTE, &CancellationToken::new()).await.unwrap()
+}
+
+#[tokio::test]
+async fn memory_limit_covers_helpers_and_leaves_room_for_large_files() {
+    let (root, git) = git();
+    let git = git.with_memory_limit(Some(ByteSize::mib(32)));
+    let output = run(&git, None, &["-c", "alias.limit=!ulimit -d", "limit"]).await;
+    assert_eq!(output.stdout, b"32768\n");
+
+    let path = repository(&git, root.path()).await;
+    std::fs::File::create(path.join("large")).unwrap().set_len(40 << 20).unwrap();
+    let streamed = run(&git, Some(&path), &["hash-object", "-w", "large"]).await;
+    assert!(streamed.ok(), "{}", streamed.error_message());
+    let oid = String::from_utf8(streamed.stdout).unwrap();
+    let arguments = ["-c", "core.bigFileThreshold=1g", "grep", "x", oid.trim()];
+    assert!(run(&git, Some(&path), &arguments).await.ran_out_of_resources());
+}
+
+async fn repository(git: &Git, root: &Path) -> PathBuf {
+    let path = root.join("r.git");
+    let output = run(git, None, &["init", "--quiet", "--bare", path.to_str().unwrap()]).await;
+    assert!(output.ok(), "{}", output.error_message());
+    path
+}
+
+#[test]
+fn parses_versions() {
+    assert_eq!(parse_version("2.39.5"), Some((2, 39)));
+    assert_eq!(parse_version("2.50.1.windows.1"), Some((2, 50)));
+    assert_eq!(parse_version("git"), None);
+    assert!((2, 38) < MIN_VERSION);
+}
+
+#[tokio::test]
+async fn clears_environment() {
+    let (_root, git) = git();
+    let output = run(&git, None, &["-c", "alias.env=!env", "env"]).await;
+    let output = String::from_utf8(output.stdout).unwrap();
+    for line in output.lines() {
+        let name = line.split('=').next().unwrap();
+        let known = name.starts_with("GIT_")
+            || ["PATH", "HOME", "LANG", "LC_ALL", "PWD", "SHLVL", "_", "OLDPWD"].contains(&name);
+        assert!(known, "{line}");
+    }
+    assert!(output.contains("HOME=") && !output.contains("CARGO"));
+}
+
+#[tokio::test]
+async fn ignores_outer_config_and_overrides_repository_config() {
+    let (root, git) = git();
+    let variables = run(&git, None, &["-c", "alias.env=!env", "env"]).await;
+    let variables = String::from_utf8(variables.stdout).unwrap();
+    for expected in ["GIT_CONFIG_NOSYSTEM=1", "GIT_CONFIG_GLOBAL=/dev/null"] {
+        assert!(variables.lines().any(|line| line == expected), "{expected}: {variables}");
+    }
+    let path = repository(&git, root.path()).await;
+    for (key, repository_value, fixed) in
+        [("protocol.allow", "always", "never"), ("core.fsmonitor", "true", "false")]
+    {
+        assert!(run(&git, Some(&path), &["config", key, repository_value]).await.ok());
+        let output = run(&git, Some(&path), &["config", "--get", key]).await;
+        assert_eq!(String::from_utf8(output.stdout).unwrap().trim(), fixed, "{key}");
+    }
+}
+
+#[tokio::test]
+async fn refuses_plain_http() {
+    let (_root, git) = git();
+    let output = run(&git, None, &["ls-remote", "http://127.0.0.1:1/a"]).await;
+    let message = output.error_message();
+    assert!(message.contains("transport 'http' not allowed"), "{message}");
+}
+
+#[tokio::test]
+async fn trusts_any_owner_and_disables_hooks() {
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    let settings = run(&git, Some(&path), &["config", "--get-all", "safe.directory"]).await;
+    assert_eq!(settings.stdout, b"*\n");
+    let hooks = run(&git, Some(&path), &["rev-parse", "--git-path", "hooks"]).await;
+    assert_eq!(
+        String::from_utf8(hooks.stdout).unwrap().trim(),
+        root.path().canonicalize().unwrap().join("empty").to_str().unwrap()
+    );
+}
+
+#[tokio::test]
+async fn disallowed_env_fails_spawn() {
+    let (_root, git) = git();
+    let bad = git.command(None, args(&["version"])).env("GIT_PROTOCOL", "version=2:ext=1".into());
+    assert!(matches!(bad.spawn(), Err(GitError::Start(_))));
+    let bad = git.command(None, args(&["version"])).env("GIT_SSH_COMMAND", "true".into());
+    assert!(matches!(bad.spawn(), Err(GitError::Start(_))));
+    let good = git.command(None, args(&["version"])).env("GIT_PROTOCOL", "version=2".into());
+    assert!(good.run(b"", 100, MINUTE, &CancellationToken::new()).await.unwrap().ok());
+}
+
+#[tokio::test]
+async fn secret_settings_are_not_in_arguments() {
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    let command = git.command(Some(&path), args(&["config", "http.extraHeader"]));
+    let command = command.setting("http.extraHeader", "trued-grant: abc");
+    assert!(!format!("{:?}", command.arguments).contains("abc"));
+    let output = command.run(b"", 100, MINUTE, &CancellationToken::new()).await.unwrap();
+    assert_eq!(output.stdout, b"trued-grant: abc\n");
+}
+
+#[tokio::test]
+async fn output_limit_terminates_git() {
+    let (_root, git) = git();
+    let command = git.command(None, args(&["help", "-a"]));
+    let output = command.run(b"", 10, MINUTE, &CancellationToken::new()).await;
+    assert!(matches!(output, Err(GitError::OutputTooLarge(10))), "{output:?}");
+    assert_eq!(git.running(), 0);
+}
+
+/// Builds a git command whose child writes its process ID to `pid` and ignores SIGTERM.
+fn with_child_ignoring_sigterm(git: &Git, pid: &Path) -> GitCommand {
+    let script = format!("!sh -c 'trap \"\" TERM; echo $$ > {}; sleep 100'", pid.display());
+    git.command(None, vec!["-c".into(), format!("alias.x={script}").into(), "x".into()])
+}
+
+async fn wait_for_pid_file(pid: &Path) {
+    let is_written = async || !std::fs::read_to_string(pid).unwrap_or_default().trim().is_empty();
+    wait_until_async("git writes its PID", secs(60), is_written).await;
+}
+
+fn assert_gone(pid: &Path) {
+    let pid: i32 = std::fs::read_to_string(pid).unwrap().trim().parse().unwrap();
+    let state = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    assert!(state.is_empty() || state.contains(") Z "), "{state}");
+}
+
+#[tokio::test]
+async fn cancellation_kills_process_group() {
+    let (root, git) = git();
+    let pid = root.path().join("pid");
+    let cancel = CancellationToken::new();
+    let waiting = with_child_ignoring_sigterm(&git, &pid).run(b"", 10, MINUTE, &cancel);
+    let (output, ()) = tokio::join!(waiting, async {
+        wait_for_pid_file(&pid).await;
+        assert_eq!(git.running(), 1);
+        cancel.cancel();
+    });
+    assert!(matches!(output, Err(GitError::Cancelled)));
+    assert_eq!(git.running(), 0);
+    assert_gone(&pid);
+}
+
+#[tokio::test]
+async fn reports_cpu_time_while_waiting() {
+    let (_root, git) = git();
+    let cancel = CancellationToken::new();
+    let sleeping = git.command(None, args(&["-c", "alias.x=!sleep 100", "x"])).spawn().unwrap();
+    let on_progress = |_| cancel.cancel();
+    let result = tokio::time::timeout(
+        MINUTE,
+        sleeping.finish_with_progress(b"", 10, MINUTE, &cancel, &on_progress),
+    )
+    .await;
+    assert!(matches!(result, Ok(Err(GitError::Cancelled))));
+}
+
+#[tokio::test]
+async fn termination_continues_after_future_is_dropped() {
+    let (root, git) = git();
+    let pid = root.path().join("pid");
+    let running = with_child_ignoring_sigterm(&git, &pid).spawn().unwrap();
+    wait_for_pid_file(&pid).await;
+    assert!(running.terminate().now_or_never().is_none(), "termination should not be immediate");
+    tokio::time::timeout(MINUTE, git.wait_for_reaper())
+        .await
+        .expect("all processes should be reaped");
+    assert_eq!(git.running(), 0);
+    assert_gone(&pid);
+}
+
+#[tokio::test]
+async fn dropped_git_is_reaped() {
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    let running = git.command(Some(&path), args(&["cat-file", "--batch"])).spawn().unwrap();
+    assert_eq!(git.running(), 1);
+    drop(running);
+    git.wait_for_reaper().await;
+    assert_eq!(git.running(), 0);
+}
+
+#[tokio::test]
+async fn inherited_lock_blocks_exclusive_lock() {
+    use rustix::fs::FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared};
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    let lock = root.path().join("r.lock");
+    let writer = std::fs::File::create(&lock).unwrap();
+    let can_lock_exclusively =
+        || rustix::fs::flock(std::fs::File::open(&lock).unwrap(), NonBlockingLockExclusive).is_ok();
+    let start = || {
+        git.command(Some(&path), args(&["cat-file", "--batch"])).inherit_lock(lock.clone()).spawn()
+    };
+    rustix::fs::flock(&writer, NonBlockingLockExclusive).unwrap();
+    assert!(
+        matches!(start(), Err(GitError::Start(_))),
+        "another writer holds the lock exclusively"
+    );
+    rustix::fs::flock(&writer, NonBlockingLockShared).unwrap();
+    let running = start().unwrap();
+    drop(writer);
+    assert!(!can_lock_exclusively(), "git should hold a shared lock");
+    assert!(running.finish(MINUTE, &CancellationToken::new()).await.unwrap().ok());
+    // A child that another test forked shares the lock until it calls `exec`.
+    wait_until_async("the lock is released", secs(10), async || can_lock_exclusively()).await;
+}
+
+#[tokio::test]
+async fn meter_adds_up_only_the_processes_in_its_scope() {
+    let (_root, git) = git();
+    // Spins until the shell has used five clock ticks.
+    let spin = "alias.spin=!while read -r s </proc/$$/stat; set -- $s; \
+                [ $((${14} + ${15})) -lt 5 ]; do true; done";
+    let arguments = ["-c", spin, "spin"];
+    let meter = Arc::new(UsageMeter::default());
+    for count in 1..=2 {
+        assert!(meter.scope(run(&git, None, &arguments)).await.ok());
+        let cpu = meter.total().cpu;
+        assert!(cpu >= Duration::from_millis(40) * count, "{cpu:?}");
+    }
+    let total = meter.total();
+    run(&git, None, &arguments).await;
+    assert_eq!(meter.total(), total);
+}
+
+#[tokio::test]
+async fn meter_samples_a_process_before_terminating_it() {
+    let (_root, git) = git();
+    for is_dropped in [false, true] {
+        let meter = Arc::new(UsageMeter::default());
+        let command = git.command(None, args(&["hash-object", "--stdin"]));
+        let mut running = meter.scope(async { command.spawn() }).await.unwrap();
+        // Git keeps its input in memory until the pipe closes. The amount is far above the pipe's
+        // capacity and the error of the kernel's memory counters.
+        let stdin = running.stdin.as_mut().unwrap();
+        tokio::io::AsyncWriteExt::write_all(stdin, &vec![1; 8 << 20]).await.unwrap();
+        if is_dropped {
+            drop(running);
+        } else {
+            let _ = running.terminate().now_or_never();
+        }
+        // The pipes are closed, so any later sample would race with git's exit. No other task has
+        // run yet on this single-threaded runtime.
+        assert!(meter.total().memory > ByteSize::mib(1), "{:?}", meter.total());
+        git.wait_for_reaper().await;
+    }
+}
+
+#[tokio::test]
+async fn meter_counts_processes_shorter_than_a_clock_tick() {
+    let (_root, git) = git();
+    let meter = Arc::new(UsageMeter::default());
+    for _ in 0..20 {
+        let before = meter.total().cpu;
+        let output = meter.scope(run(&git, None, &["version"])).await;
+        assert!(output.cpu > Duration::ZERO);
+        assert_eq!(meter.total().cpu, before + output.cpu);
+    }
+}
+
+#[tokio::test]
+async fn children_inherit_a_memory_limit_that_grows_with_the_repository() {
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    let limited = git.with_memory_limit(Some(ByteSize::mib(100)));
+    let limit_in_kib = async || {
+        let output = run(&limited, Some(&path), &["-c", "alias.limit=!ulimit -d", "limit"]).await;
+        String::from_utf8(output.stdout).unwrap()
+    };
+    assert_eq!(limit_in_kib().await, "102400\n");
+    std::fs::write(path.join("objects/pack/pack-1.idx"), vec![0; 64 << 10]).unwrap();
+    assert_eq!(limit_in_kib().await, "103424\n");
+}

@@ -1,0 +1,474 @@
+//! Directory and S3 storage for backups and Git LFS objects, on top of [`object_store`].
+//!
+//! A write is atomic: an object appears complete and synced, or not at all. Transfers are streamed.
+//! Keys are `/`-separated paths that trued builds itself, never from a name that a client chose.
+//!
+//! An object is reported as missing only by a store that is there. A directory or bucket that has
+//! vanished is [unavailable](StoreError::Unavailable), and is never recreated.
+
+mod digest;
+mod directory;
+pub mod lfs;
+mod monitor;
+mod s3_client;
+#[cfg(test)]
+mod tests;
+
+pub use digest::{Digest, Sha256Hash, verify};
+
+use bytes::Bytes;
+use digest::DigestBuilder;
+use directory::Directory;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt as _, TryStreamExt as _};
+use monitor::{PROBE_KEY, StoreHealth};
+use object_store::aws::AmazonS3Builder;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{
+    GetOptions, GetRange, GetResult, ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig,
+    WriteMultipart,
+};
+use std::fmt;
+use std::io;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+use trued_model::{ByteSize, Timestamp};
+use trued_runtime::body::ByteStream;
+use trued_runtime::http::TrustedRoots;
+
+/// Smallest part that S3 accepts in a multipart upload.
+const MIN_PART_BYTES: u64 = 5 << 20;
+/// Part size for an upload of unknown length, which may then have up to 156 GiB.
+const DEFAULT_PART_BYTES: u64 = 16 << 20;
+/// A directory is written chunk by chunk, so its parts are no larger than a chunk from the network.
+const DIRECTORY_PART_BYTES: u64 = 64 << 10;
+/// Bytes that the HTTP client buffers for one request to S3.
+const S3_BUFFER_SIZE: ByteSize = ByteSize::mib(1);
+/// Most parts that S3 accepts in one upload.
+const MAX_PARTS: u64 = 10_000;
+const CONCURRENT_DELETIONS: usize = 8;
+
+/// The location of a store: an absolute directory path or `s3://BUCKET[/PREFIX]`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StoreUrl {
+    /// A directory. Processes on several machines need a shared filesystem.
+    Directory(PathBuf),
+    /// A key prefix in an S3 bucket.
+    S3 {
+        bucket: String,
+        /// The prefix without surrounding slashes. May be empty.
+        prefix: String,
+    },
+}
+
+impl StoreUrl {
+    /// Returns the length of the parts in which an object of this size is uploaded.
+    fn part_bytes(&self, size: ByteSize) -> u64 {
+        match self {
+            Self::Directory(_) => DIRECTORY_PART_BYTES,
+            Self::S3 { .. } => size.as_u64().div_ceil(MAX_PARTS).max(MIN_PART_BYTES),
+        }
+    }
+
+    /// Returns the most bytes that the upload of an object of this size buffers.
+    pub fn upload_memory(&self, size: ByteSize) -> usize {
+        // One part is filled while another is sent. The first is a vector, which may have doubled.
+        let bytes = size.as_u64().saturating_mul(2).min(self.part_bytes(size) * 3);
+        usize::try_from(bytes).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the most bytes that the download of an object of this size buffers, beyond the
+    /// chunk that it returns.
+    pub fn download_memory(&self, size: ByteSize) -> usize {
+        match self {
+            Self::Directory(_) => 0,
+            Self::S3 { .. } => size.min(S3_BUFFER_SIZE).as_usize(),
+        }
+    }
+}
+
+impl FromStr for StoreUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        if let Some(location) = text.strip_prefix("s3://") {
+            let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+            let prefix = prefix.trim_matches('/');
+            let is_allowed = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
+            if !bucket.is_empty() && bucket.chars().all(is_allowed) && Path::parse(prefix).is_ok() {
+                return Ok(Self::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() });
+            }
+        } else if let path = text.strip_prefix("file://").unwrap_or(text)
+            && path.starts_with('/')
+        {
+            return Ok(Self::Directory(path.into()));
+        }
+        Err("expected an absolute directory path or s3://BUCKET/PREFIX".to_owned())
+    }
+}
+
+impl fmt::Display for StoreUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory(path) => path.display().fmt(f),
+            Self::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}"),
+        }
+    }
+}
+
+/// Why a store operation failed.
+#[derive(Debug, thiserror::Error)]
+pub enum StoreError {
+    /// No object has this key.
+    #[error("{0} does not exist")]
+    NotFound(String),
+    /// A create-only write found an object with this key.
+    #[error("{0} already exists")]
+    AlreadyExists(String),
+    /// The content does not have the expected size or hash.
+    #[error("{0}")]
+    Mismatch(String),
+    /// The stream that supplied the content failed.
+    #[error("cannot read the content: {0}")]
+    Source(io::Error),
+    /// The store is unreachable or rejected the request. The object's state is unknown.
+    #[error("object store request failed: {0}")]
+    Unavailable(String),
+}
+
+impl From<object_store::Error> for StoreError {
+    /// The library reports a missing bucket like a missing object, so its `NotFound` proves nothing
+    /// until `Connection::found` has confirmed it.
+    fn from(error: object_store::Error) -> Self {
+        match error {
+            object_store::Error::AlreadyExists { path, .. } => Self::AlreadyExists(path),
+            other => Self::Unavailable(other.to_string()),
+        }
+    }
+}
+
+impl From<io::Error> for StoreError {
+    /// Converts the error of a content stream. Recovers a [`StoreError`] that the stream wrapped.
+    fn from(error: io::Error) -> Self {
+        error.downcast::<Self>().unwrap_or_else(Self::Source)
+    }
+}
+
+/// An object in a listing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredObject {
+    /// The full key, relative to the store.
+    pub key: String,
+    pub size: ByteSize,
+    /// Time of the write, by the store's clock.
+    pub modified_at: Timestamp,
+}
+
+/// A directory or an S3 prefix. Cheap to clone.
+///
+/// Every operation fails with [`StoreError::Unavailable`] if the store does. Streams report errors
+/// as [`io::Error`]s that `StoreError::from` converts back.
+#[derive(Debug, Clone)]
+pub struct Store {
+    backend: Backend,
+    url: StoreUrl,
+    health: Arc<StoreHealth>,
+}
+
+#[derive(Debug, Clone)]
+enum Backend {
+    Directory(PathBuf),
+    S3(Arc<dyn ObjectStore>),
+}
+
+impl Backend {
+    async fn connect(&self) -> Result<Connection, StoreError> {
+        Ok(match self {
+            Self::Directory(path) => Connection::Directory(Directory::open(path).await?),
+            Self::S3(bucket) => Connection::S3(Arc::clone(bucket)),
+        })
+    }
+}
+
+/// A store for the duration of one operation.
+enum Connection {
+    Directory(Directory),
+    S3(Arc<dyn ObjectStore>),
+}
+
+impl Connection {
+    fn objects(&self) -> &dyn ObjectStore {
+        match self {
+            Self::Directory(directory) => &directory.files,
+            Self::S3(bucket) => bucket.as_ref(),
+        }
+    }
+
+    /// Checks that the directory or bucket is there.
+    async fn check_present(&self) -> Result<(), StoreError> {
+        match self {
+            Self::Directory(directory) => directory.check_unchanged().await,
+            // Unlike a request for an object, a listing succeeds only if the bucket exists.
+            Self::S3(bucket) => {
+                bucket.list(Some(&PROBE_KEY.into())).try_next().await?;
+                Ok(())
+            }
+        }
+    }
+
+    /// Converts the result of a request for one object. Returns `None` if the store is there and
+    /// the object is not.
+    async fn found<T>(&self, result: object_store::Result<T>) -> Result<Option<T>, StoreError> {
+        match result {
+            Err(object_store::Error::NotFound { .. }) => self.check_present().await.map(|()| None),
+            other => Ok(Some(other?)),
+        }
+    }
+
+    /// Checks that a finished listing is complete. That of a vanished directory ends silently.
+    async fn check_listing(&self) -> Result<(), StoreError> {
+        match self {
+            Self::Directory(directory) => directory.check_unchanged().await,
+            Self::S3(_) => Ok(()),
+        }
+    }
+}
+
+impl Store {
+    /// Opens a store without contacting it, so it need not be available yet. S3 takes its endpoint,
+    /// region and credentials from the `AWS_*` environment variables or from the instance's role.
+    pub fn open(url: &StoreUrl, roots: &TrustedRoots) -> anyhow::Result<Self> {
+        Self::open_with(url, roots, AmazonS3Builder::from_env())
+    }
+
+    fn open_with(
+        url: &StoreUrl,
+        roots: &TrustedRoots,
+        s3_settings: AmazonS3Builder,
+    ) -> anyhow::Result<Self> {
+        let backend = match url {
+            StoreUrl::Directory(path) => Backend::Directory(path.clone()),
+            StoreUrl::S3 { bucket, prefix } => {
+                let retry_timeout = Duration::from_secs(30);
+                let bucket = s3_settings
+                    .with_bucket_name(bucket)
+                    .with_retry(RetryConfig { max_retries: 5, retry_timeout, ..Default::default() })
+                    .with_http_connector(s3_client::S3Client::new(roots)?)
+                    .build()?;
+                Backend::S3(Arc::new(PrefixStore::new(bucket, prefix.as_str())))
+            }
+        };
+        Ok(Self { backend, url: url.clone(), health: Arc::default() })
+    }
+
+    /// Returns the store's location, which contains no secret.
+    pub const fn url(&self) -> &StoreUrl {
+        &self.url
+    }
+
+    async fn connect(&self) -> Result<Connection, StoreError> {
+        self.check_not_hung()?;
+        self.backend.connect().await
+    }
+
+    /// Writes a small object, replacing any existing one.
+    pub async fn put(&self, key: &str, content: Bytes) -> Result<(), StoreError> {
+        self.note_write(self.write(key, content, PutMode::Overwrite).await)
+    }
+
+    /// Writes a small object only if the key is unused. An S3 store without conditional writes is
+    /// asked first instead, which does not exclude a concurrent writer.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::AlreadyExists`] if the key is in use.
+    pub async fn create(&self, key: &str, content: Bytes) -> Result<(), StoreError> {
+        self.note_write(self.write(key, content, PutMode::Create).await)
+    }
+
+    async fn write(&self, key: &str, content: Bytes, mode: PutMode) -> Result<(), StoreError> {
+        let bucket = match self.connect().await? {
+            Connection::Directory(directory) => {
+                return directory.write(key, stream::iter([Ok(content)]).boxed(), mode).await;
+            }
+            Connection::S3(bucket) => bucket,
+        };
+        let path = Path::from(key);
+        let is_conditional = mode == PutMode::Create;
+        match bucket.put_opts(&path, content.clone().into(), mode.into()).await {
+            Err(error) if is_conditional && s3_client::is_not_implemented(&error) => {
+                if self.size(key).await?.is_some() {
+                    return Err(StoreError::AlreadyExists(key.to_owned()));
+                }
+                bucket.put(&path, content.into()).await?
+            }
+            result => result?,
+        };
+        Ok(())
+    }
+
+    /// Writes a stream and returns its digest. Buffers at most two parts of the upload.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::Mismatch`] if the content differs from `expected`, and
+    /// [`StoreError::Source`] if the stream fails. An existing object is then unchanged.
+    pub async fn upload(
+        &self,
+        key: &str,
+        body: ByteStream,
+        expected: Option<Digest>,
+    ) -> Result<Digest, StoreError> {
+        let connection = self.connect().await?;
+        let mut digest = DigestBuilder::default();
+        let body = match expected {
+            Some(expected) => verify(body, expected),
+            None => body.inspect_ok(|chunk| digest.update(chunk)).boxed(),
+        };
+        let written = match connection {
+            Connection::Directory(directory) => {
+                directory.write(key, body, PutMode::Overwrite).await
+            }
+            Connection::S3(bucket) => {
+                let part_bytes =
+                    expected.map_or(DEFAULT_PART_BYTES, |digest| self.url.part_bytes(digest.size));
+                upload_in_parts(bucket.as_ref(), &key.into(), body, part_bytes).await
+            }
+        };
+        self.note_write(written)?;
+        Ok(expected.unwrap_or_else(|| digest.finish()))
+    }
+
+    /// Returns an object's size, or `None` if it does not exist.
+    pub async fn size(&self, key: &str) -> Result<Option<ByteSize>, StoreError> {
+        let connection = self.connect().await?;
+        let metadata = connection.found(connection.objects().head(&key.into()).await).await?;
+        Ok(metadata.map(|metadata| ByteSize::new(metadata.size)))
+    }
+
+    async fn get(&self, key: &str, options: GetOptions) -> Result<GetResult, StoreError> {
+        let connection = self.connect().await?;
+        let object = connection.objects().get_opts(&key.into(), options).await;
+        connection.found(object).await?.ok_or_else(|| StoreError::NotFound(key.to_owned()))
+    }
+
+    /// Reads a whole object into memory.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NotFound`], or [`StoreError::Mismatch`] if it exceeds `limit`.
+    pub async fn read(&self, key: &str, limit: ByteSize) -> Result<Bytes, StoreError> {
+        let max_bytes = limit.as_u64();
+        let object = self.get(key, GetOptions::default()).await?;
+        if object.meta.size > max_bytes {
+            return Err(StoreError::Mismatch(format!("{key} is larger than {max_bytes} bytes")));
+        }
+        Ok(object.bytes().await?)
+    }
+
+    /// Returns an object's total size and its content from `offset`, which must be 0 or
+    /// less than the size. Use [`verify`] to check the content.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::NotFound`] if the object does not exist.
+    pub async fn download(
+        &self,
+        key: &str,
+        offset: u64,
+    ) -> Result<(ByteSize, ByteStream), StoreError> {
+        let range = (offset > 0).then_some(GetRange::Offset(offset));
+        let options = GetOptions { range, ..GetOptions::default() };
+        let object = self.get(key, options).await?;
+        let size = ByteSize::new(object.meta.size);
+        let body = object.into_stream().map_err(|error| io::Error::other(StoreError::from(error)));
+        Ok((size, body.boxed()))
+    }
+
+    /// Lists all objects below a prefix of whole path segments, in no particular order.
+    pub fn list(&self, prefix: &str) -> BoxStream<'static, Result<StoredObject, StoreError>> {
+        let store = self.clone();
+        let prefix = Path::from(prefix);
+        let listing = async move {
+            let connection = store.connect().await?;
+            let objects = connection.objects().list(Some(&prefix)).err_into::<StoreError>();
+            let end = stream::once(async move { connection.check_listing().await.err().map(Err) });
+            Ok::<_, StoreError>(objects.chain(end.filter_map(std::future::ready)))
+        };
+        let objects = stream::once(listing).try_flatten().map_ok(|object| StoredObject {
+            key: object.location.into(),
+            size: ByteSize::new(object.size),
+            modified_at: Timestamp::from_millis(object.last_modified.timestamp_millis()),
+        });
+        objects.boxed()
+    }
+
+    /// Returns the sorted names of the path segments directly below `prefix` that have children.
+    pub async fn subdirectories(&self, prefix: &str) -> Result<Vec<String>, StoreError> {
+        let connection = self.connect().await?;
+        let listing = connection.objects().list_with_delimiter(Some(&prefix.into())).await?;
+        connection.check_listing().await?;
+        let mut names: Vec<String> =
+            listing.common_prefixes.iter().filter_map(Path::filename).map(Into::into).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// Deletes an object. A missing object is not an error.
+    pub async fn delete(&self, key: &str) -> Result<(), StoreError> {
+        let connection = self.connect().await?;
+        connection.found(connection.objects().delete(&key.into()).await).await.map(drop)
+    }
+
+    /// Deletes all objects below a prefix of whole path segments, and returns their total size.
+    /// After a failure, some may already be gone.
+    pub async fn delete_prefix(&self, prefix: &str) -> Result<ByteSize, StoreError> {
+        let deletions = self.list(prefix).map_ok(|object| {
+            let store = self.clone();
+            async move { store.delete(&object.key).await.map(|()| object.size) }
+        });
+        let mut deletions = deletions.try_buffer_unordered(CONCURRENT_DELETIONS).boxed();
+        let mut deleted = ByteSize::ZERO;
+        while let Some(size) = deletions.try_next().await? {
+            deleted += size;
+        }
+        if let Connection::Directory(directory) = self.connect().await? {
+            directory.delete_leftovers(prefix).await?;
+        }
+        Ok(deleted)
+    }
+}
+
+/// Uploads to S3, with one request if `body` is smaller than a part.
+async fn upload_in_parts(
+    bucket: &dyn ObjectStore,
+    path: &Path,
+    mut body: BoxStream<'_, io::Result<Bytes>>,
+    part_bytes: u64,
+) -> Result<(), StoreError> {
+    let part_bytes = usize::try_from(part_bytes).unwrap_or(usize::MAX);
+    let mut first_part = Vec::new();
+    while first_part.len() < part_bytes {
+        let Some(chunk) = body.try_next().await? else {
+            bucket.put(path, first_part.into()).await?;
+            return Ok(());
+        };
+        first_part.extend_from_slice(&chunk);
+    }
+    let upload = bucket.put_multipart(path).await?;
+    let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes);
+    parts.put(first_part.into());
+    let written = async {
+        while let Some(chunk) = body.try_next().await? {
+            // Copying releases the network buffer, which may be much larger than the chunk.
+            parts.write(&chunk);
+            parts.wait_for_capacity(2).await?;
+        }
+        Ok::<(), StoreError>(())
+    };
+    if let Err(error) = written.await {
+        let _ = parts.abort().await;
+        return Err(error);
+    }
+    parts.finish().await?;
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Notices when a store fails and when it returns, without waiting for a client's request.
+
+use crate::{Backend, Store, StoreError};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use trued_runtime::periodic::Ticker;
+
+/// The object that a write probe creates and deletes.
+pub(crate) const PROBE_KEY: &str = "trued-probe";
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the clones of a [`Store`] know about its state.
+#[derive(Debug, Default)]
+pub(crate) struct StoreHealth {
+    problem: Mutex<Option<String>>,
+    /// Set while the store hangs. Operations then fail at once, because each would otherwise hold
+    /// a thread or a request slot that Git traffic needs.
+    is_hung: AtomicBool,
+    /// Whether a write probe has passed since the last failure. Writes are not probed routinely,
+    /// because a versioned bucket would keep every probe.
+    accepts_writes: AtomicBool,
+}
+
+impl Store {
+    /// Probes the store every few seconds until `stop` is cancelled. Without it,
+    /// [`Self::problem`] is always `None`.
+    pub async fn monitor(&self, stop: &CancellationToken) {
+        let mut ticker = Ticker::immediate(stop);
+        while ticker.tick(PROBE_INTERVAL).await {
+            let had_problem = self.problem().is_some();
+            stop.run_until_cancelled(Box::pin(self.probe())).await;
+            match self.problem() {
+                Some(error) if !had_problem => {
+                    tracing::warn!(store = %self.url, error, "the store is unavailable");
+                }
+                None if had_problem => tracing::info!(store = %self.url, "the store is available"),
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns why the last probe could not read from or write to the store.
+    pub fn problem(&self) -> Option<String> {
+        self.health.problem.lock().clone()
+    }
+
+    /// Probes the store once, and updates [`Self::problem`].
+    pub async fn probe(&self) {
+        let health = &self.health;
+        let mut result = self.probe_reads().await;
+        if result.is_ok() && !health.accepts_writes.swap(true, Ordering::Relaxed) {
+            result = self.put(PROBE_KEY, Bytes::from_static(b"probe\n")).await;
+            let _ = self.delete(PROBE_KEY).await;
+        }
+        *health.problem.lock() = self.note_write(result).err().map(|error| match error {
+            StoreError::Unavailable(reason) => reason,
+            other => other.to_string(),
+        });
+    }
+
+    async fn probe_reads(&self) -> Result<(), StoreError> {
+        let mut read = pin!(async { self.backend.connect().await?.check_present().await });
+        let result = if let Ok(result) = timeout(PROBE_TIMEOUT, &mut read).await {
+            result
+        } else {
+            self.health.is_hung.store(true, Ordering::Relaxed);
+            *self.health.problem.lock() = Some(self.hang_reason());
+            match self.backend {
+                // The call cannot be cancelled, so each further probe would block another thread.
+                Backend::Directory(_) => read.await,
+                Backend::S3(_) => return Err(StoreError::Unavailable(self.hang_reason())),
+            }
+        };
+        self.health.is_hung.store(false, Ordering::Relaxed);
+        result
+    }
+
+    /// Makes the next probe test writes if this one found the store unavailable.
+    pub(crate) fn note_write<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
+        if matches!(result, Err(StoreError::Unavailable(_))) {
+            self.health.accepts_writes.store(false, Ordering::Relaxed);
+        }
+        result
+    }
+
+    pub(crate) fn check_not_hung(&self) -> Result<(), StoreError> {
+        if self.health.is_hung.load(Ordering::Relaxed) {
+            return Err(StoreError::Unavailable(self.hang_reason()));
+        }
+        Ok(())
+    }
+
+    fn hang_reason(&self) -> String {
+        format!("{} did not respond within {} s", self.url, PROBE_TIMEOUT.as_secs())
+    }
+}

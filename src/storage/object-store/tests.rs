@@ -1,0 +1,258 @@
+//! Tests against a directory and a fake S3 bucket.
+
+use super::lfs::{LfsObject, LfsStore};
+use super::*;
+use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::response::{IntoResponse as _, Response};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use tokio::task::JoinSet;
+use trued_model::id::RepositoryId;
+
+fn open(directory: &tempfile::TempDir) -> Store {
+    Store::open(&StoreUrl::Directory(directory.path().into()), &TrustedRoots::default()).unwrap()
+}
+
+fn chunks(content: &[u8]) -> ByteStream {
+    let chunks: Vec<_> =
+        content.chunks(70_000).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
+    futures::stream::iter(chunks).boxed()
+}
+
+#[test]
+fn parses_locations() {
+    for (text, shown) in [("/a/b", "/a/b"), ("file:///a", "/a"), ("s3://b/x/y/", "s3://b/x/y")] {
+        assert_eq!(text.parse::<StoreUrl>().unwrap().to_string(), shown);
+    }
+    for text in ["relative", "s3://", "s3://key:secret@bucket", "s3://b/../x", "https://host/b"] {
+        assert!(text.parse::<StoreUrl>().is_err(), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_with_wrong_content_stores_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory);
+    // The larger size needs a multipart upload.
+    for size in [1, 6 << 20] {
+        let key = format!("a/{size}");
+        let content = vec![7; size];
+        let digest = Digest::of(&content);
+        for wrong in [vec![8; size], vec![7; size - 1], vec![7; size + 1]] {
+            let result = store.upload(&key, chunks(&wrong), Some(digest)).await;
+            assert!(matches!(result, Err(StoreError::Mismatch(_))), "{result:?}");
+            assert_eq!(store.size(&key).await.unwrap(), None);
+        }
+        store.upload(&key, chunks(&content), Some(digest)).await.unwrap();
+        assert_eq!(store.read(&key, ByteSize::new(u64::MAX)).await.unwrap(), content);
+        assert_eq!(store.upload("b", chunks(&content), None).await.unwrap(), digest);
+    }
+    assert!(matches!(store.create("b", Bytes::new()).await, Err(StoreError::AlreadyExists(_))));
+}
+
+#[tokio::test]
+async fn lfs_objects_belong_to_one_repository_and_are_verified_when_read() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory);
+    let [one, ten] = [1, 10].map(RepositoryId);
+    let lfs = LfsStore::new(store.clone(), "fleet");
+    let object = LfsObject { oid: Digest::of(b"content").sha256, size: ByteSize::new(7) };
+    lfs.upload(ten, &object, chunks(b"content")).await.unwrap();
+    assert_eq!(lfs.size(one, &object.oid).await.unwrap(), None);
+    assert_eq!(lfs.delete_repository(one).await.unwrap(), ByteSize::ZERO);
+    assert_eq!(lfs.directory(ten).list().await.unwrap().sizes, [(object.oid, object.size)].into());
+
+    store.put(&format!("lfs/fleet/10/{}", object.oid), "CONTENT".into()).await.unwrap();
+    let (_, mut body) = lfs.download(ten, &object.oid, 0).await.unwrap();
+    let error = StoreError::from(body.next().await.unwrap().unwrap_err());
+    assert!(matches!(error, StoreError::Mismatch(_)), "{error}");
+    assert_eq!(lfs.delete_repository(ten).await.unwrap(), object.size);
+}
+
+async fn assert_unavailable(store: &Store) {
+    let errors = [
+        store.put("a/b", Bytes::new()).await.unwrap_err(),
+        store.create("a/b", Bytes::new()).await.unwrap_err(),
+        store.upload("a/b", chunks(b"x"), None).await.unwrap_err(),
+        store.size("a/b").await.unwrap_err(),
+        store.read("a/b", ByteSize::new(1)).await.unwrap_err(),
+        store.download("a/b", 0).await.map(drop).unwrap_err(),
+        store.list("a").try_next().await.unwrap_err(),
+        store.subdirectories("a").await.unwrap_err(),
+        store.delete("a/b").await.unwrap_err(),
+    ];
+    assert!(errors.iter().all(|error| matches!(error, StoreError::Unavailable(_))), "{errors:?}");
+    store.probe().await;
+    assert!(store.problem().is_some());
+}
+
+async fn assert_available_and_empty(store: &Store) {
+    store.probe().await;
+    assert_eq!(store.problem(), None);
+    assert_eq!(store.size("a/b").await.unwrap(), None);
+    assert!(matches!(store.read("a/b", ByteSize::new(1)).await, Err(StoreError::NotFound(_))));
+}
+
+#[tokio::test]
+async fn a_missing_directory_is_unavailable_and_is_not_recreated() {
+    let parent = tempfile::tempdir().unwrap();
+    let root = parent.path().join("store");
+    let store = Store::open(&StoreUrl::Directory(root.clone()), &TrustedRoots::default()).unwrap();
+    for _ in 0..2 {
+        assert_unavailable(&store).await;
+        fs::create_dir(&root).unwrap();
+        assert_available_and_empty(&store).await;
+        fs::remove_dir(&root).unwrap();
+    }
+    fs::write(&root, "a file").unwrap();
+    assert_unavailable(&store).await;
+}
+
+#[tokio::test]
+async fn a_directory_that_vanishes_during_an_operation_is_unavailable() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory);
+    let connection = store.connect().await.unwrap();
+    fs::remove_dir(directory.path()).unwrap();
+    let Connection::Directory(opened) = &connection else { unreachable!() };
+    let errors = [
+        opened.write("a/b/c", chunks(b"x"), PutMode::Overwrite).await.unwrap_err(),
+        connection.found(connection.objects().head(&"a".into()).await).await.unwrap_err(),
+    ];
+    assert!(errors.iter().all(|error| matches!(error, StoreError::Unavailable(_))), "{errors:?}");
+    assert!(!directory.path().exists());
+}
+
+#[tokio::test]
+async fn a_listing_fails_if_its_directory_vanishes() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory);
+    store.put("a/b", Bytes::new()).await.unwrap();
+    let mut listing = store.list("a");
+    listing.try_next().await.unwrap().unwrap();
+    fs::remove_dir_all(directory.path()).unwrap();
+    assert!(matches!(listing.try_next().await, Err(StoreError::Unavailable(_))));
+}
+
+#[tokio::test]
+async fn entries_are_private_unless_the_root_is_writable_by_its_group() {
+    for (root, directories, files) in
+        [(0o755, 0o700, 0o600), (0o770, 0o770, 0o660), (0o2775, 0o2770, 0o660)]
+    {
+        let directory = tempfile::tempdir().unwrap();
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(root)).unwrap();
+        let store = open(&directory);
+        store.put("a/b/put", Bytes::new()).await.unwrap();
+        store.create("a/b/created", Bytes::new()).await.unwrap();
+        store.upload("a/b/uploaded", chunks(b"x"), None).await.unwrap();
+        let mode =
+            |key| directory.path().join(key).metadata().unwrap().permissions().mode() & 0o7777;
+        assert_eq!(["a", "a/b"].map(mode), [directories; 2], "{root:o}");
+        assert_eq!(["a/b/put", "a/b/created", "a/b/uploaded"].map(mode), [files; 3], "{root:o}");
+    }
+}
+
+#[tokio::test]
+async fn deleting_a_prefix_deletes_the_files_of_killed_writers() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory);
+    store.put("a/b/c", "x".into()).await.unwrap();
+    fs::write(directory.path().join("a/b/d#1"), "half").unwrap();
+    assert_eq!(store.delete_prefix("a/b").await.unwrap(), ByteSize::new(1));
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0);
+}
+
+/// An S3 bucket with the faults that real servers cannot be made to show. It has no conditional
+/// writes, and its listings are empty.
+#[derive(Default)]
+struct FaultyBucket {
+    is_missing: bool,
+    is_read_only: bool,
+    objects: BTreeMap<String, Bytes>,
+}
+
+impl FaultyBucket {
+    async fn serve(tasks: &mut JoinSet<()>) -> (Store, Arc<Mutex<Self>>) {
+        let bucket = Arc::new(Mutex::new(Self::default()));
+        let served = Arc::clone(&bucket);
+        let handler = move |method: Method, uri: Uri, headers: HeaderMap, body: Bytes| {
+            std::future::ready(served.lock().respond(&method, &uri, &headers, body))
+        };
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let settings = AmazonS3Builder::new()
+            .with_endpoint(format!("http://{}", listener.local_addr().unwrap()))
+            .with_allow_http(true)
+            .with_skip_signature(true);
+        let routes = axum::Router::new().fallback(handler);
+        tasks.spawn(async move { axum::serve(listener, routes).await.unwrap() });
+        let url = "s3://bucket/prefix".parse().unwrap();
+        (Store::open_with(&url, &TrustedRoots::default(), settings).unwrap(), bucket)
+    }
+
+    fn respond(
+        &mut self,
+        method: &Method,
+        uri: &Uri,
+        headers: &HeaderMap,
+        body: Bytes,
+    ) -> Response {
+        let metadata = [("etag", "\"1\""), ("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")];
+        match method.as_str() {
+            _ if self.is_missing => StatusCode::NOT_FOUND.into_response(),
+            "PUT" | "POST" if self.is_read_only => StatusCode::FORBIDDEN.into_response(),
+            "PUT" if headers.contains_key("if-none-match") => {
+                StatusCode::NOT_IMPLEMENTED.into_response()
+            }
+            "PUT" => {
+                self.objects.insert(uri.path().to_owned(), body);
+                metadata.into_response()
+            }
+            "POST" => "<DeleteResult></DeleteResult>".into_response(),
+            _ if uri.query().is_some() => "<ListBucketResult></ListBucketResult>".into_response(),
+            _ => match self.objects.get(uri.path()) {
+                Some(content) => (metadata, content.clone()).into_response(),
+                None => StatusCode::NOT_FOUND.into_response(),
+            },
+        }
+    }
+}
+
+#[tokio::test]
+async fn create_works_on_s3_without_conditional_writes() {
+    let mut tasks = JoinSet::new();
+    let (store, _) = FaultyBucket::serve(&mut tasks).await;
+    store.create("a", "first".into()).await.unwrap();
+    assert!(matches!(store.create("a", "second".into()).await, Err(StoreError::AlreadyExists(_))));
+    assert_eq!(store.read("a", ByteSize::new(10)).await.unwrap(), "first");
+    assert_eq!(store.upload("b", chunks(b"x"), None).await.unwrap(), Digest::of(b"x"));
+}
+
+#[tokio::test]
+async fn a_missing_bucket_is_unavailable() {
+    let mut tasks = JoinSet::new();
+    let (store, bucket) = FaultyBucket::serve(&mut tasks).await;
+    bucket.lock().is_missing = true;
+    assert_unavailable(&store).await;
+    bucket.lock().is_missing = false;
+    assert_available_and_empty(&store).await;
+}
+
+#[tokio::test]
+async fn a_store_that_rejects_writes_has_a_problem_until_it_accepts_them() {
+    let mut tasks = JoinSet::new();
+    let (store, bucket) = FaultyBucket::serve(&mut tasks).await;
+    bucket.lock().is_read_only = true;
+    store.probe().await;
+    assert!(store.problem().unwrap().contains("403"), "found before any upload");
+    bucket.lock().is_read_only = false;
+    assert_available_and_empty(&store).await;
+
+    bucket.lock().is_read_only = true;
+    store.upload("a", chunks(b"x"), None).await.unwrap_err();
+    for _ in 0..2 {
+        store.probe().await;
+        assert!(store.problem().is_some());
+    }
+}

@@ -1,0 +1,257 @@
+//! Creates a repository on its first push, if enabled. It is placed like any new repository and
+//! becomes visible once a quorum of empty replicas exists. It remains even if the push fails.
+//!
+//! Concurrent first pushes create a single repository, because a name has only one import plan.
+
+use super::{Agreement, Creation, CreationQuota, NoQuorum, WrittenReplica, require_quorum};
+use crate::push::CreationFailure;
+use futures::future::join_all;
+use std::sync::Arc;
+use tokio::time::Instant;
+use trued_db::repositories::{self, Import};
+use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings};
+use trued_model::ByteSize;
+use trued_model::fleet::{DiskState, Fileserver, ObjectFormat, is_repository_name};
+use trued_model::id::FileserverId;
+use trued_model::placement::{NewRepository, Placement};
+use trued_rpc::AgentClient;
+
+#[derive(Debug)]
+pub struct RepositoryCreator {
+    pub database: Database,
+    pub agents: AgentClient,
+    pub enabled: bool,
+    /// Limits creations per user.
+    pub quota: CreationQuota,
+    pub placement: Arc<dyn Placement>,
+}
+
+/// Why a repository could not be created.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateError {
+    #[error("invalid repository name {0:?}")]
+    InvalidName(String),
+    /// The name ends in `.git` and would capture the clones and pushes of the name without that
+    /// suffix.
+    #[error("cannot create repository {0:?}: it would shadow the name without .git")]
+    GitSuffix(String),
+    /// The user has reached the hourly limit.
+    #[error(
+        "creation limit reached (router.auto_create_per_hour = {0}): try again later, or use \
+         `trued repo create`"
+    )]
+    QuotaExceeded(usize),
+    /// Too few fileservers have space for a replica.
+    #[error("the repository cannot be created: a fileserver's disk is full; tell an operator")]
+    DiskFull,
+    /// Too few fileservers accepted a replica.
+    #[error(
+        "{available} of {replication_factor} replicas can be created, {needed} required: try again"
+    )]
+    TooFewReplicas { available: usize, replication_factor: u32, needed: u32 },
+    #[error("{0} is being imported: try again when the import has finished")]
+    ImportInProgress(String),
+    #[error("cannot create the repository: the database is down")]
+    Database(#[from] DatabaseError),
+}
+
+impl From<NoQuorum> for CreateError {
+    fn from(error: NoQuorum) -> Self {
+        Self::TooFewReplicas {
+            available: error.available,
+            replication_factor: error.replication_factor,
+            needed: error.needed(),
+        }
+    }
+}
+
+impl From<CreateError> for CreationFailure {
+    fn from(error: CreateError) -> Self {
+        match error {
+            CreateError::InvalidName(_)
+            | CreateError::GitSuffix(_)
+            | CreateError::QuotaExceeded(_) => Self::Rejected(error.to_string()),
+            CreateError::DiskFull
+            | CreateError::TooFewReplicas { .. }
+            | CreateError::ImportInProgress(_)
+            | CreateError::Database(_) => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+impl RepositoryCreator {
+    /// Validates a name for auto-creation.
+    pub fn validate_name(name: &str) -> Result<(), CreateError> {
+        if name.strip_suffix(".git").is_some() {
+            return Err(CreateError::GitSuffix(name.to_owned()));
+        }
+        if is_repository_name(name) {
+            Ok(())
+        } else {
+            Err(CreateError::InvalidName(name.to_owned()))
+        }
+    }
+
+    /// Creates an empty repository with the default replication factor. Also succeeds if it was
+    /// created concurrently.
+    pub async fn create(&self, name: &str, user: &str) -> Result<(), CreateError> {
+        Self::validate_name(name)?;
+        let db = &self.database;
+        let object_format = ObjectFormat::Sha1;
+        let repository = NewRepository {
+            name: name.to_owned(),
+            object_format,
+            replication_factor: fleet_settings::default_replication_factor(db).await?,
+            bytes: ByteSize::ZERO,
+        };
+        let fleet = fileservers::all(db).await?;
+        let mut creation = Creation::new(repository, &*self.placement, &fleet);
+        let chosen = creation.place(Vec::new()).map_err(|no_quorum| {
+            let is_full = fleet.iter().any(|server| server.disk_state == DiskState::Full);
+            if is_full { CreateError::DiskFull } else { no_quorum.into() }
+        })?;
+        // A failure after this point counts too, because it can leave a plan and replicas behind.
+        self.quota.charge(user, name, Instant::now())?;
+        let Some(mut import) = unless_exists(creation.begin(db, &chosen).await)? else {
+            return Ok(());
+        };
+        // An operator's import of an empty repository is equivalent and can be shared.
+        if import.bytes > ByteSize::ZERO || import.object_format != object_format {
+            return Err(CreateError::ImportInProgress(name.to_owned()));
+        }
+        let replaced =
+            creation.replace_unusable(&import, |server| self.placement.accepts_replicas(server))?;
+        if let Some(fileservers) = replaced {
+            let replanned = repositories::replan_import(db, import.id, &fileservers).await;
+            if unless_exists(replanned)?.is_none() {
+                return Ok(());
+            }
+            import.fileservers = fileservers;
+        }
+        match unless_exists(self.create_with_fallback(creation, &import, &fleet).await)? {
+            Some(created) => self.finish(&import, &created, user).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Makes the repository visible and audits its creation, unless another push already has.
+    async fn finish(
+        &self,
+        import: &Import,
+        created: &[WrittenReplica],
+        user: &str,
+    ) -> Result<(), CreateError> {
+        let db = &self.database;
+        let name = import.name.as_str();
+        let agreement = match Agreement::find(created, import.replication_factor) {
+            Ok(agreement) => agreement,
+            Err(no_quorum) => {
+                // A concurrent first push may have won and already written to the replicas.
+                let exists = repositories::by_name(db, name).await?.is_some();
+                return if exists { Ok(()) } else { Err(no_quorum.into()) };
+            }
+        };
+        let Agreement { checksum, replicas } = agreement;
+        let finished = repositories::finish_import(db, import.id, &checksum, &replicas).await;
+        if unless_exists(finished)?.is_none() {
+            return Ok(());
+        }
+        let event = audit::AuditEvent {
+            actor: user,
+            action: "repo.create",
+            subject: name,
+            reason: Some("created by first push"),
+            detail: serde_json::json!({
+                "replicas": replicas.len(),
+                "replication_factor": import.replication_factor,
+            }),
+        };
+        audit::append(db, &event).await?;
+        tracing::info!(
+            repository.id = %import.id,
+            name,
+            actor = user,
+            "repository created by first push"
+        );
+        Ok(())
+    }
+
+    /// Creates the planned replicas and returns those that succeeded. If they are too few, replaces
+    /// the fileservers that failed: a full disk may show only when it rejects a request, and it
+    /// would reject the next push too.
+    async fn create_with_fallback(
+        &self,
+        mut creation: Creation<'_>,
+        import: &Import,
+        fleet: &[Fileserver],
+    ) -> trued_db::Result<Vec<WrittenReplica>> {
+        let mut created = self.create_replicas(import, &import.fileservers, fleet).await;
+        if require_quorum(created.len(), import.replication_factor).is_ok() {
+            return Ok(created);
+        }
+        let retained: Vec<_> = created.iter().map(|replica| replica.fileserver).collect();
+        creation.exclude(|fileserver| {
+            import.fileservers.contains(&fileserver.id) && !retained.contains(&fileserver.id)
+        });
+        let Ok(mut chosen) = creation.place(retained.clone()) else { return Ok(created) };
+        repositories::replan_import(&self.database, import.id, &chosen).await?;
+        chosen.retain(|id| !retained.contains(id));
+        created.extend(self.create_replicas(import, &chosen, fleet).await);
+        Ok(created)
+    }
+
+    /// Requests an empty replica from each fileserver and returns those that succeeded.
+    async fn create_replicas(
+        &self,
+        import: &Import,
+        targets: &[FileserverId],
+        fleet: &[Fileserver],
+    ) -> Vec<WrittenReplica> {
+        let fileservers = fleet.iter().filter(|fileserver| targets.contains(&fileserver.id));
+        let requests = fileservers.map(|fileserver| self.create_replica(import, fileserver));
+        join_all(requests).await.into_iter().flatten().collect()
+    }
+
+    /// Logs a failure and returns `None`.
+    async fn create_replica(
+        &self,
+        import: &Import,
+        fileserver: &Fileserver,
+    ) -> Option<WrittenReplica> {
+        let agent = fileserver.endpoint();
+        let Import { id, object_format, replication_factor, .. } = *import;
+        let created =
+            self.agents.create(&agent, id, &import.name, object_format, replication_factor).await;
+        match created {
+            Ok(response) => Some(WrittenReplica {
+                fileserver: fileserver.id,
+                checksum: response.checksum,
+                bytes: ByteSize::ZERO,
+            }),
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(
+                    error,
+                    fileserver.name = agent.name,
+                    "cannot create an empty replica"
+                );
+                None
+            }
+        }
+    }
+}
+
+/// Returns `None` if the repository already exists or its import was finished concurrently.
+fn unless_exists<T>(created: trued_db::Result<T>) -> trued_db::Result<Option<T>> {
+    match created {
+        Ok(created) => Ok(Some(created)),
+        Err(DatabaseError::Rejected(cause)) => {
+            tracing::debug!(reason = cause, "repository was created concurrently");
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,143 @@
+//! Tests auto-creation against a real database and fake agents.
+
+use super::*;
+use crate::push::testing::coordinator;
+use axum::Json;
+use axum::http::StatusCode;
+use axum::routing::{MethodRouter, post};
+use std::collections::BTreeMap;
+use tokio::task::JoinSet;
+use trued_db::scratch::ScratchDatabase;
+use trued_model::checksum::RefTarget;
+use trued_model::grant::SignedReceipt;
+use trued_model::push::RefListing;
+use trued_model::wire::{ImportResponse, RpcError, RpcErrorCode};
+use trued_testkit::agent::push::checksum_key;
+use trued_testkit::agent::start_fileserver;
+use trued_testkit::placement::FirstAvailable;
+
+/// Returns an import handler that creates every requested replica.
+fn accept() -> MethodRouter {
+    let empty = RefListing {
+        head: RefTarget::Symbolic("refs/heads/main".to_owned()),
+        refs: BTreeMap::new(),
+    };
+    let checksum = empty.checksum(&checksum_key(), ObjectFormat::Sha1);
+    let response =
+        ImportResponse { receipt: SignedReceipt(String::new()), checksum, existed: false };
+    let created = move || {
+        let response = response.clone();
+        async move { Json(response) }
+    };
+    post(created)
+}
+
+/// Returns an import handler that reports a full disk, although the status shows free space.
+fn disk_full() -> MethodRouter {
+    async fn reject() -> (StatusCode, Json<RpcError>) {
+        (
+            StatusCode::INSUFFICIENT_STORAGE,
+            Json(RpcError::new(RpcErrorCode::DiskFull, "no space left")),
+        )
+    }
+    post(reject)
+}
+
+async fn add_agent(
+    db: &Database,
+    running: &mut JoinSet<()>,
+    number: u8,
+    import: MethodRouter,
+) -> FileserverId {
+    let routes = axum::Router::new().route("/v1/repositories/{id}/import", import);
+    start_fileserver(db, running, number, routes).await
+}
+
+async fn execute(db: &Database, text: &'static str) {
+    trued_db::testing::query(db, text).execute().await.unwrap();
+}
+
+fn creator(db: &Database) -> RepositoryCreator {
+    RepositoryCreator {
+        database: db.clone(),
+        agents: coordinator(db.clone()).agents,
+        enabled: true,
+        quota: CreationQuota::new(100),
+        placement: Arc::new(FirstAvailable),
+    }
+}
+
+async fn holders(db: &Database, name: &str) -> Vec<FileserverId> {
+    let created = repositories::by_name(db, name).await.unwrap().unwrap();
+    let replicas = repositories::replicas_of(db, &[created.id]).await.unwrap();
+    let mut holders: Vec<_> = replicas.iter().map(|replica| replica.fileserver_id).collect();
+    holders.sort_unstable();
+    holders
+}
+
+#[tokio::test]
+async fn replans_when_planned_fileservers_are_offline() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let mut running = JoinSet::new();
+    let mut ids = Vec::new();
+    for number in 1..=5 {
+        ids.push(add_agent(db, &mut running, number, accept()).await);
+    }
+    execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
+    let creator = creator(db);
+    repositories::plan_import(db, "a/b", ObjectFormat::Sha1, 3, ByteSize::ZERO, &ids[..3])
+        .await
+        .unwrap();
+    execute(db, "UPDATE fileservers SET health = 'offline' WHERE name IN ('fs-1', 'fs-2')").await;
+    creator.create("a/b", "p").await.unwrap();
+    assert_eq!(holders(db, "a/b").await, ids[2..]);
+    creator.create("a/b", "p").await.unwrap();
+    execute(db, "UPDATE fileservers SET health = 'offline' WHERE name = 'fs-3'").await;
+    let result = creator.create("a/c", "p").await;
+    assert!(result.is_ok(), "two of three are a quorum: {result:?}");
+    execute(db, "UPDATE fileservers SET health = 'offline'").await;
+    let none = creator.create("a/d", "p").await.unwrap_err().to_string();
+    assert_eq!(none, "0 of 3 replicas can be created, 2 required: try again");
+}
+
+#[tokio::test]
+async fn follows_the_default_replication_factor_without_a_restart() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let mut running = JoinSet::new();
+    for number in 1..=4 {
+        add_agent(db, &mut running, number, accept()).await;
+    }
+    execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
+    let creator = creator(db);
+    creator.create("a", "p").await.unwrap();
+    fleet_settings::set_default_replication_factor(db, 4).await.unwrap();
+    creator.create("b", "p").await.unwrap();
+    assert_eq!([holders(db, "a").await.len(), holders(db, "b").await.len()], [3, 4]);
+}
+
+#[tokio::test]
+async fn replaces_fileservers_with_full_disks() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let mut running = JoinSet::new();
+    let mut ids = Vec::new();
+    for number in 1..=5 {
+        let import = if number <= 2 { disk_full() } else { accept() };
+        ids.push(add_agent(db, &mut running, number, import).await);
+    }
+    execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
+    repositories::plan_import(db, "a/b", ObjectFormat::Sha1, 3, ByteSize::ZERO, &ids[..3])
+        .await
+        .unwrap();
+    creator(db).create("a/b", "p").await.unwrap();
+    assert_eq!(holders(db, "a/b").await, ids[2..]);
+    // Without alternatives the plan is retained, because space may free up.
+    execute(db, "UPDATE fileservers SET health = 'offline' WHERE name IN ('fs-4', 'fs-5')").await;
+    let result = creator(db).create("a/c", "p").await.unwrap_err().to_string();
+    assert_eq!(result, "1 of 3 replicas can be created, 2 required: try again");
+    execute(db, "UPDATE fileservers SET health = 'online'").await;
+    creator(db).create("a/c", "p").await.unwrap();
+    assert_eq!(holders(db, "a/c").await, ids[2..]);
+}

@@ -1,0 +1,171 @@
+//! Attributes git failures to the request or to a replica by comparing the results of several
+//! replicas.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+use trued_db::routing::ReadReplica;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::calls;
+use trued_model::wire::read::{FailureKind, FailureReport, GitFailure};
+use trued_rpc::AgentClient;
+use trued_runtime::shutdown::Shutdown;
+
+/// How long a suspect replica is tried last. Covers the time until verification takes it out of
+/// service.
+const SUSPECT_TTL: Duration = Duration::from_mins(5);
+/// Maximum number of tracked replicas. Further replicas keep their place in the read order.
+const MAX_SUSPECTS: usize = 10_000;
+/// Maximum number of reports in flight. Further reports are dropped.
+const MAX_REPORTS: usize = 64;
+
+/// Whether git completed a request on another replica than those on which it failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Served {
+    Elsewhere,
+    Nowhere,
+}
+
+/// The git failures of one request, at most one per replica.
+#[derive(Debug, Default)]
+pub struct Failures(Vec<(ReadReplica, GitFailure)>);
+
+impl Failures {
+    pub fn push(&mut self, replica: &ReadReplica, failure: GitFailure) {
+        self.0.push((replica.clone(), failure));
+    }
+
+    /// Returns whether git failed on at least two replicas, identically on all of them.
+    pub fn are_shared(&self) -> bool {
+        self.0.len() > 1 && self.0.windows(2).all(|pair| pair[0].1 == pair[1].1)
+    }
+
+    /// Returns the report that `failure` warrants.
+    fn report_for(&self, failure: &GitFailure, served: Served) -> Option<FailureReport> {
+        let was_served = served == Served::Elsewhere;
+        match failure.kind {
+            FailureKind::Transfer | FailureKind::Other if was_served => {
+                Some(FailureReport::ServedElsewhere)
+            }
+            FailureKind::Rejected | FailureKind::Other if was_served || !self.are_shared() => {
+                Some(FailureReport::Inconclusive)
+            }
+            // After a failed transfer the agent starts a read test without a report.
+            _ => None,
+        }
+    }
+}
+
+/// Replicas that recently failed a read and may be corrupt.
+#[derive(Debug)]
+pub struct SuspectReplicas {
+    agents: AgentClient,
+    tasks: Shutdown,
+    reports: Arc<Semaphore>,
+    expiries: Mutex<HashMap<(RepositoryId, FileserverId), Instant>>,
+}
+
+impl SuspectReplicas {
+    /// Creates an empty set. Reports to agents run on `tasks`.
+    pub fn new(agents: AgentClient, tasks: Shutdown) -> Self {
+        Self {
+            agents,
+            tasks,
+            reports: Arc::new(Semaphore::new(MAX_REPORTS)),
+            expiries: Mutex::default(),
+        }
+    }
+
+    /// Returns whether the replica should be tried after the others.
+    pub fn contains(&self, id: RepositoryId, fileserver: FileserverId, now: Instant) -> bool {
+        self.expiries.lock().get(&(id, fileserver)).is_some_and(|expiry| *expiry > now)
+    }
+
+    /// Acts on the failures of a finished request.
+    pub fn diagnose(&self, id: RepositoryId, failures: &Failures, served: Served) {
+        for (replica, failure) in &failures.0 {
+            let report = failures.report_for(failure, served);
+            if failure.kind == FailureKind::Transfer
+                || report == Some(FailureReport::ServedElsewhere)
+            {
+                tracing::warn!(
+                    repository.id = id.0,
+                    fileserver.name = replica.endpoint.name,
+                    reason = failure.reason,
+                    "replica failed a read; preferring other replicas"
+                );
+                self.insert(id, replica.fileserver);
+            }
+            if let Some(report) = report {
+                self.send_report(id, replica, report);
+            }
+        }
+    }
+
+    /// Makes reads try the replica last.
+    pub(crate) fn insert(&self, id: RepositoryId, fileserver: FileserverId) {
+        let mut expiries = self.expiries.lock();
+        let now = Instant::now();
+        expiries.retain(|_, expiry| *expiry > now);
+        if expiries.len() < MAX_SUSPECTS {
+            expiries.insert((id, fileserver), now + SUSPECT_TTL);
+        }
+    }
+
+    /// Reports a failed read to the replica's agent in the background.
+    fn send_report(&self, id: RepositoryId, replica: &ReadReplica, report: FailureReport) {
+        let Ok(permit) = Arc::clone(&self.reports).try_acquire_owned() else { return };
+        let agents = self.agents.clone();
+        let agent = replica.endpoint.clone();
+        let stop = self.tasks.token();
+        self.tasks.spawn_once(async move {
+            let call = agents.send(calls::ReportReadFailure, &agent, id, &report);
+            if let Some(Err(error)) = stop.run_until_cancelled(call).await {
+                tracing::warn!(
+                    repository.id = id.0,
+                    fileserver.name = agent.name,
+                    %error,
+                    "cannot report a failed read"
+                );
+            }
+            drop(permit);
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::balancer::tests::test_replica;
+    use FailureKind::{Interrupted, InvalidRequest, Other, Rejected, Transfer};
+    use FailureReport::{Inconclusive, ServedElsewhere};
+    use Served::{Elsewhere, Nowhere};
+
+    #[test]
+    fn a_replica_is_flagged_only_if_another_served_the_request() {
+        for (kind, reasons, served, expected) in [
+            (Other, "a a", Nowhere, None),
+            (Rejected, "a a a", Nowhere, None),
+            (InvalidRequest, "a", Nowhere, None),
+            (Interrupted, "a", Elsewhere, None),
+            (Other, "a", Nowhere, Some(Inconclusive)),
+            (Other, "a b", Nowhere, Some(Inconclusive)),
+            (Rejected, "a", Elsewhere, Some(Inconclusive)),
+            (Other, "a a", Elsewhere, Some(ServedElsewhere)),
+            (Transfer, "a", Elsewhere, Some(ServedElsewhere)),
+        ] {
+            let mut failures = Failures::default();
+            for reason in reasons.split(' ') {
+                failures.push(&test_replica(1, "r1"), GitFailure { kind, reason: reason.into() });
+            }
+            assert_eq!(
+                failures.report_for(&failures.0[0].1, served),
+                expected,
+                "{kind:?} {reasons} {served:?}"
+            );
+        }
+    }
+}

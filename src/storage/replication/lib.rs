@@ -1,0 +1,23 @@
+//! Quorum writes and failover reads over a repository's replicas.
+//!
+//! [`push`] coordinates a push, [`push_recovery`] resolves one that was left in doubt, and
+//! [`reads`] serves a fetch from the first replica that responds. They take byte streams and return
+//! typed results. The caller owns the client's transport and authorization. [`creation`] creates a
+//! repository's first replicas.
+
+pub mod balancer;
+pub mod creation;
+pub mod debug_rules;
+pub mod diagnosis;
+pub mod failure_detector;
+pub mod fetch;
+pub mod health_tracker;
+pub mod hedge;
+pub mod metrics;
+pub mod push;
+pub mod push_recovery;
+pub mod read_context;
+pub mod reads;
+pub mod replay;
+pub mod rule_store;
+mod stragglers;

@@ -1,0 +1,114 @@
+//! Metrics of reads from replicas and of pushes. They are separate, so that read volume cannot hide
+//! a failing write path.
+
+use std::time::Duration;
+
+use trued_model::ByteSize;
+use trued_runtime::telemetry::metrics::gauge_value;
+
+/// In seconds, from 10 ms to about 11 minutes.
+const PUSH_DURATION_BUCKETS: [f64; 9] =
+    [0.01, 0.04, 0.16, 0.64, 2.56, 10.24, 40.96, 163.84, 655.36];
+/// The largest batch has 64 pushes.
+const BATCH_SIZE_BUCKETS: [f64; 7] = [1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0];
+
+trued_runtime::metrics! {
+    /// How the replicas and their fileservers respond to one router's reads.
+    pub struct ReplicaMetrics {
+        #[metric("router_read_tries", "Read attempts on individual replicas by outcome")]
+        tries: Counter[outcome],
+        #[metric("router_read_hedges", "Backup requests for slow ref listings by outcome")]
+        hedges: Counter[outcome],
+        #[metric(
+            "router_fileserver_demotions",
+            "Times that a fileserver was demoted for losing to backup requests",
+        )]
+        demotions: Counter,
+        #[metric(
+            "router_fileservers_offline",
+            "Fileservers that this router considers offline or on probation",
+        )]
+        offline: Gauge,
+    }
+}
+
+impl ReplicaMetrics {
+    pub fn count_read_attempt(&self, outcome: &'static str) {
+        self.tries.with([outcome]).inc();
+    }
+
+    pub fn count_hedge(&self, outcome: &'static str) {
+        self.hedges.with([outcome]).inc();
+    }
+
+    pub fn count_demotion(&self) {
+        self.demotions.inc();
+    }
+
+    pub fn set_offline_count(&self, count: usize) {
+        self.offline.set(gauge_value(count));
+    }
+}
+
+trued_runtime::metrics! {
+    pub struct PushMetrics {
+        #[metric("pushes", "Completed pushes by outcome")]
+        completed: Counter[outcome],
+        #[metric("push_tries", "Pack uploads to individual replicas by outcome")]
+        uploads: Counter[outcome],
+        #[metric("push_votes", "Replica votes on pushes")]
+        votes: Counter[vote],
+        #[metric(
+            "push_quorum_misses",
+            "Pushes that missed the quorum during upload, vote or commit",
+        )]
+        quorum_missed: Counter,
+        #[metric("push_bytes", "Bytes of pushed packs")]
+        bytes: Counter,
+        #[metric(
+            "push_duration_seconds",
+            "Push duration from the first byte to the status report",
+            buckets = PUSH_DURATION_BUCKETS,
+        )]
+        duration: Histogram,
+        #[metric(
+            "push_batch_size",
+            "Pushes that share one vote and one commit",
+            buckets = BATCH_SIZE_BUCKETS,
+        )]
+        batch_size: Histogram,
+    }
+}
+
+impl PushMetrics {
+    pub fn batch_opened(&self, pushes: usize) {
+        self.batch_size.observe(f64::from(u32::try_from(pushes).unwrap_or(u32::MAX)));
+    }
+
+    /// The outcome is `committed`, `refused`, `unavailable`, `aborted` or `unknown`.
+    pub fn completed(&self, outcome: &str, pack_size: ByteSize, elapsed: Duration) {
+        self.completed.with([outcome]).inc();
+        self.bytes.inc_by(pack_size.as_u64());
+        self.duration.observe(elapsed.as_secs_f64());
+    }
+
+    /// Counts a push that was rejected before it started, and therefore has no duration.
+    pub fn rejected_early(&self, outcome: &str) {
+        self.completed.with([outcome]).inc();
+    }
+
+    /// Counts a pack upload to one replica. The outcome is `ready`, `late` or the RPC error label.
+    pub fn uploaded(&self, outcome: &str) {
+        self.uploads.with([outcome]).inc();
+    }
+
+    /// Counts votes of one kind: `counted`, `diverged` (not the authoritative checksum) or `lost`
+    /// (no response).
+    pub fn count_votes(&self, vote: &str, count: usize) {
+        self.votes.with([vote]).inc_by(count as u64);
+    }
+
+    pub fn quorum_missed(&self) {
+        self.quorum_missed.inc();
+    }
+}

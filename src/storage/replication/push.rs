@@ -1,0 +1,264 @@
+//! Coordinates a push, from the request to the status report.
+//!
+//! The router streams the pack to all replicas, opens the push in the database once a quorum is
+//! ready, collects votes, commits if a quorum agrees, and records the outcome. Only then does it
+//! report `ok`. Pushes that wait for the same repository take these steps together, as one batch.
+//!
+//! A client disconnect cancels a push that is not yet open; an open push always runs to completion.
+//! An unknown outcome is never reported as `ok`. The caller is responsible for authorization.
+
+use crate::failure_detector::{LocalHealth, RequestOutcome};
+use crate::health_tracker::HealthTracker;
+use crate::metrics::PushMetrics;
+use crate::push_recovery::{PushRecovery, RecoveryOutcome, RecoveryTimeouts};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use trued_db::health::DatabaseState;
+use trued_db::pushes::{OwnPush, PushReplica};
+use trued_db::{Database, repairs, repositories};
+use trued_model::ByteSize;
+use trued_model::checksum::ChecksumKey;
+use trued_model::client::Client;
+use trued_model::fleet::DiskState;
+use trued_model::id::RepositoryId;
+use trued_model::rng::Rng;
+use trued_notify::ReconcileTrigger;
+use trued_rpc::AgentClient;
+use trued_runtime::body::ByteStream;
+use trued_runtime::memory::MemoryBudget;
+use trued_runtime::shutdown::Shutdown;
+
+mod access;
+mod advertise;
+mod batch;
+pub mod commands;
+mod commit;
+mod deadline;
+mod fanout;
+mod outcome;
+mod policy;
+mod queue;
+mod receive;
+mod ref_update;
+mod report;
+mod settings;
+mod snapshot;
+mod task;
+mod undo;
+mod upload;
+mod waiting;
+
+pub use access::{AccessCheck, AccessError};
+pub use advertise::{advertise, advertise_empty};
+pub use policy::pre_receive::PreReceiveHook;
+pub use queue::PushQueues;
+pub use receive::first_push::{CreationFailure, receive_first_push};
+pub use receive::{receive_pack, reject_unavailable};
+pub use ref_update::{is_empty, list_refs, populate, set_head, update_refs, update_refs_with_pack};
+pub use settings::PushSettings;
+pub use undo::{find_forced, undo};
+
+/// Error message while the database is down.
+const DATABASE_DOWN_MESSAGE: &str = "pushes are unavailable: the database is down";
+
+/// Returns the end of a message about a missed quorum, given the disks of the replicas that failed.
+fn quorum_advice(disks: impl IntoIterator<Item = DiskState>) -> &'static str {
+    match disks.into_iter().max() {
+        Some(DiskState::Failing) => "a fileserver's disk is failing or read-only; tell an operator",
+        Some(DiskState::Full) => {
+            "a fileserver's disk is full; tell an operator (refs can still be deleted)"
+        }
+        _ => "try again",
+    }
+}
+
+/// Returns how long the recovery of a push may make no progress, given the repair files that the
+/// database stores, by name, and the repository's size.
+pub type RecoveryDeadline = fn(&BTreeMap<String, String>, ByteSize) -> Option<Duration>;
+
+/// Shared state and dependencies for coordinating pushes.
+#[derive(Debug)]
+pub struct PushCoordinator {
+    /// The database, which serializes pushes.
+    pub database: Database,
+    /// Agent client with the router's credentials.
+    pub agents: AgentClient,
+    pub checksum_key: ChecksumKey,
+    /// The router's name, recorded in its push rows.
+    pub router: String,
+    pub settings: PushSettings,
+    pub pre_receive_hook: Option<PreReceiveHook>,
+    /// Gives recovery the same deadline here as on a worker.
+    pub recovery_deadline: RecoveryDeadline,
+    /// Triggers goal evaluation when a replica misses a push.
+    pub reconcile_trigger: ReconcileTrigger,
+    /// The router's fileserver health tracker, updated by pushes as well as reads.
+    pub health_tracker: OnceLock<Arc<HealthTracker>>,
+    /// The pushes that wait for each repository.
+    pub queues: PushQueues,
+    /// The budget for the commands, packs and advertisements of Git clients.
+    pub memory: MemoryBudget,
+    pub metrics: PushMetrics,
+    /// Source of jitter.
+    pub rng: Arc<Rng>,
+    /// Tracks open pushes, so that shutdown waits for them.
+    pub tasks: Shutdown,
+}
+
+impl PushCoordinator {
+    /// Creates a coordinator for updates by the server, with default settings. It has no hook, and
+    /// exports no metrics: those cover only client pushes.
+    pub fn for_server(
+        name: &str,
+        database: Database,
+        agents: AgentClient,
+        checksum_key: ChecksumKey,
+        recovery_deadline: RecoveryDeadline,
+        rng: Arc<Rng>,
+    ) -> Self {
+        Self {
+            database,
+            agents,
+            checksum_key,
+            router: name.to_owned(),
+            settings: PushSettings::default(),
+            pre_receive_hook: None,
+            recovery_deadline,
+            reconcile_trigger: ReconcileTrigger::new(),
+            health_tracker: OnceLock::new(),
+            queues: PushQueues::default(),
+            memory: MemoryBudget::process(),
+            metrics: PushMetrics::default(),
+            rng,
+            tasks: Shutdown::new(),
+        }
+    }
+
+    /// Recovers a repository's open push if its lease has expired or it matches `own`.
+    async fn recover_push(
+        &self,
+        id: RepositoryId,
+        own: Option<OwnPush>,
+    ) -> trued_db::Result<RecoveryOutcome> {
+        let database = &self.database;
+        let agents = &self.agents;
+        let timeouts = self.recovery_timeouts(id).await?;
+        let recovery =
+            PushRecovery { database, agents, owner: &self.router, timeouts, progress: None };
+        recovery.recover(id, own).await
+    }
+
+    async fn recovery_timeouts(&self, id: RepositoryId) -> trued_db::Result<RecoveryTimeouts> {
+        let definitions = repairs::definitions(&self.database).await?;
+        let bytes =
+            repositories::by_id(&self.database, id).await?.map_or(ByteSize::ZERO, |row| row.bytes);
+        let PushSettings { lease, straggler_timeout, .. } = self.settings;
+        Ok(RecoveryTimeouts {
+            lease,
+            straggler: straggler_timeout,
+            stall: (self.recovery_deadline)(&definitions, bytes),
+            ..RecoveryTimeouts::default()
+        })
+    }
+
+    /// Returns why the database cannot accept pushes, according to the pool monitor. This rejects
+    /// pushes before the upload, and the monitor has already logged the cause.
+    fn database_unavailable(&self) -> Option<&'static str> {
+        match self.database.health().state {
+            DatabaseState::Available => None,
+            DatabaseState::ReadOnly { .. }
+            | DatabaseState::WaitingForStandby { .. }
+            | DatabaseState::Unwritable { .. } => {
+                Some("pushes are unavailable: the database is not writable")
+            }
+            DatabaseState::Down { .. } => Some(DATABASE_DOWN_MESSAGE),
+        }
+    }
+
+    /// Returns whether this router has marked the replica's fileserver offline.
+    fn is_offline(&self, replica: &PushReplica) -> bool {
+        let now = tokio::time::Instant::now();
+        self.health_tracker.get().is_some_and(|health_tracker| {
+            health_tracker.snapshot(replica.id, now).health == LocalHealth::Offline
+        })
+    }
+
+    /// Records the result of a push request to a replica in the metrics and the health tracker.
+    fn record_try(&self, replica: &PushReplica, outcome: &str, result: RequestOutcome) {
+        self.metrics.uploaded(outcome);
+        if let Some(health_tracker) = self.health_tracker.get() {
+            health_tracker.begin(replica.id, &replica.endpoint).end(result);
+        }
+    }
+}
+
+/// An authorized push.
+#[derive(Debug, Clone)]
+pub struct PushContext {
+    pub repository: RepositoryId,
+    /// The authorized user and its address.
+    pub client: Client,
+    /// Runs just before the commit. `None` if the client's access cannot be withdrawn.
+    pub access_check: Option<Arc<dyn AccessCheck>>,
+}
+
+/// The reply to a `git-receive-pack` request. Rejected refs are part of the report, not errors.
+pub struct PushResult {
+    /// Pkt-lines for the client: keepalives while the push runs, then the status report. Never
+    /// empty.
+    pub report: ByteStream,
+}
+
+impl std::fmt::Debug for PushResult {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PushResult").finish_non_exhaustive()
+    }
+}
+
+impl PushResult {
+    /// Wraps a report that is already final and so needs no keepalives.
+    fn complete(report: impl Into<Bytes>) -> Self {
+        let report: Bytes = report.into();
+        Self { report: Box::pin(futures::stream::iter([Ok(report)])) }
+    }
+}
+
+/// Why no advertisement or status report can be sent. The request changed no ref.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PushError {
+    /// The repository does not exist or was removed.
+    #[error("repository not found")]
+    NotFound,
+    /// The request stream failed before its end.
+    #[error("the push was interrupted")]
+    Interrupted,
+    /// The client uploaded too slowly. The message names the limit.
+    #[error("{0}")]
+    TooSlow(String),
+    /// The request is not a valid `git-receive-pack` request.
+    #[error("{0}")]
+    Malformed(String),
+    /// The commands exceed the size limit.
+    #[error("{0}")]
+    TooLarge(String),
+    /// Pushes are temporarily unavailable, and the client may retry.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl PushError {
+    /// Converts the failure of a request body.
+    fn from_body(error: &std::io::Error) -> Self {
+        match error.kind() {
+            std::io::ErrorKind::TimedOut => Self::TooSlow(error.to_string()),
+            _ => Self::Interrupted,
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod testing;
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,466 @@
+//! Group commit: validates the waiting pushes of a repository, and commits together those that are
+//! independent.
+//!
+//! A batch has one ref listing, one open push in the database, one vote and one ref transaction
+//! per replica. Work that can be slow for one push, such as a hook or forwarding its pack, is
+//! returned to that push's own task. If the vote fails, each member is tried again alone, so that a
+//! push that the replicas reject cannot fail the others.
+
+use super::access::AccessError;
+use super::commands::ReceivePackRequest;
+use super::commit::{CommitOutcome, PushTransaction};
+use super::queue::{PushQueue, QueuedPush, SymrefTargets, Waiter};
+use super::snapshot::{AuthoritativeRefs, PushSnapshot};
+use super::upload::discard_staged;
+use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, policy};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use trued_db::pushes::{
+    self, BlockingPush, OpenOutcome, OpenPush, OpenPushRequest, PushBlockers, PushEntry, WriteLock,
+    turn,
+};
+use trued_db::{DatabaseError, repositories};
+use trued_model::Millis;
+use trued_model::fleet::Repository;
+use trued_model::id::RepositoryId;
+use trued_model::push::{
+    CommandDecision, CommandRules, PushBatch, PushDecisions, checksum_after, decide,
+    first_branch_head,
+};
+use trued_model::wire::push::{RefCommand, RefName, RefSelection};
+
+/// Interval between checks whether another router's push has ended.
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How long to wait for another router before the waiting pushes check their timeouts.
+const TURN_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Each ref in the client's order, with its rejection reason if any.
+pub(super) type RefResults = Vec<(RefName, Option<String>)>;
+
+/// How a push left the queue.
+#[derive(Debug, Clone)]
+pub(super) enum QueueOutcome {
+    /// The push was opened and has ended.
+    Finished(CommitOutcome, RefResults),
+    /// Nothing to change: every command was rejected or is a no-op.
+    NoChange(RefResults),
+    /// The push was rejected, with a message for the client.
+    Rejected(String),
+    /// The push cannot be opened now through no fault of the client, with a message.
+    Unavailable(String),
+    ClientGone,
+}
+
+/// The result of offering a push to a batch.
+#[derive(Debug, Clone)]
+pub(super) enum QueueStep {
+    /// The wait is over.
+    Done(QueueOutcome),
+    /// The pre-receive hook must first check these symbolic ref targets.
+    SymrefTargets(SymrefTargets),
+    /// The objects must first be staged on replicas that have caught up.
+    NewReplicas(Arc<PushSnapshot>),
+    /// A repair holds the write barrier.
+    Paused,
+    /// Try again. Contains a noun phrase that completes the message "waited 30 s for …".
+    WaitFor(String),
+    /// An earlier push is still open.
+    Blocked(BlockingPush),
+    /// The batch failed its vote or got no memory. Try again alone.
+    RetryAlone,
+}
+
+impl QueueStep {
+    pub(super) fn behind_other_pushes() -> Self {
+        Self::WaitFor("other pushes to this repository".to_owned())
+    }
+
+    fn removed() -> Self {
+        Self::Done(QueueOutcome::Rejected("the repository was removed".to_owned()))
+    }
+
+    fn locked(lock: &WriteLock) -> Self {
+        Self::Done(QueueOutcome::Unavailable(write_lock_message(lock)))
+    }
+}
+
+impl From<DatabaseError> for QueueOutcome {
+    fn from(error: DatabaseError) -> Self {
+        tracing::warn!(error = &error as &dyn std::error::Error, "cannot open push");
+        Self::Unavailable(DATABASE_DOWN_MESSAGE.to_owned())
+    }
+}
+
+impl From<DatabaseError> for QueueStep {
+    fn from(error: DatabaseError) -> Self {
+        Self::Done(error.into())
+    }
+}
+
+/// The results of validating a push's commands.
+struct ValidatedPush {
+    results: RefResults,
+    /// The updates to send to replicas.
+    commands: Vec<RefCommand>,
+}
+
+/// A push that is part of a batch.
+struct Member {
+    waiter: Waiter,
+    validated: ValidatedPush,
+}
+
+/// Runs one batch. Every push taken from the queue gets a reply or is put back. Returns whether
+/// any push had something to commit.
+pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -> bool {
+    let blockers = wait_for_turn(coordinator, queue.id).await;
+    let waiters = queue.take();
+    let inputs = match &blockers {
+        Ok(_) => read_inputs(coordinator, queue.id, &waiters).await,
+        Err(step) => Err(step.clone()),
+    };
+    let (snapshot, current) = match inputs {
+        Ok(inputs) => inputs,
+        Err(step) => {
+            for waiter in waiters {
+                waiter.reply(step.clone());
+            }
+            return false;
+        }
+    };
+    let mut batch = PushBatch::default();
+    let mut deferred = Vec::new();
+    let mut members: Vec<Member> = Vec::new();
+    for waiter in retain_authorized(waiters, &snapshot.repository).await {
+        let validated = match validate(coordinator, &snapshot, &current, &waiter.push).await {
+            Ok(validated) => validated,
+            Err(step) => {
+                waiter.reply(step);
+                continue;
+            }
+        };
+        let QueuedPush { request, staged, .. } = &waiter.push;
+        let same_replicas =
+            |first: &Member| first.waiter.push.staged.ready_ids() == staged.ready_ids();
+        if members.first().is_none_or(same_replicas)
+            && batch.try_add(&request.commands, &validated.commands, &current.listing)
+        {
+            members.push(Member { waiter, validated });
+        } else {
+            deferred.push(waiter);
+        }
+    }
+    queue.put_back(deferred);
+    let has_members = !members.is_empty();
+    if has_members {
+        open_and_commit(coordinator, queue, &current, &batch, members).await;
+    } else if blockers.is_ok_and(|blockers| blockers.next_router.is_some()) {
+        // On failure, the reservation expires.
+        let _ = turn::release(&coordinator.database, queue.id, &coordinator.router).await;
+    }
+    has_members
+}
+
+/// Waits briefly until no push is open and no other router is next.
+async fn wait_for_turn(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+) -> Result<PushBlockers, QueueStep> {
+    let db = &coordinator.database;
+    let until = Instant::now() + TURN_TIMEOUT;
+    loop {
+        let blockers = pushes::blockers(db, id).await?;
+        if let Some(lock) = &blockers.lock {
+            return Err(QueueStep::locked(lock));
+        }
+        let step = match (&blockers.open_push, &blockers.next_router) {
+            (Some(ahead), _) if ahead.left_ms < Millis::ZERO || ahead.undecided.is_some() => {
+                return Err(QueueStep::Blocked(ahead.clone()));
+            }
+            (Some(ahead), next) => {
+                if next.is_none() {
+                    turn::reserve(db, id, &coordinator.router).await?;
+                }
+                QueueStep::Blocked(ahead.clone())
+            }
+            (None, _) if blockers.paused => return Err(QueueStep::Paused),
+            (None, Some(next)) if *next != coordinator.router => QueueStep::behind_other_pushes(),
+            (None, _) => return Ok(blockers),
+        };
+        if Instant::now() >= until {
+            return Err(step);
+        }
+        tokio::time::sleep(coordinator.rng.jitter(TURN_POLL_INTERVAL)).await;
+    }
+}
+
+/// Reads the repository's replicas, and the refs that the pushes depend on.
+async fn read_inputs(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+    waiters: &[Waiter],
+) -> Result<(Arc<PushSnapshot>, AuthoritativeRefs), QueueStep> {
+    let client = waiters.first().ok_or_else(QueueStep::behind_other_pushes)?.push.staged.client();
+    let snapshot = PushSnapshot::read(coordinator, id).await?.ok_or_else(QueueStep::removed)?;
+    let selection =
+        RefSelection::for_commands(waiters.iter().flat_map(|waiter| &waiter.push.request.commands));
+    // The list may be far larger than the commands, because it includes conflicting refs.
+    let account = coordinator.memory.account(client);
+    match snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await {
+        Ok(Some(current)) => Ok((Arc::new(snapshot), current)),
+        Ok(None) => Err(QueueStep::WaitFor("a replica with the authoritative refs".to_owned())),
+        Err(_) if waiters.len() > 1 => Err(QueueStep::RetryAlone),
+        Err(error) => Err(QueueStep::Done(QueueOutcome::Unavailable(error.to_string()))),
+    }
+}
+
+/// Returns the pushes whose clients may still write, and replies to the others. The checks run
+/// concurrently, so that a slow authorizer delays the batch only once.
+async fn retain_authorized(waiters: Vec<Waiter>, repository: &Repository) -> Vec<Waiter> {
+    let checks = waiters.into_iter().map(|waiter| async move {
+        let Some(check) = &waiter.push.access_check else { return Some(waiter) };
+        let step = match check.verify(repository.id, &repository.name).await {
+            Ok(()) => return Some(waiter),
+            Err(AccessError::Unavailable) => {
+                QueueStep::WaitFor("the authorization service".to_owned())
+            }
+            Err(error @ AccessError::Revoked) => {
+                tracing::warn!(client = %waiter.push.staged.client(), "push access revoked");
+                QueueStep::Done(QueueOutcome::Rejected(error.to_string()))
+            }
+        };
+        waiter.reply(step);
+        None
+    });
+    futures::future::join_all(checks).await.into_iter().flatten().collect()
+}
+
+/// Validates one push against the committed refs. Fails if it has nothing to commit now.
+async fn validate(
+    coordinator: &PushCoordinator,
+    snapshot: &Arc<PushSnapshot>,
+    current: &AuthoritativeRefs,
+    push: &QueuedPush,
+) -> Result<ValidatedPush, QueueStep> {
+    let request = &push.request;
+    let listing = &current.listing;
+    if push.disconnected.is_cancelled() {
+        return Err(QueueStep::Done(QueueOutcome::ClientGone));
+    }
+    if snapshot.writable.iter().any(|replica| !push.staged.targets.contains(&replica.id)) {
+        return Err(QueueStep::NewReplicas(Arc::clone(snapshot)));
+    }
+    let mut rejected = push.rejected.clone();
+    if !request.by_server {
+        let protected = &coordinator.settings.protected;
+        rejected.extend(policy::reject_protected_via_symref(&request.commands, listing, protected));
+    }
+    if let Some(hook_checked) = &push.hook_checked {
+        let mut symref_targets = policy::symref_targets(&request.commands, listing);
+        symref_targets.retain(|name, _| !rejected.contains_key(name));
+        if symref_targets.iter().any(|(name, to)| hook_checked.get(name) != Some(to)) {
+            return Err(QueueStep::SymrefTargets(symref_targets));
+        }
+    }
+    let rules = CommandRules {
+        atomic: request.capabilities.atomic,
+        by_server: request.by_server,
+        format: snapshot.repository.object_format,
+    };
+    let mut validated =
+        validate_commands(request, &rejected, |commands| decide(commands, listing, rules));
+    if validated.commands.is_empty() {
+        return Err(QueueStep::Done(QueueOutcome::NoChange(validated.results)));
+    }
+    // HEAD is part of the checksum, so it moves in the same vote and commit as the branch.
+    if !request.by_server
+        && let Some(head) = first_branch_head(listing, &validated.commands)
+        && !repositories::is_head_pinned(&coordinator.database, snapshot.repository.id).await?
+    {
+        validated.commands.push(head);
+    }
+    Ok(validated)
+}
+
+/// Opens the batch, runs it to completion and replies to its members.
+async fn open_and_commit(
+    coordinator: &Arc<PushCoordinator>,
+    queue: &PushQueue,
+    current: &AuthoritativeRefs,
+    batch: &PushBatch,
+    members: Vec<Member>,
+) {
+    let result = match open(coordinator, queue.id, current, batch, &members).await {
+        Ok(open) => {
+            coordinator.metrics.batch_opened(members.len());
+            let _committing = queue.begin_commit().await;
+            let staged: Vec<_> = members.iter().map(|member| &member.waiter.push.staged).collect();
+            let repository = queue.id;
+            let commands = batch.updates();
+            let transaction =
+                PushTransaction { coordinator, repository, open: &open, staged: &staged, commands };
+            Ok(transaction.run().await)
+        }
+        Err(step) => Err(step),
+    };
+    let is_shared = members.len() > 1;
+    for Member { waiter, validated } in members {
+        let step = match &result {
+            Err(step) => step.clone(),
+            Ok(CommitOutcome::VoteFailed(_)) if is_shared => QueueStep::RetryAlone,
+            Ok(outcome) => {
+                // A replica that did not commit a shared batch keeps its pushes staged.
+                if is_shared && !matches!(outcome, CommitOutcome::Committed { needs_resync: false })
+                {
+                    discard_staged(coordinator, queue.id, waiter.push.staged.ready.clone());
+                }
+                QueueStep::Done(QueueOutcome::Finished(outcome.clone(), validated.results))
+            }
+        };
+        waiter.reply(step);
+    }
+}
+
+/// Tries once to open the batch in the database.
+async fn open(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+    current: &AuthoritativeRefs,
+    batch: &PushBatch,
+    members: &[Member],
+) -> Result<OpenPush, QueueStep> {
+    let new = checksum_after(&coordinator.checksum_key, &current.base, batch.updates())
+        .ok_or_else(|| QueueStep::WaitFor("checksums under the fleet's current key".to_owned()))?;
+    let entries: Vec<_> = members
+        .iter()
+        .map(|Member { waiter, validated }| PushEntry {
+            pusher: &waiter.push.staged.client().user,
+            commands: &validated.commands,
+        })
+        .collect();
+    let (Some((push, batched)), Some(first)) = (entries.split_first(), members.first()) else {
+        return Err(QueueStep::behind_other_pushes());
+    };
+    let participants = members.iter().flat_map(|member| &member.waiter.push.staged.ready);
+    let min_epoch = participants.map(|participant| participant.highest_epoch).max().unwrap_or(0);
+    let request = OpenPushRequest {
+        repository: id,
+        router: &coordinator.router,
+        base_version: current.version,
+        push: *push,
+        batched,
+        new,
+        ready: &first.waiter.push.staged.ready_ids(),
+        lease: coordinator.settings.lease,
+        min_epoch,
+    };
+    match pushes::open(&coordinator.database, &request).await? {
+        OpenOutcome::Open(open) => Ok(open),
+        OpenOutcome::Removed => Err(QueueStep::removed()),
+        OpenOutcome::Locked(lock) => Err(QueueStep::locked(&lock)),
+        OpenOutcome::Paused => Err(QueueStep::Paused),
+        OpenOutcome::VersionChanged => Err(QueueStep::behind_other_pushes()),
+        OpenOutcome::Busy(ahead) => Err(QueueStep::Blocked(ahead)),
+        OpenOutcome::NoQuorum(error) => {
+            coordinator.metrics.quorum_missed();
+            Err(QueueStep::Done(QueueOutcome::Unavailable(format!("{error}: try again"))))
+        }
+    }
+}
+
+/// Formats the error for a write-locked repository.
+pub(super) fn write_lock_message(lock: &WriteLock) -> String {
+    let seconds = lock.remaining.as_secs() + 1;
+    let reason = if lock.reason.is_empty() { "a repair is in progress" } else { &lock.reason };
+    format!("this repository is write-locked for about {seconds} s: {reason}")
+}
+
+/// Combines earlier rejections by policy and replicas with validation against the refs.
+fn validate_commands(
+    request: &ReceivePackRequest,
+    rejected: &BTreeMap<RefName, String>,
+    decide: impl FnOnce(&[RefCommand]) -> PushDecisions,
+) -> ValidatedPush {
+    let permitted = policy::permitted(&request.commands, rejected);
+    let any_rejected = permitted.len() < request.commands.len();
+    if any_rejected && request.capabilities.atomic {
+        let results = policy::reject_all(&request.commands, rejected);
+        return ValidatedPush { results, commands: Vec::new() };
+    }
+    let validation = decide(&permitted);
+    let mut decisions = validation.decisions.iter();
+    let results = request.commands.iter().map(|command| {
+        let reason = match rejected.get(&command.name) {
+            Some(reason) => Some(reason.clone()),
+            None => match decisions.next() {
+                Some(CommandDecision::Accept) => None,
+                Some(CommandDecision::Reject(reason)) => Some(reason.message().to_owned()),
+                None => Some("the command was not validated".to_owned()),
+            },
+        };
+        (command.name.clone(), reason)
+    });
+    ValidatedPush { results: results.collect(), commands: validation.commands }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::commands::Capabilities;
+    use super::*;
+    use trued_model::push::RejectReason;
+
+    fn name(text: &str) -> RefName {
+        RefName(text.as_bytes().to_vec())
+    }
+
+    fn request(atomic: bool) -> ReceivePackRequest {
+        let commands = ["a", "b", "c"]
+            .map(|text| RefCommand { name: name(text), old: None, new: None })
+            .to_vec();
+        ReceivePackRequest {
+            commands,
+            capabilities: Capabilities { atomic, ..Capabilities::default() },
+            ..ReceivePackRequest::default()
+        }
+    }
+
+    fn reject_ref_c(commands: &[RefCommand]) -> PushDecisions {
+        let decisions = commands.iter().map(|command| {
+            if command.name == name("c") {
+                CommandDecision::Reject(RejectReason::Stale)
+            } else {
+                CommandDecision::Accept
+            }
+        });
+        PushDecisions { decisions: decisions.collect(), commands: vec![commands[0].clone()] }
+    }
+
+    #[test]
+    fn results_follow_client_order() {
+        let rejected = BTreeMap::from([(name("b"), "protected".to_owned())]);
+        let validated = validate_commands(&request(false), &rejected, reject_ref_c);
+        let result: Vec<_> = validated
+            .results
+            .iter()
+            .map(|(name, reason)| (name.to_string(), reason.as_deref()))
+            .collect();
+        let stale = Some("incorrect old value provided");
+        assert_eq!(
+            result,
+            [("a".into(), None), ("b".into(), Some("protected")), ("c".into(), stale)]
+        );
+        assert_eq!(validated.commands.len(), 1);
+    }
+
+    #[test]
+    fn atomic_push_fails_if_any_command_is_rejected() {
+        let rejected = BTreeMap::from([(name("b"), "protected".to_owned())]);
+        let validated = validate_commands(&request(true), &rejected, |_| {
+            panic!("no command should be validated")
+        });
+        assert!(validated.commands.is_empty());
+        assert!(validated.results.iter().all(|(_, reason)| reason.is_some()));
+    }
+}

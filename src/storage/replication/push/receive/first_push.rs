@@ -1,0 +1,158 @@
+//! Handles a push to a repository that does not exist yet. The repository is created only after the
+//! request has shown that it creates a ref and carries objects.
+
+use super::{drain_and_reject, push, reject_unparsable, request_limits, reserve_parser};
+use crate::push::commands::{self, ParsedRequest, ReceivePackRequest};
+use crate::push::outcome::{OUTCOME_REJECTED, Refusal};
+use crate::push::snapshot::PushSnapshot;
+use crate::push::{
+    AccessCheck, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, policy,
+};
+use futures::{StreamExt as _, stream};
+use std::io;
+use std::sync::Arc;
+use tokio::time::Instant;
+use tracing::Instrument as _;
+use trued_git::pack::PackHeader;
+use trued_git::pktline::{FLUSH, PktLineReader};
+use trued_model::client::Client;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::refname::is_valid_ref;
+use trued_runtime::body::ByteStream;
+
+/// Why a first push did not create its repository, with the message for the client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CreationFailure {
+    /// The request is invalid or not permitted.
+    Rejected(String),
+    /// Creation failed temporarily through no fault of the client.
+    Unavailable(String),
+}
+
+/// Serves `git-receive-pack` for a missing repository. Awaits `create`, which must create a SHA-1
+/// repository, only for a real push.
+pub async fn receive_first_push(
+    coordinator: &Arc<PushCoordinator>,
+    client: &Client,
+    access_check: Arc<dyn AccessCheck>,
+    body: ByteStream,
+    create: impl Future<Output = Result<RepositoryId, CreationFailure>>,
+) -> Result<PushResult, PushError> {
+    let started = Instant::now();
+    let mut memory = reserve_parser(coordinator, client)?;
+    let mut reader = PktLineReader::new(body);
+    let parsed =
+        commands::read(&mut reader, ObjectFormat::Sha1, request_limits(coordinator), &mut memory)
+            .await;
+    let (request, rejection) = match parsed {
+        Ok(ParsedRequest::Probe) => return Ok(PushResult::complete(FLUSH)),
+        Ok(ParsedRequest::Rejected(request, reason)) => (request, Some(reason)),
+        Ok(ParsedRequest::Push(request)) if creates_ref(coordinator, &request) => (request, None),
+        Ok(ParsedRequest::Push(request)) => {
+            let reason = "repository not found: a first push must create a ref that is valid and \
+                          neither protected nor hidden";
+            (request, Some(reason.to_owned()))
+        }
+        Err(error) => return reject_unparsable(coordinator, reader, &error, memory).await,
+    };
+    let memory = Arc::new(memory);
+    let mut rest = reader.rest();
+    let created = if let Some(reason) = rejection {
+        Err(CreationFailure::Rejected(reason))
+    } else {
+        let (start, whole) = peek(rest, PackHeader::LEN).await.map_err(|cause| {
+            coordinator.metrics.rejected_early(OUTCOME_REJECTED);
+            PushError::from_body(&cause)
+        })?;
+        rest = whole;
+        if is_nonempty_pack(&start) {
+            create.await
+        } else {
+            let reason = "repository not found: a first push must send a pack with objects";
+            Err(CreationFailure::Rejected(reason.to_owned()))
+        }
+    };
+    let snapshot = match read_created(coordinator, created).await {
+        Ok(snapshot) => snapshot,
+        Err(refusal) => {
+            let result = drain_and_reject(coordinator, rest, &request, refusal, started).await;
+            return Ok(result.holding(memory));
+        }
+    };
+    let id = snapshot.repository.id;
+    let span = tracing::info_span!("router.push", repository.id = %id, pusher = client.user);
+    let context =
+        PushContext { repository: id, client: client.clone(), access_check: Some(access_check) };
+    let result = push(coordinator, &snapshot, request, rest, &context, started, &memory);
+    result.instrument(span).await.map(|result| result.holding(memory))
+}
+
+/// Reads the repository that a first push has created, or that another creation beat it to.
+async fn read_created(
+    coordinator: &PushCoordinator,
+    created: Result<RepositoryId, CreationFailure>,
+) -> Result<PushSnapshot, Refusal> {
+    let id = created.map_err(|failure| match failure {
+        CreationFailure::Rejected(reason) => Refusal::rejected(reason),
+        CreationFailure::Unavailable(reason) => Refusal::unavailable(reason),
+    })?;
+    match PushSnapshot::read(coordinator, id).await {
+        Ok(Some(snapshot)) if snapshot.repository.object_format == ObjectFormat::Sha1 => {
+            Ok(snapshot)
+        }
+        Ok(_) => Err(Refusal::rejected("the repository changed concurrently: try again")),
+        Err(error) => {
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+            Err(Refusal::unavailable(DATABASE_DOWN_MESSAGE))
+        }
+    }
+}
+
+/// Whether any command could succeed in an empty repository.
+fn creates_ref(coordinator: &PushCoordinator, request: &ReceivePackRequest) -> bool {
+    let rejected = policy::reject_by_name(&request.commands, &coordinator.settings);
+    request.commands.iter().any(|command| {
+        command.old.is_none()
+            && command.new.is_some()
+            && is_valid_ref(&command.name.0)
+            && !rejected.contains_key(&command.name)
+    })
+}
+
+/// Returns up to `length` bytes from the start of a stream, and the whole stream.
+async fn peek(body: ByteStream, length: usize) -> io::Result<(Vec<u8>, ByteStream)> {
+    let mut body = body.fuse();
+    let mut start = Vec::new();
+    let mut chunks = Vec::new();
+    while start.len() < length {
+        let Some(chunk) = body.next().await.transpose()? else { break };
+        if !chunk.is_empty() {
+            start.extend(chunk.iter().take(length - start.len()));
+            chunks.push(Ok(chunk));
+        }
+    }
+    Ok((start, stream::iter(chunks).chain(body).boxed()))
+}
+
+fn is_nonempty_pack(start: &[u8]) -> bool {
+    PackHeader::parse(start).is_some_and(|header| header.is_supported() && header.objects > 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use futures::TryStreamExt as _;
+
+    #[tokio::test]
+    async fn peek_preserves_the_stream_for_any_chunking() {
+        let pack = b"PACK\0\0\0\x02\0\0\0\x01objects";
+        for size in 1..=pack.len() {
+            let chunks = pack.chunks(size).map(|chunk| Ok(Bytes::from_static(chunk)));
+            let (start, whole) = peek(stream::iter(chunks).boxed(), PackHeader::LEN).await.unwrap();
+            assert!(is_nonempty_pack(&start), "{size}");
+            assert_eq!(whole.try_collect::<Vec<_>>().await.unwrap().concat(), pack);
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Completes a push whose pack has been received, in a task that outlives the client's connection.
+
+use super::access::AccessCheck;
+use super::commands::ReceivePackRequest;
+use super::outcome::{CLIENT_GONE_MESSAGE, FinishedPush, Refusal};
+use super::policy::pre_receive::HookResult;
+use super::queue::QueuedPush;
+use super::report::{keepalive, side_band_message};
+use super::upload::{PackUpload, StagedReplicas, UploadError, discard_staged};
+use super::{PushCoordinator, waiting};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_db::route_leases;
+use trued_model::ByteSize;
+use trued_model::fleet::Repository;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::RefName;
+use trued_runtime::body::ByteStream;
+use trued_runtime::memory::Reservation;
+
+/// Extra lifetime of the hook's grant to read objects, to allow for clock skew.
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(30);
+
+/// A push whose pack has been received.
+pub(super) struct PushTask {
+    pub(super) coordinator: Arc<PushCoordinator>,
+    pub(super) repository: RepositoryId,
+    pub(super) request: ReceivePackRequest,
+    pub(super) rejected: BTreeMap<RefName, String>,
+    /// Context for the remaining hook runs: the whole push if the hook needs objects, and symbolic
+    /// ref targets.
+    pub(super) hook_context: Option<HookContext>,
+    pub(super) access_check: Option<Arc<dyn AccessCheck>>,
+    pub(super) upload: PackUpload,
+    pub(super) pack_size: ByteSize,
+    pub(super) started: Instant,
+}
+
+/// The repository and user to pass to the pre-receive hook.
+pub(super) struct HookContext {
+    pub(super) repository: Repository,
+    pub(super) pusher: String,
+}
+
+impl HookContext {
+    /// Runs the hook. If it needs objects, it gets access to those staged on one replica.
+    pub(super) async fn run_hook(
+        &self,
+        coordinator: &PushCoordinator,
+        request: &ReceivePackRequest,
+        staged: &StagedReplicas,
+    ) -> HookResult {
+        let Some(hook) = &coordinator.pre_receive_hook else {
+            return HookResult::Accepted(BTreeMap::new());
+        };
+        let id = self.repository.id;
+        let grant_lifetime = hook.timeout + CLOCK_SKEW_ALLOWANCE;
+        let participant = staged.ready.first().filter(|_| hook.needs_objects);
+        let objects = participant.map(|participant| {
+            coordinator.agents.pushed_objects(
+                &participant.replica.endpoint,
+                participant.scope(id),
+                grant_lifetime,
+            )
+        });
+        let objects = match objects.transpose() {
+            Ok(objects) => objects,
+            Err(error) => {
+                tracing::error!(%error, "cannot create a key for the pre-receive hook");
+                return HookResult::Unavailable(
+                    "cannot run the pre-receive hook: try again".into(),
+                );
+            }
+        };
+        hook.check(&self.repository, &self.pusher, request, objects.as_ref()).await
+    }
+}
+
+impl PushTask {
+    /// Spawns the task and returns the response stream. The task keeps `memory`, because it
+    /// outlives a client that disconnects.
+    pub(super) fn start(self, memory: Arc<Reservation>) -> ByteStream {
+        let (sender, receiver) = mpsc::channel::<Bytes>(4);
+        let coordinator = Arc::clone(&self.coordinator);
+        let work = async move {
+            let _memory = memory;
+            self.run_and_report(&sender).await;
+        };
+        coordinator.tasks.spawn_once(work.in_current_span());
+        let body = futures::stream::unfold(receiver, |mut receiver| async move {
+            receiver.recv().await.map(|packet| (Ok(packet), receiver))
+        });
+        body.boxed()
+    }
+
+    /// Runs the push while sending keepalives to `client`, and then sends the report.
+    async fn run_and_report(self, client: &mpsc::Sender<Bytes>) {
+        let capabilities = self.request.capabilities;
+        let keepalive_interval = self.coordinator.settings.keepalive_interval;
+        let disconnected = CancellationToken::new();
+        let mut work = Box::pin(self.run(disconnected.clone()));
+        let result = loop {
+            if let Ok(result) = tokio::time::timeout(keepalive_interval, &mut work).await {
+                break result;
+            }
+            if let Some(packet) = keepalive(capabilities) {
+                // If the channel is full, the client has keepalives pending or has disconnected.
+                let _ = client.try_send(packet);
+            }
+            if client.is_closed() {
+                disconnected.cancel();
+            }
+        };
+        let message =
+            result.message.as_deref().and_then(|text| side_band_message(text, capabilities));
+        for packet in message.into_iter().chain([result.report.encode(capabilities)]) {
+            if client.send(packet).await.is_err() {
+                tracing::info!(
+                    outcome = result.outcome,
+                    "client disconnected before receiving the push result"
+                );
+                break;
+            }
+        }
+    }
+
+    /// Completes the push, and returns once its result may be reported.
+    pub(super) async fn run(self, disconnected: CancellationToken) -> FinishedPush {
+        let coordinator = Arc::clone(&self.coordinator);
+        let Self { repository, pack_size, started, .. } = self;
+        let result = self.stage_and_commit(disconnected).await;
+        // The push is closed, so this wait delays no other push.
+        if result.report.refs.iter().any(|(_, rejection)| rejection.is_none()) {
+            route_leases::wait_for_outdated(&coordinator.database, repository).await;
+        }
+        tracing::info!(
+            outcome = result.outcome,
+            bytes = pack_size.as_u64(),
+            duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            "push finished"
+        );
+        coordinator.metrics.completed(result.outcome, pack_size, started.elapsed());
+        result
+    }
+
+    /// Waits for a quorum to stage the pack, runs the hook if it needs objects, and commits the
+    /// push.
+    async fn stage_and_commit(self, disconnected: CancellationToken) -> FinishedPush {
+        let Self {
+            coordinator,
+            repository,
+            request,
+            mut rejected,
+            hook_context,
+            access_check,
+            upload,
+            started,
+            ..
+        } = self;
+        let staged = match upload.await_staged(&coordinator, started, &disconnected).await {
+            Ok(staged) => staged,
+            Err(error) => return failed_upload(&coordinator, &request, error),
+        };
+        rejected.extend(staged.rejected_commands.clone());
+        let hook_context = hook_context.as_ref();
+        match check_objects(&coordinator, hook_context, &request, &staged).await {
+            Ok(hook_rejections) => rejected.extend(hook_rejections),
+            Err(refusal) => {
+                discard_staged(&coordinator, repository, staged.ready);
+                return FinishedPush::refused(&request, refusal);
+            }
+        }
+        let push = QueuedPush {
+            request: request.clone(),
+            rejected,
+            hook_checked: hook_context.map(|_| BTreeMap::new()),
+            access_check,
+            staged,
+            disconnected,
+            alone: false,
+        };
+        let outcome = waiting::commit(&coordinator, repository, push, hook_context).await;
+        FinishedPush::dequeued(&coordinator, &request, outcome)
+    }
+}
+
+/// Runs the hook if it needs objects. Any other hook has already run. Returns the rejected refs.
+async fn check_objects(
+    coordinator: &PushCoordinator,
+    hook_context: Option<&HookContext>,
+    request: &ReceivePackRequest,
+    staged: &StagedReplicas,
+) -> Result<BTreeMap<RefName, String>, Refusal> {
+    let needs_objects =
+        coordinator.pre_receive_hook.as_ref().is_some_and(|hook| hook.needs_objects);
+    match hook_context {
+        Some(context) if needs_objects => {
+            context.run_hook(coordinator, request, staged).await.into_rejections()
+        }
+        _ => Ok(BTreeMap::new()),
+    }
+}
+
+fn failed_upload(
+    coordinator: &PushCoordinator,
+    request: &ReceivePackRequest,
+    error: UploadError,
+) -> FinishedPush {
+    let refusal = match error {
+        UploadError::Rejected(reason) => return FinishedPush::invalid_pack(request, reason),
+        UploadError::NoQuorum(reason) => {
+            coordinator.metrics.quorum_missed();
+            Refusal::unavailable(reason)
+        }
+        UploadError::OverShare(reason) => Refusal::overloaded(reason),
+        UploadError::ClientGone => Refusal::rejected(CLIENT_GONE_MESSAGE),
+    };
+    FinishedPush::refused(request, refusal)
+}

@@ -1,0 +1,812 @@
+//! Uploads a push's objects to the replicas until a quorum has staged them.
+//!
+//! A replica that alone rejects the objects is left out. If a quorum rejects them, the push fails
+//! with git's message. If too few replicas remain because some lack objects that another has, those
+//! are flagged for verification.
+//!
+//! If the client has reached its share on any replica, the whole push waits or is rejected.
+//! Otherwise a client could put replicas out of sync by overloading them.
+
+use super::fanout::{ReplicaSink, replica_sink};
+use super::snapshot::PushSnapshot;
+use super::{PushCoordinator, PushSettings, quorum_advice};
+use crate::failure_detector::RequestOutcome;
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+use trued_db::inventory;
+use trued_db::pushes::PushReplica;
+use trued_model::client::Client;
+use trued_model::fleet::quorum;
+use trued_model::goal::GoalEvent;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::push::{
+    IngestLimits, IngestRequest, IngestResult, LIMIT_EXCEEDED, RefCommand, RefName,
+};
+use trued_model::wire::route::Empty;
+use trued_model::wire::{RpcErrorCode, calls, scope};
+use trued_rpc::{CallControl, CallError};
+use trued_runtime::body::ByteStream;
+
+/// Extra time given to a replica marked offline after a quorum has responded. The mark may be out
+/// of date.
+const OFFLINE_STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Pause before a client that has reached its share tries the replicas again.
+const SHARE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A replica that takes part in a push.
+#[derive(Debug, Clone)]
+pub(super) struct PushParticipant {
+    pub(super) replica: PushReplica,
+    /// The agent's ingest ID for the push's objects.
+    pub(super) ingest: String,
+    /// The highest push epoch that the agent has seen.
+    pub(super) highest_epoch: i64,
+}
+
+impl PushParticipant {
+    /// Returns the scope of agent calls about this replica's objects.
+    pub(super) fn scope(&self, repository: RepositoryId) -> scope::Ingest {
+        scope::Ingest { repository, ingest: self.ingest.clone() }
+    }
+}
+
+/// A fileserver and its agent's response to the pack.
+type UploadResult = (FileserverId, Result<IngestResult, CallError>);
+
+/// Pack uploads in progress. Dropping this aborts them.
+pub(super) struct PackUpload {
+    repository: RepositoryId,
+    participants: BTreeMap<FileserverId, PushParticipant>,
+    calls: JoinSet<UploadResult>,
+    /// The write quorum.
+    pub(super) needed: usize,
+    request: IngestRequest,
+    targets: Vec<FileserverId>,
+    readable_count: usize,
+    /// Whether a replica declined the push for lack of capacity.
+    pub(super) found_busy: bool,
+}
+
+/// The result of a successful upload.
+pub(super) struct StagedReplicas {
+    /// Replicas that have staged the objects.
+    pub(super) ready: Vec<PushParticipant>,
+    /// Replicas that were offered the objects, whether or not they accepted them.
+    pub(super) targets: Vec<FileserverId>,
+    /// The request that the replicas received.
+    request: IngestRequest,
+    /// Number of replicas that have been serving reads, including unreachable ones.
+    pub(super) readable_count: usize,
+    /// Commands rejected by the replicas, with git's messages.
+    pub(super) rejected_commands: BTreeMap<RefName, String>,
+}
+
+/// Why an upload did not reach a quorum.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum UploadError {
+    /// The objects are invalid. Contains git's message.
+    Rejected(String),
+    /// Too few replicas staged the objects. Contains a message for the client.
+    NoQuorum(String),
+    /// The client has reached its share on a replica. Contains the agent's message.
+    OverShare(String),
+    ClientGone,
+}
+
+/// How replicas check the objects of a pack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PackChecks {
+    /// With `git fsck` and the size limits, as for a client's push.
+    Strict,
+    /// With neither, as for an import.
+    Lenient,
+}
+
+/// The replicas that have accepted the start of a push.
+struct OpenedIngests {
+    participants: Vec<PushParticipant>,
+    /// Whether a replica declined for lack of capacity.
+    found_busy: bool,
+}
+
+/// A quorum of replicas that have staged the objects and reject the same commands.
+#[derive(Debug)]
+struct AgreeingReplicas {
+    ready: Vec<PushParticipant>,
+    rejected_commands: BTreeMap<RefName, String>,
+}
+
+/// The result of [`await_quorum`].
+struct QuorumResponses<T> {
+    successes: Vec<T>,
+    /// The indexes of the calls that did not finish.
+    late: Vec<usize>,
+}
+
+impl PackUpload {
+    /// Starts an upload to each replica and returns the sinks that feed them. Fails with a message
+    /// if the client stays at its share on a replica.
+    pub(super) async fn begin(
+        coordinator: &Arc<PushCoordinator>,
+        snapshot: &PushSnapshot,
+        client: &Client,
+        commands: &[RefCommand],
+        checks: PackChecks,
+    ) -> Result<(Vec<ReplicaSink>, Self), String> {
+        let repository = snapshot.repository.id;
+        let commands = commands.to_vec();
+        let request = match checks {
+            PackChecks::Strict => {
+                checked_request(&coordinator.settings, snapshot, client, commands)
+            }
+            PackChecks::Lenient => unchecked_request(client, commands),
+        };
+        let needed = quorum(snapshot.repository.voter_count) as usize;
+        let OpenedIngests { participants, found_busy } =
+            begin_ingests(coordinator, snapshot, &request, needed).await?;
+        if participants.len() < needed {
+            coordinator.metrics.quorum_missed();
+        }
+        let mut sinks = Vec::new();
+        let mut calls = JoinSet::new();
+        for participant in &participants {
+            let (sink, pack) = replica_sink(participant.replica.id);
+            let control = upload_control(coordinator.settings.idle_timeout, sink.abort_token());
+            sinks.push(sink);
+            let sending =
+                upload_to(Arc::clone(coordinator), repository, participant.clone(), pack, control);
+            calls.spawn(sending.in_current_span());
+        }
+        let participants = participants
+            .into_iter()
+            .map(|participant| (participant.replica.id, participant))
+            .collect();
+        let targets = snapshot.writable.iter().map(|replica| replica.id).collect();
+        let readable_count = snapshot.readable_count;
+        let upload = Self {
+            repository,
+            participants,
+            calls,
+            needed,
+            request,
+            targets,
+            readable_count,
+            found_busy,
+        };
+        Ok((sinks, upload))
+    }
+
+    /// Aborts the upload and tells each replica to discard its objects.
+    pub(super) fn abort(mut self, coordinator: &Arc<PushCoordinator>) {
+        self.calls.abort_all();
+        discard_staged(coordinator, self.repository, self.participants.into_values().collect());
+    }
+
+    /// Waits for all replicas or a client disconnect. After a quorum responds, the rest get the
+    /// time elapsed since `started` or the straggler timeout, whichever is longer.
+    pub(super) async fn await_staged(
+        mut self,
+        coordinator: &Arc<PushCoordinator>,
+        started: Instant,
+        disconnected: &CancellationToken,
+    ) -> Result<StagedReplicas, UploadError> {
+        let mut results = Vec::new();
+        let mut failed = Vec::new();
+        let mut until = None;
+        loop {
+            let next = async {
+                match until {
+                    Some(until) => {
+                        tokio::time::timeout_at(until, self.calls.join_next()).await.ok().flatten()
+                    }
+                    None => self.calls.join_next().await,
+                }
+            };
+            let next = tokio::select! {
+                biased;
+                next = next => next,
+                () = disconnected.cancelled() => {
+                    self.abort(coordinator);
+                    return Err(UploadError::ClientGone);
+                }
+            };
+            match next {
+                Some(Ok((id, Ok(ready)))) => results.push((id, ready)),
+                Some(Ok((id, Err(error)))) => failed.push((id, error)),
+                Some(Err(_)) => {}
+                None => break,
+            }
+            if until.is_none() && results.len() >= self.needed {
+                until = Some(
+                    Instant::now() + started.elapsed().max(coordinator.settings.straggler_timeout),
+                );
+            }
+        }
+        self.calls.abort_all();
+        self.conclude(coordinator, results, &failed)
+    }
+
+    /// Chooses the replicas that continue with the push, and releases the others.
+    fn conclude(
+        self,
+        coordinator: &Arc<PushCoordinator>,
+        mut results: Vec<(FileserverId, IngestResult)>,
+        failed: &[(FileserverId, CallError)],
+    ) -> Result<StagedReplicas, UploadError> {
+        let responded = |id| {
+            results.iter().any(|(other, _)| *other == id)
+                || failed.iter().any(|(other, _)| *other == id)
+        };
+        for participant in
+            self.participants.values().filter(|participant| !responded(participant.replica.id))
+        {
+            // The replica did respond at first, and a slow disk is not an outage.
+            coordinator.record_try(&participant.replica, "late", RequestOutcome::Inconclusive);
+        }
+        for (id, error) in failed {
+            let error = error as &dyn std::error::Error;
+            tracing::info!(error, fileserver.id = %id, "replica excluded from push");
+        }
+        let missing_objects = replicas_missing_objects(&results, failed, self.needed);
+        results.retain(|(id, _)| !missing_objects.contains(id));
+        flag_for_verification(coordinator, self.repository, missing_objects);
+        let staged = find_quorum(&self.participants, results, failed, self.needed).map(
+            |AgreeingReplicas { ready, rejected_commands }| StagedReplicas {
+                ready,
+                targets: self.targets,
+                request: self.request,
+                readable_count: self.readable_count,
+                rejected_commands,
+            },
+        );
+        let used: Vec<FileserverId> = match &staged {
+            Ok(staged) => staged.ready.iter().map(|participant| participant.replica.id).collect(),
+            Err(_) => Vec::new(),
+        };
+        let unused = self
+            .participants
+            .into_values()
+            .filter(|participant| !used.contains(&participant.replica.id));
+        discard_staged(coordinator, self.repository, unused.collect());
+        staged
+    }
+}
+
+impl StagedReplicas {
+    /// Returns the client that sent the push.
+    pub(super) fn client(&self) -> &Client {
+        &self.request.client
+    }
+
+    /// Returns the fileservers that have staged the objects, in ascending order.
+    pub(super) fn ready_ids(&self) -> Vec<FileserverId> {
+        let mut ids: Vec<_> = self.ready.iter().map(|participant| participant.replica.id).collect();
+        ids.sort_unstable();
+        ids
+    }
+
+    /// Stages the objects on replicas that caught up after the upload began. Otherwise this push
+    /// would leave them behind again at once. Each replica gets one try of at most
+    /// `push.stall_timeout`.
+    pub(super) async fn include_new_replicas(
+        &mut self,
+        coordinator: &Arc<PushCoordinator>,
+        snapshot: &PushSnapshot,
+    ) {
+        let id = snapshot.repository.id;
+        for replica in &snapshot.writable {
+            if self.targets.contains(&replica.id) {
+                continue;
+            }
+            self.targets.push(replica.id);
+            self.readable_count = snapshot.readable_count.max(self.targets.len());
+            // A quorum has validated the pack already, and completing a thin pack has enlarged it.
+            let request = unchecked_request(self.client(), self.request.commands.clone());
+            let Ok(participant) = begin_ingest(coordinator, id, replica, &request).await else {
+                continue;
+            };
+            let forwarded = self.forward_pack(coordinator, id, &participant);
+            match tokio::time::timeout(coordinator.settings.stall_timeout, forwarded).await {
+                Ok(Ok(ingest)) if self.agrees_with(&ingest) => self.ready.push(participant),
+                result => {
+                    tracing::info!(
+                        ?result,
+                        fileserver.name = replica.endpoint.name,
+                        "replica cannot join a push in progress"
+                    );
+                    discard_staged(coordinator, id, vec![participant]);
+                }
+            }
+        }
+    }
+
+    /// Whether a replica rejects only commands that the quorum has rejected too.
+    fn agrees_with(&self, ingest: &IngestResult) -> bool {
+        ingest.rejected.iter().all(|command| self.rejected_commands.contains_key(&command.name))
+    }
+
+    /// Streams the staged pack from a ready replica to `to`.
+    async fn forward_pack(
+        &self,
+        coordinator: &PushCoordinator,
+        id: RepositoryId,
+        to: &PushParticipant,
+    ) -> Result<IngestResult, CallError> {
+        let from = self.ready.first().ok_or(CallError::Cancelled)?;
+        let pack = coordinator
+            .agents
+            .staged_pack(&from.replica.endpoint, from.scope(id), coordinator.settings.rpc_timeout)
+            .await?;
+        let control = upload_control(coordinator.settings.idle_timeout, CancellationToken::new());
+        coordinator.agents.send_pack(&to.replica.endpoint, to.scope(id), pack, &control).await
+    }
+}
+
+/// Streams the pack to one replica and records the result.
+async fn upload_to(
+    coordinator: Arc<PushCoordinator>,
+    id: RepositoryId,
+    participant: PushParticipant,
+    pack: ByteStream,
+    control: CallControl,
+) -> UploadResult {
+    let replica = &participant.replica;
+    let sent = coordinator
+        .agents
+        .send_pack(&replica.endpoint, participant.scope(id), pack, &control)
+        .await;
+    match &sent {
+        // Count success only now: an agent that responds but cannot run git has not recovered.
+        Ok(_) => coordinator.record_try(replica, "ready", RequestOutcome::Success),
+        Err(error) => {
+            // The connection to a frozen agent may outlive the call.
+            control.cancel.cancel();
+            // A client disconnect is indistinguishable from a fileserver failure here.
+            coordinator.record_try(replica, error.metric_label(), RequestOutcome::Inconclusive);
+        }
+    }
+    (replica.id, sent)
+}
+
+fn checked_request(
+    settings: &PushSettings,
+    snapshot: &PushSnapshot,
+    client: &Client,
+    commands: Vec<RefCommand>,
+) -> IngestRequest {
+    IngestRequest {
+        client: client.clone(),
+        commands,
+        max_bytes: settings.max_pack_size,
+        skip_fsck: false,
+        limits: IngestLimits {
+            max_object_size: settings.max_object_size,
+            max_inflated_size: settings.max_inflated_size,
+            max_repository_size: settings.max_repository_size,
+            repository_size: snapshot.repository.bytes,
+        },
+    }
+}
+
+/// Builds a request without limits or object checks.
+fn unchecked_request(client: &Client, commands: Vec<RefCommand>) -> IngestRequest {
+    IngestRequest { client: client.clone(), commands, skip_fsck: true, ..IngestRequest::default() }
+}
+
+/// Returns a control that ends an upload when `cancel` fires or the agent is idle for too long.
+fn upload_control(idle_timeout: Duration, cancel: CancellationToken) -> CallControl {
+    CallControl { cancel, idle_timeout, progress: watch::channel(None).0 }
+}
+
+/// Runs calls, each given with its straggler timeout. Once `needed` have succeeded, the rest get
+/// only that long, so a hung replica cannot delay the push further.
+async fn await_quorum<T>(
+    requests: Vec<(Duration, impl Future<Output = Option<T>>)>,
+    needed: usize,
+) -> QuorumResponses<T> {
+    let mut pending = BTreeMap::new();
+    let mut calls = FuturesUnordered::new();
+    for (index, (straggler_timeout, call)) in requests.into_iter().enumerate() {
+        pending.insert(index, straggler_timeout);
+        calls.push(async move { (index, call.await) });
+    }
+    let mut successes = Vec::new();
+    let mut quorum_at: Option<Instant> = None;
+    while let Some(straggler_timeout) = pending.values().max().copied() {
+        let response = match quorum_at {
+            Some(since) => tokio::time::timeout_at(since + straggler_timeout, calls.next())
+                .await
+                .unwrap_or(None),
+            None => calls.next().await,
+        };
+        let Some((index, response)) = response else { break };
+        pending.remove(&index);
+        successes.extend(response);
+        if successes.len() >= needed {
+            quorum_at.get_or_insert_with(Instant::now);
+        }
+    }
+    QuorumResponses { successes, late: pending.into_keys().collect() }
+}
+
+/// Opens an ingest on each writable replica. While the client is at its share on any replica,
+/// releases the others and retries for up to `push.queue_timeout`, and then returns the agent's
+/// message.
+async fn begin_ingests(
+    coordinator: &Arc<PushCoordinator>,
+    snapshot: &PushSnapshot,
+    request: &IngestRequest,
+    needed: usize,
+) -> Result<OpenedIngests, String> {
+    let id = snapshot.repository.id;
+    let until = Instant::now() + coordinator.settings.queue_timeout;
+    loop {
+        let errors = Mutex::new(Vec::new());
+        let mut requests = Vec::new();
+        for replica in &snapshot.writable {
+            let straggler_timeout = if coordinator.is_offline(replica) {
+                OFFLINE_STRAGGLER_TIMEOUT
+            } else {
+                coordinator.settings.straggler_timeout
+            };
+            let errors = &errors;
+            requests.push((straggler_timeout, async move {
+                let result = begin_ingest(coordinator, id, replica, request).await;
+                result.map_err(|error| errors.lock().push(error)).ok()
+            }));
+        }
+        let QuorumResponses { successes: participants, late } =
+            await_quorum(requests, needed).await;
+        for replica in late.into_iter().filter_map(|index| snapshot.writable.get(index)) {
+            coordinator.record_try(replica, "late", RequestOutcome::Failure);
+        }
+        let errors = std::mem::take(&mut *errors.lock());
+        let Some(message) = errors.iter().find_map(CallError::over_share_message) else {
+            let found_busy = errors.iter().any(CallError::is_busy);
+            return Ok(OpenedIngests { participants, found_busy });
+        };
+        discard_staged(coordinator, id, participants);
+        let retry_at = Instant::now() + coordinator.rng.jitter(SHARE_RETRY_INTERVAL);
+        if retry_at >= until {
+            return Err(message.to_owned());
+        }
+        tokio::time::sleep_until(retry_at).await;
+    }
+}
+
+/// Opens an ingest on one replica. Records and logs a failure.
+async fn begin_ingest(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+    replica: &PushReplica,
+    request: &IngestRequest,
+) -> Result<PushParticipant, CallError> {
+    let timeout = coordinator.settings.rpc_timeout;
+    match coordinator
+        .agents
+        .push_step(calls::BeginPush, &replica.endpoint, id, request, timeout)
+        .await
+    {
+        Ok(response) => Ok(PushParticipant {
+            replica: replica.clone(),
+            ingest: response.ingest,
+            highest_epoch: response.pushed,
+        }),
+        Err(error) => {
+            let outcome = if error.is_fileserver_fault() {
+                RequestOutcome::Failure
+            } else {
+                RequestOutcome::Inconclusive
+            };
+            coordinator.record_try(replica, error.metric_label(), outcome);
+            // A client at its share retries, and would flood the log.
+            if error.over_share_message().is_none() {
+                tracing::info!(
+                    error = &error as &dyn std::error::Error,
+                    fileserver.name = replica.endpoint.name,
+                    "replica did not accept push"
+                );
+            }
+            Err(error)
+        }
+    }
+}
+
+/// Tells agents in the background to discard their staged objects. An unreachable agent cleans up
+/// by itself.
+pub(super) fn discard_staged(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    participants: Vec<PushParticipant>,
+) {
+    if participants.is_empty() {
+        return;
+    }
+    let shared = Arc::clone(coordinator);
+    coordinator.tasks.spawn_once(async move {
+        let timeout = shared.settings.rpc_timeout;
+        let discards = participants.iter().map(|participant| {
+            let agent = &participant.replica.endpoint;
+            shared.agents.send_within(
+                calls::DiscardPush,
+                agent,
+                participant.scope(id),
+                &Empty,
+                timeout,
+            )
+        });
+        for error in join_all(discards).await.into_iter().filter_map(Result::err) {
+            let error = &error as &dyn std::error::Error;
+            tracing::debug!(error, "cannot discard staged objects");
+        }
+    });
+}
+
+/// If too few replicas have the needed objects, returns those that lack them. Objects that are
+/// connected on one replica are valid, so the others have lost base objects, for example in a
+/// snapshot restore. With a quorum this is unnecessary, because missing the push exposes them.
+fn replicas_missing_objects(
+    results: &[(FileserverId, IngestResult)],
+    failed: &[(FileserverId, CallError)],
+    needed: usize,
+) -> Vec<FileserverId> {
+    let fewest = results.iter().map(|(_, ready)| ready.rejected.len()).min();
+    let (best, rest): (Vec<_>, Vec<_>) =
+        results.iter().partition(|(_, ready)| Some(ready.rejected.len()) == fewest);
+    if best.is_empty() || best.len() >= needed {
+        return Vec::new();
+    }
+    // Memory use varies, so a healthy replica can reach a limit that another one stays below.
+    let is_suspect = |error: &CallError| {
+        rejection_message(error).is_some_and(|message| !message.starts_with(LIMIT_EXCEEDED))
+    };
+    let rejected = failed.iter().filter(|(_, error)| is_suspect(error)).map(|(id, _)| *id);
+    rest.into_iter().map(|(id, _)| *id).chain(rejected).collect()
+}
+
+/// Flags replicas for verification in the background.
+fn flag_for_verification(
+    coordinator: &Arc<PushCoordinator>,
+    id: RepositoryId,
+    fileservers: Vec<FileserverId>,
+) {
+    if fileservers.is_empty() {
+        return;
+    }
+    let shared = Arc::clone(coordinator);
+    coordinator.tasks.spawn_once(async move {
+        for replica in fileservers {
+            let flagged = inventory::request_verification(&shared.database, id, replica).await;
+            if let Err(error) = flagged {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(
+                    error,
+                    fileserver.id = %replica,
+                    "cannot flag a replica with missing objects for verification"
+                );
+            }
+        }
+        shared.reconcile_trigger.raise(GoalEvent::InventoryDrift);
+    });
+}
+
+/// Returns the largest group of replicas that agree on every command, if it is a quorum.
+fn find_quorum(
+    participants: &BTreeMap<FileserverId, PushParticipant>,
+    results: Vec<(FileserverId, IngestResult)>,
+    failed: &[(FileserverId, CallError)],
+    needed: usize,
+) -> Result<AgreeingReplicas, UploadError> {
+    if let Some(message) = failed.iter().find_map(|(_, error)| error.over_share_message()) {
+        return Err(UploadError::OverShare(message.to_owned()));
+    }
+    let received = results.len();
+    let mut groups: BTreeMap<Vec<RefName>, Vec<(FileserverId, IngestResult)>> = BTreeMap::new();
+    for (id, ready) in results {
+        let mut names: Vec<RefName> =
+            ready.rejected.iter().map(|command| command.name.clone()).collect();
+        names.sort();
+        groups.entry(names).or_default().push((id, ready));
+    }
+    let largest = groups.into_values().max_by_key(Vec::len).unwrap_or_default();
+    if largest.len() >= needed {
+        let ready = largest.iter().filter_map(|(id, _)| participants.get(id).cloned()).collect();
+        let rejected_commands =
+            largest.into_iter().next().map(|(_, ready)| ready.rejected).unwrap_or_default();
+        let rejected_commands =
+            rejected_commands.into_iter().map(|command| (command.name, command.reason)).collect();
+        return Ok(AgreeingReplicas { ready, rejected_commands });
+    }
+    let rejected =
+        failed.iter().filter_map(|(_, error)| rejection_message(error)).collect::<Vec<_>>();
+    match rejected.first() {
+        Some(message) if rejected.len() >= needed || received == 0 => {
+            Err(UploadError::Rejected((*message).to_owned()))
+        }
+        _ if failed.iter().any(|(_, error)| error.is_busy()) => Err(UploadError::NoQuorum(
+            "the fileservers are busy (agent.max_concurrent_uploads); try again later".to_owned(),
+        )),
+        _ => Err(UploadError::NoQuorum(format!(
+            "{received} replicas received the objects, {needed} required: {}",
+            quorum_advice(failed.iter().filter_map(|(_, error)| error.disk_fault()))
+        ))),
+    }
+}
+
+/// Returns the agent's message if it rejected the objects as invalid.
+fn rejection_message(error: &CallError) -> Option<&str> {
+    match error {
+        CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::Rejected => {
+            Some(&rpc_error.message)
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::ByteSize;
+    use trued_model::fleet::{DiskState, Health, Intent, ReplicaState};
+    use trued_model::grant::Endpoint;
+    use trued_model::id::RackId;
+    use trued_model::wire::RpcError;
+    use trued_model::wire::push::RejectedCommand;
+
+    fn participants() -> BTreeMap<FileserverId, PushParticipant> {
+        let participant = |id: i64| {
+            let replica = PushReplica {
+                id: FileserverId(id),
+                endpoint: Endpoint {
+                    name: format!("fs-{id}"),
+                    url: String::new(),
+                    keys: Vec::new(),
+                },
+                rack: RackId(id),
+                state: ReplicaState::Live,
+                in_sync: true,
+                intent: Intent::Serve,
+                health: Health::Online,
+                counts: true,
+                root_replaced: false,
+                disk_state: DiskState::Ok,
+            };
+            (replica.id, PushParticipant { replica, ingest: "i".to_owned(), highest_epoch: 0 })
+        };
+        (1..=3).map(participant).collect()
+    }
+
+    fn ready(id: i64, rejected_commands: &[&str]) -> (FileserverId, IngestResult) {
+        let rejected_commands = rejected_commands.iter().map(|name| RejectedCommand {
+            name: RefName(name.as_bytes().to_vec()),
+            reason: "missing necessary objects".to_owned(),
+        });
+        (
+            FileserverId(id),
+            IngestResult {
+                bytes: ByteSize::new(1),
+                objects: 1,
+                rejected: rejected_commands.collect(),
+            },
+        )
+    }
+
+    fn rejected(id: i64) -> (FileserverId, CallError) {
+        (FileserverId(id), RpcError::new(RpcErrorCode::Rejected, "index-pack abnormal exit").into())
+    }
+
+    #[tokio::test]
+    async fn stops_waiting_for_hung_replica_after_quorum() {
+        let straggler_timeout = Duration::from_millis(50);
+        let response = async |hangs: bool, value: Option<u64>| {
+            if hangs { std::future::pending().await } else { value }
+        };
+        let requests = [(false, Some(1)), (true, Some(2)), (false, Some(3))];
+        let ingest_request = |(hangs, value)| (straggler_timeout, response(hangs, value));
+        let QuorumResponses { successes: mut participants, late } =
+            await_quorum(Vec::from(requests.map(ingest_request)), 2).await;
+        participants.sort_unstable();
+        assert_eq!(participants, [1, 3]);
+        assert_eq!(late, [1]);
+        let few = [(false, Some(1)), (false, None)].map(ingest_request);
+        let responses = await_quorum(Vec::from(few), 2).await;
+        assert_eq!(responses.successes, [1]);
+        assert!(responses.late.is_empty());
+    }
+
+    #[test]
+    fn excludes_replica_with_missing_objects() {
+        let results = vec![ready(1, &[]), ready(2, &["refs/heads/a"]), ready(3, &[])];
+        let AgreeingReplicas { ready, rejected_commands } =
+            find_quorum(&participants(), results, &[], 2).unwrap();
+        let ready: Vec<_> = ready.iter().map(|participant| participant.replica.id.0).collect();
+        assert_eq!(ready, [1, 3]);
+        assert_eq!(rejected_commands.len(), 0);
+    }
+
+    #[test]
+    fn flags_replicas_with_missing_objects_without_quorum() {
+        let lost = vec![ready(1, &["refs/heads/a"]), ready(2, &[])];
+        assert_eq!(
+            replicas_missing_objects(&lost, &[rejected(3)], 2),
+            [FileserverId(1), FileserverId(3)]
+        );
+        assert_eq!(
+            replicas_missing_objects(
+                &[ready(1, &["refs/heads/a"]), ready(2, &[]), ready(3, &[])],
+                &[],
+                2
+            ),
+            []
+        );
+        let all = [ready(1, &["refs/heads/a"]), ready(2, &["refs/heads/a"])];
+        assert_eq!(
+            replicas_missing_objects(&all, &[rejected(3)], 2),
+            [],
+            "the push itself is invalid"
+        );
+        assert_eq!(replicas_missing_objects(&[], &[rejected(1), rejected(2), rejected(3)], 2), []);
+    }
+
+    #[test]
+    fn exceeded_limit_does_not_flag_a_replica() {
+        let error = RpcError::new(RpcErrorCode::Rejected, format!("{LIMIT_EXCEEDED}memory"));
+        let failed = [(FileserverId(2), error.into()), rejected(3)];
+        assert_eq!(replicas_missing_objects(&[ready(1, &[])], &failed, 2), [FileserverId(3)]);
+    }
+
+    #[test]
+    fn missed_quorum_names_a_disk_fault() {
+        for (code, expected) in [
+            (RpcErrorCode::DiskFull, "disk is full"),
+            (RpcErrorCode::DiskFailing, "disk is failing"),
+            (RpcErrorCode::Failed, "try again"),
+        ] {
+            let failed = [2, 3].map(|id| (FileserverId(id), RpcError::new(code, "/srv").into()));
+            let error = find_quorum(&participants(), vec![ready(1, &[])], &failed, 2).unwrap_err();
+            assert!(matches!(&error, UploadError::NoQuorum(text) if text.contains(expected)));
+        }
+    }
+
+    #[test]
+    fn share_reached_on_one_replica_rejects_the_push() {
+        let failed = [(FileserverId(3), RpcError::new(RpcErrorCode::OverShare, "share").into())];
+        let result = find_quorum(&participants(), vec![ready(1, &[]), ready(2, &[])], &failed, 2);
+        assert_eq!(result.err(), Some(UploadError::OverShare("share".to_owned())));
+    }
+
+    #[test]
+    fn unanimous_command_rejection_applies() {
+        let results = vec![
+            ready(1, &["refs/heads/a"]),
+            ready(2, &["refs/heads/a"]),
+            ready(3, &["refs/heads/a"]),
+        ];
+        let AgreeingReplicas { ready, rejected_commands } =
+            find_quorum(&participants(), results, &[], 2).unwrap();
+        assert_eq!(ready.len(), 3);
+        assert_eq!(rejected_commands.len(), 1);
+    }
+
+    #[test]
+    fn only_quorum_rejection_invalidates_objects() {
+        let entry =
+            find_quorum(&participants(), vec![ready(2, &[]), ready(3, &[])], &[rejected(1)], 2);
+        assert_eq!(entry.unwrap().ready.len(), 2);
+        let two = find_quorum(&participants(), vec![ready(3, &[])], &[rejected(1), rejected(2)], 2);
+        assert_eq!(two.err(), Some(UploadError::Rejected("index-pack abnormal exit".to_owned())));
+        let few = find_quorum(&participants(), vec![ready(3, &[])], &[rejected(1)], 2);
+        assert!(matches!(few.err(), Some(UploadError::NoQuorum(_))));
+    }
+}

@@ -1,0 +1,451 @@
+//! Routes a read: tries replicas in turn until one responds, then streams that response.
+//!
+//! A fileserver failure counts toward marking the fileserver offline, and the retry spends retry
+//! budget. A git failure does neither, because the request may have caused it; see
+//! [`super::diagnosis`]. No retry follows the first byte sent to the client.
+//!
+//! A read that an agent sheds is not a failure of either kind: the next replica is tried, and
+//! nothing is recorded against the first.
+//!
+//! Each try carries the authoritative checksum, and an agent refuses to list other refs. While the
+//! database is down, the replicas themselves determine which of them are current; see [`fallback`].
+//!
+//! A slow ref listing is also sent to the next replica; see [`super::hedge`]. Debug rules apply to
+//! each try; see [`super::debug_rules`].
+
+mod buffer;
+mod fallback;
+mod faults;
+mod inspect;
+mod stream;
+mod tries;
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::time::Instant;
+use trued_db::routing::{ReadReplica, Route};
+use trued_model::backoff::Backoff;
+use trued_model::debug_rule::ReadKind;
+use trued_model::fleet::Health;
+use trued_model::id::RepositoryId;
+use trued_model::rng::Rng;
+use trued_model::routing_rules::Reader;
+use trued_model::wire::RpcErrorCode;
+use trued_model::wire::read::{FailureKind, GitFailure, RefState};
+use trued_rpc::{AgentClient, CallError, ErrorClass, GitReadOptions};
+
+use crate::balancer::{self, ReadPreference};
+use crate::debug_rules::SelectedRules;
+use crate::diagnosis::{Failures, Served, SuspectReplicas};
+use crate::health_tracker::HealthTracker;
+use crate::hedge::Hedger;
+use crate::metrics::ReplicaMetrics;
+use crate::read_context::ReadContext;
+use crate::replay::ReplayableBody;
+use crate::rule_store::RuleStore;
+use faults::ReplicaFault;
+use tries::{OpenedTry, TryOutcome};
+
+pub use faults::ReplicaFaults;
+pub use stream::ResponseStream;
+
+/// Pause between rounds over all replicas. The read's deadline bounds it.
+const BACKOFF: Backoff = Backoff::uncapped(Duration::from_millis(250));
+/// How long a read is retried if no replica is expected to return soon. Covers a route that was
+/// read while the repository was being created, renamed or adopted.
+const UNAVAILABLE_GRACE: Duration = Duration::from_secs(1);
+/// Maximum number of tries for one request, over all replicas and rounds.
+pub const MAX_TRIES: u32 = 16;
+/// Maximum size in bytes of a request that fits in socket buffers. A larger request can stall or
+/// break the connection to a healthy agent, so its transport errors do not count against the
+/// fileserver.
+const SMALL_REQUEST_BYTES: usize = 64 * 1024;
+
+#[derive(Debug, Clone)]
+pub struct ReadSettings {
+    /// The rack whose replicas are preferred, or empty for none.
+    pub rack: String,
+    /// Maximum time to the first byte of a read.
+    pub deadline: Duration,
+    /// Timeout for one replica while others remain to be tried.
+    pub per_try_timeout: Duration,
+    /// Load average, in thousandths, at which a fileserver is tried last.
+    pub max_load_average: i64,
+}
+
+/// Routes reads to replicas.
+#[derive(Debug)]
+pub struct ReadRouter {
+    pub settings: ReadSettings,
+    pub agents: AgentClient,
+    pub health_tracker: Arc<HealthTracker>,
+    /// Hedges ref listings, unless hedging is disabled.
+    pub hedger: Option<Hedger>,
+    /// Replicas to try last.
+    pub suspects: Arc<SuspectReplicas>,
+    /// Rules set by operators.
+    pub rules: Arc<RuleStore>,
+    pub metrics: ReplicaMetrics,
+    /// Source of jitter.
+    pub rng: Arc<Rng>,
+}
+
+/// Why a read could not start.
+#[derive(Debug, thiserror::Error)]
+pub enum ReadError {
+    /// The request is invalid on every replica.
+    #[error("{0}")]
+    InvalidRequest(String),
+    /// No replica is currently readable.
+    #[error("no replica of this repository is available: {0}")]
+    NoReplica(ReplicaFaults),
+    /// The database is down, and the replicas cannot prove which refs are current.
+    #[error(
+        "the database is down, and too few replicas of this repository agree on its current refs: \
+         try again"
+    )]
+    CurrentRefsUnknown,
+    /// The repository has in-sync replicas, but the routing rules select none of them.
+    #[error("the routing rules allow no in-sync replica for this read; see `trued route explain`")]
+    ExcludedByRules,
+    #[error("too many reads are being retried")]
+    RetryBudgetExhausted,
+    /// The client has reached its share of a limit on the agents. Contains an agent's message.
+    #[error("{0}")]
+    OverShare(String),
+    /// The agents have no capacity for any client.
+    #[error("the fileservers are busy (agent.max_concurrent_reads); try again later")]
+    Busy,
+}
+
+impl ReadError {
+    /// Returns whether the state of the repository's replicas caused the error, rather than load or
+    /// a failed connection.
+    pub fn concerns_replicas(&self) -> bool {
+        match self {
+            Self::NoReplica(faults) => !faults.are_all_failed_calls(),
+            Self::CurrentRefsUnknown => true,
+            _ => false,
+        }
+    }
+}
+
+/// A read whose response has started.
+#[derive(Debug)]
+pub struct StartedRead {
+    /// The buffered start of the response.
+    pub head: Vec<Bytes>,
+    /// The remainder of the response.
+    pub rest: Remainder,
+    /// Number of tries, over all replicas.
+    pub tries: u32,
+}
+
+/// The part of a response that follows its buffered start.
+#[derive(Debug)]
+pub enum Remainder {
+    /// Git succeeded, and all its output is buffered.
+    Complete,
+    /// Every replica tried failed or shed the read. The buffered output contains the reason.
+    Failed(FailureKind),
+    /// Git is still running.
+    Streaming(Box<ResponseStream>),
+}
+
+/// A [`StartedRead`] whose number of tries is not yet final.
+struct Response {
+    head: Vec<Bytes>,
+    rest: Remainder,
+}
+
+/// One pass over the replicas.
+#[derive(Default)]
+struct Round<'a> {
+    /// The replicas that remain.
+    replicas: VecDeque<ReadReplica>,
+    /// A backup request to the first of them, kept because the request that it raced has failed.
+    backup: Option<BoxFuture<'a, OpenedTry>>,
+    failures: Failures,
+    /// The response of the last replica on which git failed, in case no other serves the read.
+    rejection: Option<Response>,
+    /// Likewise, of the last replica that shed the read.
+    shed: Option<Response>,
+}
+
+/// The state of a request across rounds.
+struct PendingRead<'a> {
+    context: &'a ReadContext,
+    request: &'a GitReadOptions,
+    replay: Option<ReplayableBody>,
+    deadline: Instant,
+    kind: ReadKind,
+    debug_rules: SelectedRules,
+    /// The request's packets, if a debug rule selected the read.
+    packets: Vec<String>,
+    tries: u32,
+    /// The authoritative refs, according to the route of the current round.
+    refs: Option<RefState>,
+    /// Whether the current round met a failure that may end by itself, such as a restart.
+    may_recover: bool,
+    faults: ReplicaFaults,
+    /// The error to report instead of `faults`, such as an agent's limit.
+    error: Option<ReadError>,
+}
+
+impl PendingRead<'_> {
+    /// Returns the error for a read that no replica served.
+    fn give_up(&mut self, route: &Route) -> ReadError {
+        self.error.take().unwrap_or_else(|| {
+            let faults = std::mem::take(&mut self.faults).with_unreadable(route);
+            tracing::warn!(
+                repository.id = route.id.0,
+                tries = self.tries,
+                %faults,
+                "no replica could serve the read"
+            );
+            ReadError::NoReplica(faults)
+        })
+    }
+
+    /// Records a failed call. Returns whether the same replica may succeed in another round.
+    fn record_call_error(&mut self, replica: &ReadReplica, error: &CallError) -> bool {
+        self.faults.record(replica, ReplicaFault::from(error));
+        if let Some(message) = error.over_share_message() {
+            self.error = Some(ReadError::OverShare(message.to_owned()));
+        } else if error.is_busy() {
+            self.error = Some(ReadError::Busy);
+        }
+        let is_retryable = error.class() == ErrorClass::Retry;
+        self.may_recover |= is_retryable && replica.health != Health::Offline;
+        is_retryable
+    }
+
+    fn may_try_at(&self, time: Instant) -> bool {
+        self.tries < MAX_TRIES && time < self.deadline
+    }
+}
+
+impl ReadRouter {
+    /// Starts a read. `replay` is the request body, or `None` for the advertisement.
+    /// `resolve_route` refreshes the route between rounds; if it fails, the previous route is used.
+    pub async fn begin<F, E>(
+        &self,
+        mut route: Arc<Route>,
+        resolve_route: impl Fn() -> F,
+        context: &ReadContext,
+        request: &GitReadOptions,
+        replay: Option<ReplayableBody>,
+    ) -> Result<StartedRead, ReadError>
+    where
+        F: Future<Output = Result<Option<Arc<Route>>, E>>,
+    {
+        self.agents.budget().deposit();
+        let kind = inspect::kind(request, replay.as_ref());
+        let debug_rules =
+            self.rules.debug.select(&context.repository, &context.client.user, kind, &self.rng);
+        let packets =
+            inspect::describe(request, replay.as_ref().filter(|_| !debug_rules.is_empty()));
+        let mut read = PendingRead {
+            kind,
+            debug_rules,
+            packets,
+            context,
+            request,
+            replay,
+            deadline: Instant::now() + self.settings.deadline,
+            tries: 0,
+            refs: None,
+            may_recover: false,
+            faults: ReplicaFaults::default(),
+            error: None,
+        };
+        let grace_end = Instant::now() + UNAVAILABLE_GRACE;
+        let mut retry = 0;
+        loop {
+            read.may_recover = false;
+            let current = if route.is_fallback {
+                Box::pin(self.find_current(&route, &context.client)).await.map(Arc::new)
+            } else {
+                Some(Arc::clone(&route))
+            };
+            if let Some(current) = current {
+                if let Some(Response { head, rest }) = self.run_round(&current, &mut read).await? {
+                    return Ok(StartedRead { head, rest, tries: read.tries });
+                }
+            } else {
+                read.error = Some(ReadError::CurrentRefsUnknown);
+            }
+            let pause = self.rng.jitter(BACKOFF.delay(retry));
+            let next_round = Instant::now() + pause;
+            if !read.may_try_at(next_round) || (!read.may_recover && next_round >= grace_end) {
+                return Err(read.give_up(&route));
+            }
+            tokio::time::sleep(pause).await;
+            if read.tries > 0 {
+                retry += 1;
+            }
+            // Another replica may have caught up, or an address may have changed.
+            match resolve_route().await {
+                Ok(Some(found)) => route = found,
+                Ok(None) => return Err(read.give_up(&route)),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Tries each replica at most once. Returns `None` if another round may succeed.
+    async fn run_round<'a>(
+        &'a self,
+        route: &Route,
+        read: &mut PendingRead<'a>,
+    ) -> Result<Option<Response>, ReadError> {
+        let replicas = self.order(route, read.context)?;
+        read.refs = route.refs;
+
+        let mut retryable = replicas.is_empty();
+        let mut is_retry = read.tries > 0;
+        let mut round = Round { replicas: replicas.into(), ..Round::default() };
+        while let Some(replica) = round.replicas.pop_front() {
+            let now = Instant::now();
+            // Two replicas can have the same corruption, so a third is tried too, unless it is
+            // offline.
+            if !read.may_try_at(now)
+                || (round.failures.are_shared()
+                    && !self.health_tracker.snapshot(replica.fileserver, now).may_try)
+            {
+                break;
+            }
+            let last = round.replicas.is_empty()
+                || read.replay.as_ref().is_some_and(ReplayableBody::is_streamed);
+            let body = read.replay.as_mut().map(ReplayableBody::body);
+            if matches!(body, Some(None)) {
+                // The request was too large to buffer, and the previous try consumed it.
+                retryable = false;
+                break;
+            }
+            if std::mem::take(&mut is_retry)
+                && round.rejection.is_none()
+                && round.backup.is_none()
+                && !self.agents.budget().try_withdraw()
+            {
+                return Err(ReadError::RetryBudgetExhausted);
+            }
+            read.tries += 1;
+            let until = self.try_deadline(read.deadline, last && !round.failures.are_shared());
+            let opening = match round.backup.take() {
+                Some(backup) => backup,
+                None => self.open(route.id, &replica, read, body.flatten(), until),
+            };
+            let (replica, outcome) =
+                self.run_try(route.id, replica, opening, read, &mut round).await;
+            match outcome {
+                TryOutcome::Served(head) => {
+                    self.suspects.diagnose(route.id, &round.failures, Served::Elsewhere);
+                    return Ok(Some(Response { head, rest: Remainder::Complete }));
+                }
+                TryOutcome::Streaming(head, mut stream) => {
+                    stream.failures = round.failures;
+                    return Ok(Some(Response { head, rest: Remainder::Streaming(stream) }));
+                }
+                TryOutcome::GitFailed(head, failure) => {
+                    let response = Response { head, rest: Remainder::Failed(failure.kind) };
+                    match failure.kind {
+                        FailureKind::BadBody => {
+                            return Err(ReadError::InvalidRequest(failure.reason));
+                        }
+                        FailureKind::InvalidRequest => return Ok(Some(response)),
+                        _ => self.record_git_failure(
+                            route.id, &replica, failure, response, read, &mut round,
+                        ),
+                    }
+                }
+                TryOutcome::Inconclusive => read.faults.record(&replica, ReplicaFault::CallFailed),
+                TryOutcome::CallFailed(CallError::Rejected(error))
+                    if error.code == RpcErrorCode::BadRequest =>
+                {
+                    return Err(ReadError::InvalidRequest(error.message));
+                }
+                TryOutcome::CallFailed(error) => {
+                    retryable |= read.record_call_error(&replica, &error);
+                    if error.class() == ErrorClass::Fatal {
+                        return Err(read.give_up(route));
+                    }
+                    is_retry = error.class() == ErrorClass::Retry || error.is_fileserver_fault();
+                }
+            }
+        }
+        self.suspects.diagnose(route.id, &round.failures, Served::Nowhere);
+        // Another round would add load to the replicas that shed the read.
+        let response = round.shed.or(round.rejection);
+        if response.is_some() || retryable { Ok(response) } else { Err(read.give_up(route)) }
+    }
+
+    /// Records a failure of git after which another replica may succeed.
+    fn record_git_failure(
+        &self,
+        id: RepositoryId,
+        replica: &ReadReplica,
+        failure: GitFailure,
+        response: Response,
+        read: &mut PendingRead<'_>,
+        round: &mut Round<'_>,
+    ) {
+        match failure.kind {
+            FailureKind::Overloaded if read.replay.is_some() => round.shed = Some(response),
+            // An advertisement cannot carry a message.
+            FailureKind::Overloaded => read.error = Some(ReadError::OverShare(failure.reason)),
+            // The agent has flagged the replica, and the request is not at fault.
+            FailureKind::WrongRefs => {
+                read.faults.record(replica, ReplicaFault::Invalid);
+                self.suspects.insert(id, replica.fileserver);
+            }
+            _ => {
+                read.faults.record(replica, ReplicaFault::CallFailed);
+                // An advertisement has no client input to reject.
+                round.rejection = read.replay.is_some().then_some(response);
+                round.failures.push(replica, failure);
+            }
+        }
+    }
+
+    /// Returns the replicas in the order to try them. Fails if the routing rules exclude them all.
+    fn order(&self, route: &Route, context: &ReadContext) -> Result<Vec<ReadReplica>, ReadError> {
+        let tiers = if let Some(pinned) = &context.route_override {
+            let is_pinned = |replica: &ReadReplica| replica.endpoint.name == pinned.fileserver;
+            Some(vec![route.replicas.iter().position(is_pinned).into_iter().collect()])
+        } else {
+            let reader = Reader { repository: &context.repository, user: &context.client.user };
+            let tiers = self.rules.tiers(reader, &route.replicas, &self.rng);
+            let selects_none = tiers.as_ref().is_some_and(|tiers| tiers.iter().all(Vec::is_empty));
+            if selects_none && !route.replicas.is_empty() {
+                return Err(ReadError::ExcludedByRules);
+            }
+            tiers
+        };
+        let now = Instant::now();
+        let preference = ReadPreference {
+            rack: &self.settings.rack,
+            max_load_average: self.settings.max_load_average,
+            tiers: tiers.as_deref(),
+        };
+        let snapshot = |id| self.health_tracker.snapshot(id, now);
+        let mut order = balancer::order(route.id, &route.replicas, snapshot, preference);
+        // The sort is stable, so it only moves the suspects to the end.
+        order.preferred.sort_by_cached_key(|index| {
+            let replica = route.replicas.get(*index);
+            replica.is_some_and(|replica| self.suspects.contains(route.id, replica.fileserver, now))
+        });
+        let indexes = order.preferred.iter().chain(&order.last_resort);
+        Ok(indexes.filter_map(|index| route.replicas.get(*index).cloned()).collect())
+    }
+
+    /// Returns the deadline of one try. The last replica gets all remaining time, and others get
+    /// the per-try timeout.
+    fn try_deadline(&self, deadline: Instant, last: bool) -> Instant {
+        if last { deadline } else { deadline.min(Instant::now() + self.settings.per_try_timeout) }
+    }
+}

@@ -1,0 +1,76 @@
+//! The rest of a response whose start has reached the client, so that it cannot fail over.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use trued_db::routing::ReadReplica;
+use trued_model::id::RepositoryId;
+use trued_model::wire::read::{FailureKind, Frame};
+use trued_rpc::Frames;
+
+use crate::diagnosis::{Failures, Served, SuspectReplicas};
+use crate::health_tracker::RequestGuard;
+
+/// Maximum pause in an agent's response. Git sends a keepalive every five seconds while it prepares
+/// a pack, and an agent sends one more often while a read is queued.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+
+/// A response that is committed to one replica.
+pub struct ResponseStream {
+    pub(super) frames: Frames,
+    pub(super) request_guard: RequestGuard,
+    /// Whether a broken connection counts against the fileserver.
+    pub(super) small_request: bool,
+    pub(super) id: RepositoryId,
+    pub(super) replica: ReadReplica,
+    /// Failures on the replicas tried earlier. They are diagnosed when git exits on this replica.
+    pub(super) failures: Failures,
+    pub(super) suspects: Arc<SuspectReplicas>,
+}
+
+impl std::fmt::Debug for ResponseStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("ResponseStream")
+            .field("request_guard", &self.request_guard)
+            .finish_non_exhaustive()
+    }
+}
+
+impl ResponseStream {
+    /// Returns the next block, or `None` when git has exited successfully. An empty block is a
+    /// keepalive, not the end.
+    ///
+    /// # Errors
+    /// Fails if git fails, the connection to the agent breaks, or no data arrives for 90 seconds.
+    /// The kind is [`io::ErrorKind::ResourceBusy`] if the agent shed the read.
+    pub async fn next_block(&mut self) -> io::Result<Option<Bytes>> {
+        match tokio::time::timeout(IDLE_TIMEOUT, self.frames.next()).await {
+            Ok(Some(Ok(Frame::Data(block)))) => Ok(Some(block)),
+            Ok(Some(Ok(Frame::Exit(Err(failure))))) if failure.kind == FailureKind::Overloaded => {
+                self.suspects.diagnose(self.id, &self.failures, Served::Nowhere);
+                Err(io::Error::new(io::ErrorKind::ResourceBusy, failure.reason))
+            }
+            Ok(Some(Ok(Frame::Exit(result)))) => {
+                if let Err(failure) = &result {
+                    self.failures.push(&self.replica, failure.clone());
+                }
+                let served = if result.is_ok() { Served::Elsewhere } else { Served::Nowhere };
+                self.suspects.diagnose(self.id, &self.failures, served);
+                result.map(|()| None).map_err(|failure| io::Error::other(failure.reason))
+            }
+            Ok(Some(Err(error))) => {
+                if self.small_request {
+                    self.request_guard.record_stream_failure();
+                }
+                Err(io::Error::other(error))
+            }
+            Ok(None) | Err(_) => Err(io::Error::other(format!(
+                "{} stopped sending data",
+                self.replica.endpoint.name
+            ))),
+        }
+    }
+}

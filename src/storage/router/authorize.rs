@@ -1,0 +1,411 @@
+//! Authorizes Git clients using Git tokens, SSH keys, an external forge or anonymous access.
+//!
+//! A repository that the client may not read is reported as not found. Missing or unknown
+//! credentials get the same authentication challenge for every repository name.
+
+pub mod forge;
+pub mod ssh;
+pub(crate) mod tokens;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use forge::ForgeAuthorizer;
+use serde::{Deserialize, Serialize};
+use ssh::SshTrust;
+use std::net::IpAddr;
+use std::sync::Arc;
+use tokens::{CredentialCache, CredentialId, CredentialStatus};
+use trued_model::git_token::{self, ANONYMOUS_USER};
+use trued_model::id::RepositoryId;
+use trued_model::permissions::Permissions;
+
+pub use ssh::{SshAuthError, SshIdentity};
+pub use trued_model::permissions::Access;
+
+/// The credentials of a Git client. Each request verifies them again.
+#[derive(Clone, PartialEq, Eq)]
+pub enum ClientCredentials {
+    /// An `Authorization` header.
+    Http {
+        /// The complete header, forwarded to the forge.
+        header: String,
+        /// The Basic password or the Bearer token.
+        secret: String,
+    },
+    /// A key or certificate from [`Authorizer::authenticate_ssh_key`] or
+    /// [`Authorizer::authenticate_ssh_certificate`].
+    Ssh(Arc<SshIdentity>),
+}
+
+impl std::fmt::Debug for ClientCredentials {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ClientCredentials { … }")
+    }
+}
+
+impl ClientCredentials {
+    /// Parses an `Authorization` header. Returns `None` unless it is valid Basic or Bearer.
+    pub fn parse(header: &str) -> Option<Self> {
+        let (scheme, rest) = header.split_once(' ')?;
+        let rest = rest.trim();
+        let secret = if scheme.eq_ignore_ascii_case("basic") {
+            let decoded = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
+            decoded.split_once(':')?.1.to_owned()
+        } else if scheme.eq_ignore_ascii_case("bearer") {
+            rest.to_owned()
+        } else {
+            return None;
+        };
+        Some(Self::Http { header: header.to_owned(), secret })
+    }
+
+    /// Returns `None` for a password that only the forge knows, which cannot be verified again
+    /// without being stored.
+    pub(crate) fn reference(&self) -> Option<CredentialReference> {
+        match self {
+            Self::Http { secret, .. } => git_token::hash(secret).map(CredentialReference::GitToken),
+            Self::Ssh(identity) => Some(CredentialReference::Ssh(SshIdentity::clone(identity))),
+        }
+    }
+}
+
+/// Names credentials without containing a secret. It proves nothing unless a router has signed it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CredentialReference {
+    /// The hash of a Git token.
+    GitToken([u8; 32]),
+    Ssh(SshIdentity),
+}
+
+/// The repository for which access is requested.
+#[derive(Debug, Clone, Copy)]
+pub struct AuthTarget<'a> {
+    /// The repository's name, or the requested name if it does not exist.
+    pub name: &'a str,
+    /// `None` if the repository does not exist.
+    pub id: Option<RepositoryId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AuthDecision {
+    /// Allowed, for the named user.
+    Allowed(String),
+    /// Denied. The repository is reported as not found.
+    Hidden,
+    /// The client may read but not write.
+    ReadOnly,
+    /// The credentials are missing or unknown.
+    Unauthenticated,
+    /// The forge is unavailable, or the token cannot be verified.
+    Unavailable,
+}
+
+/// Authorizes Git client requests.
+#[derive(Debug)]
+pub struct Authorizer {
+    anonymous: Option<Access>,
+    tokens: Option<CredentialCache>,
+    forge: Option<ForgeAuthorizer>,
+    ssh_trust: Option<SshTrust>,
+}
+
+impl Authorizer {
+    /// Creates an authorizer. The router adds Git tokens when it starts.
+    pub const fn new(anonymous: Option<Access>, forge: Option<ForgeAuthorizer>) -> Self {
+        Self { anonymous, tokens: None, forge, ssh_trust: None }
+    }
+
+    /// Also accepts SSH certificates and rejects revoked SSH keys.
+    pub fn with_ssh_trust(self, trust: SshTrust) -> Self {
+        Self { ssh_trust: Some(trust), ..self }
+    }
+
+    /// Also accepts the Git tokens and SSH keys in the database.
+    pub(crate) fn with_tokens(self, tokens: CredentialCache) -> Self {
+        Self { tokens: Some(tokens), ..self }
+    }
+
+    /// Returns whether the credentials are insufficient for every repository, so that the request
+    /// needs no route lookup.
+    pub async fn rejects_for_any_repository(
+        &self,
+        access: Access,
+        credentials: Option<&ClientCredentials>,
+        address: IpAddr,
+    ) -> bool {
+        if self.allows_anonymous(access) || ssh_identity(credentials).is_some() {
+            return false;
+        }
+        if let Some(secret) = token_secret(credentials)
+            && let Some(tokens) = &self.tokens
+        {
+            return tokens.verify(secret, access, address).await == CredentialStatus::Invalid;
+        }
+        self.forge.is_none()
+    }
+
+    /// Authorizes a request from `address`.
+    pub async fn authorize(
+        &self,
+        access: Access,
+        target: AuthTarget<'_>,
+        credentials: Option<&ClientCredentials>,
+        address: IpAddr,
+    ) -> AuthDecision {
+        if let Some(identity) = ssh_identity(credentials) {
+            return Box::pin(self.authorize_ssh(access, target, identity, address)).await;
+        }
+        let secret = token_secret(credentials);
+        if let Some(hash) = secret.and_then(git_token::hash) {
+            return self.authorize_git_token(access, target, hash, address).await;
+        }
+        // With anonymous access, unknown credentials are ignored.
+        if self.allows_anonymous(access) {
+            return AuthDecision::Allowed(ANONYMOUS_USER.to_owned());
+        }
+        match &self.forge {
+            // Git tokens are never disclosed to the forge.
+            Some(forge) if secret.is_none() => {
+                self.authorize_by_forge(forge, access, target, credentials).await
+            }
+            // A token could grant access, and Git sends one only after a challenge.
+            _ => AuthDecision::Unauthenticated,
+        }
+    }
+
+    /// Authorizes a request as if the referenced credentials had made it.
+    pub(crate) async fn authorize_reference(
+        &self,
+        access: Access,
+        target: AuthTarget<'_>,
+        reference: &CredentialReference,
+        address: IpAddr,
+    ) -> AuthDecision {
+        match reference {
+            CredentialReference::GitToken(hash) => {
+                self.authorize_git_token(access, target, *hash, address).await
+            }
+            CredentialReference::Ssh(identity) => {
+                let identity = Arc::new(identity.clone());
+                Box::pin(self.authorize_ssh(access, target, &identity, address)).await
+            }
+        }
+    }
+
+    async fn authorize_git_token(
+        &self,
+        access: Access,
+        target: AuthTarget<'_>,
+        hash: [u8; 32],
+        address: IpAddr,
+    ) -> AuthDecision {
+        let id = CredentialId::Token(hash);
+        let status = match &self.tokens {
+            Some(tokens) => tokens.verify_and_record_use(&id, access, address).await,
+            None => CredentialStatus::Invalid,
+        };
+        match status {
+            CredentialStatus::Valid(token) => {
+                let permissions = &token.permissions.0;
+                self.authorize_by_patterns(access, target.name, &token.user_name, permissions)
+            }
+            CredentialStatus::Unverifiable => AuthDecision::Unavailable,
+            CredentialStatus::Invalid if self.allows_anonymous(access) => {
+                AuthDecision::Allowed(ANONYMOUS_USER.to_owned())
+            }
+            CredentialStatus::Invalid => AuthDecision::Unauthenticated,
+        }
+    }
+
+    fn allows_anonymous(&self, access: Access) -> bool {
+        self.anonymous.is_some_and(|granted| granted >= access)
+    }
+
+    fn authorize_by_patterns(
+        &self,
+        access: Access,
+        name: &str,
+        user: &str,
+        permissions: &Permissions,
+    ) -> AuthDecision {
+        match permissions.access_to(name).max(self.anonymous) {
+            Some(granted) if granted >= access => AuthDecision::Allowed(user.to_owned()),
+            Some(_) => AuthDecision::ReadOnly,
+            None => AuthDecision::Hidden,
+        }
+    }
+
+    async fn authorize_by_forge(
+        &self,
+        forge: &ForgeAuthorizer,
+        access: Access,
+        target: AuthTarget<'_>,
+        credentials: Option<&ClientCredentials>,
+    ) -> AuthDecision {
+        let decision = forge.authorize(access, target, credentials).await;
+        // Git sends credentials only after a challenge.
+        if decision == AuthDecision::Hidden && credentials.is_none() {
+            return AuthDecision::Unauthenticated;
+        }
+        if decision != AuthDecision::Hidden || access == Access::Read {
+            return decision;
+        }
+        // The write is denied. Reveal that only if the client may read the repository.
+        if self.allows_anonymous(Access::Read) {
+            return AuthDecision::ReadOnly;
+        }
+        match forge.authorize(Access::Read, target, credentials).await {
+            AuthDecision::Allowed(_) => AuthDecision::ReadOnly,
+            // Never report not found unless the forge denied the read.
+            AuthDecision::Unavailable => AuthDecision::Unavailable,
+            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
+                AuthDecision::Hidden
+            }
+        }
+    }
+}
+
+/// Returns the client's secret if it has the prefix of a Git token.
+fn token_secret(credentials: Option<&ClientCredentials>) -> Option<&str> {
+    let ClientCredentials::Http { secret, .. } = credentials? else { return None };
+    secret.starts_with(git_token::PREFIX).then_some(secret.as_str())
+}
+
+fn ssh_identity(credentials: Option<&ClientCredentials>) -> Option<&Arc<SshIdentity>> {
+    match credentials? {
+        ClientCredentials::Ssh(identity) => Some(identity),
+        ClientCredentials::Http { .. } => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::tokens::tests::{ADDRESS, create_token, new_cache};
+    use super::*;
+    use trued_db::scratch::ScratchDatabase;
+
+    /// The secret of the token that [`authorizer`] creates.
+    const SECRET: &str = "truedgit_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
+
+    async fn authorizer(
+        anonymous: Option<Access>,
+        access: Access,
+        pattern: &str,
+    ) -> (ScratchDatabase, Authorizer) {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        assert_eq!(create_token(scratch.database(), 0, access, pattern, None).await, SECRET);
+        let tokens = new_cache(scratch.database());
+        (scratch, Authorizer::new(anonymous, None).with_tokens(tokens))
+    }
+
+    fn basic(secret: &str) -> ClientCredentials {
+        ClientCredentials::parse(&format!("Basic {}", STANDARD.encode(format!("whoever:{secret}"))))
+            .unwrap()
+    }
+
+    async fn check(
+        authorizer: &Authorizer,
+        access: Access,
+        name: &str,
+        secret: Option<&str>,
+    ) -> AuthDecision {
+        let credentials = secret.map(basic);
+        authorizer
+            .authorize(access, AuthTarget { name, id: None }, credentials.as_ref(), ADDRESS)
+            .await
+    }
+
+    #[tokio::test]
+    async fn token_grants_listed_access_and_hides_other_repositories() {
+        let (_scratch, writes) = authorizer(None, Access::Write, "team/*").await;
+        let ci = AuthDecision::Allowed("ci".into());
+        assert_eq!(check(&writes, Access::Read, "team/a", Some(SECRET)).await, ci);
+        assert_eq!(check(&writes, Access::Write, "team/a", Some(SECRET)).await, ci);
+        for name in ["other/a", "team/a/b", "team"] {
+            assert_eq!(
+                check(&writes, Access::Read, name, Some(SECRET)).await,
+                AuthDecision::Hidden,
+                "{name}"
+            );
+            assert_eq!(
+                check(&writes, Access::Write, name, Some(SECRET)).await,
+                AuthDecision::Hidden,
+                "{name}"
+            );
+        }
+        let (_scratch, reads) = authorizer(None, Access::Read, "**").await;
+        assert_eq!(check(&reads, Access::Read, "any/thing", Some(SECRET)).await, ci);
+        assert_eq!(
+            check(&reads, Access::Write, "any/thing", Some(SECRET)).await,
+            AuthDecision::ReadOnly
+        );
+    }
+
+    #[tokio::test]
+    async fn challenges_missing_or_unknown_credentials_for_any_name() {
+        let (_scratch, closed) = authorizer(None, Access::Write, "**").await;
+        for name in ["there", "not-there"] {
+            for access in [Access::Read, Access::Write] {
+                assert_eq!(check(&closed, access, name, None).await, AuthDecision::Unauthenticated);
+                assert_eq!(
+                    check(&closed, access, name, Some("guess")).await,
+                    AuthDecision::Unauthenticated
+                );
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn anonymous_access_is_limited_to_configured_level() {
+        let (_scratch, open) = authorizer(Some(Access::Read), Access::Write, "team/*").await;
+        assert_eq!(
+            check(&open, Access::Read, "x", None).await,
+            AuthDecision::Allowed("anonymous".into())
+        );
+        assert_eq!(check(&open, Access::Write, "x", None).await, AuthDecision::Unauthenticated);
+        assert_eq!(check(&open, Access::Write, "x", Some(SECRET)).await, AuthDecision::ReadOnly);
+        assert_eq!(
+            check(&open, Access::Read, "x", Some(SECRET)).await,
+            AuthDecision::Allowed("ci".into())
+        );
+        let (_scratch, anonymous_write) =
+            authorizer(Some(Access::Write), Access::Read, "team/*").await;
+        assert_eq!(
+            check(&anonymous_write, Access::Write, "x", None).await,
+            AuthDecision::Allowed("anonymous".into())
+        );
+        assert_eq!(
+            check(&anonymous_write, Access::Write, "x", Some(SECRET)).await,
+            AuthDecision::Allowed("ci".into())
+        );
+    }
+
+    #[tokio::test]
+    async fn only_usable_credentials_need_a_route() {
+        let (_scratch, authorizer) = authorizer(Some(Access::Read), Access::Write, "a").await;
+        let unknown = git_token::encode(&[9; 32]);
+        for (access, secret, expected) in [
+            (Access::Write, None, true),
+            (Access::Write, Some("guess"), true),
+            (Access::Write, Some(unknown.as_str()), true),
+            (Access::Write, Some(SECRET), false),
+            (Access::Read, None, false),
+        ] {
+            let credentials = secret.map(basic);
+            let rejected =
+                authorizer.rejects_for_any_repository(access, credentials.as_ref(), ADDRESS).await;
+            assert_eq!(rejected, expected, "{access:?} {secret:?}");
+        }
+    }
+
+    #[test]
+    fn parses_basic_and_bearer_credentials() {
+        let bearer = ClientCredentials::parse("Bearer abc").unwrap();
+        assert!(matches!(bearer, ClientCredentials::Http { secret, .. } if secret == "abc"));
+        assert!(matches!(basic("x:y"), ClientCredentials::Http { secret, .. } if secret == "x:y"));
+        for invalid in ["", "Basic", "Basic %%%", "Digest x", "Negotiate abc"] {
+            assert!(ClientCredentials::parse(invalid).is_none(), "{invalid}");
+        }
+        assert!(!format!("{:?}", basic("hidden")).contains("hidden"));
+    }
+}

@@ -1,0 +1,88 @@
+//! What a router needs for Git LFS, and the tokens that authorize transfers.
+//!
+//! The batch API and `git-lfs-authenticate` issue tokens to clients that were authorized as for
+//! Git. All routers accept them, but only on LFS endpoints.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use std::time::Duration;
+use trued_model::Timestamp;
+use trued_model::id::RepositoryId;
+use trued_object_store::lfs::LfsStore;
+use trued_runtime::clock::DatabaseClock;
+
+use crate::LfsSettings;
+use crate::authorize::{Access, CredentialReference};
+
+/// The error for LFS requests to a router without a store.
+pub(crate) const DISABLED_MESSAGE: &str =
+    "Git LFS is not enabled on this server; its operator must set lfs.url";
+/// The request header that carries the token of a transfer. With `Authorization`, a client that
+/// sets `http.extraHeader` would send that header twice.
+pub(crate) const TOKEN_HEADER: &str = "trued-lfs-token";
+/// Distinguishes a token from other credentials.
+pub(crate) const TOKEN_PREFIX: &str = "truedlfs_";
+/// How long a token can start requests. Clients repeat a batch whose token has expired.
+pub(crate) const TOKEN_TTL: Duration = Duration::from_mins(30);
+
+/// What a router needs to serve Git LFS.
+pub struct LfsContext {
+    /// The fleet's objects.
+    pub store: LfsStore,
+    pub settings: LfsSettings,
+    /// Signs tokens. All routers share it.
+    pub key: [u8; 32],
+    /// The database's clock, so that routers agree on when a token expires.
+    pub clock: DatabaseClock,
+}
+
+impl std::fmt::Debug for LfsContext {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LfsContext").field("store", &self.store).finish_non_exhaustive()
+    }
+}
+
+/// Permits either downloads from or uploads to one repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct LfsToken {
+    pub(crate) repository: RepositoryId,
+    pub(crate) access: Access,
+    pub(crate) expires_at: Timestamp,
+    pub(crate) user: String,
+    /// The credentials that obtained the token. It is valid only while they are. `None` if the
+    /// client was anonymous, or if only the forge can verify its credentials.
+    pub(crate) issued_to: Option<CredentialReference>,
+}
+
+impl LfsToken {
+    /// Returns `truedlfs_REPOSITORY.ACCESS.EXPIRY.USER.ISSUED_TO.SIGNATURE`.
+    pub(crate) fn sign(&self, key: &[u8; 32]) -> String {
+        let repository = self.repository.0;
+        let access = self.access.as_str();
+        let user = URL_SAFE_NO_PAD.encode(&self.user);
+        let issued_to = URL_SAFE_NO_PAD.encode(serde_json::json!(self.issued_to).to_string());
+        let expires_at = self.expires_at.as_millis();
+        let content = format!("{repository}.{access}.{expires_at}.{user}.{issued_to}");
+        format!("{TOKEN_PREFIX}{content}.{}", blake3::keyed_hash(key, content.as_bytes()))
+    }
+
+    /// Returns the content of a token with a valid signature, even if it has expired.
+    pub(crate) fn decode(token: &str, key: &[u8; 32]) -> Option<Self> {
+        let (content, signature) = token.strip_prefix(TOKEN_PREFIX)?.rsplit_once('.')?;
+        // `Hash` compares in constant time.
+        if blake3::Hash::from_hex(signature).ok()? != blake3::keyed_hash(key, content.as_bytes()) {
+            return None;
+        }
+        let fields: Vec<&str> = content.split('.').collect();
+        let &[repository, access, expires_at, user, issued_to] = fields.as_slice() else {
+            return None;
+        };
+        Some(Self {
+            repository: RepositoryId(repository.parse().ok()?),
+            access: if access == "write" { Access::Write } else { Access::Read },
+            expires_at: Timestamp::from_millis(expires_at.parse().ok()?),
+            user: String::from_utf8(URL_SAFE_NO_PAD.decode(user).ok()?).ok()?,
+            issued_to: serde_json::from_slice(&URL_SAFE_NO_PAD.decode(issued_to).ok()?).ok()?,
+        })
+    }
+}

@@ -1,0 +1,231 @@
+//! The Git front end. Smart HTTP and SSH share one [`service`], which authorizes clients and
+//! resolves repository names. Reads and pushes then go through [`trued_replication`].
+//!
+//! Routers are stateless, so any number may run. Routes come from the database or the routing map,
+//! and fileserver health from the router's own traffic. A router performs no repairs. It reports
+//! observations, and controllers decide fleet health.
+
+pub mod authorize;
+pub mod http;
+pub mod leased_cache;
+pub mod lfs;
+pub mod metrics;
+pub mod route_cache;
+pub mod service;
+mod settings;
+pub mod ssh;
+pub mod target;
+
+pub use settings::{LfsSettings, RouteCacheSettings, RouterSettings, SshSettings};
+
+use authorize::Authorizer;
+use authorize::tokens::CredentialCache;
+use leased_cache::LeaseStore;
+use metrics::{RouterMetrics, SshMetrics};
+use route_cache::RouteCache;
+use service::{ConcurrencyLimits, Dispatcher, RejectionCounter};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use trued_db::{Database, components};
+use trued_model::placement::Placement;
+use trued_model::rng::Rng;
+use trued_replication::creation::{CreationQuota, RepositoryCreator};
+use trued_replication::diagnosis::SuspectReplicas;
+use trued_replication::health_tracker::{self, HealthTracker};
+use trued_replication::hedge::Hedger;
+use trued_replication::metrics::ReplicaMetrics;
+use trued_replication::push::PushCoordinator;
+use trued_replication::reads::{ReadRouter, ReadSettings};
+use trued_replication::rule_store::RuleStore;
+use trued_rpc::AgentClient;
+use trued_runtime::periodic::Ticker;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::Registry;
+use trued_runtime::tls::ServerCertificate;
+
+/// Interval between reports of a saturated router. Other routers write nothing.
+const SATURATION_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+/// The router's configuration and dependencies.
+pub struct Router {
+    /// Component name.
+    pub name: String,
+    pub settings: RouterSettings,
+    pub cache_settings: RouteCacheSettings,
+    pub database: Database,
+    /// Agent client with the router's credentials.
+    pub agents: AgentClient,
+    pub authorizer: Authorizer,
+    pub push_coordinator: Arc<PushCoordinator>,
+    /// Chooses the fileservers of a repository that a first push creates.
+    pub placement: Arc<dyn Placement>,
+    pub registry: Registry,
+    /// Backs the routing map and the SSH key cache, if they are enabled.
+    pub lease_store: Option<Arc<LeaseStore>>,
+    /// Source of jitter and tie-breaking.
+    pub rng: Arc<Rng>,
+    /// TLS certificate for client connections, if TLS is enabled.
+    pub certificate: Option<Arc<ServerCertificate>>,
+    /// Socket and host keys, if SSH is enabled.
+    pub ssh: Option<ssh::SshListener>,
+    /// Object store and token key, if Git LFS is enabled.
+    pub lfs: Option<Arc<lfs::LfsContext>>,
+}
+
+impl Router {
+    /// Starts the servers, heartbeats for offline fileservers and observation reporting.
+    /// Returns the route cache, which reports whether reads are possible while the database is
+    /// down.
+    pub fn start(self, shutdown: &Shutdown, listener: TcpListener) -> Arc<RouteCache> {
+        let metrics: Arc<RouterMetrics> = Arc::new(self.registry.register());
+        let route_cache = self.start_route_cache(shutdown, &metrics);
+        let reads = self.start_reads(shutdown);
+        // A push coordinator belongs to one router, so this cell is still empty.
+        let _ = self.push_coordinator.health_tracker.set(Arc::clone(&reads.health_tracker));
+        let limits = Arc::new(ConcurrencyLimits::new(&self.settings));
+        self.start_reports(shutdown, Arc::clone(&reads.health_tracker), Arc::clone(&limits));
+
+        let credentials = CredentialCache::new(
+            self.database.clone(),
+            Arc::clone(&route_cache),
+            self.cache_settings.max_stale,
+        )
+        .with_leases(self.lease_store);
+        let authorizer = Arc::new(self.authorizer.with_tokens(credentials));
+        let rejections = Arc::new(RejectionCounter {
+            reads: Arc::clone(&metrics),
+            pushes: self.push_coordinator.metrics.clone(),
+        });
+        let settings = Arc::new(self.settings);
+        let dispatcher = Dispatcher {
+            settings: Arc::clone(&settings),
+            route_cache: Arc::clone(&route_cache),
+            creator: RepositoryCreator {
+                database: self.database,
+                agents: self.agents,
+                enabled: settings.auto_create,
+                quota: CreationQuota::new(settings.auto_create_per_hour),
+                placement: self.placement,
+            },
+            reads,
+            push_coordinator: Arc::clone(&self.push_coordinator),
+            metrics,
+            lfs: self.lfs.clone(),
+        };
+        // All transports share this service, and therefore its limits.
+        let service = service::build(dispatcher, Arc::clone(&authorizer), &limits, &rejections);
+
+        // Registered even without SSH, so that all routers export the same series.
+        let ssh_metrics: SshMetrics = self.registry.register();
+        if let Some(listener) = self.ssh {
+            let frontend = ssh::SshFrontend {
+                settings: Arc::clone(&settings),
+                max_inflated_size: self.push_coordinator.settings.max_inflated_size,
+                service: service.clone(),
+                authorizer,
+                metrics: ssh_metrics,
+            };
+            shutdown.spawn_once(ssh::serve(listener, frontend, shutdown.clone()));
+        }
+        let frontend = http::HttpFrontend {
+            serves_lfs: self.lfs.is_some(),
+            has_public_url: http::has_public_url(&settings, &listener),
+            has_tls: self.certificate.is_some(),
+            settings,
+            service,
+            rejections,
+        };
+        shutdown.spawn_once(http::serve(listener, self.certificate, frontend, shutdown.clone()));
+        route_cache
+    }
+
+    fn start_route_cache(
+        &self,
+        shutdown: &Shutdown,
+        metrics: &Arc<RouterMetrics>,
+    ) -> Arc<RouteCache> {
+        let cache =
+            RouteCache::new(self.database.clone(), &self.cache_settings, Arc::clone(metrics));
+        let cache = Arc::new(cache.with_map(self.lease_store.as_ref()));
+        if let Some(store) = self.lease_store.clone() {
+            let cache = Arc::clone(&cache);
+            shutdown.spawn("routing map", move |stop| Arc::clone(&store).run(stop));
+            shutdown.spawn("route leases", move |stop| Arc::clone(&cache).expire_leases(stop));
+        }
+        cache
+    }
+
+    /// Builds the read path, and starts the tasks that keep its routing rules and its view of
+    /// fileserver health current.
+    fn start_reads(&self, shutdown: &Shutdown) -> Arc<ReadRouter> {
+        let settings = &self.settings;
+        let metrics: ReplicaMetrics = self.registry.register();
+        let reads = Arc::new(ReadRouter {
+            hedger: settings.hedge_listings.then(Hedger::default),
+            rules: Arc::new(RuleStore::new(self.database.clone())),
+            suspects: Arc::new(SuspectReplicas::new(self.agents.clone(), shutdown.clone())),
+            settings: ReadSettings {
+                rack: settings.rack.clone(),
+                deadline: settings.deadline,
+                per_try_timeout: settings.per_try_timeout.min(settings.deadline),
+                // Agents report their load in thousandths.
+                max_load_average: settings.max_load_average * 1_000,
+            },
+            agents: self.agents.clone(),
+            health_tracker: Arc::new(HealthTracker::new(self.agents.clone(), metrics.clone())),
+            metrics,
+            rng: Arc::clone(&self.rng),
+        });
+        let rules = Arc::clone(&reads.rules);
+        shutdown.spawn("rules", move |stop| Arc::clone(&rules).run(stop));
+        let tracker = Arc::clone(&reads.health_tracker);
+        let rng = Arc::clone(&self.rng);
+        shutdown.spawn("heartbeat", move |stop| {
+            health_tracker::run_heartbeats(Arc::clone(&tracker), Arc::clone(&rng), stop)
+        });
+        reads
+    }
+
+    /// Starts the tasks that record fileserver health and the router's saturation in the database.
+    fn start_reports(
+        &self,
+        shutdown: &Shutdown,
+        tracker: Arc<HealthTracker>,
+        limits: Arc<ConcurrencyLimits>,
+    ) {
+        let db = self.database.clone();
+        let name = self.name.clone();
+        let rack = self.settings.rack.clone();
+        shutdown.spawn("report", move |stop| {
+            let tracker = Arc::clone(&tracker);
+            health_tracker::run_reporter(tracker, db.clone(), name.clone(), rack.clone(), stop)
+        });
+        let db = self.database.clone();
+        let name = self.name.clone();
+        shutdown.spawn("saturation", move |stop| {
+            report_saturation(Arc::clone(&limits), db.clone(), name.clone(), stop)
+        });
+    }
+}
+
+/// Records in the database that the router is rejecting requests, for the `SATURATED` health code.
+async fn report_saturation(
+    limits: Arc<ConcurrencyLimits>,
+    db: Database,
+    name: String,
+    stop: CancellationToken,
+) {
+    let mut ticker = Ticker::delayed(&stop);
+    while ticker.tick(SATURATION_REPORT_INTERVAL).await {
+        let Some(saturation) = limits.saturation() else { continue };
+        let record = components::record_saturation(&db, &name, &saturation);
+        if let Some(Err(error)) = stop.run_until_cancelled(record).await {
+            tracing::debug!(%error, "cannot record saturation");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,84 @@
+//! The Git service: everything that a router does for a client, independent of its transport.
+//!
+//! Requests follow Git's stateless protocol. A transport with sessions splits them into requests.
+//!
+//! The steps are the same for every name, so responses reveal nothing about repositories that the
+//! client may not read. No request body is read before the request is authorized.
+
+mod authorization;
+mod deadline;
+mod dispatch;
+mod lfs;
+mod limits;
+mod push;
+mod read;
+mod recheck;
+mod request;
+mod telemetry;
+
+use std::sync::Arc;
+
+use tower::layer::layer_fn;
+use tower::util::BoxCloneSyncService;
+use tower::{Layer, ServiceBuilder, service_fn};
+
+use crate::authorize::Authorizer;
+use authorization::Authorization;
+use deadline::Deadline;
+use telemetry::Rejection;
+
+pub(crate) use dispatch::Dispatcher;
+pub use lfs::{LfsCall, LfsRequest};
+pub(crate) use limits::ConcurrencyLimits;
+pub(crate) use request::requested_protocol;
+pub use request::{GitCall, GitError, GitRequest, GitResponse};
+pub(crate) use telemetry::{RejectionCounter, log_denial};
+
+/// The service with all of its layers. It is always ready, and rejects requests beyond its limits.
+pub type GitService = BoxCloneSyncService<GitRequest, GitResponse, GitError>;
+
+/// The rest of the service, as a layer sees it.
+type Next<Request> = BoxCloneSyncService<Request, GitResponse, Rejection>;
+
+/// Builds the service. A request passes through the layers from top to bottom.
+pub(crate) fn build(
+    dispatcher: Dispatcher,
+    authorizer: Arc<Authorizer>,
+    limits: &Arc<ConcurrencyLimits>,
+    rejections: &Arc<RejectionCounter>,
+) -> GitService {
+    let deadline = Deadline::new(dispatcher.settings.deadline);
+    let authorization = Authorization {
+        authorizer,
+        route_cache: Arc::clone(&dispatcher.route_cache),
+        limits: Arc::clone(limits),
+        lfs: dispatcher.lfs.clone(),
+    };
+    let dispatcher = Arc::new(dispatcher);
+    let dispatch = service_fn(move |request| Arc::clone(&dispatcher).dispatch(request));
+    ServiceBuilder::new()
+        .layer(layer(Arc::clone(rejections), telemetry::observe))
+        .layer(layer(Arc::new(deadline), Deadline::enforce))
+        .layer(layer(Arc::new(authorization), Authorization::authorize))
+        .layer(layer(Arc::clone(limits), ConcurrencyLimits::enforce))
+        .service(BoxCloneSyncService::new(dispatch))
+}
+
+/// Makes a layer from an async function and its shared state.
+fn layer<State, Outer, Inner, Error, Fut>(
+    state: Arc<State>,
+    handle: fn(Arc<State>, Outer, Next<Inner>) -> Fut,
+) -> impl Layer<Next<Inner>, Service = BoxCloneSyncService<Outer, GitResponse, Error>>
+where
+    State: Send + Sync + 'static,
+    Outer: 'static,
+    Inner: 'static,
+    Error: 'static,
+    Fut: Future<Output = Result<GitResponse, Error>> + Send + 'static,
+{
+    layer_fn(move |next: Next<Inner>| {
+        let state = Arc::clone(&state);
+        let call = move |request: Outer| handle(Arc::clone(&state), request, next.clone());
+        BoxCloneSyncService::new(service_fn(call))
+    })
+}

@@ -1,0 +1,149 @@
+//! The authorization layer: resolves the repository name and checks the client's access.
+
+use std::sync::{Arc, OnceLock};
+
+use tower::ServiceExt as _;
+use trued_db::routing::Route;
+use trued_model::client::Client;
+
+use super::recheck::{AccessClaim, Proof};
+use super::{
+    ConcurrencyLimits, GitCall, GitError, GitRequest, GitResponse, LfsCall, LfsRequest, Next,
+    Rejection,
+};
+use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer};
+use crate::lfs::{LfsContext, LfsToken};
+use crate::route_cache::{DatabaseDown, RouteCache};
+use crate::target::GitRequestTarget;
+
+/// A request whose client has the access that it requires.
+pub(super) struct AuthorizedRequest {
+    pub(super) context: RequestContext,
+    /// The result of the lookup. `None` if the repository does not exist.
+    pub(super) route: Result<Option<Arc<Route>>, DatabaseDown>,
+    pub(super) call: GitCall,
+}
+
+/// The client of an authorized request, and its parameters.
+pub(super) struct RequestContext {
+    pub(super) target: GitRequestTarget,
+    pub(super) client: Client,
+    pub(super) claim: Arc<AccessClaim>,
+    pub(super) protocol: Option<&'static str>,
+    pub(super) route_override: Option<String>,
+}
+
+/// Turns a [`GitRequest`] into an [`AuthorizedRequest`].
+pub(super) struct Authorization {
+    pub(super) authorizer: Arc<Authorizer>,
+    pub(super) route_cache: Arc<RouteCache>,
+    pub(super) limits: Arc<ConcurrencyLimits>,
+    pub(super) lfs: Option<Arc<LfsContext>>,
+}
+
+impl Authorization {
+    pub(super) async fn authorize(
+        self: Arc<Self>,
+        request: GitRequest,
+        next: Next<AuthorizedRequest>,
+    ) -> Result<GitResponse, Rejection> {
+        let authorized = self.check(request).await?;
+        let claim = Arc::clone(&authorized.context.claim);
+        // Inner layers know only that the body failed.
+        let result = next.oneshot(authorized).await;
+        result.map_err(|rejection| claim.lost.get().map_or(rejection, |lost| (*lost).into()))
+    }
+
+    /// Returns the content of a token that is authentic, unexpired and issued for `access`.
+    fn verify_lfs_token(&self, token: &str, access: Access) -> Option<LfsToken> {
+        let lfs = self.lfs.as_ref()?;
+        LfsToken::decode(token, &lfs.key)
+            .filter(|token| token.access == access && token.expires_at > lfs.clock.now())
+    }
+
+    async fn check(&self, request: GitRequest) -> Result<AuthorizedRequest, Rejection> {
+        let GitRequest { name, credentials, address, connection, protocol, route_override, call } =
+            request;
+        let access = call.access();
+        let target = GitRequestTarget::new(name, call.endpoint())
+            .ok_or(Rejection::refused(GitError::NotFound))?;
+        // Git always tries without credentials first, so do not count that as a rejection.
+        let challenge = match credentials {
+            Some(_) => Rejection::refused(GitError::Unauthenticated),
+            None => Rejection::uncounted(GitError::Unauthenticated),
+        };
+        let _permit = self.limits.begin_authorization(address)?;
+        let token = match &call {
+            GitCall::Lfs(LfsRequest { token: Some(token), .. }) => {
+                let verified = self.verify_lfs_token(token, access);
+                Some(verified.ok_or(Rejection::refused(GitError::Unauthenticated))?)
+            }
+            _ => None,
+        };
+        if token.is_none()
+            && self
+                .authorizer
+                .rejects_for_any_repository(access, credentials.as_ref(), address)
+                .await
+        {
+            return Err(challenge);
+        }
+        // Access depends on the repository's current name, which only the route has.
+        let route = match access {
+            Access::Read => self.route_cache.resolve_for_read(&target).await,
+            Access::Write => self.route_cache.resolve(&target).await,
+        };
+        let found = route.as_ref().ok().and_then(Option::as_ref);
+        let auth_target = AuthTarget {
+            name: found.map_or(target.bare_name(), |route| route.name.as_str()),
+            id: found.map(|route| route.id),
+        };
+        let claim = Arc::new(AccessClaim {
+            authorizer: Arc::clone(&self.authorizer),
+            access,
+            proof: token.map_or(Proof::Credentials(credentials), Proof::LfsToken),
+            address,
+            lost: OnceLock::new(),
+        });
+        let decision = match &claim.proof {
+            // Dispatch reports the failed lookup.
+            Proof::LfsToken(token) if route.is_err() => AuthDecision::Allowed(token.user.clone()),
+            _ => claim.decide(auth_target).await,
+        };
+        match decision {
+            AuthDecision::Allowed(user) => {
+                let call = guard_body(call, &claim, auth_target);
+                let client = Client::new(&user, address);
+                connection.assign(&client)?;
+                let context = RequestContext { target, client, claim, protocol, route_override };
+                Ok(AuthorizedRequest { context, route, call })
+            }
+            AuthDecision::Hidden => Err(Rejection::refused(GitError::NotFound)),
+            AuthDecision::Unauthenticated => Err(challenge),
+            AuthDecision::ReadOnly => Err(Rejection::refused(GitError::Forbidden(
+                "you have read access to this repository, but not push access".to_owned(),
+            ))),
+            // Do not drain the body of an unauthenticated request.
+            AuthDecision::Unavailable => {
+                Err(Rejection::unavailable("the authorization service is unavailable"))
+            }
+        }
+    }
+}
+
+/// Makes the body of a read or an LFS upload fail once the client has lost its access. A push is
+/// checked at its commit instead, where git can be told the reason.
+fn guard_body(call: GitCall, claim: &Arc<AccessClaim>, target: AuthTarget<'_>) -> GitCall {
+    match call {
+        GitCall::Read { service, body, gzip } => {
+            GitCall::Read { service, body: claim.guard(body, target), gzip }
+        }
+        GitCall::Lfs(mut request) => {
+            if let LfsCall::Upload(object, body) = request.call {
+                request.call = LfsCall::Upload(object, claim.guard(body, target));
+            }
+            GitCall::Lfs(request)
+        }
+        GitCall::AdvertiseFetch | GitCall::AdvertisePush | GitCall::Push(_) => call,
+    }
+}

@@ -1,0 +1,71 @@
+//! The innermost service: passes an authorized request to the read or push path.
+
+use std::sync::Arc;
+
+use trued_replication::creation::RepositoryCreator;
+use trued_replication::push::PushCoordinator;
+use trued_replication::reads::ReadRouter;
+
+use super::authorization::AuthorizedRequest;
+use super::{GitCall, GitError, GitResponse, Rejection};
+use crate::RouterSettings;
+use crate::lfs::LfsContext;
+use crate::metrics::RouterMetrics;
+use crate::route_cache::{DatabaseDown, RouteCache};
+
+const LOOKUP_FAILED_MESSAGE: &str = "cannot look up the repository: the database is down";
+
+/// Serves authorized requests.
+#[derive(Debug)]
+pub(crate) struct Dispatcher {
+    pub(crate) settings: Arc<RouterSettings>,
+    pub(crate) route_cache: Arc<RouteCache>,
+    pub(crate) creator: RepositoryCreator,
+    pub(crate) reads: Arc<ReadRouter>,
+    pub(crate) push_coordinator: Arc<PushCoordinator>,
+    pub(crate) metrics: Arc<RouterMetrics>,
+    pub(crate) lfs: Option<Arc<LfsContext>>,
+}
+
+impl Dispatcher {
+    pub(super) async fn dispatch(
+        self: Arc<Self>,
+        request: AuthorizedRequest,
+    ) -> Result<GitResponse, Rejection> {
+        let AuthorizedRequest { context, route, call } = request;
+        match (route, call) {
+            (Ok(route), GitCall::Lfs(request)) => {
+                let served = Box::pin(self.serve_lfs(&context, route, request)).await;
+                served.map_err(Rejection::uncounted)
+            }
+            // The client is authorized for the current name, so it can be disclosed. Git follows
+            // redirects only on its first request; later requests to a former name are served.
+            (Ok(Some(route)), GitCall::AdvertiseFetch | GitCall::AdvertisePush)
+                if context.target.uses_former_name(&route) =>
+            {
+                Err(Rejection::uncounted(GitError::Renamed(route.name.clone())))
+            }
+            (Ok(Some(route)), GitCall::AdvertiseFetch) => {
+                self.advertise_fetch(&context, route).await
+            }
+            (Ok(Some(route)), GitCall::Read { service, body, gzip }) => {
+                self.read(&context, route, service, body, gzip).await
+            }
+            (Ok(Some(route)), GitCall::AdvertisePush) => {
+                self.advertise_push(&context, route.id).await
+            }
+            (Ok(Some(route)), GitCall::Push(body)) => self.push(context, route.id, body).await,
+            (Ok(None), GitCall::AdvertisePush) if self.creator.enabled => {
+                super::push::advertise_first_push(&context)
+            }
+            (Ok(None), GitCall::Push(body)) if self.creator.enabled => {
+                Box::pin(self.first_push(&context, body)).await
+            }
+            (Ok(None), _) => Err(Rejection::refused(GitError::NotFound)),
+            (Err(DatabaseDown), GitCall::Push(body)) => {
+                self.reject_push(&context, LOOKUP_FAILED_MESSAGE, body).await
+            }
+            (Err(DatabaseDown), _) => Err(Rejection::unavailable(LOOKUP_FAILED_MESSAGE)),
+        }
+    }
+}

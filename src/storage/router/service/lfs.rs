@@ -1,0 +1,259 @@
+//! Serves Git LFS: the batch API, basic transfers and `git-lfs-authenticate`.
+
+mod objects;
+
+use objects::{Availability, RepositoryObjects};
+use percent_encoding::utf8_percent_encode;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use std::time::Duration;
+use trued_db::routing::Route;
+use trued_db::{DatabaseError, mirrors};
+use trued_model::Timestamp;
+use trued_model::client::Client;
+use trued_model::id::RepositoryId;
+use trued_object_store::StoreError;
+use trued_object_store::lfs::LfsObject;
+use trued_replication::push::CreationFailure;
+use trued_runtime::body::ByteStream;
+use trued_runtime::memory::hold;
+use trued_runtime::telemetry::LogLimit;
+
+use super::authorization::RequestContext;
+use super::recheck::Proof;
+use super::{Dispatcher, GitError, GitResponse};
+use crate::authorize::{Access, ClientCredentials};
+use crate::lfs::{DISABLED_MESSAGE, LfsContext, LfsToken, TOKEN_HEADER, TOKEN_TTL};
+use crate::target::NAME_ESCAPES;
+
+/// How long an upload waits for memory, because git-lfs starts eight at once. It gives up after
+/// 30 s without progress.
+const UPLOAD_MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
+const PURGED_MESSAGE: &str = "an administrator has permanently deleted the object";
+
+/// An LFS operation and its parameters.
+pub struct LfsRequest {
+    /// A token that replaces the client's credentials, not yet verified.
+    pub token: Option<String>,
+    /// The HTTP base URL at which the client reaches the routers, or empty if it is unknown.
+    pub base_url: String,
+    pub call: LfsCall,
+}
+
+/// An LFS operation. The first two respond with JSON.
+pub enum LfsCall {
+    /// Returns the URL of the batch API and a token for it.
+    Authenticate(Access),
+    /// Returns the transfers that are needed to download or upload these objects.
+    Batch(Access, Vec<LfsObject>),
+    /// Returns an object's content from an offset, which is 0 or less than its size.
+    Download(LfsObject, u64),
+    /// Stores an object.
+    Upload(LfsObject, ByteStream),
+}
+
+impl LfsCall {
+    /// Returns the access that the operation requires.
+    pub(crate) const fn access(&self) -> Access {
+        match self {
+            Self::Authenticate(access) | Self::Batch(access, _) => *access,
+            Self::Download(..) => Access::Read,
+            Self::Upload(..) => Access::Write,
+        }
+    }
+}
+
+impl Dispatcher {
+    pub(super) async fn serve_lfs(
+        &self,
+        context: &RequestContext,
+        route: Option<Arc<Route>>,
+        request: LfsRequest,
+    ) -> Result<GitResponse, GitError> {
+        let LfsRequest { base_url, call, .. } = request;
+        let lfs = self.lfs.as_deref().ok_or(GitError::Forbidden(DISABLED_MESSAGE.to_owned()))?;
+        if base_url.is_empty() {
+            let message = "this server has no URL for Git LFS; its operator must set router.url";
+            return Err(GitError::Forbidden(message.to_owned()));
+        }
+        let access = call.access();
+        let route = self.lfs_repository(context, route, access).await?;
+        log_transfer(&context.client, &route, &call);
+        let now = lfs.clock.now();
+        let token = transfer_token(context, route.id, access, now);
+        let expires_in = token.expires_at.since(now).as_secs().max(1);
+        let token = token.sign(&lfs.key);
+        // `.git` is not appended, because `NAME.git` may be another repository.
+        let url = format!("{base_url}/{}/info/lfs", utf8_percent_encode(&route.name, NAME_ESCAPES));
+        let memory = &self.settings.memory;
+        let client = &context.client;
+        let stored = RepositoryObjects::new(&self.creator.database, &lfs.store, route.id);
+        let response = match call {
+            LfsCall::Authenticate(_) => {
+                let header = json!({ "Authorization": format!("Bearer {token}") });
+                json!({ "href": url, "header": header, "expires_in": expires_in })
+            }
+            LfsCall::Batch(_, objects) => {
+                let _buffers =
+                    memory.reserve(client, stored.lookup_memory(objects.len(), access))?;
+                let action = json!({ "header": { TOKEN_HEADER: token }, "expires_in": expires_in });
+                let entry = |(object, availability)| {
+                    batch_entry(lfs, access, object, availability, &url, action.clone())
+                };
+                let objects = stored.look_up(objects, access).await?;
+                let objects: Vec<Value> = objects.into_iter().map(entry).collect();
+                json!({ "transfer": "basic", "objects": objects })
+            }
+            LfsCall::Download(object, offset) => {
+                let buffers =
+                    memory.reserve(client, lfs.store.url().download_memory(object.size))?;
+                let body = stored.download(object, offset).await?;
+                return Ok(GitResponse::streaming(hold(body, buffers)));
+            }
+            LfsCall::Upload(object, body) => {
+                stored.check_upload(object, size_violation(lfs, &object)).await?;
+                let needed = lfs.store.url().upload_memory(object.size);
+                let _buffers = memory.reserve_within(client, needed, UPLOAD_MEMORY_TIMEOUT).await?;
+                stored.upload(object, body).await?;
+                json!({})
+            }
+        };
+        // The spare capacity of the string would not be charged.
+        Ok(GitResponse::buffered(response.to_string().into_bytes().into_boxed_slice().into()))
+    }
+
+    /// Returns the repository, if it accepts the operation. An upload may create it, because
+    /// git-lfs uploads the objects of a first push before git sends the refs.
+    async fn lfs_repository(
+        &self,
+        context: &RequestContext,
+        route: Option<Arc<Route>>,
+        access: Access,
+    ) -> Result<Arc<Route>, GitError> {
+        match (route, access) {
+            (Some(route), Access::Read) => Ok(route),
+            (Some(route), Access::Write) => {
+                let refusal = mirrors::write_refusal(&self.creator.database, route.id).await;
+                let refusal = refusal.map_err(|error| database_down(&error))?;
+                refusal.map_or(Ok(route), |message| Err(GitError::Forbidden(message)))
+            }
+            (None, Access::Write) if self.creator.enabled => {
+                self.create(context).await.map_err(|failure| match failure {
+                    CreationFailure::Rejected(reason) => GitError::Forbidden(reason),
+                    CreationFailure::Unavailable(reason) => GitError::Unavailable(reason),
+                })
+            }
+            (None, _) => Err(GitError::NotFound),
+        }
+    }
+}
+
+/// Returns the token for the client's next requests. A token never yields a new one, or it would
+/// outlive the credentials that obtained it.
+fn transfer_token(
+    context: &RequestContext,
+    repository: RepositoryId,
+    access: Access,
+    now: Timestamp,
+) -> LfsToken {
+    match &context.claim.proof {
+        Proof::LfsToken(token) => token.clone(),
+        Proof::Credentials(credentials) => LfsToken {
+            repository,
+            access,
+            expires_at: now + TOKEN_TTL,
+            user: context.client.user.clone(),
+            issued_to: credentials.as_ref().and_then(ClientCredentials::reference),
+        },
+    }
+}
+
+/// Logs the start of a download or upload, which no agent's operation log sees.
+fn log_transfer(client: &Client, route: &Route, call: &LfsCall) {
+    static TRANSFERS: LogLimit = LogLimit::new();
+    let (direction, object) = match call {
+        LfsCall::Download(object, _) => ("download", object),
+        LfsCall::Upload(object, _) => ("upload", object),
+        LfsCall::Authenticate(_) | LfsCall::Batch(..) => return,
+    };
+    if let Some(suppressed) = TRANSFERS.allow(client.address) {
+        tracing::info!(
+            client = %client.address,
+            user = client.user,
+            repository = route.name,
+            oid = %object.oid,
+            bytes = object.size.as_u64(),
+            suppressed,
+            "LFS {direction}"
+        );
+    }
+}
+
+/// Returns an object's entry in a batch response. `action` lacks only the URL.
+fn batch_entry(
+    lfs: &LfsContext,
+    access: Access,
+    object: LfsObject,
+    availability: Availability,
+    url: &str,
+    mut action: Value,
+) -> Value {
+    let oid = object.oid;
+    let size = object.size.as_u64();
+    let error = |code: u16, message: &str| {
+        let error = json!({ "code": code, "message": message });
+        json!({ "oid": oid, "size": size, "error": error })
+    };
+    let operation = match (access, availability) {
+        (_, Availability::Purged) => return error(410, PURGED_MESSAGE),
+        (_, Availability::Stored(stored)) if stored != object.size => {
+            let stored = stored.as_u64();
+            return error(422, &format!("the object has {stored} bytes, not {size}"));
+        }
+        (Access::Read, Availability::Absent) => return error(404, "the object does not exist"),
+        (Access::Read, Availability::Damaged) => {
+            let message = "the server's copy of the object is missing or corrupt; it is restored \
+                           if a backup has it, or by `git lfs push --all`";
+            return error(404, message);
+        }
+        (Access::Read, Availability::Stored(_)) => "download",
+        (Access::Write, Availability::Stored(_)) => return json!(object),
+        // The size limit is for new objects. An import may have stored a larger one.
+        (Access::Write, Availability::Damaged) => "upload",
+        (Access::Write, Availability::Absent) => match size_violation(lfs, &object) {
+            Some(message) => return error(422, &message),
+            None => "upload",
+        },
+    };
+    action["href"] = format!("{url}/objects/{oid}/{size}").into();
+    json!({ "oid": oid, "size": size, "authenticated": true, "actions": { operation: action } })
+}
+
+/// Returns the error message if an object is too large to upload.
+fn size_violation(lfs: &LfsContext, object: &LfsObject) -> Option<String> {
+    let size = object.size.as_u64();
+    let limit = lfs.settings.max_object_size.as_u64();
+    (limit > 0 && size > limit)
+        .then(|| format!("the object has {size} bytes, but lfs.max_object_size is {limit} bytes"))
+}
+
+fn database_down(error: &DatabaseError) -> GitError {
+    tracing::warn!(%error, "LFS upload rejected");
+    GitError::Unavailable("the database is down: LFS uploads are unavailable".to_owned())
+}
+
+impl From<StoreError> for GitError {
+    fn from(error: StoreError) -> Self {
+        match error {
+            StoreError::NotFound(_) => Self::NotFound,
+            StoreError::Mismatch(_) | StoreError::Source(_) => {
+                Self::InvalidRequest(format!("the object was not stored: {error}"))
+            }
+            // The store's message contains its location, which is not meant for clients.
+            _ => {
+                tracing::warn!(%error, "LFS store request failed");
+                Self::Unavailable("the LFS store is unavailable; try again later".to_owned())
+            }
+        }
+    }
+}

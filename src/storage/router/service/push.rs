@@ -1,0 +1,106 @@
+//! Serves pushes and their advertisements, including the first push to a new name.
+
+use std::sync::Arc;
+
+use trued_db::routing::Route;
+use trued_model::id::RepositoryId;
+use trued_replication::creation::RepositoryCreator;
+use trued_replication::push::{
+    AccessError, CreationFailure, PushContext, advertise, advertise_empty, receive_first_push,
+    receive_pack, reject_unavailable,
+};
+use trued_runtime::body::ByteStream;
+
+use super::authorization::RequestContext;
+use super::{Dispatcher, GitError, GitResponse, Rejection};
+use crate::authorize::AuthTarget;
+
+/// Error for pushes while reads are served from the route cache.
+const READ_ONLY_MESSAGE: &str = "the database is down: reads continue, but pushes are unavailable";
+
+impl Dispatcher {
+    pub(super) async fn advertise_push(
+        &self,
+        context: &RequestContext,
+        repository: RepositoryId,
+    ) -> Result<GitResponse, Rejection> {
+        if self.route_cache.is_database_down() {
+            return Err(Rejection::unavailable(READ_ONLY_MESSAGE));
+        }
+        let version = protocol_version(context);
+        let refs = advertise(&self.push_coordinator, repository, &context.client, version).await?;
+        Ok(GitResponse::buffered(refs))
+    }
+
+    pub(super) async fn push(
+        &self,
+        context: RequestContext,
+        repository: RepositoryId,
+        body: ByteStream,
+    ) -> Result<GitResponse, Rejection> {
+        if self.route_cache.is_database_down() {
+            return self.reject_push(&context, READ_ONLY_MESSAGE, body).await;
+        }
+        let context =
+            PushContext { repository, client: context.client, access_check: Some(context.claim) };
+        let result = receive_pack(&self.push_coordinator, &context, body).await?;
+        Ok(GitResponse::streaming(result.report))
+    }
+
+    /// Drains a push and reports that pushes are unavailable.
+    pub(super) async fn reject_push(
+        &self,
+        context: &RequestContext,
+        reason: &str,
+        body: ByteStream,
+    ) -> Result<GitResponse, Rejection> {
+        let result =
+            reject_unavailable(&self.push_coordinator, &context.client, reason, body).await?;
+        Ok(GitResponse::streaming(result.report))
+    }
+
+    /// Receives a push to a missing repository, which is created when the pack arrives.
+    pub(super) async fn first_push(
+        &self,
+        context: &RequestContext,
+        body: ByteStream,
+    ) -> Result<GitResponse, Rejection> {
+        let create = Box::pin(async { self.create(context).await.map(|route| route.id) });
+        let client = &context.client;
+        let claim = Arc::clone(&context.claim);
+        let result =
+            receive_first_push(&self.push_coordinator, client, claim, body, create).await?;
+        Ok(GitResponse::streaming(result.report))
+    }
+
+    /// Creates the requested repository and returns its route.
+    pub(super) async fn create(
+        &self,
+        context: &RequestContext,
+    ) -> Result<Arc<Route>, CreationFailure> {
+        let name = context.target.bare_name();
+        // The client may have taken long to send the start of its pack.
+        context.claim.recheck(AuthTarget { name, id: None }).await.map_err(
+            |error| match error {
+                AccessError::Revoked => CreationFailure::Rejected(error.to_string()),
+                AccessError::Unavailable => CreationFailure::Unavailable(error.to_string()),
+            },
+        )?;
+        self.creator.create(name, &context.client.user).await?;
+        self.route_cache.resolve(&context.target).await.ok().flatten().ok_or_else(|| {
+            CreationFailure::Unavailable("cannot look up the repository: try again".to_owned())
+        })
+    }
+}
+
+/// Advertises a missing repository as empty.
+pub(super) fn advertise_first_push(context: &RequestContext) -> Result<GitResponse, Rejection> {
+    RepositoryCreator::validate_name(context.target.bare_name())
+        .map_err(|error| Rejection::uncounted(GitError::InvalidRequest(error.to_string())))?;
+    Ok(GitResponse::buffered(advertise_empty(protocol_version(context))))
+}
+
+/// Returns the protocol version for a push. Version 2 has no push, so it falls back to 0.
+fn protocol_version(context: &RequestContext) -> u8 {
+    u8::from(context.protocol == Some("version=1"))
+}

@@ -1,0 +1,200 @@
+//! Serves reads through the [`ReadRouter`](trued_replication::reads::ReadRouter) and counts their
+//! outcomes.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, stream};
+use tokio::time::Instant;
+use trued_db::routing::Route;
+use trued_git::pktline;
+use trued_model::wire::read::{FailureKind, ReadService};
+use trued_replication::reads::{ReadError, Remainder, ResponseStream, StartedRead};
+use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayableBody};
+use trued_rpc::GitReadOptions;
+use trued_runtime::body::{BodyDeadline, ByteStream};
+
+use super::authorization::RequestContext;
+use super::{Dispatcher, GitError, GitResponse, Rejection};
+use crate::metrics::RouterMetrics;
+
+impl Dispatcher {
+    pub(super) async fn advertise_fetch(
+        &self,
+        context: &RequestContext,
+        route: Arc<Route>,
+    ) -> Result<GitResponse, Rejection> {
+        let options = self.read_options(context, ReadService::UploadPack);
+        self.route_read(context, route, &options, None).await
+    }
+
+    /// Buffers the body of an upload-pack or upload-archive request, then serves it.
+    pub(super) async fn read(
+        &self,
+        context: &RequestContext,
+        route: Arc<Route>,
+        service: ReadService,
+        body: ByteStream,
+        gzip: bool,
+    ) -> Result<GitResponse, Rejection> {
+        let memory = self.settings.memory.account(&context.client).empty();
+        let buffered =
+            ReplayableBody::buffer(body, memory, MAX_REPLAY_BYTES, BodyDeadline::default()).await;
+        let replay = buffered.map_err(|reason| {
+            self.metrics.count_read("abandoned");
+            Rejection::uncounted(GitError::InvalidRequest(reason.to_string()))
+        })?;
+        if replay.is_probe() {
+            self.metrics.count_read("served");
+            return Ok(GitResponse::buffered(Bytes::new()));
+        }
+        let options = GitReadOptions { gzip, ..self.read_options(context, service) };
+        self.route_read(context, route, &options, Some(replay)).await
+    }
+
+    fn read_options(&self, context: &RequestContext, service: ReadService) -> GitReadOptions {
+        GitReadOptions {
+            client: context.client.clone(),
+            service,
+            hidden_refs: self.settings.hide_refs.clone(),
+            protocol: context.protocol,
+            filters: self.settings.filters.clone(),
+            gzip: false,
+        }
+    }
+
+    /// Routes a read to a replica and converts the result to a response.
+    async fn route_read(
+        &self,
+        context: &RequestContext,
+        route: Arc<Route>,
+        options: &GitReadOptions,
+        replay: Option<ReplayableBody>,
+    ) -> Result<GitResponse, Rejection> {
+        let requested_at = Instant::now();
+        let mut guard = ReadGuard::new(Arc::clone(&self.metrics));
+        let is_advertisement = replay.is_none();
+        let begin = async {
+            let route_override = context.route_override.as_deref();
+            let read_context = self.reads.context(&route, &context.client, route_override).await?;
+            let resolve = || self.route_cache.resolve(&context.target);
+            self.reads.begin(route, resolve, &read_context, options, replay).await
+        };
+        match Box::pin(begin).await {
+            Ok(started) => {
+                self.metrics.observe_first_byte(requested_at.elapsed());
+                if started.tries > 1 && !matches!(started.rest, Remainder::Failed(_)) {
+                    self.metrics.count_failover();
+                }
+                Ok(response(started, guard))
+            }
+            // Git shows the body of an HTTP error only for the advertisement.
+            Err(error) if error.concerns_replicas() && !is_advertisement => {
+                guard.record("unavailable");
+                let mut packet = BytesMut::new();
+                pktline::encode(&mut packet, format!("ERR {error}").as_bytes());
+                Ok(GitResponse { failed: true, ..GitResponse::buffered(packet.freeze()) })
+            }
+            Err(ReadError::InvalidRequest(reason)) => {
+                guard.record("refused");
+                Err(Rejection::uncounted(GitError::InvalidRequest(reason)))
+            }
+            Err(ReadError::OverShare(reason)) => {
+                guard.record("overloaded");
+                Err(Rejection::uncounted(GitError::Unavailable(reason)))
+            }
+            Err(error) => {
+                guard.record("unavailable");
+                Err(Rejection::uncounted(GitError::Unavailable(error.to_string())))
+            }
+        }
+    }
+}
+
+/// Counts a read as running, and records its outcome exactly once.
+struct ReadGuard {
+    metrics: Arc<RouterMetrics>,
+    ended: bool,
+}
+
+impl ReadGuard {
+    fn new(metrics: Arc<RouterMetrics>) -> Self {
+        metrics.adjust_running_reads(1);
+        Self { metrics, ended: false }
+    }
+
+    fn record(&mut self, outcome: &'static str) {
+        if !self.ended {
+            self.ended = true;
+            self.metrics.count_read(outcome);
+        }
+    }
+}
+
+impl Drop for ReadGuard {
+    fn drop(&mut self) {
+        // If no outcome was recorded, the client disconnected.
+        self.record("abandoned");
+        self.metrics.adjust_running_reads(-1);
+    }
+}
+
+/// Builds the response of a started read.
+fn response(started: StartedRead, mut guard: ReadGuard) -> GitResponse {
+    let StartedRead { head, rest, .. } = started;
+    let failed = matches!(rest, Remainder::Failed(_));
+    let outcome = match rest {
+        Remainder::Complete => "served",
+        Remainder::Failed(FailureKind::Transfer | FailureKind::Interrupted) => "broken",
+        Remainder::Failed(FailureKind::Overloaded) => "overloaded",
+        Remainder::Failed(_) => "refused",
+        Remainder::Streaming(rest) => {
+            let streaming = StreamingBody { head: head.into_iter(), rest: Some(rest), guard };
+            let body = stream::unfold(streaming, StreamingBody::next).fuse();
+            return GitResponse::streaming(body.boxed());
+        }
+    };
+    let buffered: Vec<u8> = head.concat();
+    guard.metrics.count_bytes_sent(buffered.len());
+    guard.record(outcome);
+    GitResponse { failed, ..GitResponse::buffered(buffered.into()) }
+}
+
+/// The response body of a read that is still running: the buffered start, then the remainder.
+struct StreamingBody {
+    head: std::vec::IntoIter<Bytes>,
+    rest: Option<Box<ResponseStream>>,
+    guard: ReadGuard,
+}
+
+impl StreamingBody {
+    async fn next(mut self) -> Option<(io::Result<Bytes>, Self)> {
+        if let Some(block) = self.head.next() {
+            self.guard.metrics.count_bytes_sent(block.len());
+            return Some((Ok(block), self));
+        }
+        let mut rest = self.rest.take()?;
+        match rest.next_block().await {
+            Ok(Some(block)) => {
+                self.guard.metrics.count_bytes_sent(block.len());
+                self.rest = Some(rest);
+                Some((Ok(block), self))
+            }
+            Ok(None) => {
+                self.guard.record("served");
+                None
+            }
+            // The response ends with the reason. Aborting would add a misleading network error.
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                self.guard.record("overloaded");
+                None
+            }
+            Err(error) => {
+                tracing::warn!(%error, "read failed after the response started");
+                self.guard.record("broken");
+                Some((Err(error), self))
+            }
+        }
+    }
+}

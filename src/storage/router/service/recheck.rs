@@ -1,0 +1,97 @@
+//! Repeats a request's authorization. A client can stretch a request for as long as it keeps
+//! sending, and would otherwise use access that it lost in the meantime.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::{Arc, OnceLock};
+
+use futures::future::BoxFuture;
+use trued_model::id::RepositoryId;
+use trued_replication::push::{AccessCheck, AccessError};
+use trued_runtime::body::{ByteStream, with_recheck};
+
+use super::{GitError, Rejection};
+use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCredentials};
+use crate::lfs::LfsToken;
+
+/// What a client presented to obtain access.
+#[derive(Debug)]
+pub(super) enum Proof {
+    /// `None` for an anonymous client.
+    Credentials(Option<ClientCredentials>),
+    /// A token that was authentic and unexpired when the request started.
+    LfsToken(LfsToken),
+}
+
+/// The access that one request claims.
+#[derive(Debug)]
+pub(super) struct AccessClaim {
+    pub(super) authorizer: Arc<Authorizer>,
+    pub(super) access: Access,
+    pub(super) proof: Proof,
+    pub(super) address: IpAddr,
+    /// Why the request's body was cut off, if it was.
+    pub(super) lost: OnceLock<AccessError>,
+}
+
+impl AccessClaim {
+    pub(super) async fn decide(&self, target: AuthTarget<'_>) -> AuthDecision {
+        let Self { authorizer, access, address, .. } = self;
+        match &self.proof {
+            Proof::Credentials(credentials) => {
+                authorizer.authorize(*access, target, credentials.as_ref(), *address).await
+            }
+            Proof::LfsToken(token) if target.id != Some(token.repository) => AuthDecision::Hidden,
+            Proof::LfsToken(LfsToken { issued_to: Some(holder), .. }) => {
+                authorizer.authorize_reference(*access, target, holder, *address).await
+            }
+            Proof::LfsToken(token) => AuthDecision::Allowed(token.user.clone()),
+        }
+    }
+
+    pub(super) async fn recheck(&self, target: AuthTarget<'_>) -> Result<(), AccessError> {
+        match self.decide(target).await {
+            AuthDecision::Allowed(_) => Ok(()),
+            AuthDecision::Unavailable => Err(AccessError::Unavailable),
+            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
+                Err(AccessError::Revoked)
+            }
+        }
+    }
+
+    /// Makes a request body fail once the client has lost its access.
+    pub(super) fn guard(self: &Arc<Self>, body: ByteStream, target: AuthTarget<'_>) -> ByteStream {
+        let claim = Arc::clone(self);
+        let name: Arc<str> = target.name.into();
+        let id = target.id;
+        with_recheck(body, move || {
+            let claim = Arc::clone(&claim);
+            let name = Arc::clone(&name);
+            async move {
+                let result = claim.recheck(AuthTarget { name: &name, id }).await;
+                result.map_err(|error| io::Error::other(*claim.lost.get_or_init(|| error)))
+            }
+        })
+    }
+}
+
+impl AccessCheck for AccessClaim {
+    fn verify<'a>(
+        &'a self,
+        repository: RepositoryId,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<(), AccessError>> {
+        Box::pin(self.recheck(AuthTarget { name, id: Some(repository) }))
+    }
+}
+
+impl From<AccessError> for Rejection {
+    fn from(error: AccessError) -> Self {
+        let message = error.to_string();
+        // The interrupted transfer has already been counted.
+        Self::uncounted(match error {
+            AccessError::Revoked => GitError::Forbidden(message),
+            AccessError::Unavailable => GitError::Unavailable(message),
+        })
+    }
+}

@@ -1,0 +1,136 @@
+//! Requests, responses and errors of the Git service.
+
+use std::net::IpAddr;
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use trued_model::wire::read::ReadService;
+use trued_replication::push::PushError;
+use trued_runtime::body::ByteStream;
+use trued_runtime::memory::{Account, MemoryError};
+
+use super::LfsRequest;
+use crate::authorize::{Access, ClientCredentials};
+use crate::target::{GitEndpoint, GitProgram};
+
+/// One request of Git's stateless protocol.
+pub struct GitRequest {
+    /// The repository name as the client gave it, decoded and without surrounding slashes.
+    pub name: String,
+    /// The client's credentials, if it presented any.
+    pub credentials: Option<ClientCredentials>,
+    /// The client's IPv4 address or IPv6 network.
+    pub address: IpAddr,
+    /// The memory of the client's connection. The service assigns it to the authorized user.
+    pub connection: Account,
+    /// The requested protocol: `version=0`, `version=1` or `version=2`.
+    pub protocol: Option<&'static str>,
+    /// A signed routing override, not yet verified.
+    pub route_override: Option<String>,
+    pub call: GitCall,
+}
+
+/// Returns the highest version in a `Git-Protocol` header or a `GIT_PROTOCOL` variable. No other
+/// part of the value is forwarded to git.
+pub(crate) fn requested_protocol(value: &str) -> Option<&'static str> {
+    let known = ["version=2", "version=1", "version=0"];
+    known.into_iter().find(|version| value.split(':').any(|parameter| parameter == *version))
+}
+
+/// An operation on a repository.
+pub enum GitCall {
+    /// The advertisement of `upload-pack`. Before protocol 2 it starts with `# service=`.
+    AdvertiseFetch,
+    /// One request to `upload-pack` or `upload-archive`.
+    Read {
+        service: ReadService,
+        body: ByteStream,
+        /// Whether `body` is gzip-compressed.
+        gzip: bool,
+    },
+    /// The advertisement of `receive-pack`, which starts with `# service=`.
+    AdvertisePush,
+    /// A push: commands, options and the pack, uncompressed. The stream must end with the pack.
+    Push(ByteStream),
+    Lfs(LfsRequest),
+}
+
+impl GitCall {
+    /// Returns the access that the operation requires.
+    pub(crate) const fn access(&self) -> Access {
+        match self {
+            Self::AdvertiseFetch | Self::Read { .. } => Access::Read,
+            Self::AdvertisePush | Self::Push(_) => Access::Write,
+            Self::Lfs(request) => request.call.access(),
+        }
+    }
+
+    /// Returns the operation without its body.
+    pub(super) const fn endpoint(&self) -> GitEndpoint {
+        match self {
+            Self::AdvertiseFetch => GitEndpoint::Advertisement(GitProgram::UploadPack),
+            Self::Read { service: ReadService::UploadPack, .. } => {
+                GitEndpoint::Request(GitProgram::UploadPack)
+            }
+            Self::Read { service: ReadService::UploadArchive, .. } => {
+                GitEndpoint::Request(GitProgram::UploadArchive)
+            }
+            Self::AdvertisePush => GitEndpoint::Advertisement(GitProgram::ReceivePack),
+            Self::Push(_) => GitEndpoint::Request(GitProgram::ReceivePack),
+            Self::Lfs(_) => GitEndpoint::Lfs,
+        }
+    }
+}
+
+/// A response that has started. It holds the request's concurrency permit until `body` is dropped.
+pub struct GitResponse {
+    /// Git's output. Blocks may be empty. An error means that the response is incomplete, and the
+    /// transport must not report success.
+    pub body: ByteStream,
+    /// The length of `body` in bytes, if the whole response is buffered.
+    pub length: Option<usize>,
+    /// Whether git failed. `body` then contains the reason, in Git's protocol.
+    pub failed: bool,
+}
+
+impl GitResponse {
+    /// Creates a successful response that is complete.
+    pub(super) fn buffered(body: Bytes) -> Self {
+        Self { length: Some(body.len()), body: stream::iter([Ok(body)]).boxed(), failed: false }
+    }
+
+    /// Creates a response that is still being produced.
+    pub(super) fn streaming(body: ByteStream) -> Self {
+        Self { body, length: None, failed: false }
+    }
+}
+
+/// Why a request has no response. The `Display` form is meant for the Git user.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum GitError {
+    /// The credentials are missing, unknown, expired or revoked.
+    #[error("authentication required")]
+    Unauthenticated,
+    /// The repository does not exist, or the client may not read it.
+    #[error("repository not found")]
+    NotFound,
+    #[error("{0}")]
+    Forbidden(String),
+    /// An advertisement was requested under a former name. Contains the current name.
+    #[error("repository was renamed to {0}")]
+    Renamed(String),
+    #[error("{0}")]
+    InvalidRequest(String),
+    /// The request may succeed later.
+    #[error("{0}")]
+    Unavailable(String),
+    /// A push or its advertisement failed.
+    #[error(transparent)]
+    Push(#[from] PushError),
+}
+
+impl From<MemoryError> for GitError {
+    fn from(error: MemoryError) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}

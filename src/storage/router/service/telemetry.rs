@@ -1,0 +1,139 @@
+//! The outermost layer: gives each request a tracing span and counts rejections.
+//!
+//! Reads and pushes that have started count their own outcomes, because they outlive the call.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use tower::ServiceExt as _;
+use tracing::Instrument as _;
+use trued_replication::metrics::PushMetrics;
+use trued_replication::push::PushError;
+use trued_runtime::fair_share::LimitReached;
+use trued_runtime::memory::MemoryError;
+use trued_runtime::telemetry::LogLimit;
+
+use super::{GitCall, GitError, GitRequest, GitResponse, Next};
+use crate::authorize::Access;
+use crate::metrics::RouterMetrics;
+
+/// Characters of a repository name that are logged. The client chooses the name.
+const MAX_LOGGED_NAME_CHARS: usize = 255;
+
+/// An error from an inner layer, and how to count it.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Rejection {
+    error: GitError,
+    /// The metric's `outcome` label, or `None` if the error is counted elsewhere or not at all.
+    outcome: Option<&'static str>,
+}
+
+impl Rejection {
+    pub(super) const fn refused(error: GitError) -> Self {
+        Self { error, outcome: Some("refused") }
+    }
+
+    pub(super) fn unavailable(message: &str) -> Self {
+        Self { error: GitError::Unavailable(message.to_owned()), outcome: Some("unavailable") }
+    }
+
+    pub(super) const fn uncounted(error: GitError) -> Self {
+        Self { error, outcome: None }
+    }
+}
+
+impl From<LimitReached> for Rejection {
+    fn from(reached: LimitReached) -> Self {
+        Self { error: GitError::Unavailable(reached.to_string()), outcome: Some("overloaded") }
+    }
+}
+
+impl From<MemoryError> for Rejection {
+    fn from(error: MemoryError) -> Self {
+        Self { error: error.into(), outcome: Some("overloaded") }
+    }
+}
+
+impl From<PushError> for Rejection {
+    /// The push coordinator counts its own errors.
+    fn from(error: PushError) -> Self {
+        Self::uncounted(GitError::Push(error))
+    }
+}
+
+/// Counts rejected requests. Pushes are counted separately, so that read traffic does not hide a
+/// push outage.
+#[derive(Debug)]
+pub(crate) struct RejectionCounter {
+    pub(crate) reads: Arc<RouterMetrics>,
+    pub(crate) pushes: PushMetrics,
+}
+
+impl RejectionCounter {
+    pub(crate) fn count(&self, access: Access, outcome: &'static str) {
+        match access {
+            Access::Read => self.reads.count_read(outcome),
+            Access::Write => self.pushes.rejected_early(outcome),
+        }
+    }
+}
+
+/// Runs a request in its span, and counts and logs its rejection.
+pub(super) async fn observe(
+    rejections: Arc<RejectionCounter>,
+    request: GitRequest,
+    next: Next<GitRequest>,
+) -> Result<GitResponse, GitError> {
+    let access = request.call.access();
+    let address = request.address;
+    let name = request.name.clone();
+    let has_credentials = request.credentials.is_some()
+        || matches!(&request.call, GitCall::Lfs(lfs) if lfs.token.is_some());
+    let span = tracing::info_span!(
+        "router.request",
+        repository.name = name,
+        client.address = %request.address
+    );
+    let result = next.oneshot(request).instrument(span.clone()).await;
+    result.map_err(|Rejection { error, outcome }| {
+        match error {
+            GitError::Unauthenticated if !has_credentials => log_challenge(address, &name, access),
+            GitError::Unauthenticated => {
+                log_denial(address, &name, access, "the credentials are not valid");
+            }
+            GitError::NotFound | GitError::Forbidden(_) => {
+                log_denial(address, &name, access, &error.to_string());
+            }
+            _ => tracing::debug!(parent: &span, %error, "request rejected"),
+        }
+        if let Some(outcome) = outcome {
+            rejections.count(access, outcome);
+        }
+        error
+    })
+}
+
+/// Logs a request that was refused for lack of access, at a bounded rate.
+pub(crate) fn log_denial(client: IpAddr, name: &str, access: Access, reason: &str) {
+    static DENIALS: LogLimit = LogLimit::new();
+    if let Some(suppressed) = DENIALS.allow(client) {
+        let repository = truncate(name);
+        let access = access.as_str();
+        tracing::warn!(%client, repository, access, reason, suppressed, "Git request denied");
+    }
+}
+
+/// Git sends its credentials only after a challenge, so this is no warning, and it has a limit of
+/// its own that cannot crowd out denials.
+fn log_challenge(client: IpAddr, name: &str, access: Access) {
+    static CHALLENGES: LogLimit = LogLimit::new();
+    if let Some(suppressed) = CHALLENGES.allow(client) {
+        let repository = truncate(name);
+        let access = access.as_str();
+        tracing::info!(%client, repository, access, suppressed, "Git request without credentials");
+    }
+}
+
+fn truncate(name: &str) -> String {
+    name.chars().take(MAX_LOGGED_NAME_CHARS).collect()
+}

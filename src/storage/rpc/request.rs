@@ -1,0 +1,243 @@
+//! A single HTTP request to an agent, with time and size limits and error decoding.
+
+use super::read_pool::ReadPool;
+use super::{CallControl, CallError, operation};
+use futures::StreamExt as _;
+use reqwest::{Method, RequestBuilder, Response};
+use serde::de::DeserializeOwned;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use trued_model::grant::{Endpoint, GRANT_HEADER};
+use trued_model::humanize::error_chain;
+use trued_model::wire::push::HUNG_DISK_TIMEOUT;
+use trued_model::wire::read::DEADLINE_HEADER;
+use trued_model::wire::route::{self, Invocation, Payload};
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::mtls::{Identity, PinnedClients};
+use trued_runtime::telemetry::traces;
+
+/// Maximum response size of a short call, in bytes.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum size of a ref list, the same as between agents. Two million refs take about 150 MB.
+pub(super) const MAX_REF_LIST_BYTES: usize = 1024 * 1024 * 1024;
+/// Time that a long-running operation gets to start its response.
+const START_TIMEOUT: Duration = Duration::from_mins(1);
+/// Idle timeout of pooled connections. It is below the agent's, so that no call races with the
+/// agent closing the connection, and above the heartbeat interval, which avoids handshakes.
+pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the TCP and TLS handshakes together.
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of idle connections to one agent in a pool.
+pub(super) const MAX_IDLE_CONNECTIONS: usize = 32;
+/// Idle time before the first TCP keepalive probe.
+pub(super) const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
+
+/// Returns the HTTP clients that present `identity` to agents.
+pub(super) fn clients(identity: Identity) -> Arc<PinnedClients> {
+    Arc::new(PinnedClients::new(identity, |builder| {
+        builder
+            .connect_timeout(CONNECT_TIMEOUT)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
+            .tcp_keepalive(TCP_KEEPALIVE)
+            .tcp_nodelay(true)
+    }))
+}
+
+/// A request that has not been sent yet.
+pub(super) struct AgentRequest<'a> {
+    agent: &'a Endpoint,
+    request: anyhow::Result<RequestBuilder>,
+}
+
+impl<'a> AgentRequest<'a> {
+    pub(super) fn new(
+        clients: &PinnedClients,
+        agent: &'a Endpoint,
+        grant: &str,
+        call: &Invocation,
+    ) -> Self {
+        let method = match call.route.method {
+            route::Method::Get => Method::GET,
+            route::Method::Post => Method::POST,
+            route::Method::Put => Method::PUT,
+            route::Method::Delete => Method::DELETE,
+        };
+        let request = clients.get(&agent.keys).map(|http| http.request(method, call.url(agent)));
+        let mut request = Self { agent, request }.header(GRANT_HEADER, grant);
+        if let Some(trace) = traces::current() {
+            request = request.header(traces::HEADER, &trace.to_string());
+        }
+        if let Payload::Json(json) = &call.payload {
+            request = request.header("content-type", "application/json").body(json.clone().into());
+        }
+        request
+    }
+
+    pub(super) fn body(mut self, body: reqwest::Body) -> Self {
+        self.request = self.request.map(|request| request.body(body));
+        self
+    }
+
+    pub(super) fn header(mut self, name: &str, value: &str) -> Self {
+        self.request = self.request.map(|request| request.header(name, value));
+        self
+    }
+
+    /// Sends the caller's timeout, so that the agent does not start work that has already expired.
+    fn with_deadline(self, timeout: Duration) -> Self {
+        self.header(DEADLINE_HEADER, &timeout.as_millis().to_string())
+    }
+
+    /// Sends the request and waits up to `timeout` for the response headers. The caller reads the
+    /// body.
+    pub(super) async fn send_streaming(self, timeout: Duration) -> Result<Response, CallError> {
+        let agent = self.agent;
+        with_timeout(agent, timeout, self.with_deadline(timeout).send()).await
+    }
+
+    /// Like [`Self::send_streaming`], on a connection from `pool`.
+    pub(super) async fn send_read(
+        self,
+        pool: &ReadPool,
+        identity: &Identity,
+        timeout: Duration,
+    ) -> Result<Response, CallError> {
+        let Self { agent, request } = self.with_deadline(timeout);
+        let send = async move { pool.send(identity, &agent.keys, request?.build()?).await };
+        with_timeout(agent, timeout, async move {
+            let response = send.await.map_err(|error| unreachable_error(agent, error.as_ref()))?;
+            check_status(agent, response).await
+        })
+        .await
+    }
+
+    /// Sends the request and reads the body of a successful response within `timeout`.
+    pub(super) async fn send_within(self, timeout: Duration) -> Result<Vec<u8>, CallError> {
+        let agent = self.agent;
+        with_timeout(agent, timeout, self.with_deadline(timeout).send_bytes()).await
+    }
+
+    /// Runs a long-running operation and returns the result from its last line.
+    pub(super) async fn send_operation<T: DeserializeOwned>(
+        self,
+        control: &CallControl,
+    ) -> Result<T, CallError> {
+        let agent = self.agent;
+        let work = async {
+            // The operation may have to queue on the agent or wait for a predecessor to exit.
+            let response =
+                with_timeout(agent, control.idle_timeout.max(START_TIMEOUT), self.send()).await?;
+            operation::read_result(agent, response, control).await
+        };
+        tokio::select! {
+            biased;
+            () = control.cancel.cancelled() => Err(CallError::Cancelled),
+            result = work => result,
+        }
+    }
+
+    /// Runs a step of a push, which takes as long as the agent's disk needs. Gives up when the
+    /// agent has sent nothing for `idle_timeout`, or its disk hangs.
+    pub(super) async fn send_push_step<T: DeserializeOwned>(
+        self,
+        idle_timeout: Duration,
+    ) -> Result<T, CallError> {
+        let agent = self.agent;
+        let response = self.send_streaming(idle_timeout).await?;
+        let control = CallControl {
+            cancel: CancellationToken::new(),
+            idle_timeout,
+            progress: watch::channel(None).0,
+        };
+        let result = operation::read_result(agent, response, &control);
+        with_timeout(agent, HUNG_DISK_TIMEOUT, result).await
+    }
+
+    /// Sends the request and returns the body of a successful response.
+    pub(super) async fn send_bytes(self) -> Result<Vec<u8>, CallError> {
+        let agent = self.agent;
+        let response = self.send().await?;
+        read_body(agent, response, MAX_RESPONSE_BYTES).await
+    }
+
+    async fn send(self) -> Result<Response, CallError> {
+        let agent = self.agent;
+        let request = self.request.map_err(|error| unreachable_error(agent, error.as_ref()))?;
+        let response = request.send().await.map_err(|error| unreachable_error(agent, &error))?;
+        check_status(agent, response).await
+    }
+}
+
+async fn check_status(agent: &Endpoint, response: Response) -> Result<Response, CallError> {
+    if response.status().is_success() {
+        Ok(response)
+    } else {
+        Err(decode_error(agent, response).await)
+    }
+}
+
+pub(super) async fn with_timeout<T>(
+    agent: &Endpoint,
+    timeout: Duration,
+    work: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| {
+        Err(CallError::TimedOut { fileserver: agent.name.clone(), after: timeout })
+    })
+}
+
+pub(super) async fn read_body(
+    agent: &Endpoint,
+    response: Response,
+    max_bytes: usize,
+) -> Result<Vec<u8>, CallError> {
+    let mut stream = response.bytes_stream();
+    let mut bytes = Vec::new();
+    while let Some(chunk) = stream.next().await {
+        let chunk = chunk.map_err(|error| unreachable_error(agent, &error))?;
+        if bytes.len() + chunk.len() > max_bytes {
+            return Err(invalid_response(agent, &format!("body exceeds {max_bytes} bytes")));
+        }
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(bytes)
+}
+
+pub(super) fn parse_json<T: DeserializeOwned>(
+    agent: &Endpoint,
+    body: &[u8],
+) -> Result<T, CallError> {
+    serde_json::from_slice(body).map_err(|error| invalid_response(agent, &error))
+}
+
+/// Decodes the agent's error. Falls back to the HTTP status if the response came from a proxy or
+/// another server.
+async fn decode_error(agent: &Endpoint, response: Response) -> CallError {
+    let status = response.status();
+    match read_body(agent, response, MAX_RESPONSE_BYTES).await {
+        Err(error) => error,
+        Ok(bytes) => match serde_json::from_slice::<RpcError>(&bytes) {
+            Ok(rejection) => rejection.into(),
+            Err(_) if status.is_server_error() => {
+                RpcError::new(RpcErrorCode::Failed, format!("{} returned {status}", agent.name))
+                    .into()
+            }
+            Err(_) => invalid_response(agent, &format!("unexpected status {status}")),
+        },
+    }
+}
+
+/// Wraps a connection error, including the messages of its sources.
+pub(super) fn unreachable_error(
+    agent: &Endpoint,
+    error: &(dyn std::error::Error + 'static),
+) -> CallError {
+    CallError::Unreachable { fileserver: agent.name.clone(), reason: error_chain(error) }
+}
+
+pub(super) fn invalid_response(agent: &Endpoint, reason: &dyn std::fmt::Display) -> CallError {
+    CallError::InvalidResponse { fileserver: agent.name.clone(), reason: reason.to_string() }
+}

@@ -1,0 +1,59 @@
+//! The API without a controller, which would act on the findings under test.
+
+use super::doubles::{AcceptingStorage, fixed_goals};
+use ed25519_dalek::SigningKey;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use trued_admin::{Admin, ConfiguredLimits};
+use trued_api::ApiState;
+use trued_api::auth::AuthConfig;
+use trued_db::Database;
+use trued_goals::session::GoalEvaluator;
+use trued_model::checksum::ChecksumKey;
+use trued_notify::ReconcileTrigger;
+use trued_runtime::listener::TrustedProxies;
+use trued_runtime::shutdown::Shutdown;
+use trued_testkit::placement::FirstAvailable;
+
+/// Serves the API on loopback until `tasks` stop. Returns its URL.
+pub async fn serve(db: &Database, tasks: &Shutdown) -> String {
+    let repairs = trued_planner::library::shipped().expect("load repairs");
+    let admin = Admin {
+        db: db.clone(),
+        source: GoalEvaluator::new(db.url()).expect("create evaluator"),
+        limits: ConfiguredLimits { repairs: Arc::new(repairs).into(), in_flight: 2_000 },
+        config_overrides: Arc::default(),
+        default_schedule: None,
+        goal_files: fixed_goals(Vec::new()),
+        trigger: ReconcileTrigger::new(),
+        storage: Arc::new(AcceptingStorage),
+        fleet: "fleet".into(),
+        component_id: "ctl-1".into(),
+        signing_key: Arc::new(SigningKey::from_bytes(&[1; 32])),
+        checksum_key: ChecksumKey { id: 1, secret: [7; 32] },
+        clone_base: String::new(),
+        ssh_base: String::new(),
+        lfs: None,
+        max_utilization: 90,
+        placement: Arc::new(FirstAvailable),
+        outbox: None,
+        rate_percent: Arc::new(AtomicU32::new(100)),
+        snapshot: Arc::default(),
+        drain_history: Arc::default(),
+        rankings: Arc::default(),
+        stopping: CancellationToken::new(),
+    };
+    let state = ApiState {
+        admin,
+        sampler: Arc::default(),
+        auth: AuthConfig { trusts_loopback: true, secure: false },
+        shutdown_requested: CancellationToken::new(),
+    };
+    let socket = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let url = format!("http://{}", socket.local_addr().expect("local address"));
+    let proxies = TrustedProxies::default();
+    tasks.spawn_once(trued_api::serve(socket, None, proxies, state, tasks.clone()));
+    url
+}

@@ -1,0 +1,97 @@
+//! Set-up code that the tests of several crates share.
+//!
+//! This crate depends only on the base crates, `git` and `rpc`, so that it compiles early.
+//! Tests run as threads of one process (`cargo test`) or as one process each (`cargo nextest`), so
+//! nothing here may rely on a static to keep tests apart.
+
+#![allow(clippy::expect_used, clippy::unwrap_used, reason = "a panic fails the test")]
+
+pub mod agent;
+pub mod browser;
+pub mod corruption;
+pub mod engine;
+pub mod fault_proxy;
+pub mod fleet;
+pub mod git;
+pub mod history;
+pub mod http;
+pub mod mtls;
+pub mod placement;
+pub mod port;
+pub mod postgres;
+pub mod process;
+pub mod proxy;
+pub mod redis;
+pub mod rng;
+pub mod s3;
+pub mod source;
+pub mod ssh;
+pub mod up;
+mod wait;
+
+// Enables the features that proptest needs in every workspace build, so that the tests reuse the
+// crates that `script/run` compiled.
+use regex_syntax as _;
+use std::io::Write as _;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+pub use wait::{holds_within, wait_for, wait_until, wait_until_async, wait_until_with_diagnostics};
+
+/// Reports that the current test cannot run on this machine. The caller then returns early.
+///
+/// The test harness has no run-time skip, so the line bypasses its output capture and is appended
+/// to the file named by `TRUED_TEST_SKIPS`, which `script/test` summarizes.
+pub fn skip(reason: &str) {
+    let test = std::env::var("NEXTEST_TEST_NAME")
+        .unwrap_or_else(|_| std::thread::current().name().unwrap_or("test").to_owned());
+    let line = format!("skipped {test}: {reason}\n");
+    let _ = std::io::stderr().write_all(line.as_bytes());
+    if let Some(path) = std::env::var_os("TRUED_TEST_SKIPS") {
+        let file = std::fs::OpenOptions::new().create(true).append(true).open(path);
+        let _ = file.and_then(|mut file| file.write_all(line.as_bytes()));
+    }
+}
+
+/// Whether this is a run of `script/test --full`.
+pub fn is_full_run() -> bool {
+    std::env::var_os("TRUED_TEST_FULL").is_some()
+}
+
+/// Returns whether a test that belongs only to `script/test --full` may run, and otherwise reports
+/// it as skipped.
+pub fn require_full_run() -> bool {
+    if !is_full_run() {
+        skip("runs only with script/test --full");
+    }
+    is_full_run()
+}
+
+/// Whether the long, exhaustive test variants are enabled.
+pub fn is_long() -> bool {
+    std::env::var_os("TRUED_TEST_LONG").is_some()
+}
+
+/// Triples a documented time limit to allow for parallel tests. With `TRUED_TEST_LONG` the machine
+/// is otherwise idle, so the exact limit applies.
+pub fn scaled_timeout(timeout: Duration) -> Duration {
+    if is_long() { timeout } else { timeout * 3 }
+}
+
+/// Shorthand for `Duration::from_secs`.
+pub const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// Writes the current thread's log, including debug lines, to `path` until the result is dropped.
+pub fn log_to_file(path: &Path) -> impl Sized + use<> {
+    // While only one subscriber exists, a test on another thread can disable a log statement for
+    // all threads by reaching it first.
+    let second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(tracing::Level::DEBUG)
+        .with_ansi(false)
+        .with_writer(Arc::new(std::fs::File::create(path).expect("create log file")))
+        .finish();
+    (tracing::subscriber::set_default(subscriber), second)
+}
