@@ -13,7 +13,8 @@ pub fn format_chain(error: &(dyn Error + 'static)) -> String {
             Some(sqlx::Error::Database(error)) => Some(error.message().to_owned()),
             _ => None,
         };
-        next = cause.source().filter(|_| engine_message.is_none());
+        next = if engine_message.is_some() { None } else { cause.source() };
+
         let text = engine_message.unwrap_or_else(|| cause.to_string()).replace('\n', " ");
         if line.contains(&text) {
             continue;

@@ -18,6 +18,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use trued_model::Timestamp;
@@ -69,6 +70,22 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of evaluations that collect rows concurrently. Each holds a connection while its
 /// goal runs, and short statements need the remaining connections.
 const MAX_CONCURRENT_MERGES: usize = 8;
+
+/// Error codes that report a conflict with another transaction.
+const CONFLICT_CODES: [&str; 6] = [
+    "40001", // PostgreSQL: serialization_failure
+    "40P01", // PostgreSQL: deadlock_detected
+    "5",     // SQLITE_BUSY
+    "517",   // SQLITE_BUSY_SNAPSHOT
+    "261",   // SQLITE_BUSY_RECOVERY
+    "6",     // SQLITE_LOCKED
+];
+
+/// Error codes that report a full disk.
+const DISK_FULL_CODES: [&str; 2] = [
+    "53100", // PostgreSQL: disk_full
+    "13",    // SQLITE_FULL
+];
 
 /// Handle to the trued database on SQLite or PostgreSQL.
 #[derive(Debug, Clone)]
@@ -128,9 +145,7 @@ impl DatabaseError {
     /// retry may succeed.
     pub fn is_conflict(&self) -> bool {
         let Self::Sql { source: sqlx::Error::Database(error), .. } = self else { return false };
-        // PostgreSQL: serialization failure, deadlock. SQLite: busy, busy with a stale snapshot,
-        // locked.
-        matches!(error.code().as_deref(), Some("40001" | "40P01" | "5" | "517" | "261" | "6"))
+        error.code().as_deref().is_some_and(|code| CONFLICT_CODES.contains(&code))
     }
 
     /// Whether the connection was lost during the statement. A read can be retried immediately on
@@ -142,7 +157,7 @@ impl DatabaseError {
     /// Whether the database's disk is full. The statement changed nothing.
     pub fn is_disk_full(&self) -> bool {
         let Self::Sql { source: sqlx::Error::Database(error), .. } = self else { return false };
-        matches!(error.code().as_deref(), Some("53100" | "13"))
+        error.code().as_deref().is_some_and(|code| DISK_FULL_CODES.contains(&code))
     }
 }
 
@@ -198,9 +213,8 @@ impl Database {
     /// Fails if the URL scheme is unsupported or the database is unreachable for ten seconds.
     pub async fn open(url: &str) -> Result<Self> {
         let pools = if let Some(rest) = url.strip_prefix("sqlite:") {
-            Pools::Sqlite(
-                sqlite::SqliteBackend::open(rest.strip_prefix("//").unwrap_or(rest)).await?,
-            )
+            let path = rest.strip_prefix("//").unwrap_or(rest);
+            Pools::Sqlite(sqlite::SqliteBackend::open(path).await?)
         } else if url.starts_with("postgres://") || url.starts_with("postgresql://") {
             Pools::Postgres(postgres::PostgresBackend::open(url).await?)
         } else {

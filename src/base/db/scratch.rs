@@ -16,6 +16,7 @@ use crate::{Database, Result, SqlContext as _};
 #[derive(Debug)]
 pub struct ScratchDatabase {
     database: Database,
+    /// Held for its `Drop`, which deletes the database.
     _location: Location,
 }
 
@@ -81,8 +82,10 @@ pub(crate) enum Location {
 
 impl Location {
     pub(crate) fn temporary_file() -> Result<Self> {
-        let directory = tempfile::tempdir().map_err(sqlx::Error::Io);
-        directory.map(Self::File).sql_context("creating a test directory")
+        let directory = tempfile::tempdir()
+            .map_err(sqlx::Error::Io)
+            .sql_context("creating a test directory")?;
+        Ok(Self::File(directory))
     }
 
     /// Runs `CREATE DATABASE` with a new name and `options` on a connection to `url`.
@@ -115,20 +118,27 @@ impl Drop for Location {
     /// Uses a separate thread, because the drop happens inside a runtime that may be shutting down.
     fn drop(&mut self) {
         let Self::Server { url, name } = &*self else { return };
-        let removal = || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.is_ok_and(|runtime| runtime.block_on(remove(url, name)).is_ok())
-        };
-        if !std::thread::scope(|scope| scope.spawn(removal).join().unwrap_or_default()) {
+        let joined = std::thread::scope(|scope| scope.spawn(|| remove_blocking(url, name)).join());
+        let is_removed = joined.unwrap_or(false);
+        if !is_removed {
             tracing::warn!(database.name = name, "failed to drop a scratch database");
         }
     }
+}
+
+/// Runs [`remove`] on a new runtime, and returns whether it succeeded.
+fn remove_blocking(url: &str, name: &str) -> bool {
+    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
+        return false;
+    };
+    runtime.block_on(remove(url, name)).is_ok()
 }
 
 /// Drops the database and the roles created for it, which are server-wide.
 async fn remove(url: &str, name: &str) -> Result<()> {
     let context = "dropping a test database";
     let mut connection = connect(url).await?;
+    // The role names contain the database's OID, so they must be read before it is dropped.
     let roles: Vec<String> = sqlx::query_scalar(
         r"/* scratch::roles, postgres */
           SELECT kind || oid
@@ -139,6 +149,7 @@ async fn remove(url: &str, name: &str) -> Result<()> {
     .fetch_all(&mut connection)
     .await
     .sql_context(context)?;
+
     run(&mut connection, format!("DROP DATABASE IF EXISTS {name} WITH (FORCE)")).await?;
     if !roles.is_empty() {
         run(&mut connection, format!("DROP ROLE IF EXISTS {}", roles.join(", "))).await?;
@@ -165,10 +176,9 @@ pub(crate) async fn run(connection: &mut PgConnection, statement: String) -> Res
 /// Replaces the database name in a URL.
 pub fn with_database_name(url: &str, name: &str) -> String {
     let (base, query) = url.split_at(url.find('?').unwrap_or(url.len()));
-    let host = base.find("://").map_or(0, |at| at + 3);
-    let end = base[host..].find('/').map_or(base.len(), |at| host + at);
-
-    format!("{}/{name}{query}", &base[..end])
+    let host_start = base.find("://").map_or(0, |at| at + "://".len());
+    let host_end = base[host_start..].find('/').map_or(base.len(), |at| host_start + at);
+    format!("{}/{name}{query}", &base[..host_end])
 }
 
 #[cfg(test)]

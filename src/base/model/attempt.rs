@@ -11,9 +11,8 @@
 use crate::finding::{PriorityClass, Subject};
 use crate::goal::SubjectKind;
 use crate::id::{AttemptId, FileserverId, FindingId, RepositoryId};
-use crate::keyword_enum;
 use crate::step::Step;
-use crate::{ByteSize, Millis, Timestamp};
+use crate::{ByteSize, Millis, Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
 
 keyword_enum!(

@@ -143,10 +143,10 @@ fn wrapping_add(left: [u64; 4], right: [u64; 4]) -> [u64; 4] {
     let mut carry = false;
     let mut out = [0; 4];
     for limb in 0..4 {
-        let (sum, over) = left[limb].overflowing_add(right[limb]);
-        let (sum, more) = sum.overflowing_add(u64::from(carry));
+        let (partial, limbs_overflowed) = left[limb].overflowing_add(right[limb]);
+        let (sum, carry_overflowed) = partial.overflowing_add(u64::from(carry));
         out[limb] = sum;
-        carry = over || more;
+        carry = limbs_overflowed || carry_overflowed;
     }
     out
 }
@@ -156,10 +156,10 @@ fn wrapping_sub(left: [u64; 4], right: [u64; 4]) -> [u64; 4] {
     let mut borrow = false;
     let mut out = [0; 4];
     for limb in 0..4 {
-        let (rest, under) = left[limb].overflowing_sub(right[limb]);
-        let (rest, more) = rest.overflowing_sub(u64::from(borrow));
-        out[limb] = rest;
-        borrow = under || more;
+        let (partial, limbs_underflowed) = left[limb].overflowing_sub(right[limb]);
+        let (difference, borrow_underflowed) = partial.overflowing_sub(u64::from(borrow));
+        out[limb] = difference;
+        borrow = limbs_underflowed || borrow_underflowed;
     }
     out
 }

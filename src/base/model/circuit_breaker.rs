@@ -1,5 +1,4 @@
-//! Circuit breakers, which block repairs when results suggest a network partition or a mistake. No
-//! I/O.
+//! Circuit breakers, which block repairs when results suggest a network partition or a mistake.
 //!
 //! A breaker has a name and trips as soon as its cause is observed. It resets once the cause has
 //! been absent for a while, or when an operator approves. Callers define the cause.
@@ -166,14 +165,13 @@ pub fn next_state(
         }
         (Some(breaker), None) => {
             let clear_since = breaker.clear_since.unwrap_or(observation.at);
-            let clear = (breaker.clear_count + 1).min(observation.reset_count);
-            let resolved = clear >= observation.reset_count
+            let clear_count = (breaker.clear_count + 1).min(observation.reset_count);
+            let resolved = clear_count >= observation.reset_count
                 && observation.at >= clear_since + observation.reset_delay;
-            let approved = breaker.approved_at.filter(|_| !resolved);
             Some(CircuitBreaker {
-                clear_count: clear,
+                clear_count,
                 clear_since: Some(clear_since),
-                approved_at: approved,
+                approved_at: if resolved { None } else { breaker.approved_at },
                 tripped: breaker.tripped && !resolved,
                 ..breaker
             })

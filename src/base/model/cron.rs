@@ -2,6 +2,9 @@
 
 use std::str::FromStr as _;
 
+/// Index of the weekday among the fields of a schedule.
+const WEEKDAY_FIELD: usize = 5;
+
 /// Why a cron schedule is invalid. Displays a hint about the expected syntax.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CronError {
@@ -23,7 +26,7 @@ pub enum CronError {
 /// Numeric weekdays are rejected: 1 is Sunday in the `cron` crate, but Monday in a crontab.
 pub fn parse(text: &str) -> Result<cron::Schedule, CronError> {
     let schedule = cron::Schedule::from_str(text).map_err(|_| CronError::InvalidFields)?;
-    let weekdays = text.split_whitespace().nth(5).unwrap_or_default();
+    let weekdays = text.split_whitespace().nth(WEEKDAY_FIELD).unwrap_or_default();
     // A number after a slash is a step, which means the same in every implementation.
     let mut days = weekdays.split(',').filter_map(|part| part.split('/').next());
     if days.any(|day| day.contains(|c: char| c.is_ascii_digit())) {

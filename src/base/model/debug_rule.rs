@@ -55,14 +55,19 @@ impl std::fmt::Display for DebugRuleDefinition {
             write!(f, "{kind} ")?;
         }
         f.write_str("reads")?;
-        for (label, name) in
-            [("of", &self.repository), ("by user", &self.user), ("on", &self.fileserver)]
-        {
-            if let Some(name) = name {
-                write!(f, " {label} {name}")?;
-            }
+        if let Some(repository) = &self.repository {
+            write!(f, " of {repository}")?;
         }
-        self.delay_ms.map_or(Ok(()), |delay| write!(f, " by {} ms", delay.0))
+        if let Some(user) = &self.user {
+            write!(f, " by user {user}")?;
+        }
+        if let Some(fileserver) = &self.fileserver {
+            write!(f, " on {fileserver}")?;
+        }
+        if let Some(Millis(delay)) = self.delay_ms {
+            write!(f, " by {delay} ms")?;
+        }
+        Ok(())
     }
 }
 

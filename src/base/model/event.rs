@@ -1,8 +1,7 @@
 //! Fleet events that operators are notified of immediately.
 
-use crate::Timestamp;
 use crate::humanize::is_bidi_override;
-use crate::keyword_enum;
+use crate::{Timestamp, keyword_enum};
 use serde::Serialize;
 
 keyword_enum!(

@@ -4,9 +4,8 @@ use crate::checksum::Checksum;
 use crate::grant::Endpoint;
 use crate::id::{FileserverId, RackId, RepositoryId};
 use crate::key::PublicKey;
-use crate::keyword_enum;
 use crate::sql::{AgentKeys, EngineRow};
-use crate::{ByteSize, Millis, Timestamp};
+use crate::{ByteSize, Millis, Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
 use sqlx::FromRow;
 

@@ -11,6 +11,12 @@ use std::time::Duration;
 /// Half-life of a sample's weight.
 const HALF_LIFE: Duration = Duration::from_mins(8);
 
+const MILLIS_PER_MINUTE: i64 = 60_000;
+const MILLIS_PER_HOUR: f64 = 3_600_000.0;
+
+/// Upper bound of a forecast value. As milliseconds, it is about 100 years.
+const MAX_VALUE: f64 = 3.2e12;
+
 /// One sample of a backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BacklogSample {
@@ -41,7 +47,7 @@ impl Forecast {
     /// Slows the forecast of `left` items down to at most `per_minute` starts a minute.
     pub fn limited(self, left: i64, per_minute: i64) -> Self {
         let per_minute = per_minute.max(1);
-        let remaining = Millis(left * 60_000 / per_minute).to_duration();
+        let remaining = Millis(left * MILLIS_PER_MINUTE / per_minute).to_duration();
         if remaining <= self.remaining {
             return self;
         }
@@ -59,6 +65,7 @@ pub fn forecast(
     sample_interval: Duration,
 ) -> Option<Forecast> {
     let last = samples.last().filter(|last| last.left > 0)?;
+
     // Rates are in items per millisecond.
     let mut weighted_rates = 0.0;
     let mut total_weight = 0.0;
@@ -79,6 +86,7 @@ pub fn forecast(
     if weighted_rates <= 0.0 {
         return None;
     }
+
     let completion_rate = weighted_rates / total_weight;
     arrival_rates.sort_by(f64::total_cmp);
     let arrival_rate = arrival_rates.get(arrival_rates.len() / 2).copied().unwrap_or_default();
@@ -86,20 +94,20 @@ pub fn forecast(
     if net_rate <= 0.0 {
         return None;
     }
+
     let elapsed = now.since(last.at).as_millis() as f64;
     // On average, the last item completes half an interval before a sample shows it.
     let remaining =
         last.left as f64 / net_rate + 0.5 * sample_interval.as_millis() as f64 - elapsed;
     Some(Forecast {
         remaining: Millis(round_clamped(remaining)).to_duration(),
-        per_hour: round_clamped(completion_rate * 3_600_000.0),
+        per_hour: round_clamped(completion_rate * MILLIS_PER_HOUR),
     })
 }
 
 #[allow(clippy::cast_possible_truncation, reason = "the value is clamped first")]
 fn round_clamped(value: f64) -> i64 {
-    // Cap at about 100 years.
-    value.round().clamp(0.0, 3.2e12) as i64
+    value.round().clamp(0.0, MAX_VALUE) as i64
 }
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! Goal state that persists between evaluations.
 
-use crate::keyword_enum;
 use crate::sql::EngineRow;
-use crate::{Millis, Timestamp};
+use crate::{Millis, Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
 use sqlx::FromRow;
 
@@ -178,9 +177,11 @@ impl<R: EngineRow> FromRow<'_, R> for GoalStatus {
     }
 }
 
-/// Removes the digest of the overrides, leaving that of the goal definition.
+/// Reduces `DEFINITION+OVERRIDES` to the digest of the goal definition.
 fn strip_override_digest(mut digest: String) -> String {
-    digest.truncate(digest.find('+').unwrap_or(digest.len()));
+    if let Some(separator) = digest.find('+') {
+        digest.truncate(separator);
+    }
     digest
 }
 

@@ -11,10 +11,9 @@ mod receipt;
 pub use credentials::{Component, Credentials};
 pub use receipt::{Receipt, SignedReceipt};
 
-use crate::Timestamp;
 use crate::id::RepositoryId;
 use crate::key::{self, PublicKey, SignatureError};
-use crate::keyword_enum;
+use crate::{Timestamp, keyword_enum};
 use ed25519_dalek::SigningKey;
 use serde::{Deserialize, Serialize};
 

@@ -27,23 +27,25 @@ impl HiddenRefs {
 
     /// Returns whether the full ref name is hidden. Prefixes match whole path components.
     pub fn hides(&self, name: &[u8]) -> bool {
-        let matches = |pattern: &str| {
-            matches!(name.strip_prefix(pattern_prefix(pattern)), Some([] | [b'/', ..]))
-        };
-        self.0
-            .iter()
-            .rfind(|pattern| matches(pattern))
-            .is_some_and(|pattern| !pattern.starts_with('!'))
+        let last_match = self.0.iter().rfind(|pattern| {
+            let rest = name.strip_prefix(pattern_prefix(pattern));
+            matches!(rest, Some([] | [b'/', ..]))
+        });
+        last_match.is_some_and(|pattern| !pattern.starts_with('!'))
     }
 
     /// Returns the outermost ancestor of `name` below which every ref is hidden, if there is one.
     pub fn hidden_ancestor<'a>(&self, name: &'a [u8]) -> Option<&'a [u8]> {
-        let has_exception = |ancestor: &[u8]| {
-            self.0.iter().filter(|pattern| pattern.starts_with('!')).any(|pattern| {
-                matches!(pattern_prefix(pattern).strip_prefix(ancestor), Some([b'/', ..]))
-            })
-        };
-        refname::ancestors(name).find(|ancestor| self.hides(ancestor) && !has_exception(ancestor))
+        refname::ancestors(name)
+            .find(|ancestor| self.hides(ancestor) && !self.has_exception_below(ancestor))
+    }
+
+    fn has_exception_below(&self, ancestor: &[u8]) -> bool {
+        self.0
+            .iter()
+            .filter(|pattern| pattern.starts_with('!'))
+            .filter_map(|pattern| pattern_prefix(pattern).strip_prefix(ancestor))
+            .any(|rest| rest.starts_with(b"/"))
     }
 
     /// Encodes the list as an ASCII header value.

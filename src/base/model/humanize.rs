@@ -55,7 +55,9 @@ pub fn format_duration(duration: Duration) -> String {
 
 /// Returns `part` as a percentage of `whole`, clamped to 0..=100.
 pub fn percent(part: i64, whole: i64) -> i64 {
-    i64::try_from(i128::from(part) * 100 / i128::from(whole.max(1))).unwrap_or(100).clamp(0, 100)
+    // Widened, because `part * 100` can overflow an `i64`.
+    let percentage = i128::from(part) * 100 / i128::from(whole.max(1));
+    i64::try_from(percentage).unwrap_or(100).clamp(0, 100)
 }
 
 /// Formats an integer with thousands separators.
@@ -95,6 +97,7 @@ pub fn escape_control_chars(text: &str) -> std::borrow::Cow<'_, str> {
     if !text.contains(needs_escape) {
         return text.into();
     }
+
     let escape = |ch: char| {
         if needs_escape(ch) { format!("\\u{:04x}", u32::from(ch)) } else { ch.to_string() }
     };
@@ -131,11 +134,14 @@ pub fn format_list<T: AsRef<str>>(items: &[T], max_items: usize) -> String {
 
 /// Like [`format_list`], with a custom separator: `a is wrong; b is wrong; and 3 more`.
 pub fn format_list_with<T: AsRef<str>>(items: &[T], max_items: usize, separator: &str) -> String {
-    let first: Vec<&str> = items.iter().take(max_items).map(AsRef::as_ref).collect();
-    let rest = items.len() - first.len();
-    let before = if separator == ", " { " " } else { separator };
-    let more = if rest == 0 { String::new() } else { format!("{before}and {rest} more") };
-    first.join(separator) + &more
+    let shown: Vec<&str> = items.iter().take(max_items).map(AsRef::as_ref).collect();
+    let list = shown.join(separator);
+    let omitted = items.len() - shown.len();
+    if omitted == 0 {
+        return list;
+    }
+    let last_separator = if separator == ", " { " " } else { separator };
+    format!("{list}{last_separator}and {omitted} more")
 }
 
 #[cfg(test)]

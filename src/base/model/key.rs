@@ -107,13 +107,16 @@ pub(crate) fn verify<T: DeserializeOwned>(
         serde_json::from_slice(&decode(payload)?).map_err(|_| SignatureError::Malformed)?;
     let signature =
         Signature::from_slice(&decode(signature)?).map_err(|_| SignatureError::Malformed)?;
-    let signer = signer(&value);
-    let keys = lookup_keys(signer);
+
+    // The payload is parsed before it is verified, because it names the signer.
+    let component = signer(&value);
+    let keys = lookup_keys(component);
     if keys.is_empty() {
-        return Err(SignatureError::UnknownComponent(signer.to_owned()));
+        return Err(SignatureError::UnknownComponent(component.to_owned()));
     }
-    let mut keys = keys.iter().filter_map(PublicKey::verifying_key);
-    if keys.any(|key| key.verify_strict(payload.as_bytes(), &signature).is_ok()) {
+
+    let mut verifying_keys = keys.iter().filter_map(PublicKey::verifying_key);
+    if verifying_keys.any(|key| key.verify_strict(payload.as_bytes(), &signature).is_ok()) {
         Ok(value)
     } else {
         Err(SignatureError::BadSignature)

@@ -85,10 +85,13 @@ impl Labels {
         if self.0.len() > MAX_LABELS {
             return Err(LabelError::TooMany(self.0.len()));
         }
-        self.0.iter().try_for_each(|(key, value)| {
+        for (key, value) in &self.0 {
             check_text("key", key)?;
-            if value.is_empty() { Ok(()) } else { check_text("value", value) }
-        })
+            if !value.is_empty() {
+                check_text("value", value)?;
+            }
+        }
+        Ok(())
     }
 }
 
@@ -140,12 +143,13 @@ impl LabelChange {
             return Err(LabelError::TooMany(self.remove.len()));
         }
         self.set.check()?;
-        self.remove.iter().try_for_each(|key| {
+        for key in &self.remove {
             if self.set.0.contains_key(key) {
                 return Err(LabelError::Duplicate(key.clone()));
             }
-            check_text("key", key)
-        })
+            check_text("key", key)?;
+        }
+        Ok(())
     }
 
     /// Returns `labels` with the change applied.

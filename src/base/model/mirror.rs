@@ -67,35 +67,58 @@ pub fn plan_pull(
 ) -> Result<Vec<RefCommand>, EmptiedUpstream> {
     let is_mirrored =
         |name: &RefName| patterns.split(' ').any(|pattern| matches_pattern(pattern, &name.0));
-    let upstream = upstream.into_iter().map(|(name, target)| (RefName(name), target));
-    let desired: BTreeMap<_, _> = upstream.filter(|(name, _)| is_mirrored(name)).collect();
-    let existing = || current.refs.keys().filter(|name| is_mirrored(name));
-    for (prefix, noun) in [("refs/", "refs"), ("refs/heads/", "branches")] {
-        let is_below = |name: &RefName| name.0.starts_with(prefix.as_bytes());
-        if existing().any(is_below) && !desired.keys().any(is_below) {
-            return Err(EmptiedUpstream(noun));
-        }
-    }
-    let command = |name: &RefName, new: Option<&RefTarget>| RefCommand {
-        name: name.clone(),
-        old: current.get(name).cloned(),
-        new: new.cloned(),
-    };
+    let desired: BTreeMap<RefName, RefTarget> = upstream
+        .into_iter()
+        .map(|(name, target)| (RefName(name), target))
+        .filter(|(name, _)| is_mirrored(name))
+        .collect();
+    let existing: Vec<&RefName> = current.refs.keys().filter(|name| is_mirrored(name)).collect();
+    check_not_emptied(&existing, &desired)?;
+
     let new_head = head
         .filter(|branch| desired.contains_key(&RefName(branch.as_bytes().to_vec())))
         .or_else(|| conflicting_branch(&current.head, &desired))
         .map(|branch| RefTarget::Symbolic(branch.to_owned()))
         .filter(|target| *target != current.head);
+    // A push may delete the branch that `HEAD` is on only if it also moves `HEAD`.
     let is_kept = |name: &RefName| {
         new_head.is_none()
             && matches!(&current.head, RefTarget::Symbolic(to) if to.as_bytes() == name.0)
     };
-    let deleted = existing().filter(|name| !desired.contains_key(*name) && !is_kept(name));
-    let mut commands: Vec<_> = deleted.map(|name| command(name, None)).collect();
-    let changed = desired.iter().filter(|(name, to)| current.get(name) != Some(*to));
-    commands.extend(changed.map(|(name, target)| command(name, Some(target))));
-    commands.extend(new_head.map(|target| command(&RefName(HEAD.to_vec()), Some(&target))));
+    let command = |name: &RefName, new: Option<&RefTarget>| RefCommand {
+        name: name.clone(),
+        old: current.get(name).cloned(),
+        new: new.cloned(),
+    };
+
+    let mut commands = Vec::new();
+    for name in existing {
+        if !desired.contains_key(name) && !is_kept(name) {
+            commands.push(command(name, None));
+        }
+    }
+    for (name, target) in &desired {
+        if current.get(name) != Some(target) {
+            commands.push(command(name, Some(target)));
+        }
+    }
+    if let Some(target) = &new_head {
+        commands.push(command(&RefName(HEAD.to_vec()), Some(target)));
+    }
     Ok(commands)
+}
+
+fn check_not_emptied(
+    existing: &[&RefName],
+    desired: &BTreeMap<RefName, RefTarget>,
+) -> Result<(), EmptiedUpstream> {
+    for (prefix, noun) in [("refs/", "refs"), ("refs/heads/", "branches")] {
+        let is_below = |name: &RefName| name.0.starts_with(prefix.as_bytes());
+        if existing.iter().copied().any(is_below) && !desired.keys().any(is_below) {
+            return Err(EmptiedUpstream(noun));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the first of `refs` that cannot coexist with the target of `head`, like `a/b` with `a`.

@@ -55,8 +55,10 @@ impl Permissions {
         };
         if covers(&self.write) {
             Some(Access::Write)
+        } else if covers(&self.read) {
+            Some(Access::Read)
         } else {
-            covers(&self.read).then_some(Access::Read)
+            None
         }
     }
 
@@ -84,11 +86,13 @@ pub(crate) fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
     // `reached[n]` is whether the pattern so far matches the first `n` bytes of the name.
     let mut reached = vec![false; name.len() + 1];
     reached[0] = true;
+
     let mut rest = pattern;
     while let Some((&pattern_byte, after)) = rest.split_first() {
         let is_star = pattern_byte == b'*';
         let is_double_star = is_star && after.first() == Some(&b'*');
         rest = if is_double_star { &after[1..] } else { after };
+
         let mut next = vec![false; name.len() + 1];
         next[0] = is_star && reached[0];
         for (index, &byte) in name.iter().enumerate() {

@@ -83,15 +83,15 @@ pub fn split_transactions(commands: &[RefCommand]) -> RefTransactions {
         .filter(|command| command.new.is_none())
         .map(|command| &command.name.0[..])
         .collect();
-    let mut order = RefTransactions::default();
+    let mut transactions = RefTransactions::default();
     for command in commands {
         if command.new.is_some() && has_path_conflict(&deleted, &command.name) {
-            order.second.push(command.clone());
+            transactions.second.push(command.clone());
         } else {
-            order.first.push(command.clone());
+            transactions.first.push(command.clone());
         }
     }
-    order
+    transactions
 }
 
 /// Returns whether `name` has a directory/file conflict with any of `names`: `a` and `a/b` cannot
@@ -99,6 +99,7 @@ pub fn split_transactions(commands: &[RefCommand]) -> RefTransactions {
 fn has_path_conflict<T: Borrow<[u8]> + Ord>(names: &BTreeSet<T>, name: &RefName) -> bool {
     let mut child_prefix = name.0.clone();
     child_prefix.push(b'/');
+    // Names with this prefix are adjacent in the set, so only the first candidate is checked.
     let first_child =
         names.range::<[u8], _>((Bound::Included(&child_prefix[..]), Bound::Unbounded)).next();
     refname::ancestors(&name.0).any(|ancestor| names.contains(ancestor))

@@ -172,7 +172,8 @@ impl RuleSet {
     fn run(&self, reader: Reader<'_>, sources: &[ReadSource<'_>], rng: Option<&Rng>) -> Resolution {
         let rules: Vec<_> = self.0.iter().rev().filter(|rule| rule.applies_to(reader)).collect();
         let mut resolver = Resolver { rules: &rules, sources, rng, steps: Vec::new() };
-        let mut selection = resolver.name(ROOT, 0);
+        let mut selection = resolver.resolve_name(ROOT, 0);
+        // Replicas that no rule selected remain as a last resort, unless `/fail` was reached.
         selection.append(Selection::of((0..sources.len()).collect()));
         Resolution { tiers: selection.tiers, steps: resolver.steps }
     }
@@ -227,7 +228,7 @@ struct Resolver<'a> {
 }
 
 impl Resolver<'_> {
-    fn name(&mut self, name: &str, depth: usize) -> Selection {
+    fn resolve_name(&mut self, name: &str, depth: usize) -> Selection {
         let rules = self.rules;
         let mut selection = Selection::default();
         for rule in rules.iter().filter(|rule| rule.name == name) {
@@ -237,8 +238,8 @@ impl Resolver<'_> {
             self.note(depth, format_args!("line {}: {}", rule.line, rule.text), None);
             for branches in &rule.alternatives {
                 let fallback = match branches.as_slice() {
-                    [only] => self.target(&only.target, depth + 1),
-                    several => self.split(several, depth + 1),
+                    [only] => self.resolve_target(&only.target, depth + 1),
+                    several => self.resolve_weighted(several, depth + 1),
                 };
                 selection.append(fallback);
             }
@@ -246,9 +247,9 @@ impl Resolver<'_> {
         selection
     }
 
-    fn target(&mut self, target: &Target, depth: usize) -> Selection {
+    fn resolve_target(&mut self, target: &Target, depth: usize) -> Selection {
         match target {
-            Target::Name(name) => self.name(name, depth),
+            Target::Name(name) => self.resolve_name(name, depth),
             Target::Fail => {
                 self.note(depth, format_args!("/fail excludes all other replicas"), None);
                 Selection { tiers: Vec::new(), closed: true }
@@ -263,25 +264,17 @@ impl Resolver<'_> {
     }
 
     /// Chooses one branch by weight. The other branches follow it, for failover.
-    fn split(&mut self, branches: &[Branch], depth: usize) -> Selection {
+    fn resolve_weighted(&mut self, branches: &[Branch], depth: usize) -> Selection {
         let mut choices: Vec<_> = branches
             .iter()
-            .map(|branch| (branch.weight, self.target(&branch.target, depth)))
+            .map(|branch| (branch.weight, self.resolve_target(&branch.target, depth)))
             .collect();
-        // A replica counts only for its narrowest branch. Otherwise a canary would also receive
-        // its normal share of `/any`.
-        choices.sort_by_key(|(_, choice)| choice.first_choice().len());
-        let mut claimed: Vec<usize> = Vec::new();
-        choices.retain_mut(|(_, choice)| {
-            let Some(first) = choice.tiers.first_mut() else { return false };
-            first.retain(|index| !claimed.contains(index));
-            claimed.extend_from_slice(first);
-            !first.is_empty()
-        });
+        remove_overlaps(&mut choices);
         let total: u64 = choices.iter().map(|(weight, _)| weight).sum();
         if total == 0 {
             return Selection::default();
         }
+
         choices.sort_by_key(|(weight, _)| Reverse(*weight));
         for (weight, choice) in &choices {
             let rounded_per_mille = (weight * 1_000 + total / 2) / total;
@@ -289,13 +282,11 @@ impl Resolver<'_> {
             let tenth = rounded_per_mille % 10;
             self.note(depth, format_args!("{whole}.{tenth}% go to"), Some(choice.first_choice()));
         }
+
+        // An explanation takes the first branch, which is the heaviest.
         let point = self.rng.map_or(0, |rng| rng.next() % total);
-        let mut sum = 0_u64;
-        let chosen = choices.iter().position(|(weight, _)| {
-            sum += *weight;
-            point < sum
-        });
-        let (_, mut selection) = choices.remove(chosen.unwrap_or(0));
+        let chosen = index_at_weight(&choices, point);
+        let (_, mut selection) = choices.remove(chosen);
         for (_, other) in choices {
             selection.append(Selection { closed: false, ..other });
         }
@@ -317,4 +308,29 @@ impl Resolver<'_> {
         };
         self.steps.push(format!("{}{text}{names}", "  ".repeat(depth)));
     }
+}
+
+/// Leaves each replica in the first choice of only its narrowest branch, and drops the branches
+/// that have none left. Otherwise a canary would also receive its normal share of `/any`.
+fn remove_overlaps(choices: &mut Vec<(u64, Selection)>) {
+    choices.sort_by_key(|(_, choice)| choice.first_choice().len());
+    let mut claimed: Vec<usize> = Vec::new();
+    choices.retain_mut(|(_, choice)| {
+        let Some(first) = choice.tiers.first_mut() else { return false };
+        first.retain(|index| !claimed.contains(index));
+        claimed.extend_from_slice(first);
+        !first.is_empty()
+    });
+}
+
+/// Returns the index of the first choice at which the cumulative weight exceeds `point`.
+fn index_at_weight(choices: &[(u64, Selection)], point: u64) -> usize {
+    let mut cumulative = 0_u64;
+    for (index, (weight, _)) in choices.iter().enumerate() {
+        cumulative += *weight;
+        if point < cumulative {
+            return index;
+        }
+    }
+    0
 }

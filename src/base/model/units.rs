@@ -156,7 +156,8 @@ impl FromStr for ByteSize {
     /// Parses a size such as `512MiB` or `2 GB`. A number without a unit is in bytes.
     fn from_str(text: &str) -> Result<Self, ParseUnitError> {
         let trimmed = text.trim();
-        match split_amount(trimmed, &SIZE_UNITS).or_else(|| split_amount(trimmed, &[("", 1)])) {
+        let without_unit = || split_amount(trimmed, &[("", 1)]);
+        match split_amount(trimmed, &SIZE_UNITS).or_else(without_unit) {
             Some((bytes, "")) => Ok(Self::from_i64(bytes)),
             _ => Err(ParseUnitError::Size(text.to_owned())),
         }

@@ -65,7 +65,7 @@ impl AttemptNotifier {
     }
 }
 
-/// Receives notifications.
+/// A subscription to an [`AttemptNotifier`]. It counts as idle while it waits.
 #[derive(Debug, Clone)]
 pub struct NotificationListener {
     counter: watch::Receiver<u64>,

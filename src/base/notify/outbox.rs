@@ -93,8 +93,10 @@ impl Outbox {
 
     /// Returns the notification counts since startup.
     pub fn delivery_counts(&self) -> DeliveryCounts {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        DeliveryCounts { sent: read(&self.inner.sent), lost: read(&self.inner.lost) }
+        DeliveryCounts {
+            sent: self.inner.sent.load(Ordering::Relaxed),
+            lost: self.inner.lost.load(Ordering::Relaxed),
+        }
     }
 
     /// Maximum number of IDs buffered here and in the transport.
@@ -113,12 +115,10 @@ impl Outbox {
         self.record_delivery(0, dropped);
     }
 
-    /// Queues a dispatch request.
     pub(super) fn dispatch(&self) {
         self.update(|pending| pending.dispatch = true);
     }
 
-    /// Queues an event.
     pub(super) fn raise(&self, event: GoalEvent) {
         self.update(|pending| pending.events.insert(event));
     }

@@ -39,6 +39,7 @@ impl RedisCache {
 
     /// Returns the value, which is empty for a missing key, or `None` if Redis is unavailable.
     pub async fn get(&self, key: &str) -> Option<Vec<u8>> {
+        // Unlike GET, GETRANGE bounds the size of the reply.
         let mut command = redis::cmd("GETRANGE");
         command.arg(format!("{}{key}", self.prefix)).arg(0).arg(MAX_VALUE_BYTES - 1);
         self.run(&command).await

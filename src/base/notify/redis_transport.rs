@@ -9,8 +9,7 @@
 //! during the wait and leave the connection unusable.
 
 use super::outbox::{Outbox, OutboxBatch};
-use super::{AttemptNotifier, ReconcileTrigger};
-use crate::RedisSettings;
+use super::{AttemptNotifier, ReconcileTrigger, RedisSettings};
 use futures::StreamExt as _;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{
@@ -91,6 +90,7 @@ impl RedisTransport {
             outbox: Outbox::new(settings.max_notifications),
             rng,
         };
+        // Report an unreadable password file now instead of at the first connection.
         redis.build_client()?;
         Ok(redis)
     }
@@ -130,6 +130,7 @@ impl RedisTransport {
             Err(failure) => return failure,
         };
         loop {
+            // A timeout yields an empty batch, which serves as the health check.
             let batch = tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.outbox.take())
                 .await
                 .unwrap_or_default();
@@ -253,6 +254,7 @@ impl RedisTransport {
             Ok(Err(failure)) => return failure,
             Err(_) => return timed_out(),
         };
+
         let (mut sink, mut messages) = connection.split();
         loop {
             match tokio::time::timeout(POP_TIMEOUT, messages.next()).await {
@@ -310,7 +312,7 @@ impl RedisTransport {
         Client::open(info).map_err(|error| RedisTransportError::Url(error.to_string()))
     }
 
-    /// Returns the pause before reconnecting.
+    /// Increments `failures` and returns the pause before reconnecting.
     fn count_failure(&self, failures: &mut u32) -> Duration {
         let pause = self.rng.jitter(BACKOFF.delay(*failures));
         *failures += 1;

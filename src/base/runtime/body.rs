@@ -46,9 +46,6 @@ impl BodyDeadline {
     }
 
     /// Returns the next chunk, or `None` at the end of the body.
-    ///
-    /// # Errors
-    /// Fails if the chunk does not arrive in time.
     pub async fn next<S, E>(&mut self, chunks: &mut S) -> Result<Option<Result<Bytes, E>>, Elapsed>
     where
         S: Stream<Item = Result<Bytes, E>> + Unpin,
@@ -132,8 +129,9 @@ pub async fn drain(body: ByteStream) {
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, discard(body, MAX_DRAIN_SIZE.as_u64())).await;
 }
 
-/// Discards up to `limit` of a body (0 means unlimited) without a time limit, because git reads
-/// no response until it has sent everything. The body must have its own time limit.
+/// Discards a body up to `limit` (0 means unlimited) or the size limit of [`drain`], whichever is
+/// larger. Git reads no response until it has sent everything, so no time limit applies here. The
+/// body must have its own.
 pub async fn drain_up_to(body: ByteStream, limit: ByteSize) {
     let max_bytes = limit.nonzero().map_or(u64::MAX, |limit| limit.max(MAX_DRAIN_SIZE).as_u64());
     discard(body, max_bytes).await;

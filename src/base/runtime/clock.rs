@@ -77,7 +77,8 @@ impl DatabaseClock {
     /// Returns the later of the database's time and the system time. Use it for the expiry of
     /// grants and tokens, which other machines reject if their issuer's clock is behind.
     pub fn now(&self) -> Timestamp {
-        self.reading().map_or_else(now, |reading| reading.earliest().max(now()))
+        let Some(reading) = self.reading() else { return now() };
+        reading.earliest().max(now())
     }
 
     /// Returns the database's time even if the system clock is ahead, for comparisons with stored

@@ -142,8 +142,11 @@ impl Ledger {
     /// Unauthenticated clients have no user in common.
     fn holdings(&self, client: &Client) -> Holdings {
         let own = self.clients.get(client).copied().unwrap_or(0);
-        let user = self.users.get(&client.user).filter(|_| !client.user.is_empty());
-        Holdings { user: user.copied().unwrap_or(own), own }
+        let user = match self.users.get(&client.user) {
+            Some(&held) if !client.user.is_empty() => held,
+            _ => own,
+        };
+        Holdings { user, own }
     }
 
     /// Applies the rule to the last of `count` further slots.
@@ -231,17 +234,11 @@ impl FairSemaphore {
     }
 
     /// Takes one slot without waiting.
-    ///
-    /// # Errors
-    /// Fails if no slot is free or the client has reached its share.
     pub fn try_acquire(&self, client: &Client) -> Result<FairPermit, LimitReached> {
         self.try_acquire_many(client, 1)
     }
 
     /// Takes `count` slots without waiting.
-    ///
-    /// # Errors
-    /// Fails if too few slots are free or they would exceed the client's share.
     pub fn try_acquire_many(
         &self,
         client: &Client,
@@ -279,8 +276,10 @@ impl FairSemaphore {
             state.queue.push(Waiter { client: client.clone(), granted: Arc::clone(&granted) });
             granted
         };
+
         // Dropping the permit leaves the queue, or returns a slot that was granted meanwhile.
         let mut permit = self.permit(client, 1, Some(Arc::clone(&granted)));
+        // The queue decides the outcome, because a slot may be granted just after the timeout.
         let _ = tokio::time::timeout(timeout, granted.notified()).await;
         let mut state = self.state.lock();
         if state.queue_position(&granted).is_none() {

@@ -34,6 +34,7 @@ impl TrustedRoots {
         let mut additional = Vec::new();
         for certificate in CertificateDer::pem_slice_iter(&text) {
             let certificate = certificate.with_context(invalid)?;
+            // Validate it now, because `tls_config` silently skips what it cannot parse.
             RootCertStore::empty().add(certificate.clone()).with_context(invalid)?;
             additional.push(certificate);
         }
@@ -71,6 +72,7 @@ fn proxied_builder(
     roots: &TrustedRoots,
     proxies: Proxies,
 ) -> anyhow::Result<ClientBuilder> {
+    // An HTTPS proxy needs the system's certificates even if `url` is plain HTTP.
     let https_proxy = proxies.for_url(url).filter(|proxy| proxy.scheme() == "https");
     let tls = roots.tls_config(https_proxy.unwrap_or(url))?;
     let select = move |url: &Url| proxies.for_url(url).filter(|_| !is_this_machine(url)).cloned();

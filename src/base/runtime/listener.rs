@@ -165,6 +165,7 @@ pub async fn serve_connections<F, C>(
     let capacity = fit_capacity(connections, raise_descriptor_limit(connections));
     let shares = Shares::new(capacity);
     let sockets = Semaphore::new(capacity + MAX_CLOSING).into();
+
     let stop = tasks.token();
     let acceptor = &Acceptor { listener, serve, tasks, shares, sockets };
     supervise("connections", stop, move |stop| async move {
@@ -193,12 +194,14 @@ where
                 continue;
             }
         };
+
         if Instant::now() >= next_warning
             && let Some((largest, connections)) = shares.largest_if_full()
         {
             tracing::warn!(client = %largest, connections, "connection limit reached");
             next_warning = Instant::now() + WARNING_INTERVAL;
         }
+
         let Some(slot) = shares.accept_address(peer.ip()) else { continue };
         let connection = serve(stream, peer, slot);
         tasks.spawn_once(async move {

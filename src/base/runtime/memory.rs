@@ -144,6 +144,11 @@ const fn client_capacity(capacity: usize) -> usize {
 }
 
 impl State {
+    /// Returns the most bytes that one client can reserve.
+    const fn largest_share(&self) -> usize {
+        fair_share::largest_share(client_capacity(self.capacity))
+    }
+
     fn next_sequence(&mut self) -> u64 {
         self.sequence += 1;
         self.sequence
@@ -180,6 +185,7 @@ impl State {
             change(&mut entry);
             self.insert(id, entry);
         }
+
         let room = self.capacity.saturating_sub(self.clients.used()).min(self.capacity / 2);
         while self.unauthenticated.bytes > room
             && let Some(victim) = self.unauthenticated.oldest_of_largest()
@@ -296,8 +302,7 @@ impl MemoryBudget {
         let until = Instant::now() + timeout;
         let must_wait = || {
             let state = self.0.lock();
-            bytes <= fair_share::largest_share(client_capacity(state.capacity))
-                && state.check_share(client, bytes).is_err()
+            bytes <= state.largest_share() && state.check_share(client, bytes).is_err()
         };
         while must_wait() && Instant::now() < until {
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -352,7 +357,6 @@ impl Account {
         Reservation { account: self.clone(), bytes: 0 }
     }
 
-    /// Reserves bytes.
     pub fn reserve(&self, bytes: usize) -> Result<Reservation, MemoryError> {
         let mut reservation = self.empty();
         reservation.grow(bytes)?;
@@ -413,13 +417,14 @@ impl Reservation {
         }
         let AccountHandle { budget, id, .. } = &*self.account.0;
         let mut state = budget.0.lock();
-        let largest = fair_share::largest_share(client_capacity(state.capacity));
+        let largest = state.largest_share();
         let is_charged =
             state.accounts.get(id).is_some_and(|entry| !matches!(entry.owner, Owner::Component));
         if is_charged && self.bytes.saturating_add(bytes) > largest {
             state.metrics.count_refusal();
             return Err(MemoryError::TooLarge(largest));
         }
+
         state.check_growth(*id, bytes).map_err(|reached| state.refuse(reached))?;
         state.update(*id, |entry| entry.bytes += bytes);
         self.bytes += bytes;

@@ -74,12 +74,11 @@ impl Identity {
         let pair = rcgen::KeyPair::from_pkcs8_der_and_sign_algo(&secret, &rcgen::PKCS_ED25519)?;
         let certificate = rcgen::CertificateParams::default().self_signed(&pair)?;
         let chain = vec![certificate.der().clone()];
-        Ok(Self {
-            public_key: certificate_key(certificate.der())?,
-            certified: CertifiedKey::from_der(chain, secret.into(), &ring::default_provider())?
-                .into(),
-            pem: format!("{}{}", certificate.pem(), pair.serialize_pem()).into(),
-        })
+
+        let public_key = certificate_key(certificate.der())?;
+        let certified = CertifiedKey::from_der(chain, secret.into(), &ring::default_provider())?;
+        let pem = format!("{}{}", certificate.pem(), pair.serialize_pem());
+        Ok(Self { public_key, certified: Arc::new(certified), pem: pem.into() })
     }
 
     pub const fn public_key(&self) -> PublicKey {

@@ -25,9 +25,11 @@ pub fn is_cross_site(request: &Request) -> bool {
         return !matches!(site, "same-origin" | "none");
     }
     let Some(origin) = header_value("origin") else { return false };
-    let origin =
-        origin.parse::<Uri>().ok().and_then(|origin| origin.authority().map(Authority::to_string));
-    origin.is_none() || origin != host(request).map(|host| host.to_string())
+    let Ok(origin) = origin.parse::<Uri>() else { return true };
+    match (origin.authority(), host(request)) {
+        (Some(origin), Some(host)) => origin.as_str() != host.as_str(),
+        _ => true,
+    }
 }
 
 fn is_loopback(host: &str) -> bool {

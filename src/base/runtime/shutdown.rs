@@ -109,6 +109,7 @@ impl Shutdown {
         self.begin();
         self.tasks.close();
         let in_time = tokio::time::timeout(timeout, self.tasks.wait()).await.is_ok();
+
         self.tasks_finished.cancel();
         self.support_tasks.close();
         let _ = tokio::time::timeout(SUPPORT_TASK_TIMEOUT, self.support_tasks.wait()).await;

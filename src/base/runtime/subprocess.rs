@@ -25,6 +25,8 @@ use output::{OutputLimitExceeded, OutputTail};
 pub const TERMINATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time allowed for draining the pipes after the program has exited.
 const PIPE_DRAIN_TIMEOUT: Duration = Duration::from_millis(200);
+/// Interval between checks of whether a process group is empty.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Environment variables passed to the program. All others might contain secrets.
 const ENV_ALLOWLIST: &[&str] = &["PATH", "HOME", "LANG", "TZ", "TMPDIR"];
 
@@ -84,8 +86,9 @@ pub enum ProgramError {
 /// would miss the children that the program has already started.
 pub fn with_memory_limit(program: &Path, limit: Option<ByteSize>) -> std::process::Command {
     let Some(limit) = limit else { return std::process::Command::new(program) };
-    let kibibytes =
-        getrlimit(Resource::Data).current.unwrap_or(u64::MAX).min(limit.as_u64()) / 1024;
+    let inherited = getrlimit(Resource::Data).current.unwrap_or(u64::MAX);
+    let kibibytes = inherited.min(limit.as_u64()) / 1024;
+
     let mut shell = std::process::Command::new("/bin/sh");
     shell.arg("-c").arg(format!(r#"ulimit -d {kibibytes} && exec "$@""#));
     shell.arg(LAUNCHER).arg(program);
@@ -111,7 +114,9 @@ pub async fn run(
         let work = wait_for_exit(group.child_mut()?, communicate);
         tokio::time::timeout(timeout, work).await.unwrap_or(Termination::TimedOut)
     };
+    // The program's children may still run even if it has exited.
     group.terminate().await;
+
     let mut message = stdout.last_line();
     if message.is_empty() {
         message = stderr.last_line();
@@ -141,6 +146,7 @@ async fn wait_for_exit(
             }
         }
     };
+
     if !io_done {
         let _ = tokio::time::timeout(PIPE_DRAIN_TIMEOUT, communicate).await;
     }
@@ -197,8 +203,13 @@ impl ProcessGroup {
     ) -> Result<Self, ProgramError> {
         let mut command = Command::from(with_memory_limit(program, max_memory));
         command.args(arguments).env_clear().current_dir("/").process_group(0);
-        command.envs(ENV_ALLOWLIST.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        for name in ENV_ALLOWLIST {
+            if let Some(value) = std::env::var_os(name) {
+                command.env(name, value);
+            }
+        }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+
         let child = command.spawn().map_err(|error| ProgramError::Spawn(program.into(), error))?;
         let id = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         Ok(Self { child: Some(child), id, reaper: reaper.clone() })
@@ -242,11 +253,10 @@ async fn terminate(mut child: Child, group: Option<Pid>) {
     }
 }
 
-/// Waits until the process group is empty.
 async fn wait_until_empty(group: Option<Pid>) {
     let Some(group) = group else { return };
     while test_kill_process_group(group).is_ok() {
-        tokio::time::sleep(Duration::from_millis(10)).await;
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
     }
 }
 

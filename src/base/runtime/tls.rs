@@ -118,9 +118,9 @@ impl ServerCertificate {
 
 pub(crate) fn read_pem_file(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut text = Vec::new();
-    let read =
-        std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut text));
-    read.map_err(|cause| TlsError::Unreadable { path: path.display().to_string(), cause })?;
+    std::fs::File::open(path)
+        .and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut text))
+        .map_err(|cause| TlsError::Unreadable { path: path.display().to_string(), cause })?;
     Ok(text)
 }
 
@@ -131,19 +131,22 @@ fn build_server_config(
 ) -> Result<ServerConfig, TlsError> {
     let missing =
         |path: &Path, item| TlsError::MissingPem { path: path.display().to_string(), item };
-    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&files.certificate).collect();
-    let chain = chain.ok().filter(|chain| !chain.is_empty());
-    let chain = chain.ok_or_else(|| missing(certificate, "certificate"))?;
+    let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&files.certificate).collect();
+    let chain = match parsed {
+        Ok(chain) if !chain.is_empty() => chain,
+        _ => return Err(missing(certificate, "certificate")),
+    };
     let secret =
         PrivateKeyDer::from_pem_slice(&files.key).map_err(|_| missing(key, "private key"))?;
-    let server_config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+
+    let mut server_config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
-        .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret));
-    let mut server_config = server_config.map_err(|cause| TlsError::Invalid {
-        certificate: certificate.display().to_string(),
-        key: key.display().to_string(),
-        cause,
-    })?;
+        .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret))
+        .map_err(|cause| TlsError::Invalid {
+            certificate: certificate.display().to_string(),
+            key: key.display().to_string(),
+            cause,
+        })?;
     server_config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(server_config)
 }

@@ -7,7 +7,8 @@ use trued_model::{Millis, Timestamp};
 /// Maximum duration of a pause or mute. For anything longer, fix or delete the goal.
 const MAX_PAUSE_DURATION: Duration = Duration::from_hours(366 * 24);
 
-/// Computes and validates the expiry of a pause or mute from a timestamp or a duration.
+/// Computes and validates the expiry of a pause or mute from a timestamp or a duration. The
+/// duration takes precedence. `label` names the change in errors.
 pub(crate) fn resolve_expiry(
     label: &str,
     now: Timestamp,

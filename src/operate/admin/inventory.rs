@@ -23,6 +23,14 @@ use trued_model::wire::query::ContentsQuery;
 use trued_model::wire::{RpcErrorCode, calls, scope};
 use trued_rpc::{AgentClient, CallError};
 
+/// Replicas per page.
+const PAGE_SIZE: usize = 200;
+/// Buffer size at or below which a disk is prefetched while another disk is being read.
+const PREFETCH_THRESHOLD: usize = 100;
+/// Retries while an agent is still starting.
+const MAX_BUSY_RETRIES: u32 = 120;
+const BUSY_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// Connections and credentials for reading the disks of a fleet.
 pub struct InventoryContext {
     db: Database,
@@ -54,6 +62,7 @@ impl InventoryContext {
                 .into());
             }
         }
+
         // Use the database's clock, because agents reject grants signed with a clock that is behind
         // theirs.
         let clock = trued_runtime::clock::DatabaseClock::default();
@@ -78,6 +87,7 @@ impl InventoryContext {
             .hint("specify an unregistered fileserver as NAME=RACK@URL")
             .into());
         }
+
         let drains = drains::all(&self.db).await?;
         let selected = all.into_iter().filter(|fileserver| {
             names.contains(&fileserver.name)
@@ -88,13 +98,6 @@ impl InventoryContext {
             .collect())
     }
 }
-
-/// Replicas per page.
-const PAGE_SIZE: usize = 200;
-/// Buffer size at or below which a disk is prefetched while another disk is being read.
-const PREFETCH_THRESHOLD: usize = 100;
-/// Retries, one second apart, while an agent is still starting.
-const MAX_BUSY_RETRIES: u32 = 120;
 
 /// A fileserver to scan.
 #[derive(Debug, Clone)]
@@ -173,6 +176,8 @@ async fn next_repository(
         let reads = disks.iter_mut().map(|disk| disk.prefetch(agents, PREFETCH_THRESHOLD));
         join_all(reads).await.into_iter().collect::<anyhow::Result<()>>()?;
     }
+
+    // Every disk is ordered by ID, so all replicas of the lowest ID are at the front of a buffer.
     let Some(id) = disks.iter().filter_map(DiskCursor::peek_id).min() else { return Ok(None) };
     let matching = disks.iter_mut().filter(|disk| disk.peek_id() == Some(id));
     let replicas = matching.filter_map(|disk| {
@@ -200,7 +205,7 @@ async fn fetch_page(
                 if rpc_error.code == RpcErrorCode::Busy && retries < MAX_BUSY_RETRIES =>
             {
                 retries += 1;
-                tokio::time::sleep(Duration::from_secs(1)).await;
+                tokio::time::sleep(BUSY_RETRY_DELAY).await;
             }
             Err(error @ (CallError::Unreachable { .. } | CallError::TimedOut { .. })) => {
                 return Err(AdminError::unavailable(error.to_string())

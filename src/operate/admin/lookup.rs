@@ -61,10 +61,12 @@ pub async fn find_repository(admin: &Admin, name: &str) -> Result<Repository, Ad
     }
     let problem = AdminError::not_found(format!("repository {name:?} not found"));
     if admin.goal_files.entries().iter().any(|goal| goal.name == name) {
-        let hint = "NAME is a goal: `trued goal show NAME` shows its state, `trued goal run NAME` \
-             lists its violations";
-        return Err(problem.hint(hint.replace("NAME", name)));
+        return Err(problem.hint(format!(
+            "{name} is a goal: `trued goal show {name}` shows its state, `trued goal run {name}` \
+             lists its violations"
+        )));
     }
+
     // Names are sorted, so one page from the same first character finds likely matches without a
     // full scan.
     let start: String = name.chars().take(1).collect();
@@ -104,6 +106,7 @@ pub(crate) async fn removed_repository(
     admin: &Admin,
     id: RepositoryId,
 ) -> Result<Option<Repository>, AdminError> {
+    // A page starts after the given ID.
     let page = repositories::removed_page(&admin.db, RepositoryId(id.0 - 1), 1).await?;
     Ok(page.into_iter().find(|repository| repository.id == id))
 }

@@ -23,6 +23,7 @@ pub async fn resolve<'a>(
         let rows = repositories::by_ids(&admin.db, batch).await?;
         repositories.extend(rows.into_iter().map(|row| (row.id, row.name)));
     }
+
     let servers = if subjects.clone().any(|subject| subject.fileserver().is_some()) {
         fileservers::all(&admin.db).await?
     } else {
@@ -30,6 +31,7 @@ pub async fn resolve<'a>(
     };
     let servers: BTreeMap<_, _> =
         servers.into_iter().map(|server| (server.id, server.name)).collect();
+
     let named = subjects.filter_map(|subject| {
         let repository = subject.repository().and_then(|id| repositories.get(&id));
         let server = subject.fileserver().and_then(|id| servers.get(&id));

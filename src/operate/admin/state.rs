@@ -88,7 +88,7 @@ impl Admin {
     /// Returns the Redis error, if Redis is configured and unreachable.
     pub fn redis_error(&self) -> Option<String> {
         match self.outbox.as_ref()?.transport_status() {
-            TransportStatus::Down { reason: cause, .. } => Some(cause),
+            TransportStatus::Down { reason, .. } => Some(reason),
             TransportStatus::Unknown | TransportStatus::Up => None,
         }
     }

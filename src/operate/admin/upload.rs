@@ -49,12 +49,11 @@ pub async fn publish(
         head: content.head.clone(),
         refs: STANDARD.encode(&content.text),
     };
-    let results = join_all(
-        replicas
-            .iter()
-            .map(|replica| importer.finish(&replica.to, &replica.grant, plan.id, &request)),
-    )
-    .await;
+    let calls = replicas
+        .iter()
+        .map(|replica| importer.finish(&replica.to, &replica.grant, plan.id, &request));
+    let results = join_all(calls).await;
+
     let mut receipts: Vec<SignedReceipt> = Vec::new();
     let mut failed = Vec::new();
     for (result, replica) in results.into_iter().zip(replicas) {

@@ -48,8 +48,8 @@ pub(crate) fn positive_duration(requested: Millis, max: Duration) -> Option<Dura
 pub fn check_name(kind: &str, name: &str) -> Result<(), AdminError> {
     let is_allowed =
         |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '.' | '_');
-    let starts_well = name.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());
-    if starts_well && name.len() <= MAX_NAME_LEN && name.chars().all(is_allowed) {
+    let has_valid_start = name.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());
+    if has_valid_start && name.len() <= MAX_NAME_LEN && name.chars().all(is_allowed) {
         return Ok(());
     }
     Err(AdminError::bad_request(format!(

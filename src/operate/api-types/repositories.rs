@@ -234,6 +234,8 @@ pub struct ReplicaDetails {
     pub corruption: Option<String>,
 }
 
+const HEALTHY: &str = "healthy";
+
 impl ReplicaDetails {
     /// Whether the replica is healthy and counts towards the replication factor.
     pub fn is_healthy(&self) -> bool {
@@ -245,8 +247,6 @@ impl ReplicaDetails {
         replica_health(self.state, self.in_sync, self.excluded_reason)
     }
 }
-
-const HEALTHY: &str = "healthy";
 
 /// Returns `healthy`, or the most serious reason why a replica is not. The fileserver's state comes
 /// first, because `in_sync` is only the last known value if the replica cannot be reached.

@@ -6,6 +6,8 @@ use trued_model::humanize::percent;
 use trued_model::{ByteSize, Millis};
 use utoipa::ToSchema;
 
+const MILLIS_PER_MINUTE: i64 = 60_000;
+
 /// How many components of one role are up and down.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RoleCount {
@@ -70,7 +72,7 @@ impl TrafficSummary {
     /// Converts one of the totals to a rate per minute, rounded up.
     pub fn per_minute(&self, total: i64) -> i64 {
         let period = self.period_ms.0.max(1);
-        total.saturating_mul(60_000).saturating_add(period - 1) / period
+        total.saturating_mul(MILLIS_PER_MINUTE).saturating_add(period - 1) / period
     }
 
     /// Returns the percentage of requests served from the fetch cache, or `None` without requests.

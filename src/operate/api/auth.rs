@@ -26,7 +26,7 @@ use super::ui::security_headers;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, FromRequestParts, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
 use body::buffer_and_validate;
@@ -96,6 +96,7 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
         return ApiError::forbidden("cross-site request rejected; nothing was changed")
             .into_response();
     }
+
     let connection = request.extensions().get::<Account>().cloned().unwrap_or_default();
     let mut memory = connection.empty();
     if PUBLIC_PATHS.contains(&path) {
@@ -104,8 +105,9 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
             Err(problem) => problem.into_response(),
         };
     }
-    let (operator, auth_method) = match identify(&api, request.headers(), is_local(&request)).await
-    {
+
+    let identified = identify(&api, request.headers(), is_local(&request)).await;
+    let (operator, auth_method) = match identified {
         Ok(Some(identity)) => identity,
         Ok(None) => return unauthenticated_response(&request),
         Err(problem) => return problem.into_response(),
@@ -119,6 +121,7 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
     {
         return ApiError::from(error).into_response();
     }
+
     let logged_in = matches!(auth_method, AuthMethod::Cookie(_));
     let form_token = match &auth_method {
         AuthMethod::Cookie(cookie) => csrf::derive_token(cookie.as_bytes()),
@@ -136,6 +139,7 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
         Ok(request) => request,
         Err(problem) => return problem.into_response(),
     };
+
     request.extensions_mut().insert(operator.clone());
     request.extensions_mut().insert(UiUser { operator, form_token, logged_in });
     next.run(request).await
@@ -150,6 +154,7 @@ fn guard_body(api: &ApiState, request: Request) -> Request {
         let api = api.clone();
         let headers = Arc::clone(&headers);
         async move {
+            // A local request must not fall back to loopback access once its session has ended.
             match identify(&api, &headers, false).await {
                 Ok(Some(_)) => Ok(()),
                 Ok(None) => Err(io::Error::other("the session has ended")),
@@ -167,6 +172,7 @@ pub async fn log_denials(request: Request, next: Next) -> Response {
     let client = request.extensions().get::<ClientAddress>().copied();
     let path: String = request.uri().path().chars().take(MAX_LOGGED_PATH_CHARS).collect();
     let response = next.run(request).await;
+
     let message = match response.status() {
         _ if response.extensions().get::<LoginFailed>().is_some() => "web login failed",
         StatusCode::UNAUTHORIZED => "API request denied: no valid token",
@@ -201,17 +207,14 @@ async fn identify(
     local: bool,
 ) -> Result<Option<(Operator, AuthMethod)>, ApiError> {
     if let Some(authorization) = headers.get(header::AUTHORIZATION) {
-        let authorization = authorization.to_str().ok().and_then(|text| text.split_once(' '));
-        let token = authorization
-            .filter(|(kind, _)| kind.eq_ignore_ascii_case("bearer"))
-            .map(|(_, token)| token.trim());
-        let identity = match token.and_then(secret::hash) {
+        let identity = match bearer_token(authorization).and_then(secret::hash) {
             Some(hash) => tokens::authenticate(&api.admin.db, &hash).await?,
             None => None,
         };
         let invalid_token = || ApiError::unauthorized("the token is invalid, expired or revoked");
         return Ok(Some((identity.ok_or_else(invalid_token)?, AuthMethod::Token)));
     }
+
     // Browsers send a host's cookies to all its ports. An unknown cookie may belong to another
     // fleet, so it is not an error.
     if let Some(cookie) = session_cookie(headers)
@@ -220,8 +223,14 @@ async fn identify(
     {
         return Ok(Some((identity, AuthMethod::Cookie(cookie.to_owned()))));
     }
+
     let trusted = api.auth.trusts_loopback && local;
     Ok(trusted.then(|| (Operator::local(), AuthMethod::Loopback)))
+}
+
+fn bearer_token(authorization: &HeaderValue) -> Option<&str> {
+    let (scheme, token) = authorization.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())
 }
 
 /// Whether the request comes from this machine. The host check defeats DNS rebinding; the header
@@ -284,9 +293,6 @@ impl<S: Sync> FromRequestParts<S> for UiUser {
 
 #[cfg(test)]
 mod tests {
-
-    use axum::body::Body;
-
     use super::*;
 
     fn request_from(peer: &str, headers: &[(&str, &str)]) -> Request {

@@ -125,6 +125,7 @@ pub async fn normalize_rejection(response: Response) -> Response {
     if is_json || !(status.is_client_error() || status.is_server_error()) {
         return response;
     }
+
     let (parts, body) = response.into_parts();
     let text = to_bytes(body, MAX_REJECTION_BYTES).await.unwrap_or_default();
     let text = String::from_utf8_lossy(&text);

@@ -41,10 +41,13 @@ pub async fn healthz(
     RawQuery(query): RawQuery,
 ) -> Result<Response, ApiError> {
     let FleetStatus { health, .. } = trued_admin::monitoring::status::read(&api.admin).await?;
-    let code =
-        if health.level == "HEALTH_ERR" { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+    let is_at_risk = health.level == "HEALTH_ERR";
+    let status = if is_at_risk { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+
+    let query = query.unwrap_or_default();
+    let is_verbose = query.split('&').any(|pair| pair.starts_with("verbose"));
     let mut text = format!("{}\n", health.level);
-    if query.is_some_and(|query| query.split('&').any(|pair| pair.starts_with("verbose"))) {
+    if is_verbose {
         for raised in health.details {
             let _ = writeln!(text, "{}: {} ({})", raised.code, raised.message, raised.hint);
         }
@@ -52,7 +55,7 @@ pub async fn healthz(
             let _ = writeln!(text, "{}: muted by {}: {}", mute.code, mute.by, mute.reason);
         }
     }
-    Ok((code, text).into_response())
+    Ok((status, text).into_response())
 }
 
 /// Returns all metrics in the OpenMetrics format if requested, otherwise in the Prometheus text

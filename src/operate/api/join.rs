@@ -49,11 +49,13 @@ pub fn start(
         upload: Some(UploadLimit { max_pause: MAX_PAUSE, ..UploadLimit::default() }),
         ..ListenerSettings::default()
     };
+
     let routes = Router::new()
         .route("/join", post(join))
         .route_layer(map_response(normalize_rejection))
         .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .with_state(JoinState { admin, running: Arc::new(Semaphore::new(MAX_RUNNING)) });
+
     let serve = listener::serve(socket, transport, settings, routes, tasks.clone());
     tasks.spawn_once(async move {
         serve.await;
@@ -71,6 +73,7 @@ async fn join(
     Json(request): Json<JoinRequest>,
 ) -> Result<Json<FleetMembership>, ApiError> {
     static REFUSALS: LogLimit = LogLimit::new();
+
     let _permit = running.acquire().await.map_err(|error| ApiError::failed(error.to_string()))?;
     let result =
         trued_admin::access::join::join(&admin, public_key, request).await.map_err(ApiError::from);

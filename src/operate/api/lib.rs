@@ -35,6 +35,9 @@ pub fn router(api: ApiState) -> Router {
     let v1 = endpoint::router(dispatch::endpoints())
         .fallback(error::path_not_found)
         .layer(map_response(error::normalize_rejection));
+
+    // The last layer runs first. A retry therefore repeats authentication, which also uses the
+    // database.
     Router::new()
         .route("/livez", get(health::livez))
         .route("/readyz", get(health::readyz))

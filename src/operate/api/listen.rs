@@ -47,10 +47,7 @@ pub enum ListenError {
     },
 }
 
-/// Checks the API address.
-///
-/// # Errors
-/// Returns [`ListenError::NoCertificate`] for a non-loopback address without TLS.
+/// Rejects a non-loopback API address without TLS, with [`ListenError::NoCertificate`].
 pub fn check_api(address: SocketAddr, given: &str, has_tls: bool) -> Result<(), ListenError> {
     if has_tls || address.ip().is_loopback() {
         return Ok(());
@@ -68,7 +65,7 @@ pub async fn bind_api(
     bind_anywhere(address, given).await
 }
 
-/// Binds any address.
+/// Binds an address without requiring TLS beyond loopback.
 pub async fn bind_anywhere(address: SocketAddr, given: &str) -> Result<TcpListener, ListenError> {
     let given = || given.to_owned();
     TcpListener::bind(address).await.map_err(|cause| match cause.kind() {

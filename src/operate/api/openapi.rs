@@ -131,6 +131,7 @@ fn document(endpoints: &[Endpoint]) -> Value {
         path[route.method.as_str().to_lowercase()] = operation(route, &described);
         schemas.extend(described.named);
     }
+
     let known = schemas.clone();
     schemas.retain(|name, _| !is_primitive(name));
     let mut document = json!({
@@ -170,16 +171,18 @@ fn operation(route: &Route, described: &OperationSchemas) -> Value {
 
 /// Returns the path parameter, if any, and the query parameters.
 fn parameters(route: &Route, described: &OperationSchemas) -> Vec<Value> {
-    let named =
+    let mut parameters = Vec::new();
+    let path_parameter =
         route.path.split('/').find_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
-    let in_path = named.map(
-        |name| json!({ "name": name, "in": "path", "required": true, "schema": described.in_path }),
-    );
+    if let Some(name) = path_parameter {
+        let schema = &described.in_path;
+        parameters.push(json!({ "name": name, "in": "path", "required": true, "schema": schema }));
+    }
+
     let query = &described.in_query;
     let required = |name: &str| {
-        query["required"].as_array().is_some_and(|all| all.iter().any(|item| item == name))
+        query["required"].as_array().is_some_and(|names| names.iter().any(|item| item == name))
     };
-    let mut parameters = Vec::from_iter(in_path);
     for (name, schema) in query["properties"].as_object().into_iter().flatten() {
         // An optional `$ref` is a choice between null and the reference, which has the description.
         let choices = schema["oneOf"].as_array().into_iter().flatten();
@@ -199,13 +202,15 @@ fn parameters(route: &Route, described: &OperationSchemas) -> Vec<Value> {
 fn responses(response_schema: &Value) -> Value {
     let problem =
         json!({ "application/json": { "schema": { "$ref": "#/components/schemas/ApiError" } } });
-    let problems = ERROR_RESPONSES.iter().map(|(status, description)| {
-        ((*status).to_owned(), json!({ "description": description, "content": problem }))
-    });
-    let mut all: Map<String, Value> = problems.collect();
+    let mut responses = Map::new();
+    for (status, description) in ERROR_RESPONSES {
+        let response = json!({ "description": description, "content": problem });
+        responses.insert(status.to_owned(), response);
+    }
+
     let content = json!({ "application/json": { "schema": response_schema } });
-    all.insert("200".to_owned(), json!({ "description": "Success", "content": content }));
-    Value::Object(all)
+    responses.insert("200".to_owned(), json!({ "description": "Success", "content": content }));
+    Value::Object(responses)
 }
 
 fn probe_path_item(route: &ProbeRoute) -> (String, Value) {
@@ -214,12 +219,16 @@ fn probe_path_item(route: &ProbeRoute) -> (String, Value) {
     let content_types: Map<String, Value> =
         content_types.iter().map(|kind| ((*kind).to_owned(), text.clone())).collect();
     let success = json!({ "description": "OK", "content": content_types });
+
     let problem = json!({ "schema": { "$ref": "#/components/schemas/ApiError" } });
     let content = json!({ "text/plain": text, "application/json": problem });
     let failure = json!({ "description": "Failure, with a description", "content": content });
+
     let name = path.trim_start_matches('/');
     let mut operation = json!({
-        "operationId": name, "summary": summary, "tags": ["health"],
+        "operationId": name,
+        "summary": summary,
+        "tags": ["health"],
         "responses": { "200": success, "401": failure, "500": failure, "503": failure },
     });
     if PUBLIC_PATHS.contains(path) {
@@ -237,19 +246,20 @@ fn is_primitive(name: &str) -> bool {
 
 /// Replaces references to primitive schemas with the schemas themselves.
 fn inline_primitives(value: &mut Value, known: &Map<String, Value>) {
-    let named = value["$ref"].as_str().and_then(|path| path.strip_prefix("#/components/schemas/"));
-    if let Some(schema) =
-        named.filter(|name| is_primitive(name)).and_then(|name| known.get(name)).cloned()
-    {
-        let description = value.as_object_mut().and_then(|all| all.remove("description"));
+    let target = value["$ref"].as_str().and_then(|path| path.strip_prefix("#/components/schemas/"));
+    let primitive = target.filter(|name| is_primitive(name)).and_then(|name| known.get(name));
+    if let Some(schema) = primitive.cloned() {
+        // The reference describes the field, whereas the schema describes only its type.
+        let description = value.as_object_mut().and_then(|fields| fields.remove("description"));
         *value = schema;
-        if let (Some(description), Some(all)) = (description, value.as_object_mut()) {
-            all.insert("description".to_owned(), description);
+        if let (Some(description), Some(fields)) = (description, value.as_object_mut()) {
+            fields.insert("description".to_owned(), description);
         }
     }
+
     match value {
-        Value::Array(all) => all.iter_mut().for_each(|item| inline_primitives(item, known)),
-        Value::Object(all) => all.values_mut().for_each(|item| inline_primitives(item, known)),
+        Value::Array(items) => items.iter_mut().for_each(|item| inline_primitives(item, known)),
+        Value::Object(map) => map.values_mut().for_each(|item| inline_primitives(item, known)),
         _ => {}
     }
 }

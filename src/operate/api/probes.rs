@@ -70,12 +70,17 @@ pub async fn serve(socket: TcpListener, probe: impl Probe, tasks: Shutdown) {
         std::future::ready(health::metrics_response(&headers, source.metrics()))
     };
     let readyz = move || {
-        let stopping = draining.is_cancelled().then(|| "the process is shutting down".to_owned());
-        std::future::ready(match stopping.or_else(|| probe.problem()) {
+        let problem = if draining.is_cancelled() {
+            Some("the process is shutting down".to_owned())
+        } else {
+            probe.problem()
+        };
+        std::future::ready(match problem {
             Some(cause) => (StatusCode::SERVICE_UNAVAILABLE, format!("{cause}\n")).into_response(),
             None => "ok\n".into_response(),
         })
     };
+
     let routes = Router::new().route("/readyz", get(readyz)).route("/metrics", get(metrics));
     serve_routes(socket, routes, tasks).await;
 }

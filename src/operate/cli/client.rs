@@ -28,6 +28,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 /// timeout, and the response reports which did.
 const LONG_TIMEOUT: Duration = Duration::from_mins(30);
 
+const TOKEN_ENV_VAR: &str = "TRUED_TOKEN";
+
 #[derive(Debug, Clone)]
 pub struct ApiClient {
     connector: HttpsConnector<HttpConnector>,
@@ -35,8 +37,6 @@ pub struct ApiClient {
     token: Option<String>,
     timeout: Duration,
 }
-
-const TOKEN_ENV_VAR: &str = "TRUED_TOKEN";
 
 impl ApiClient {
     /// Creates a client for the API given by `--url` or the data directory.
@@ -49,20 +49,7 @@ impl ApiClient {
             Some(url) => url.clone(),
             None => data_directory::api_url(&global.data)?,
         };
-        let invalid_url = || {
-            let failure =
-                CliError::usage(format!("{text:?} is not a URL such as http://127.0.0.1:7080"));
-            if text.contains("://") {
-                failure
-            } else {
-                failure.hint(format!("did you mean http://{text}?"))
-            }
-        };
-        let mut base: Url = text.parse().map_err(|_| invalid_url())?;
-        if !matches!(base.scheme(), "http" | "https") {
-            return Err(invalid_url().into());
-        }
-        base.set_path(&format!("{BASE_PATH}/"));
+        let base = parse_base_url(&text)?;
         let connector = build_connector(&base)?;
         Ok(Self { connector, base, token: read_token(global)?, timeout: REQUEST_TIMEOUT })
     }
@@ -159,22 +146,22 @@ impl ApiClient {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request.body(payload.body)?;
+
         let origin = format!("{}://{}", self.base.scheme(), self.authority()).parse()?;
         let response = round_trip(&self.connector, origin, request, timeout).await;
         let response = response.map_err(|error| self.transport_failure(&error, timeout))?;
+
         let status = response.status();
         let bytes = response.into_body();
         if status.is_success() {
             return Ok(bytes);
         }
-        Err(match serde_json::from_slice::<ErrorBody>(&bytes) {
-            Ok(problem) => api_error(problem),
-            Err(_) => CliError::new(
-                Exit::Failed,
-                format!("{}: {status}: {}", self.base, String::from_utf8_lossy(&bytes).trim()),
-            ),
+        if let Ok(problem) = serde_json::from_slice::<ErrorBody>(&bytes) {
+            return Err(api_error(problem).into());
         }
-        .into())
+        let text = String::from_utf8_lossy(&bytes);
+        let message = format!("{}: {status}: {}", self.base, text.trim());
+        Err(CliError::new(Exit::Failed, message).into())
     }
 
     /// Returns `host:port`.
@@ -241,6 +228,25 @@ impl Encode for encoding::Json {
     }
 }
 
+/// Parses the server's URL and points it at the API's base path.
+fn parse_base_url(text: &str) -> Result<Url, CliError> {
+    let invalid_url = || {
+        let failure =
+            CliError::usage(format!("{text:?} is not a URL such as http://127.0.0.1:7080"));
+        if text.contains("://") {
+            failure
+        } else {
+            failure.hint(format!("did you mean http://{text}?"))
+        }
+    };
+    let mut base: Url = text.parse().map_err(|_| invalid_url())?;
+    if !matches!(base.scheme(), "http" | "https") {
+        return Err(invalid_url());
+    }
+    base.set_path(&format!("{BASE_PATH}/"));
+    Ok(base)
+}
+
 /// Reads the token from `--token-file` or the environment. Returns `None` if there is none, since
 /// local clients may not need one.
 fn read_token(global: &GlobalArgs) -> anyhow::Result<Option<String>> {
@@ -254,10 +260,13 @@ fn read_token(global: &GlobalArgs) -> anyhow::Result<Option<String>> {
         }
         None => (std::env::var(TOKEN_ENV_VAR).unwrap_or_default(), TOKEN_ENV_VAR.to_owned()),
     };
+
     let token = text.trim();
-    let is_printable = token.bytes().all(|byte| byte.is_ascii_graphic());
-    if is_printable && (global.token_file.is_none() || !token.is_empty()) {
-        return Ok((!token.is_empty()).then(|| token.to_owned()));
+    if token.is_empty() && global.token_file.is_none() {
+        return Ok(None);
+    }
+    if !token.is_empty() && token.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Ok(Some(token.to_owned()));
     }
     Err(CliError::usage(format!("{source} does not contain a valid token"))
         .hint("create one with `trued token create`")

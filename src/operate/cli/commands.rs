@@ -159,6 +159,7 @@ pub fn parse(line: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Er
 /// the files that git writes. Keeps a umask that already denies others all access.
 fn restrict_umask() {
     use rustix::fs::Mode;
+    // The umask can only be read by setting it.
     let inherited = rustix::process::umask(Mode::RWXG | Mode::RWXO);
     if inherited.contains(Mode::RWXO) {
         rustix::process::umask(inherited);
@@ -190,12 +191,14 @@ fn init_telemetry(global: &GlobalArgs, command: &Command) -> anyhow::Result<()> 
     // Short commands and `up` print their own output, so they log only problems.
     let is_daemon = service_name.is_some() && !human_readable;
     let level = global.log_level.unwrap_or(if is_daemon { Level::INFO } else { Level::WARN });
+
     let mut traces = None;
     if let Some(name) = service_name
         && let Some(collector) = settings::trace_collector(global)
     {
         traces = Some(telemetry::traces::layer(&collector.url, &collector.roots, name)?);
     }
+
     let events =
         if human_readable { telemetry::EventOutput::Stdout } else { telemetry::EventOutput::Log };
     telemetry::init(global.log_format.into(), level, events, traces)?;
@@ -208,6 +211,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         restrict_umask();
     }
     init_telemetry(&global, &command)?;
+
     let is_long_running = command.service_name().is_some();
     let exit = match command {
         Command::Up(args) => Box::pin(up::run(&global, args)).await,
@@ -245,6 +249,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Completions(args) => Ok(manual::completions(args.shell)),
         Command::Man(args) => manual::run(&args.command, args.directory.as_deref()),
     }?;
+
     // Long-running commands print only status to stdout, so a failed write does not fail them.
     if !is_long_running {
         output::check_written()?;

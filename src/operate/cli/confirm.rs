@@ -11,8 +11,10 @@ pub fn confirm_by_name(name: &str, consequence: &str, yes: bool) -> Result<(), C
     if !std::io::stdin().is_terminal() {
         return Err(CliError::usage(format!("{name}: {consequence}; confirm with --yes")));
     }
+
     eprint!("{name}: {consequence}\ntype the name to continue: ");
     let _ = std::io::stderr().flush();
+
     let mut typed = String::new();
     let read = std::io::stdin().lock().read_line(&mut typed);
     if read.is_ok() && typed.trim() == name {

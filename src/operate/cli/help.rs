@@ -16,8 +16,10 @@ pub(crate) fn group_commands(root: Command, groups: &[(&str, &[&str])]) -> Comma
     let header = *root.get_styles().get_header();
     let literal = *root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+
     let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in groups {
+        // `{style}` starts a style, and `{style:#}` resets it.
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
@@ -36,13 +38,11 @@ pub fn runnable_commands() -> Vec<String> {
             paths.push(path.to_owned());
         }
         for subcommand in command.get_subcommands() {
-            collect_paths(
-                subcommand,
-                format!("{path} {}", subcommand.get_name()).trim_start(),
-                paths,
-            );
+            let subcommand_path = format!("{path} {}", subcommand.get_name());
+            collect_paths(subcommand, subcommand_path.trim_start(), paths);
         }
     }
+
     let mut paths = Vec::new();
     collect_paths(&definition(), "", &mut paths);
     paths

@@ -19,8 +19,9 @@ pub async fn missing(
         let oids = chunk.iter().map(|object| object.oid.to_string()).collect();
         let response =
             client.call_with(FindMissingLfsObjects::new(repository), &LfsOidList { oids }).await?;
-        let oids: HashSet<_> = response.oids.into_iter().collect();
-        missing.extend(chunk.iter().filter(|object| oids.contains(&object.oid.to_string())));
+        let missing_oids: HashSet<_> = response.oids.into_iter().collect();
+        missing
+            .extend(chunk.iter().filter(|object| missing_oids.contains(&object.oid.to_string())));
     }
     Ok(missing)
 }

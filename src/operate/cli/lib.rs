@@ -56,9 +56,12 @@ pub fn execute<A>(
         Ok(arguments) => arguments,
         Err(error) => {
             let _ = error.print();
-            return ExitCode::from(if error.use_stderr() { Exit::Usage as u8 } else { 0 });
+            // clap also returns `--help` and `--version` as errors, which it prints to stdout.
+            let exit = if error.use_stderr() { Exit::Usage } else { Exit::Done };
+            return ExitCode::from(exit as u8);
         }
     };
+
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -66,10 +69,12 @@ pub fn execute<A>(
             return ExitCode::from(Exit::Failed as u8);
         }
     };
+
     let outcome = runtime.block_on(command(arguments));
     // A blocking read of stdin must not keep the process alive.
     runtime.shutdown_background();
     telemetry::traces::flush();
+
     match outcome {
         Ok(exit) => ExitCode::from(exit as u8),
         Err(error) => {

@@ -8,7 +8,7 @@ use crate::args::OutputFormat;
 use crate::failure::Exit;
 use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table};
-use formats::OrderedJson;
+use formats::{FlatTable, OrderedJson};
 use serde::Serialize;
 use std::io::{ErrorKind, Write as _};
 use std::sync::OnceLock;
@@ -84,21 +84,26 @@ fn to_ordered_json(value: &impl Serialize) -> anyhow::Result<OrderedJson> {
 
 /// Renders every JSON field as a table column, with timestamps formatted.
 fn wide_table(node: &OrderedJson) -> String {
-    let (names, rows) = node.rows();
-    let is_timestamp = |name: &str| {
-        let last = name.rsplit('.').next().unwrap_or_default();
-        last.ends_with("_at") || matches!(last, "now" | "since" | "until" | "health_since")
-    };
-    let rendered = |name: &String, value: String| match value.parse() {
-        Ok(millis) if is_timestamp(name) => format_utc(Timestamp::from_millis(millis)),
-        _ => value,
-    };
-    let rows = rows
-        .into_iter()
-        .map(|row| names.iter().zip(row).map(|(name, value)| rendered(name, value)).collect());
-    let columns: Vec<String> =
-        names.iter().map(|name| name.to_uppercase().replace('_', " ")).collect();
-    table(&columns.iter().map(String::as_str).collect::<Vec<_>>(), rows)
+    let FlatTable { names, mut rows } = node.to_table();
+    for row in &mut rows {
+        for (name, cell) in names.iter().zip(row) {
+            if is_timestamp_field(name)
+                && let Ok(millis) = cell.parse()
+            {
+                *cell = format_utc(Timestamp::from_millis(millis));
+            }
+        }
+    }
+
+    let headings: Vec<_> = names.iter().map(|name| name.to_uppercase().replace('_', " ")).collect();
+    let columns: Vec<_> = headings.iter().map(String::as_str).collect();
+    table(&columns, rows)
+}
+
+/// Timestamps are plain integers in JSON, so only the name of a field identifies one.
+fn is_timestamp_field(dotted_name: &str) -> bool {
+    let name = dotted_name.rsplit('.').next().unwrap_or_default();
+    name.ends_with("_at") || matches!(name, "now" | "since" | "until" | "health_since")
 }
 
 pub fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
@@ -157,6 +162,7 @@ pub fn counted(count: impl TryInto<i64>, noun: &str) -> String {
 pub fn wrap_text(text: &str, width: usize, indent: &str) -> String {
     let words = text.trim_start();
     let mut result = String::new();
+    // The first line keeps the indentation of `text`.
     let mut line = text.strip_suffix(words).unwrap_or_default().to_owned();
     for word in words.split_whitespace() {
         let has_content = !line.trim_start().is_empty();

@@ -17,8 +17,11 @@ pub fn under_replication_hint(name: &str, eligible: u32, replication_factor: u32
 /// Describes what a finding's repair is doing or waiting for. Adds a hint if every fileserver
 /// already has a healthy replica.
 pub fn status_with_hint(row: &BacklogRow) -> String {
-    let waits = row.status_text();
-    placement_hint(row).map_or_else(|| waits.to_owned(), |remedy| format!("{waits}; {remedy}"))
+    let status = row.status_text();
+    match placement_hint(row) {
+        Some(hint) => format!("{status}; {hint}"),
+        None => status.to_owned(),
+    }
 }
 
 /// Returns the hint only if the goal's replica count equals the number of fileservers. A replica
@@ -27,13 +30,11 @@ fn placement_hint(row: &BacklogRow) -> Option<String> {
     let replicas = row.countable?;
     let replication_factor = row.replication_factor?;
     let is_only_cause = row.progress.is_none() && row.occupied_fileservers == Some(replicas);
-    (is_only_cause && replicas < replication_factor).then(|| {
-        add_fileservers_hint(
-            row.repository.as_deref().unwrap_or("NAME"),
-            replicas,
-            replication_factor,
-        )
-    })
+    if !is_only_cause || replicas >= replication_factor {
+        return None;
+    }
+    let name = row.repository.as_deref().unwrap_or("NAME");
+    Some(add_fileservers_hint(name, replicas, replication_factor))
 }
 
 fn add_fileservers_hint(name: &str, eligible: u32, replication_factor: u32) -> String {

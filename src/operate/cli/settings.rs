@@ -43,7 +43,9 @@ static WARNINGS_LOGGED: Once = Once::new();
 pub fn layers(global: &GlobalArgs) -> anyhow::Result<ConfigLayers> {
     let layers = read(global.config.as_deref())?;
     WARNINGS_LOGGED.call_once(|| {
-        layers.unknown_variables().for_each(|(_, warning)| tracing::warn!("{warning}"));
+        for (_, warning) in layers.unknown_variables() {
+            tracing::warn!("{warning}");
+        }
     });
     Ok(layers)
 }
@@ -96,8 +98,8 @@ pub fn repairs(global: &GlobalArgs) -> anyhow::Result<RepairSet> {
 pub fn repair_files(global: &GlobalArgs) -> anyhow::Result<Option<Vec<PathBuf>>> {
     let config = load(global, &[])?;
     let data_repairs = Some(global.data.join("repairs")).filter(|path| path.is_dir());
-    let files = config.repairs.directory.or(data_repairs).map(|path| library::list_files(&path));
-    Ok(files.transpose()?)
+    let Some(directory) = config.repairs.directory.or(data_repairs) else { return Ok(None) };
+    Ok(Some(library::list_files(&directory)?))
 }
 
 /// Returns the database URL from the flag or the configuration.

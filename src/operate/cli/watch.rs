@@ -37,10 +37,9 @@ pub async fn watch<T: Serialize>(
     loop {
         let response = fetch().await?;
         if redraw {
-            output::raw_line(&format!(
-                "{REDRAW}{}",
-                output::escape_control_chars(&render(&response))
-            ));
+            // Only the text is escaped, because `REDRAW` consists of control sequences.
+            let text = render(&response);
+            output::raw_line(&format!("{REDRAW}{}", output::escape_control_chars(&text)));
         } else {
             output::line(&serde_json::to_string(&response)?);
         }

@@ -62,11 +62,13 @@ pub fn valid_names(unknown: &str) -> String {
     fn section(name: &str) -> &str {
         name.split_once('.').map_or(name, |(section, _)| section)
     }
+
     let names = KEYS.iter().map(|(name, _)| name.as_str());
     let siblings: Vec<_> = names.clone().filter(|name| section(name) == section(unknown)).collect();
     if !siblings.is_empty() {
         return format!("valid keys: {}", siblings.join(", "));
     }
+
     let mut sections: Vec<_> = names.map(section).collect();
     sections.dedup();
     format!("valid sections: {}", sections.join(", "))

@@ -185,9 +185,9 @@ impl ConfigLayers {
     /// secret.
     pub fn changed_keys(&self, later: &Self) -> Vec<String> {
         let before = self.all_values();
-        let now = later.all_values();
-        let names: BTreeSet<&String> = before.keys().chain(now.keys()).collect();
-        names.into_iter().filter(|name| before.get(*name) != now.get(*name)).cloned().collect()
+        let after = later.all_values();
+        let names: BTreeSet<&String> = before.keys().chain(after.keys()).collect();
+        names.into_iter().filter(|name| before.get(*name) != after.get(*name)).cloned().collect()
     }
 
     /// Returns every value, keyed by its full name.
@@ -220,6 +220,7 @@ impl ConfigLayers {
             }
             return Ok(());
         };
+
         let origin = ConfigOrigin::Environment(name.to_owned());
         let key = key.to_lowercase();
         match section {
@@ -238,6 +239,7 @@ impl ConfigLayers {
             line: line_of(&text, error.span().map_or(0, |span| span.start)),
             reason: error.message().to_owned(),
         })?;
+
         let file = SourceFile { path, text: &text };
         for (section, value, origin) in file.entries(table.get_ref()) {
             let table = value.as_table().ok_or_else(|| unknown_key_error(section, &origin))?;
@@ -249,12 +251,7 @@ impl ConfigLayers {
                         let reason = "expected a table such as [goal.NAME]";
                         return Err(value_error(&name, &origin, reason));
                     }
-                    ("webhooks", Some(table)) => {
-                        for (field, value, origin) in file.entries(table) {
-                            let rest = format!("{key}.{field}");
-                            self.put_webhook(&rest, Input::Toml(value), origin)?;
-                        }
-                    }
+                    ("webhooks", Some(table)) => self.read_webhook(file, key, table)?,
                     ("webhooks", None) => {
                         let reason = "expected a [webhooks.NAME] section";
                         return Err(value_error(&name, &origin, reason));
@@ -262,6 +259,18 @@ impl ConfigLayers {
                     _ => self.put(&name, Input::Toml(value), origin)?,
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn read_webhook(
+        &mut self,
+        file: SourceFile<'_>,
+        webhook: &str,
+        table: &DeTable<'_>,
+    ) -> Result<(), ConfigError> {
+        for (key, value, origin) in file.entries(table) {
+            self.put_webhook(&format!("{webhook}.{key}"), Input::Toml(value), origin)?;
         }
         Ok(())
     }
@@ -305,12 +314,14 @@ impl ConfigLayers {
         let error = |reason: &str| value_error(&format!("goal.{goal}.{name}"), origin, reason);
         let value = keys::scalar(value).filter(|_| !value.is_bool());
         let value = value.ok_or_else(|| error("expected a string or an integer"))?;
+
         let checked = match name.as_str() {
             "schedule" => value::schedule(&value).map(drop),
             "mode" => GoalMode::from_str(&value).map(drop).map_err(|error| error.to_string()),
             _ => Ok(()),
         };
         checked.map_err(|reason| error(&reason))?;
+
         let key = (goal.to_owned(), name.clone());
         let origin = origin.to_string();
         self.goals.insert(key, GoalOverride { goal: goal.to_owned(), name, value, origin });

@@ -67,10 +67,12 @@ impl Config {
                 config.database.url = value::with_password(&config.database.url, password);
             }
         }
+
         config.outbound.load_roots().map_err(|error| {
             let key = "outbound.ca_file";
             value_error(key, layers.origin(key), &format!("{error:#}"))
         })?;
+
         config.goal_overrides = layers.goal_overrides();
         config.webhooks = layers.webhooks(&config.outbound.roots)?;
         Ok(config)

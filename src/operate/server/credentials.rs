@@ -25,6 +25,10 @@ use trued_runtime::random;
 /// Extension of the file that stores a [`PendingKey`].
 const JOINING: &str = "joining";
 
+// Permission bits.
+const GROUP_READ: u32 = 0o040;
+const OTHERS_READ: u32 = 0o004;
+
 /// Generates a random ID of 16 hex digits.
 pub fn random_id() -> anyhow::Result<String> {
     Ok(format!("{:016x}", random::seed()?))
@@ -45,9 +49,18 @@ pub fn new_key() -> anyhow::Result<KeyPair> {
 /// Generates a key pair. Returns the component's public identity and its secret key.
 pub fn new_component(name: &str, role: Role) -> anyhow::Result<(Component, String)> {
     let KeyPair { public_key, secret_key } = new_key()?;
-    let id = name.to_owned();
-    let name = name.to_owned();
-    Ok((Component { id, name, role, public_key, next_public_key: None }, secret_key))
+    Ok((identity(name, role, public_key), secret_key))
+}
+
+/// The name of a new component is also its ID.
+fn identity(name: &str, role: Role, public_key: PublicKey) -> Component {
+    Component {
+        id: name.to_owned(),
+        name: name.to_owned(),
+        role,
+        public_key,
+        next_public_key: None,
+    }
 }
 
 pub fn assemble(
@@ -88,6 +101,7 @@ pub fn read(path: &Path, role: Role) -> anyhow::Result<Credentials> {
         ServerError::invalid(format!("{} is not a valid credentials file: {error}", path.display()))
             .hint(creation_hint(role))
     })?;
+
     if credentials.component.role != role {
         return Err(ServerError::invalid(format!(
             "{} contains credentials for {} {}; expected role {role}",
@@ -97,6 +111,7 @@ pub fn read(path: &Path, role: Role) -> anyhow::Result<Credentials> {
         ))
         .into());
     }
+
     let key = credentials.signing_key().map(|key| PublicKey::from(&key));
     if key != Some(credentials.component.public_key) {
         return Err(ServerError::invalid(format!(
@@ -126,6 +141,7 @@ pub fn check_fleet(
     if credentials.fleet == fleet.fleet_id {
         return Ok(());
     }
+
     let component = &credentials.component;
     let credentials_fleet = &credentials.fleet;
     let database_fleet = &fleet.fleet_id;
@@ -194,8 +210,11 @@ impl PendingKey {
     /// Reads the pending key of the credentials file at `path`, or generates one. Writes nothing.
     pub fn open(path: &Path) -> anyhow::Result<Self> {
         let text = std::fs::read_to_string(path.with_added_extension(JOINING)).ok();
-        let saved = text.and_then(|text| <[u8; 32]>::try_from(STANDARD.decode(text).ok()?).ok());
-        Ok(Self { credentials: path.to_owned(), seed: saved.map_or_else(random::secret, Ok)? })
+        let seed = match text.as_deref().and_then(decode_seed) {
+            Some(saved) => saved,
+            None => random::secret()?,
+        };
+        Ok(Self { credentials: path.to_owned(), seed })
     }
 
     /// Saves the key durably. Call this before registering the key.
@@ -211,9 +230,7 @@ impl PendingKey {
     /// Returns the public identity of a component with this key.
     pub fn component(&self, name: &str, role: Role) -> Component {
         let public_key = PublicKey::from(&SigningKey::from_bytes(&self.seed));
-        let id = name.to_owned();
-        let name = name.to_owned();
-        Component { id, name, role, public_key, next_public_key: None }
+        identity(name, role, public_key)
     }
 
     /// Writes the credentials file of the registered `component`, and deletes the pending key.
@@ -226,6 +243,10 @@ impl PendingKey {
     }
 }
 
+fn decode_seed(text: &str) -> Option<[u8; 32]> {
+    STANDARD.decode(text).ok()?.try_into().ok()
+}
+
 fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
     let path = std::path::absolute(path)?;
     let mut temporary = path.clone().into_os_string();
@@ -233,17 +254,23 @@ fn replace_file(path: &Path, text: &str) -> std::io::Result<()> {
     // A leftover file could have any permissions.
     let _ = std::fs::remove_file(&temporary);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
+
     // Root may rotate the key of a service that runs as another user.
     if let Ok(old) = std::fs::metadata(&path)
         && fchown(&file, Some(old.uid()), Some(old.gid())).is_ok()
-        && old.mode() & 0o044 == 0o040
+        && old.mode() & (GROUP_READ | OTHERS_READ) == GROUP_READ
     {
         file.set_permissions(Permissions::from_mode(0o640))?;
     }
+
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
     std::fs::rename(&temporary, &path)?;
-    path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    // The rename is durable only once the directory is synced.
+    if let Some(directory) = path.parent() {
+        File::open(directory)?.sync_all()?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

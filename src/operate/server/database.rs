@@ -24,6 +24,7 @@ pub async fn open(url: &str) -> anyhow::Result<Database> {
         .with_context(|| format!("opening the database {}", mask_url(url)));
     opened.map_err(|error| {
         let kind = kind_of(&error);
+        // The hint applies only to errors that the settings can cause.
         if kind != ErrorKind::Unreachable && kind != ErrorKind::Invalid {
             return error;
         }
@@ -70,12 +71,10 @@ pub async fn open_ready(url: &str) -> anyhow::Result<Database> {
                     .into());
             }
             let migrations = if count == 1 { "migration is" } else { "migrations are" };
-            return Err(ServerError::invalid(format!(
-                "{count} {migrations} pending in {}",
-                mask_url(url)
-            ))
-            .hint("apply them with `trued migrate`")
-            .into());
+            let message = format!("{count} {migrations} pending in {}", mask_url(url));
+            return Err(ServerError::invalid(message)
+                .hint("apply them with `trued migrate`")
+                .into());
         }
         SchemaState::Incompatible { found, known } => {
             return Err(newer_schema_error(found, known).into());

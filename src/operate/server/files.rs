@@ -144,9 +144,10 @@ impl GoalReloader {
             ServerError::invalid(problem.message)
                 .hint("set the goals directory with goals.directory (TRUED_GOALS__DIRECTORY)")
         })?;
-        let mut files = Self { library, repairs, shared, overrides, unknown_goals: Vec::new() };
-        files.publish().await;
-        Ok(files)
+
+        let mut reloader = Self { library, repairs, shared, overrides, unknown_goals: Vec::new() };
+        reloader.publish().await;
+        Ok(reloader)
     }
 
     /// Returns a copy of the library, so that a controller need not validate every goal again.
@@ -154,10 +155,7 @@ impl GoalReloader {
         self.library.clone()
     }
 
-    /// Reloads the goals.
-    ///
-    /// # Errors
-    /// Fails if the directory cannot be read. The loaded goals are then unchanged.
+    /// Reloads the goals. If the directory cannot be read, fails and keeps the loaded goals.
     pub async fn refresh(&mut self) -> Result<(), String> {
         self.reload().await.map_err(|problem| problem.message)?;
         self.publish().await;
@@ -172,11 +170,12 @@ impl GoalReloader {
     /// Reloads the goals for an API request that may closely follow an edit, waiting at most
     /// [`RELOAD_TIMEOUT`]. If the directory is unreadable, the active goals stay and the next
     /// [`Self::refresh`] reports the error.
-    pub async fn catch_up(files: Arc<Mutex<Self>>, tasks: TaskTracker) {
+    pub async fn catch_up(reloader: Arc<Mutex<Self>>, tasks: TaskTracker) {
         let refresh = async move {
-            let Ok(mut files) = timeout(RELOAD_TIMEOUT, files.lock()).await else { return };
-            if files.reload().await.unwrap_or_default() {
-                files.publish().await;
+            let Ok(mut reloader) = timeout(RELOAD_TIMEOUT, reloader.lock()).await else { return };
+            let has_changed = reloader.reload().await.unwrap_or(false);
+            if has_changed {
+                reloader.publish().await;
             }
         };
         // Use a separate task, so that the result is published even if the request is cancelled.
@@ -210,15 +209,17 @@ impl GoalReloader {
                 "cannot read the active goal versions"
             );
         }
+
         let overrides = load_overrides(&self.overrides.db, &self.overrides.configured).await;
         let overrides = overrides.unwrap_or_else(|error| {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot read goal overrides");
             self.overrides.configured.to_vec()
         });
+
         let without_overrides: Vec<_> = self.library.entries().cloned().collect();
-        let overridden =
+        let with_overrides =
             without_overrides.iter().map(|entry| entry.with_overrides(&overrides)).collect();
-        self.shared.replace(LoadedGoals { without_overrides, with_overrides: overridden });
+        self.shared.replace(LoadedGoals { without_overrides, with_overrides });
     }
 }
 

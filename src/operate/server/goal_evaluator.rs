@@ -29,6 +29,7 @@ pub async fn build(config: &Config, db: &Database) -> anyhow::Result<GoalEvaluat
     } else if db.engine() == Engine::Postgres {
         evaluator = with_goals_role(evaluator, db).await?;
     }
+
     let main_db = db.clone();
     evaluator = evaluator.with_admin_login_provider(Arc::new(move || {
         let db = main_db.clone();

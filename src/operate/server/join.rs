@@ -1,18 +1,20 @@
 //! Creates a component's credentials file by joining a fleet through one of its controllers.
 
-use crate::ProcessConfig;
-use crate::credentials::{self, PendingKey};
-use crate::error::{ErrorKind, ServerError};
-use crate::process::agent_failure_with_hint;
-use anyhow::Context as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use anyhow::Context as _;
 use tokio::time::Instant;
 use trued_api_types::{ErrorBody, FleetMembership, JoinRequest, JoiningFileserver};
 use trued_model::grant::Role;
 use trued_runtime::http::describe_error;
 use trued_runtime::mtls::{Identity, WRONG_KEY_MESSAGE};
+
+use crate::ProcessConfig;
+use crate::credentials::{self, PendingKey};
+use crate::error::{ErrorKind, ServerError};
+use crate::process::agent_failure_with_hint;
 
 /// Environment variable that contains the join token.
 const TOKEN_VARIABLE: &str = "TRUED_JOIN_TOKEN";
@@ -69,6 +71,7 @@ pub async fn ensure_credentials(
         let message = format!("the join URL {url} must start with https://");
         return Err(ServerError::invalid(message).hint(ADDRESS_HINT).into());
     }
+
     // A component that cannot start must not take a name and a use of the token.
     process.validate(&[role]).await?;
     let token = read_token(token_file.as_deref())?;
@@ -79,6 +82,7 @@ pub async fn ensure_credentials(
             .map_err(agent_failure_with_hint)?,
         None => None,
     };
+
     let fileserver = agent.map(|agent| locate_agent(agent.listen, agent.rack, agent.url));
     let key = PendingKey::open(path)?;
     let request = JoinRequest { token, name, role, fileserver, fleet };
@@ -118,9 +122,10 @@ fn read_token(file: Option<&Path>) -> Result<String, ServerError> {
             ServerError::invalid(format!("cannot read the join token {}: {error}", file.display()))
         })
     };
-    let sources = [file.map(read).transpose()?, std::env::var(TOKEN_VARIABLE).ok()];
-    let token = sources.iter().flatten().map(|text| text.trim()).find(|text| !text.is_empty());
-    token.map(str::to_owned).ok_or_else(|| {
+    let from_file = file.map(read).transpose()?;
+    let from_environment = std::env::var(TOKEN_VARIABLE).ok();
+    let mut texts = from_file.iter().chain(&from_environment).map(|text| text.trim());
+    texts.find(|text| !text.is_empty()).map(str::to_owned).ok_or_else(|| {
         ServerError::invalid("the credentials file does not exist, and no join token was given")
             .hint(format!("set {TOKEN_VARIABLE} or --join-token-file"))
     })
@@ -140,6 +145,7 @@ async fn request_membership(
     let builder = Identity::from_seed(key.seed())?.client_builder(&pinned)?;
     let client = builder.timeout(REQUEST_TIMEOUT).build().context("creating an HTTP client")?;
     key.save()?;
+
     let deadline = Instant::now() + RETRY_PERIOD;
     let mut last_problem = None;
     loop {
@@ -164,6 +170,7 @@ async fn request_membership(
             }
             Err(error) => describe_error(error),
         };
+
         if problem.contains(WRONG_KEY_MESSAGE) {
             return Err(unpinned_key_error(url).into());
         }

@@ -73,8 +73,9 @@ pub(crate) fn load_certificate(
             return Err(ServerError::invalid(message).into());
         }
     };
-    let opened = ServerCertificate::open(certificate, key);
-    Ok(Some(Arc::new(opened.map_err(|error| ServerError::invalid(error.to_string()))?)))
+    let opened = ServerCertificate::open(certificate, key)
+        .map_err(|error| ServerError::invalid(error.to_string()))?;
+    Ok(Some(Arc::new(opened)))
 }
 
 /// Returns the local URL of a listener. A wildcard address maps to loopback.

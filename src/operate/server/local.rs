@@ -16,7 +16,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures::TryFutureExt as _;
-
 use tokio::time::Instant;
 use trued_config::Config;
 use trued_db::{Database, fileservers};
@@ -130,31 +129,34 @@ async fn run_fleet(
     startup.stand_in_for_api(&api_listener)?;
     router_sockets.stand_in(startup, &config)?;
 
-    let opened = open_database(startup, &config, &data);
-    let (db, identity) = progress.during("the database to open", opened).await?;
+    let open_db = open_database(startup, &config, &data);
+    let (db, identity) = progress.during("the database to open", open_db).await?;
     let directories = prepare_directories(&config, &data)?;
     config.lfs.url.get_or_insert_with(|| data.object_store());
     let port = router_sockets.http_port()?;
-    let prepared =
+    let register =
         startup.retry(|| fleet::prepare(&db, &identity, &data, options.fileservers, port));
-    let members = progress.during("the database to register the components", prepared).await?;
+    let members = progress.during("the database to register the components", register).await?;
     let capacity = match config.agent.capacity.nonzero() {
         Some(configured) => configured,
         None => share_of_disk(data.path(), members.agents.len())?,
     };
 
-    let opened = router_sockets.open(startup, &members, &layers, &config, &db);
-    let listeners = progress.during("the database to provide the SSH host key", opened).await?;
+    let open_sockets = router_sockets.open(startup, &members, &layers, &config, &db);
+    let listeners =
+        progress.during("the database to provide the SSH host key", open_sockets).await?;
     let RouterAddresses { clone_url, ssh_url, host_keys } =
         router_sockets::apply_local_defaults(&mut config, &layers, &listeners)?;
 
     let goals = std::path::absolute(directories.goals.as_deref().unwrap_or(data.path()))?;
-    let context = load_context(startup, &config, &db, &identity, &directories);
-    let context = progress.during("goals to be validated on the database", context).await?;
+    let load = load_context(startup, &config, &db, &identity, &directories);
+    let context = progress.during("goals to be validated on the database", load).await?;
     let children = AgentSupervisor::new(members.agents.clone(), &options, capacity, &layers)?;
-    let prepared =
+    let load_lfs =
         startup.retry(|| context.publish_settings().and_then(|()| context.lfs_context()));
-    let lfs = progress.during("the database to provide the LFS key", prepared).await?;
+    let lfs = progress.during("the database to provide the LFS key", load_lfs).await?;
+
+    // Read before the agents start, so that earlier heartbeats do not count as theirs.
     let now = startup.retry(|| db.now().err_into());
     let started_at = progress.during("the database to respond", now).await?;
     children.start(shutdown)?;
@@ -275,6 +277,7 @@ async fn wait_until_online(
         if offline.is_empty() {
             return Ok(true);
         }
+
         let late = Instant::now() > deadline;
         let due = progress.is_due();
         if late || due {

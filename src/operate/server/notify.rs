@@ -3,27 +3,31 @@
 //! Does nothing without a service manager. The watchdog pings come from an ordinary task, so
 //! systemd restarts a process whose runtime has stalled.
 
-use sd_notify::NotifyState;
 use std::time::Duration;
+
+use sd_notify::NotifyState;
 use trued_runtime::periodic::Ticker;
 use trued_runtime::shutdown::Shutdown;
 
-/// How long the service manager must wait after each call of [`starting`], in microseconds.
-const START_EXTENSION: u32 = 60_000_000;
+/// How long the service manager must wait after each call of [`starting`].
+const START_EXTENSION: Duration = Duration::from_mins(1);
+/// Watchdog pings per watchdog period, so that one late ping does not cause a restart.
+const PINGS_PER_PERIOD: u32 = 3;
+const MIN_PING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Reports why the process is not ready, and postpones the start timeout.
 pub fn starting(reason: &str) {
-    send(&[NotifyState::Status(reason), NotifyState::ExtendTimeoutUsec(START_EXTENSION)]);
+    send(&[NotifyState::Status(reason), extend_timeout(START_EXTENSION)]);
 }
 
 /// Reports readiness, and starts the watchdog pings if they are enabled.
 pub fn ready(shutdown: &Shutdown) {
     send(&[NotifyState::Ready, NotifyState::Status("ready")]);
     let Some(period) = sd_notify::watchdog_enabled() else { return };
-    let period = (period / 3).max(Duration::from_millis(100));
+    let interval = (period / PINGS_PER_PERIOD).max(MIN_PING_INTERVAL);
     shutdown.spawn("watchdog", move |stop| async move {
         let mut ticker = Ticker::immediate(&stop);
-        while ticker.tick(period).await {
+        while ticker.tick(interval).await {
             send(&[NotifyState::Watchdog]);
         }
     });
@@ -31,8 +35,11 @@ pub fn ready(shutdown: &Shutdown) {
 
 /// Reports that shutdown has begun and may take up to `timeout`.
 pub fn stopping(timeout: Duration) {
-    let micros = u32::try_from(timeout.as_micros()).unwrap_or(u32::MAX);
-    send(&[NotifyState::Stopping, NotifyState::ExtendTimeoutUsec(micros)]);
+    send(&[NotifyState::Stopping, extend_timeout(timeout)]);
+}
+
+fn extend_timeout(extension: Duration) -> NotifyState<'static> {
+    NotifyState::ExtendTimeoutUsec(u32::try_from(extension.as_micros()).unwrap_or(u32::MAX))
 }
 
 fn send(state: &[NotifyState<'_>]) {

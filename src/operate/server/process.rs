@@ -219,6 +219,7 @@ async fn router(
     let load_lfs =
         || router::lfs_context(&config, lfs_store.as_ref(), &db, &fleet.fleet_id, &clock);
     let lfs = startup.retry(load_lfs).await?;
+
     let rng = Arc::new(Rng::new(random::seed()?));
     let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
     let outbox = redis.as_ref().map(|redis| redis.outbox().clone());
@@ -226,6 +227,7 @@ async fn router(
     let dependencies = Dependencies { lfs_store, backup_store: None, redis: outbox.clone() };
     let component = credentials.component.clone();
     Heartbeat { db: db.clone(), component, clock: clock.clone(), dependencies }.start(shutdown);
+
     let agents = AgentClient::new(&credentials)?.with_clock(&clock);
     wait_until_trusted(&db, &agents, shutdown).await;
 
@@ -273,6 +275,7 @@ pub async fn run_agent(
         shutdown.spawn_once(trued_api::probes::serve(socket, probe, shutdown.clone()));
     }
     handle_sighup(&shutdown, file, layers, "an agent has no files to reload");
+
     let stop = shutdown.token();
     shutdown.spawn_once(async move {
         tokio::select! {
@@ -282,6 +285,7 @@ pub async fn run_agent(
         }
         stop.cancel();
     });
+
     trued_agent::run(options, shutdown.token(), |address| {
         notify::ready(&shutdown);
         on_ready(&format!("https://{address}"));

@@ -1,12 +1,14 @@
 //! Reloads repair files periodically, so that edits apply without a restart.
 
-use crate::error::format_chain;
-use crate::files::DefinitionDirectories;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
+
 use trued_db::{Database, repairs};
 use trued_planner::{RepairRegistry, RepairSet};
+
+use crate::error::format_chain;
+use crate::files::DefinitionDirectories;
 
 /// Delay between two reads of a changed file. A partially written file can look valid.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(200);
@@ -77,10 +79,12 @@ impl RepairWatcher {
             self.current.set_load_error(None);
             return;
         }
+
         tokio::time::sleep(DEBOUNCE_DELAY).await;
         if self.read().await.as_ref() != Some(&loaded) {
             return;
         }
+
         match loaded {
             Ok(loaded) => self.apply(&loaded),
             Err(error) if self.current.load_error().as_ref() != Some(&error) => {
@@ -94,12 +98,13 @@ impl RepairWatcher {
     fn apply(&self, loaded: &RepairSet) {
         self.current.set_load_error(None);
         let changed = self.current.changed_names(loaded);
-        let before = self.current.deleted();
+        let deleted_before = self.current.deleted();
         self.current.update(loaded);
         if !changed.is_empty() {
             tracing::info!("repair files changed: {}", changed.join(", "));
         }
-        let deleted: Vec<String> = self.current.deleted().difference(&before).cloned().collect();
+        let deleted: Vec<String> =
+            self.current.deleted().difference(&deleted_before).cloned().collect();
         if !deleted.is_empty() {
             tracing::warn!(
                 "repair files were deleted: {}; these repairs stay active until the next restart",

@@ -1,13 +1,14 @@
 //! Prepares a router's SSH server.
 
-use crate::ServerError;
-use crate::startup::Startup;
 use tokio::net::TcpListener;
 use trued_config::Config;
 use trued_db::Database;
 use trued_db::secrets::{self, Secret};
 use trued_router::ssh::{HostKeys, SshListener};
 use trued_runtime::random;
+
+use crate::ServerError;
+use crate::startup::Startup;
 
 /// Returns the keys in `ssh.host_keys`, or else the fleet's key. The first router creates that key.
 async fn host_keys(config: &Config, db: &Database) -> anyhow::Result<HostKeys> {
@@ -33,8 +34,12 @@ pub(crate) async fn with_host_keys(
 /// Loads the keys in `ssh.host_keys`, if any.
 pub(crate) fn configured_host_keys(config: &Config) -> Result<Option<HostKeys>, ServerError> {
     let paths = &config.ssh.host_keys;
-    let loaded = (!paths.is_empty()).then(|| HostKeys::load(paths)).transpose();
-    loaded.map_err(|error| ServerError::invalid(format!("ssh.host_keys: {error}")))
+    if paths.is_empty() {
+        return Ok(None);
+    }
+    HostKeys::load(paths)
+        .map(Some)
+        .map_err(|error| ServerError::invalid(format!("ssh.host_keys: {error}")))
 }
 
 /// Logs the server's address and host keys, for publication to users.

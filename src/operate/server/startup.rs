@@ -31,6 +31,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long clients wait in the kernel's queue for a start that is merely slow.
 const STAND_IN_DELAY: Duration = Duration::from_secs(5);
+/// Time allowed for the stand-ins to finish their responses.
+const STAND_IN_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between reports to the service manager.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -58,6 +60,7 @@ impl Startup {
             reason: watch::Sender::new("the process is loading its state from the database".into()),
             outage: CancellationToken::new(),
         };
+
         let finished = startup.stand_ins.draining();
         let interrupted = async {
             wait_for_signal().await;
@@ -73,6 +76,7 @@ impl Startup {
             }
             std::future::pending::<()>().await;
         };
+
         let mut process = Box::pin(process(&startup));
         tokio::select! {
             // The signal handlers are installed before the first step runs.
@@ -201,7 +205,7 @@ impl Startup {
 
     /// Stops the stand-ins. The caller then starts its components without querying the database.
     pub(crate) async fn finish(&self) {
-        self.stand_ins.finish(Duration::from_secs(1)).await;
+        self.stand_ins.finish(STAND_IN_STOP_TIMEOUT).await;
     }
 }
 

@@ -27,6 +27,7 @@ pub async fn check_writable(
 ) -> Result<Vec<&'static str>, ServerError> {
     let backup = config.backup.url.as_ref().filter(|_| roles.contains(&Role::Worker));
     let lfs = config.lfs.url.as_ref().filter(|_| roles.iter().any(|role| *role != Role::Agent));
+
     let mut checked = Vec::new();
     for (key, url) in [("backup.url", backup), ("lfs.url", lfs)] {
         let Some(url) = url else { continue };

@@ -25,7 +25,6 @@ use crate::{ProcessConfig, ServerError, dependencies, ssh, stores};
 impl ProcessConfig {
     /// Checks the settings that components with these roles use.
     ///
-    /// # Errors
     /// Returns the first problem, as [`ErrorKind::Invalid`](crate::ErrorKind::Invalid).
     pub async fn validate(&self, roles: &[Role]) -> Result<(), ServerError> {
         let config = &self.config;
@@ -100,6 +99,7 @@ impl ProcessConfig {
 
 /// Checks the settings of Redis and the LFS store, which all components except agents use.
 fn check_shared_services(config: &Config) -> anyhow::Result<()> {
+    // The transport is discarded, so its fleet ID and random seed do not matter.
     dependencies::redis_transport(config, "", &Arc::new(Rng::new(1)))?;
     stores::lfs_store(config)?;
     Ok(())
@@ -109,6 +109,7 @@ fn check_shared_services(config: &Config) -> anyhow::Result<()> {
 fn check_distinct(listeners: &[(&str, Option<SocketAddr>)]) -> Result<(), ServerError> {
     let mut earlier: Vec<(&str, SocketAddr)> = Vec::new();
     for &(key, address) in listeners {
+        // The kernel chooses a free port for port 0, so it never conflicts.
         let Some(address) = address.filter(|address| address.port() != 0) else { continue };
         let overlaps = |other: SocketAddr| {
             let has_wildcard = other.ip().is_unspecified() || address.ip().is_unspecified();

@@ -76,9 +76,11 @@ impl ProcessContext {
         let evaluator = goal_evaluator::build(&config, &db).await?;
         let repairs = repairs::load_initial(&directories, &db).await?;
         let goals = SharedGoals::default();
+
         let rng = Arc::new(Rng::new(random::seed()?));
         let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
         let outbox = redis.as_ref().map(|redis| redis.outbox().clone());
+
         let configured_overrides = Arc::new(config.goal_overrides.clone());
         let overrides =
             OverrideSources { db: db.clone(), configured: Arc::clone(&configured_overrides) };
@@ -90,6 +92,7 @@ impl ProcessContext {
             overrides,
         )
         .await?;
+
         Ok(Self {
             config,
             db,

@@ -1,4 +1,4 @@
-//! Pure backpressure logic: derives the controller's rate from database latency.
+//! Backpressure: derives the controller's rate from database latency.
 //!
 //! Backpressure is shown as the `sql` breaker. The rate halves after two consecutive slow samples,
 //! rises in small steps after several fast ones, and is otherwise unchanged. This keeps trued from
@@ -34,16 +34,15 @@ pub struct LatencySample {
 
 impl LatencySample {
     fn is_slow(&self, thresholds: &BackpressureSettings) -> bool {
-        self.round_trip > thresholds.max_latency
-            || (!thresholds.max_replication_lag.is_zero()
-                && self.lag > thresholds.max_replication_lag)
+        let max_lag = thresholds.max_replication_lag;
+        self.round_trip > thresholds.max_latency || (!max_lag.is_zero() && self.lag > max_lag)
     }
 
     /// Whether the sample is well below the thresholds. The gap prevents oscillation.
     fn is_fast(&self, thresholds: &BackpressureSettings) -> bool {
+        let max_lag = thresholds.max_replication_lag;
         self.round_trip <= thresholds.max_latency / 2
-            && (thresholds.max_replication_lag.is_zero()
-                || self.lag <= thresholds.max_replication_lag / 2)
+            && (max_lag.is_zero() || self.lag <= max_lag / 2)
     }
 }
 

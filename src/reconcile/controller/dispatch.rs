@@ -99,17 +99,17 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
         }
         let start = Instant::now();
         let span = tracing::debug_span!("dispatch.round");
-        let round = Box::pin(round(&shared, &mut state).instrument(span));
-        let Some(round) = stop.run_until_cancelled(round).await else { break };
+        let work = Box::pin(round(&shared, &mut state).instrument(span));
+        let Some(result) = stop.run_until_cancelled(work).await else { break };
         add(&shared.metrics.rounds, 1);
 
         shared.metrics.durations.dispatched(start.elapsed());
         delay = backpressure::delay_after(start.elapsed(), shared.rate(), MAX_BACKPRESSURE_DELAY);
         debounce = DEBOUNCE;
-        match round {
-            Ok(round) => {
-                tracing::debug!(?round, "dispatched");
-                if round.started_many() {
+        match result {
+            Ok(summary) => {
+                tracing::debug!(round = ?summary, "dispatched");
+                if summary.started_many() {
                     debounce = DEBOUNCE.min(start.elapsed());
                 }
             }
@@ -172,9 +172,9 @@ pub(super) async fn round(
     promote(db, state.batch_size).await?;
     state.paused.refresh(db).await?;
     let running = attempts::live(db).await?;
-    let round = decide(shared, state, fileservers, &breakers, &running).await?;
-    state.batch_size = state.batch_size.after(round.considered, round.started, start.elapsed());
-    Ok(round)
+    let summary = decide(shared, state, fileservers, &breakers, &running).await?;
+    state.batch_size = state.batch_size.after(summary.considered, summary.started, start.elapsed());
+    Ok(summary)
 }
 
 /// Selects ready findings, schedules them, and stores the decisions.
@@ -196,8 +196,10 @@ async fn decide(
     };
     // Backpressure scales down the fleet-wide attempt limit.
     let fleet_in_flight = backpressure::scaled_limit(limits.fleet_in_flight(), shared.rate());
+
     let at_attempt_limit = running.len() >= fleet_in_flight as usize;
     let classes = if at_attempt_limit { Classes::LastReplicaOnly } else { Classes::All };
+    // Maintenance would compete with the statement that writes the flood.
     let excluded =
         if flood::in_progress(db).await? { definitions.preemptible_names() } else { Vec::new() };
     let mut selected = state
@@ -211,10 +213,11 @@ async fn decide(
     if selected.is_empty() {
         return Ok(RoundStats::default());
     }
+
     let considered = selected.len();
     let now = db.now().await?;
-    let fleet = load_fleet_view(shared, fileservers, &selected, running, &mut state.outflow);
-    let (fleet, started) = tokio::try_join!(fleet, state.starts.counts(db, now))?;
+    let load_fleet = load_fleet_view(shared, fileservers, &selected, running, &mut state.outflow);
+    let (fleet, started) = tokio::try_join!(load_fleet, state.starts.counts(db, now))?;
     let recent_sources = state.recent_sources.counts(Instant::now());
     let fleet = FleetView { recent_sources, rule_results, ..fleet };
     let Screened { unblocked: ready, held } =
@@ -222,6 +225,7 @@ async fn decide(
     if ready.is_empty() {
         return Ok(RoundStats { considered, started: 0, deferred: held });
     }
+
     let repairs = limits.repairs();
     let input = SchedulerInput {
         findings: &ready,
@@ -252,10 +256,12 @@ async fn store_decisions(
         let cancelled = attempts::preempt(db, attempt).await?;
         add(&shared.metrics.cancelled, u64::from(cancelled));
     }
+
     let planned = oscillation::hold_oscillating(shared, planned, fleet, now).await?;
     let created =
         if planned.is_empty() { Vec::new() } else { attempts::enqueue(db, &planned).await? };
     let deferred = if deferred.is_empty() { 0 } else { findings::defer(db, &deferred).await? };
+
     if !created.is_empty() {
         state.recent_sources.record(planned.iter().filter_map(|(_, plan)| plan.source_id));
         add(&shared.metrics.enqueued, created.len() as u64);
@@ -274,8 +280,8 @@ fn start_traces(
 ) {
     let findings: BTreeMap<_, _> =
         planned.iter().map(|(finding, _)| (finding.id, finding)).collect();
-    for (attempt, finding) in created {
-        if let Some(finding) = findings.get(finding) {
+    for (attempt, finding_id) in created {
+        if let Some(finding) = findings.get(finding_id) {
             traces::emit_attempt_root(shared.agents.fleet(), *attempt, finding);
         }
     }
@@ -297,13 +303,11 @@ async fn promote(db: &Database, batch_size: BatchSize) -> trued_db::Result<()> {
 
 /// Reclaims attempts whose worker is gone and cancels obsolete attempts.
 async fn reap_attempts(shared: &ControllerContext) -> trued_db::Result<()> {
-    let attempts::CleanupNeeded { lost, obsolete } =
-        attempts::has_lost_or_obsolete(&shared.database).await?;
-    let lost = if lost {
-        attempts::reap_lost(&shared.database, REAP_BATCH_SIZE).await?
-    } else {
-        Vec::new()
-    };
+    let db = &shared.database;
+    let needed = attempts::has_lost_or_obsolete(db).await?;
+
+    let lost =
+        if needed.lost { attempts::reap_lost(db, REAP_BATCH_SIZE).await? } else { Vec::new() };
     add(&shared.metrics.lost, lost.len() as u64);
     for attempt in &lost {
         tracing::warn!(
@@ -314,11 +318,10 @@ async fn reap_attempts(shared: &ControllerContext) -> trued_db::Result<()> {
             attempt.repair, attempt.subject,
         );
     }
-    if obsolete {
-        add(
-            &shared.metrics.cancelled,
-            attempts::cancel_obsolete(&shared.database, REAP_BATCH_SIZE).await?,
-        );
+
+    if needed.obsolete {
+        let cancelled = attempts::cancel_obsolete(db, REAP_BATCH_SIZE).await?;
+        add(&shared.metrics.cancelled, cancelled);
     }
     Ok(())
 }
@@ -339,11 +342,13 @@ async fn load_fleet_view(
         .chain(running.iter().filter_map(|attempt| attempt.plan.repository_id))
         .collect();
     let ids: Vec<_> = ids.into_iter().collect();
+
     // Only repairs that place a new replica need the data on transfers.
     let repairs = shared.repairs.snapshot();
     let needs_flows = ready.iter().any(|finding| placing_repair(&repairs, finding).is_some());
     let unreported = async { if needs_flows { outflow.refresh(db).await } else { Ok(Vec::new()) } };
     let (repositories, unreported) = tokio::try_join!(load_repository_views(db, &ids), unreported)?;
+
     let mut view = FleetView {
         fileservers: fileservers.into_iter().map(|server| (server.id, server)).collect(),
         repositories,
@@ -370,10 +375,9 @@ async fn load_repository_views(
         // repository.
         let rows = repositories::by_ids(db, chunk).await?;
         let replicas = repositories::replicas_of(db, chunk).await?;
-        views.extend(
-            rows.into_iter()
-                .map(|row| (row.id, RepositoryView { repository: row, replicas: vec![] })),
-        );
+        for repository in rows {
+            views.insert(repository.id, RepositoryView { repository, replicas: Vec::new() });
+        }
         for replica in replicas {
             if let Some(entry) = views.get_mut(&replica.repository_id) {
                 entry.replicas.push(replica);
@@ -386,12 +390,10 @@ async fn load_repository_views(
 /// Bytes that live attempts are transferring to each fileserver.
 fn arriving_bytes(running: &[Attempt]) -> PerId<FileserverId, ByteSize> {
     let mut arriving = PerId::default();
-    for plan in running
-        .iter()
-        .map(|attempt| &attempt.plan)
-        .filter(|plan| plan.step.properties().transfers_data)
-    {
-        if let Some(destination) = plan.destination_id {
+    for Attempt { plan, .. } in running {
+        if plan.step.properties().transfers_data
+            && let Some(destination) = plan.destination_id
+        {
             *arriving.slot(destination) += plan.bytes;
         }
     }

@@ -4,18 +4,11 @@
 //! task runs them sequentially, and a lease excludes other controllers. A scheduled run that falls
 //! due during an evaluation is skipped and counted.
 
-use crate::ControllerContext;
-use crate::backpressure;
-use crate::lease::LeaderLease;
-use crate::metrics::add;
-use candidate_set::CandidateRefresher;
-use edits::LastRun;
-use futures::FutureExt as _;
-use one_goal::{EvaluationRequest, EvaluationResult};
-use registry::{ActiveGoals, EvaluationReport, GoalRegistry, GoalVersion, VersionOutcome};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures::FutureExt as _;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::task::{Id, JoinSet};
@@ -27,6 +20,15 @@ use trued_goals::schedule::{NextRun, Timetable};
 use trued_model::Timestamp;
 use trued_model::goal::{GoalState, GoalStatus};
 use trued_runtime::shutdown::wait_for_reload;
+
+use crate::ControllerContext;
+use crate::backpressure;
+use crate::lease::LeaderLease;
+use crate::metrics::add;
+use candidate_set::CandidateRefresher;
+use edits::LastRun;
+use one_goal::{EvaluationRequest, EvaluationResult};
+use registry::{ActiveGoals, EvaluationReport, GoalRegistry, GoalVersion, VersionOutcome};
 
 pub(crate) mod background_scan;
 mod candidate_set;
@@ -48,7 +50,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Maximum backpressure delay after an evaluation.
 const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_mins(2);
 
-/// Capacity of the channel for evaluation reports.
+/// Interval between attempts to acquire a goal's lease.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before the goal files are reloaded after a failure or a reload request.
+const RELOAD_DELAY: Duration = Duration::from_secs(1);
+
+/// Evaluation reports that may wait for the registry. Further ones are dropped.
 const REPORT_CAPACITY: usize = 64;
 
 /// State shared by the goal tasks.
@@ -106,15 +113,16 @@ pub(super) async fn run(
     stop: CancellationToken,
 ) {
     let mut registry = registry.lock().await;
-    let (report, mut report_rx) = mpsc::channel(REPORT_CAPACITY);
+    let (report_tx, mut report_rx) = mpsc::channel(REPORT_CAPACITY);
     let evaluator = Arc::new(Evaluator {
         candidates: CandidateRefresher::new(Arc::clone(&shared)),
         running: registry.watch(),
         permits: Arc::new(Semaphore::new(shared.settings.goals.concurrency.max(1))),
         cooldowns: TaskTracker::new(),
-        reports: report,
+        reports: report_tx,
         shared: Arc::clone(&shared),
     });
+
     let mut tasks = JoinSet::new();
     let mut handles = HashMap::new();
     let mut reload_at = Instant::now();
@@ -123,8 +131,7 @@ pub(super) async fn run(
         if reload_at <= Instant::now() {
             let reload = Box::pin(registry.reload());
             let Some(loaded) = stop.run_until_cancelled(reload).await else { break };
-            let pause =
-                if loaded { shared.settings.goals.poll_interval } else { Duration::from_secs(1) };
+            let pause = if loaded { shared.settings.goals.poll_interval } else { RELOAD_DELAY };
             reload_at = Instant::now() + shared.rng.jitter(pause);
         }
         sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
@@ -132,7 +139,7 @@ pub(super) async fn run(
             () = stop.cancelled() => break,
             () = wait_for_reload(reload_at.saturating_duration_since(Instant::now())) => {
                 // On an early wakeup, allow time to load repairs that a new goal may reference.
-                reload_at = reload_at.min(Instant::now() + Duration::from_secs(1));
+                reload_at = reload_at.min(Instant::now() + RELOAD_DELAY);
             }
             requested = shared.trigger.next_evaluation_request() => {
                 // Reload first, so that an edit applies to the requested evaluation.
@@ -174,14 +181,16 @@ fn sync_tasks(
             entry.stop.cancel();
         }
     }
-    for goal in
-        running.keys().filter(|goal| !handles.contains_key(*goal)).cloned().collect::<Vec<_>>()
-    {
+
+    for goal in running.keys() {
+        if handles.contains_key(goal) {
+            continue;
+        }
         let wake = Arc::new(Notify::new());
         let stop = stop.child_token();
-        let entry = Arc::clone(evaluator).run_goal(goal.clone(), Arc::clone(&wake), stop.clone());
-        let task = tasks.spawn(entry).id();
-        handles.insert(goal, GoalTask { task, wake, stop });
+        let run = Arc::clone(evaluator).run_goal(goal.clone(), Arc::clone(&wake), stop.clone());
+        let task = tasks.spawn(run).id();
+        handles.insert(goal.clone(), GoalTask { task, wake, stop });
     }
 }
 
@@ -206,6 +215,7 @@ impl Evaluator {
             let early_at = edits::early_run_at(&version, status.as_ref(), last_run.as_ref(), now);
             let at = next_run_at(previous, status.as_ref(), early_at, due, now);
             let wait = at.since(now);
+
             let timer_cause = match previous {
                 PreviousRun::Missed { cause, .. } => cause,
                 PreviousRun::None | PreviousRun::Completed => RunCause::Due,
@@ -220,19 +230,21 @@ impl Evaluator {
                 // The schedule may have changed.
                 _ = changes.changed() => continue,
             };
+
             let Some(version) = self.version(&name) else { break };
             let run = self.run_once(&version, due, cause, status.as_ref(), &mut lease);
             let Some(elapsed) = stop.run_until_cancelled(Box::pin(run)).await else { break };
             lease.release().await;
-            let now = self.shared.now();
-            debounce_until = now + elapsed.map_or(RETRY_DELAY, triggers::debounce);
-            previous = PreviousRun::Missed { cause, retry_at: debounce_until };
+
+            debounce_until = self.shared.now() + elapsed.map_or(RETRY_DELAY, triggers::debounce);
             if elapsed.is_some() {
                 previous = PreviousRun::Completed;
                 status = self.load_status(&name).await.or(status);
                 last_run =
                     Some(LastRun { digest: version.goal.digest.clone(), at: self.shared.now() });
                 self.count_skipped(&version.goal, at);
+            } else {
+                previous = PreviousRun::Missed { cause, retry_at: debounce_until };
             }
         }
         lease.release().await;
@@ -268,25 +280,28 @@ impl Evaluator {
             if Instant::now() >= deadline {
                 return None;
             }
-            tokio::time::sleep(self.shared.rng.jitter(Duration::from_secs(1))).await;
+            tokio::time::sleep(self.shared.rng.jitter(LEASE_POLL_INTERVAL)).await;
         }
-        let last = self.load_status(&goal.name).await;
+
+        let after_lease = self.load_status(&goal.name).await;
         if cause == RunCause::Due
-            && already_evaluated(last.as_ref(), status, due, self.shared.now())
+            && already_evaluated(after_lease.as_ref(), status, due, self.shared.now())
         {
             return Some(Duration::ZERO);
         }
+
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok()?;
         // Under backpressure the permit may take longer than the lease, and another controller may
         // have run the goal.
         if !lease.ensure_held().await {
             return None;
         }
-        let latest = self.load_status(&goal.name).await;
-        if already_evaluated(latest.as_ref(), last.as_ref(), due, self.shared.now()) {
+        let after_permit = self.load_status(&goal.name).await;
+        if already_evaluated(after_permit.as_ref(), after_lease.as_ref(), due, self.shared.now()) {
             return Some(Duration::ZERO);
         }
-        let before = latest.or(last);
+
+        let before = after_permit.or(after_lease);
         // This evaluation consumes pending events even if it is a scheduled one, so it must not
         // reuse candidates that predate them.
         let triggered = before
@@ -302,6 +317,7 @@ impl Evaluator {
             tracing::warn!(goal.name, "lease lost; abandoning the evaluation");
             return None;
         };
+
         self.start_cooldown(permit, start.elapsed());
         if let Some(outcome) = outcome {
             send_report(
@@ -413,15 +429,16 @@ fn next_run_at(
 /// unreadable status proves nothing. Without a previous status, the latest one counts only if it is
 /// not overdue.
 fn already_evaluated(
-    last: Option<&GoalStatus>,
-    status: Option<&GoalStatus>,
+    latest: Option<&GoalStatus>,
+    known: Option<&GoalStatus>,
     due: NextRun,
     now: Timestamp,
 ) -> bool {
-    last.is_some_and(|last| match status {
-        Some(status) => last.evaluated_at != status.evaluated_at,
-        None => !is_overdue(Some(last), due, now),
-    })
+    let Some(latest) = latest else { return false };
+    match known {
+        Some(known) => latest.evaluated_at != known.evaluated_at,
+        None => !is_overdue(Some(latest), due, now),
+    }
 }
 
 /// Whether the goal was never evaluated, was not evaluated for a whole period, or is unknown. The

@@ -1,4 +1,4 @@
-//! Loops that keep the database tidy. They call no agent and start no repair.
+//! Loops that track drains and delete obsolete rows. They call no agent and start no repair.
 
 pub(crate) mod drains;
 pub(crate) mod expiry;

@@ -1,6 +1,7 @@
 //! Named leases in the database, which give one controller exclusive access to a task.
 
 use std::time::Duration;
+
 use tokio::time::Instant;
 use trued_db::{Database, leases};
 

@@ -6,12 +6,13 @@
 //! breakers, failure detection, health assessment and goal schedules). A restart loses only the
 //! heartbeat results collected since startup.
 
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
@@ -49,6 +50,9 @@ pub use settings::{
     FleetSettings, GoalsSettings, HeartbeatSettings, RepairsSettings, RetentionSettings,
     WebhookSettings,
 };
+
+/// Time allowed for the loops to release their leases and stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A controller and its dependencies.
 pub struct Controller {
@@ -112,6 +116,7 @@ impl Controller {
     pub async fn run(self, stop: CancellationToken) {
         let (shared, library) = self.into_context();
         tracing::info!(controller = shared.holder, "controller started");
+
         // Separate tasks keep a CPU-bound loop from blocking the others.
         let tasks = Shutdown::child_of(&stop);
         // The registry outlives a panic in the loop, so the active goal versions are preserved.
@@ -121,6 +126,7 @@ impl Controller {
         tasks.spawn("evaluate", move |stop| {
             evaluate::run(Arc::clone(&context), Arc::clone(&registry), stop)
         });
+
         let spawn_loop = |name: &'static str, start: LoopFn| {
             let shared = Arc::clone(&shared);
             tasks.spawn(name, move |stop| start(Arc::clone(&shared), stop));
@@ -137,8 +143,9 @@ impl Controller {
             distribution::removal_markers::run(shared, stop).boxed()
         });
         spawn_loop("triggers", |shared, stop| evaluate::triggers::run(shared, stop).boxed());
+
         stop.cancelled().await;
-        if !tasks.finish(Duration::from_secs(5)).await {
+        if !tasks.finish(STOP_TIMEOUT).await {
             tracing::warn!("a controller loop did not stop in time; abandoning it");
         }
     }
@@ -222,12 +229,9 @@ impl ControllerContext {
 
     /// Updates the heartbeat results.
     fn update_reachability(&self, update: impl FnOnce(&mut Reachability)) {
-        let mut reachability = self.reachability.lock();
-        update(
-            reachability.get_or_insert_with(|| Reachability {
-                started: clock::now(),
-                ..Default::default()
-            }),
-        );
+        let mut guard = self.reachability.lock();
+        let reachability = guard
+            .get_or_insert_with(|| Reachability { started: clock::now(), ..Default::default() });
+        update(reachability);
     }
 }

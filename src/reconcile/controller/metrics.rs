@@ -4,6 +4,7 @@ mod traffic;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
 use trued_runtime::telemetry::metrics::{MetricSet, Registry};
 
 pub use traffic::TrafficMetrics;
@@ -51,8 +52,8 @@ pub struct ControllerMetrics {
     pub evaluation_failures: AtomicU64,
     /// Scheduled evaluations skipped because the previous one was still running.
     pub evaluations_skipped: AtomicU64,
+    /// Dispatch rounds.
     pub rounds: AtomicU64,
-
     /// Attempts created.
     pub enqueued: AtomicU64,
     /// Attempts reclaimed from workers whose lease expired.
@@ -71,6 +72,7 @@ pub struct ControllerMetrics {
     pub drift: AtomicU64,
     /// History rows deleted because of their age.
     pub expired: AtomicU64,
+    /// Finished inventory comparisons, including failed ones.
     pub comparisons: AtomicU64,
     /// Durations of evaluations and dispatch rounds.
     pub durations: DurationMetrics,

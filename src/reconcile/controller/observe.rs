@@ -13,13 +13,11 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use trued_db::components;
-use trued_db::fileservers;
 use trued_db::routing::{self, PeerReport};
+use trued_db::{components, fileservers};
 use trued_model::Timestamp;
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::goal::GoalEvent;
-
 use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;
 use trued_rpc::CallError;
@@ -189,9 +187,9 @@ impl HeartbeatMonitor {
         let online: BTreeSet<_> =
             rows.iter().filter(|row| row.health == Health::Online).map(|row| row.id).collect();
         let ids: BTreeSet<_> = rows.iter().map(|row| row.id).collect();
-        let first = self.shared.reachability().is_none();
+        let is_first_refresh = self.shared.reachability().is_none();
         self.shared.update_reachability(|reachability| {
-            if first {
+            if is_first_refresh {
                 reachability.expected = online;
             }
             reachability.expected.retain(|id| ids.contains(id));
@@ -199,10 +197,12 @@ impl HeartbeatMonitor {
             reachability.unreachable.retain(|id, _| ids.contains(id));
             reachability.healthy.retain(|id, _| ids.contains(id));
         });
+
         for removed in self.monitored.values().filter(|entry| !ids.contains(&entry.row.id)) {
             self.shared.metrics.traffic.remove(&removed.row.name);
         }
         self.monitored.retain(|id, _| ids.contains(id));
+
         for row in rows {
             let monitored = self.monitored.entry(row.id).or_insert_with(|| MonitoredFileserver {
                 detector: FailureDetector::resume(&row, now),
@@ -288,6 +288,7 @@ impl HeartbeatMonitor {
             Ok(_) => HeartbeatOutcome::Healthy,
             Err(_) => HeartbeatOutcome::Missed,
         };
+
         let previous = monitored.detector.health;
         let agreed = match response {
             // Routers can still read from a disk that rejects writes, so they have no vote.
@@ -295,6 +296,7 @@ impl HeartbeatMonitor {
             _ => consensus(outcome, id, &self.peer_reports),
         };
         let changed = monitored.detector.observe(agreed, now, config.reset_after);
+
         monitored.in_flight = false;
         let mut interval = monitored.detector.interval(&config);
         if monitored.row.intent == Intent::Evacuate {
@@ -302,6 +304,7 @@ impl HeartbeatMonitor {
             interval = interval.min(config.offline);
         }
         monitored.poll_at += interval;
+
         add(
             &self.shared.metrics.heartbeats_missed,
             u64::from(outcome != HeartbeatOutcome::Healthy),
@@ -358,6 +361,7 @@ impl HeartbeatMonitor {
         if let Some(saturation) = &status.saturation {
             components::record_saturation(&self.shared.database, &row.name, saturation).await?;
         }
+
         if status.disk_state != row.disk_state {
             log::disk_change(&row, &status);
             self.shared.trigger.raise(GoalEvent::FileserverChanged);
@@ -409,6 +413,7 @@ impl HeartbeatMonitor {
         };
         fileservers::record_assessments(&self.shared.database, std::slice::from_ref(&assessment))
             .await?;
+
         if assessment.counts != row.counts_for_replication {
             log::counting_change(row, &assessment);
             // Placement now sees a different fleet.
@@ -420,6 +425,7 @@ impl HeartbeatMonitor {
         if health_changed || assessment.counts != row.counts_for_replication {
             self.shared.trigger.raise(GoalEvent::FileserverChanged);
         }
+
         let row = &mut monitored.row;
         row.health = assessment.health;
         row.health_since = assessment.health_since;
@@ -442,6 +448,7 @@ impl HeartbeatMonitor {
         if monitored.comparing.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
+
         let Some(status) = &monitored.status else { return };
         let ready = status.inventory_complete && monitored.row.empty_since.is_none();
         let is_full =
@@ -454,19 +461,21 @@ impl HeartbeatMonitor {
         if !ready || !(is_full || changed || list_quarantine) {
             return;
         }
+
         if list_quarantine {
             monitored.quarantine_listed_at = Some(Instant::now());
         }
         let since = if is_full { None } else { Some(monitored.row.inventory_generation) };
         let shared = Arc::clone(&self.shared);
         let target = monitored.row.endpoint();
-        let start = status.start_id.clone();
+        let start_id = status.start_id.clone();
         let task = self.comparisons.spawn(async move {
             if list_quarantine {
                 quarantine::sync(&shared, id, &target).await;
             }
             let db = &shared.database;
-            let result = inventory::compare(db, &shared.agents, id, &target, &start, since).await;
+            let result =
+                inventory::compare(db, &shared.agents, id, &target, &start_id, since).await;
             (id, result)
         });
         monitored.comparing = Some(task);
@@ -501,6 +510,7 @@ impl HeartbeatMonitor {
                 return;
             }
         };
+
         monitored.row.compared_start_id = Some(comparison.start_id.clone());
         monitored.row.root_id = monitored.status.as_ref().map(|status| status.root_id.clone());
         monitored.row.inventory_generation = comparison.generation;

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use trued_goals::overrides::GoalOverride;
 use trued_model::event::FleetEventKind;
-
 use trued_model::settings::format::{
     count, duration, http_url, list, optional, parsed, path, schedule,
 };

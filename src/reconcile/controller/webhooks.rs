@@ -80,6 +80,7 @@ impl WebhookDispatcher {
             });
             queues.push(queue);
         }
+
         let queues = Arc::new(queues);
         tasks.spawn("webhooks", move |stop| {
             let dispatcher = Arc::clone(&dispatcher);
@@ -102,6 +103,7 @@ impl WebhookDispatcher {
                 }
                 Err(_) => continue,
             }
+
             let result = match &mut cursor {
                 Some(cursor) => cursor.new_events(&self.database).await,
                 None => EventCursor::at_current(&self.database).await.map(|initial| {

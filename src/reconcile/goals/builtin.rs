@@ -1,10 +1,11 @@
 //! The built-in goals, which are embedded in the binary and can be written to a directory.
 
-use super::diagnostic::GoalFileError;
-use super::{Goal, SqlEngine};
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+
+use super::diagnostic::GoalFileError;
+use super::{Goal, SqlEngine};
 
 /// Embeds each goal's file and fixture.
 macro_rules! files {
@@ -90,11 +91,15 @@ fn write_missing(dir: &Path, files: &[(&str, &str)]) -> io::Result<Vec<PathBuf>>
 pub fn write_new(path: &Path, text: &str) -> io::Result<bool> {
     let dir = path.parent().unwrap_or(Path::new(""));
     std::fs::create_dir_all(dir)?;
+
+    // A temporary file is by default readable only by its owner.
     let readable = std::fs::Permissions::from_mode(0o644);
+    // The library ignores hidden files, so it never loads this one half written.
     let mut file =
         tempfile::Builder::new().prefix(".goal-").permissions(readable).tempfile_in(dir)?;
     file.write_all(text.as_bytes())?;
     file.as_file().sync_all()?;
+
     match file.persist_noclobber(path) {
         Ok(_) => Ok(true),
         Err(error) if error.error.kind() == io::ErrorKind::AlreadyExists => Ok(false),

@@ -5,8 +5,6 @@
 //! not detected here, because that would require all subjects in memory. The merge rejects them in
 //! SQL.
 
-use super::diagnostic::nearest;
-use super::sqlstate::{self, COLUMN, COLUMNS, DATATYPE, DUPLICATE, NULL, VALUE};
 use serde_json::{Map, Value};
 use trued_model::ByteSize;
 use trued_model::finding::{DESIRED_REPLICAS, PlanHints, Subject, Violation};
@@ -14,6 +12,9 @@ use trued_model::fleet::MAX_REPLICATION_FACTOR;
 use trued_model::goal::SubjectKind;
 use trued_model::humanize::format_list;
 use trued_model::id::{FileserverId, RepositoryId};
+
+use super::diagnostic::nearest;
+use super::sqlstate::{self, COLUMN, COLUMNS, DATATYPE, DUPLICATE, NULL, VALUE};
 
 /// Maximum number of columns. A row is meant to be a readable summary.
 const MAX_COLUMNS: usize = 64;
@@ -27,6 +28,9 @@ const MAX_EVIDENCE: usize = 2_000;
 const MAX_KEY: usize = 500;
 /// Priority of a row that does not specify one.
 const DEFAULT_PRIORITY: i32 = 100;
+pub(crate) const MAX_PRIORITY: i32 = 999;
+/// Just below 2^53, above which an `f64` cannot represent every integer.
+const MAX_EXACT_FLOAT: f64 = 9.0e15;
 
 /// Hint on converting a number to text.
 const TEXT_CONVERSION_HINT: &str =
@@ -101,13 +105,14 @@ pub fn check(kind: SubjectKind, columns: &[Column]) -> Result<(), ContractError>
             return Err(ContractError::new(&message, DUPLICATE, &hint, Some(&column.name)));
         }
     }
+
     let subject_type = if kind == SubjectKind::Key { ColumnType::Text } else { ColumnType::Number };
     for name in subject_columns(kind) {
         require_column(kind, name, columns)?;
         check_type(columns, name, &subject_type)?;
     }
-    for (name, kind) in &OPTIONAL_COLUMNS {
-        check_type(columns, name, kind)?;
+    for (name, expected) in &OPTIONAL_COLUMNS {
+        check_type(columns, name, expected)?;
         check_misspelling(columns, name)?;
     }
     Ok(())
@@ -117,21 +122,24 @@ fn require_column(kind: SubjectKind, name: &str, columns: &[Column]) -> Result<(
     if columns.iter().any(|column| column.name == name) {
         return Ok(());
     }
+
     let near = nearest(name, columns.iter().map(|column| column.name.as_str()));
-    let detail = near.map_or_else(
-        || missing_column_hint(kind, name, columns),
-        |near| format!("; column \"{near}\": did you mean \"{name}\"?"),
-    );
+    let detail = match near {
+        Some(near) => format!("; column \"{near}\": did you mean \"{name}\"?"),
+        None => missing_column_hint(kind, name, columns),
+    };
+
     // With only one of a replica's two columns, the goal may have the wrong subject kind.
     let is_subject = |column: &Column| subject_columns(kind).contains(&column.name.as_str());
-    let other = if kind == SubjectKind::Replica && columns.iter().any(is_subject) {
+    let subject_hint = if kind == SubjectKind::Replica && columns.iter().any(is_subject) {
         let other = if name == "fileserver_id" { "repository" } else { "fileserver" };
         format!(" (if each row is a {other}, write `subject: {other}`)")
     } else {
         String::new()
     };
+
     let message = format!("column \"{name}\" is missing");
-    let hint = format!("a {kind} goal must return this column{detail}{other}");
+    let hint = format!("a {kind} goal must return this column{detail}{subject_hint}");
     Err(ContractError::new(&message, COLUMN, &hint, near))
 }
 
@@ -146,6 +154,7 @@ fn missing_column_hint(kind: SubjectKind, name: &str, columns: &[Column]) -> Str
         let called = column.name.to_lowercase();
         called == "count" || called.starts_with("count(")
     };
+
     let example = if has(plain) || is_named {
         format!("; write `{plain} AS {name}`")
     } else if columns.iter().all(is_count) {
@@ -162,6 +171,7 @@ fn check_type(columns: &[Column], name: &str, expected: &ColumnType) -> Result<(
     if column.kind == *expected || column.kind == ColumnType::Unknown {
         return Ok(());
     }
+
     // The query probably selected the name instead of the ID.
     let is_id =
         matches!(name, "repository_id" | "fileserver_id") && column.kind == ColumnType::Text;
@@ -220,6 +230,7 @@ pub fn parse_row(
         path: take_text(row, "path", &mut cells)?,
         ..PlanHints::default()
     };
+
     let mut evidence = Map::new();
     if let Some(value) = take_cell(&mut cells, DESIRED_REPLICAS) {
         evidence.insert(DESIRED_REPLICAS.to_owned(), replication_factor(row, value)?.into());
@@ -235,10 +246,10 @@ pub fn parse_row(
 
 fn take_priority(row: u64, cells: &mut Cells<'_>) -> Result<i32, ContractError> {
     let Some(priority) = take_integer(row, "priority", cells)? else { return Ok(DEFAULT_PRIORITY) };
-    if let Ok(priority @ 0..=999) = i32::try_from(priority) {
+    if let Ok(priority @ 0..=MAX_PRIORITY) = i32::try_from(priority) {
         return Ok(priority);
     }
-    let problem = format!("is {priority}, not between 0 and 999");
+    let problem = format!("is {priority}, not between 0 and {MAX_PRIORITY}");
     let hint = "higher priorities run first, and the default is 100";
     Err(column_error(row, "priority", &problem, VALUE, hint))
 }
@@ -246,7 +257,7 @@ fn take_priority(row: u64, cells: &mut Cells<'_>) -> Result<i32, ContractError> 
 /// Validates the value of the [`DESIRED_REPLICAS`] column.
 fn replication_factor(row: u64, value: Value) -> Result<i64, ContractError> {
     let factor = integer_value(row, DESIRED_REPLICAS, Some(value))?
-        .ok_or_else(|| null_subject_error(row, DESIRED_REPLICAS))?;
+        .ok_or_else(|| null_value_error(row, DESIRED_REPLICAS))?;
     if (1..=i64::from(MAX_REPLICATION_FACTOR)).contains(&factor) {
         return Ok(factor);
     }
@@ -255,7 +266,9 @@ fn replication_factor(row: u64, value: Value) -> Result<i64, ContractError> {
 }
 
 fn take_cell(cells: &mut Cells<'_>, name: &str) -> Option<Value> {
-    cells.iter().position(|(own, _)| *own == name).map(|at| cells.swap_remove(at).1)
+    let index = cells.iter().position(|(column, _)| *column == name)?;
+    let (_, value) = cells.swap_remove(index);
+    Some(value)
 }
 
 fn take_integer(row: u64, name: &str, cells: &mut Cells<'_>) -> Result<Option<i64>, ContractError> {
@@ -266,7 +279,7 @@ fn column_error(row: u64, name: &str, problem: &str, code: &str, hint: &str) -> 
     ContractError::new(&format!("row {row}: column \"{name}\" {problem}"), code, hint, Some(name))
 }
 
-fn null_subject_error(row: u64, name: &str) -> ContractError {
+fn null_value_error(row: u64, name: &str) -> ContractError {
     let hint = "exclude such rows with WHERE … IS NOT NULL or an inner JOIN";
     column_error(row, name, "is NULL or missing", NULL, hint)
 }
@@ -278,7 +291,7 @@ fn take_subject(
     cells: &mut Cells<'_>,
 ) -> Result<Subject, ContractError> {
     let mut id =
-        |name: &str| take_integer(row, name, cells)?.ok_or_else(|| null_subject_error(row, name));
+        |name: &str| take_integer(row, name, cells)?.ok_or_else(|| null_value_error(row, name));
     Ok(match kind {
         SubjectKind::Repository => Subject::Repository(RepositoryId(id("repository_id")?)),
         SubjectKind::Replica => {
@@ -286,8 +299,7 @@ fn take_subject(
         }
         SubjectKind::Fileserver => Subject::Fileserver(FileserverId(id("fileserver_id")?)),
         SubjectKind::Key => {
-            let key =
-                take_text(row, "key", cells)?.ok_or_else(|| null_subject_error(row, "key"))?;
+            let key = take_text(row, "key", cells)?.ok_or_else(|| null_value_error(row, "key"))?;
             if key.is_empty() || key.len() > MAX_KEY {
                 let problem = format!("is empty or longer than {MAX_KEY} bytes");
                 return Err(column_error(row, "key", &problem, VALUE, "return a short name"));
@@ -300,17 +312,19 @@ fn take_subject(
 fn integer_value(row: u64, name: &str, value: Option<Value>) -> Result<Option<i64>, ContractError> {
     let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
     let number = value.as_i64().or_else(|| integral_float(&value));
-    number.map(Some).ok_or_else(|| {
+    if number.is_none() {
         let problem = format!("is {value} and must be an integer");
-        column_error(row, name, &problem, DATATYPE, "convert it with CAST(x AS BIGINT)")
-    })
+        let hint = "convert it with CAST(x AS BIGINT)";
+        return Err(column_error(row, name, &problem, DATATYPE, hint));
+    }
+    Ok(number)
 }
 
 /// Converts an integral float, such as the 3.0 that engines return for sums.
 #[allow(clippy::cast_possible_truncation, reason = "the range is checked first")]
 fn integral_float(value: &Value) -> Option<i64> {
     let number = value.as_f64()?;
-    (number.fract() == 0.0 && number.abs() < 9.0e15).then_some(number as i64)
+    (number.fract() == 0.0 && number.abs() < MAX_EXACT_FLOAT).then_some(number as i64)
 }
 
 fn take_text(row: u64, name: &str, cells: &mut Cells<'_>) -> Result<Option<String>, ContractError> {
@@ -328,6 +342,7 @@ fn take_text(row: u64, name: &str, cells: &mut Cells<'_>) -> Result<Option<Strin
 }
 
 fn truncate(text: String, max_chars: usize) -> String {
+    // Text never has more characters than bytes, so short text needs no scan.
     if text.len() <= max_chars {
         return text;
     }

@@ -3,8 +3,9 @@
 //! Every error has a 1-based line and character column in the original *file*, regardless of how
 //! the text was transformed before it reached the engine.
 
-use super::sqlstate;
 use std::path::{Path, PathBuf};
+
+use super::sqlstate;
 
 /// An error at a position in a file.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -71,13 +72,13 @@ pub fn whole_file_error(path: &Path, problem: &str, code: &str, hint: &str) -> G
 pub fn utf8(path: &Path, bytes: Vec<u8>) -> Result<String, GoalFileError> {
     String::from_utf8(bytes).map_err(|error| {
         let hint = "save the whole file as UTF-8";
-        let at = Diagnostic::with_code(
+        let diagnostic = Diagnostic::with_code(
             error.utf8_error().valid_up_to(),
             "the file is not valid UTF-8",
             sqlstate::ENCODING,
             hint,
         );
-        at.in_file(path, &String::from_utf8_lossy(error.as_bytes()))
+        diagnostic.in_file(path, &String::from_utf8_lossy(error.as_bytes()))
     })
 }
 
@@ -104,6 +105,11 @@ pub fn position(text: &str, offset: usize) -> Position {
 
 /// Below this [`similarity`], a suggestion is more likely to mislead than to help.
 const MIN_SIMILARITY: f64 = 0.82;
+/// Lowest [`similarity`] of a word with one wrong letter.
+const TYPO_SIMILARITY: f64 = 0.95;
+/// Lowest [`similarity`] of an abbreviation.
+const ABBREVIATION_SIMILARITY: f64 = 0.85;
+const MIN_ABBREVIATION_LEN: usize = 4;
 
 /// Returns the known word that a mistyped word most likely meant.
 pub fn nearest<'a>(word: &str, known_words: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
@@ -138,28 +144,34 @@ pub fn synonym(word: &str) -> Option<&'static str> {
 /// Scores similarity from 0 to 1. One-letter typos and abbreviations such as `repo_id` score high
 /// regardless of edit distance.
 fn similarity(word: &str, known: &str) -> f64 {
-    let letters = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
-    if word != known && letters(word) == letters(known) {
+    let is_typo = strsim::osa_distance(word, known) == 1;
+    let without_digits = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
+    if word != known && without_digits(word) == without_digits(known) {
         // Different numbers name different things: `fs-4` is not a typo for `fs-77`.
-        return if strsim::osa_distance(word, known) == 1 { 0.95 } else { 0.0 };
+        return if is_typo { TYPO_SIMILARITY } else { 0.0 };
     }
+
     let spelling = strsim::jaro_winkler(word, known);
-    let (short, long) = if word.len() < known.len() { (word, known) } else { (known, word) };
     let is_timestamp =
         word.strip_suffix("_on").is_some_and(|stem| known.strip_suffix("_at") == Some(stem));
-    let mut letters = long.chars();
-    let abbreviates = short.len() >= 4
-        && short.chars().next() == long.chars().next()
-        && short.chars().all(|letter| letters.any(|other| other == letter));
     if synonym(word) == Some(known) {
         1.0
-    } else if is_timestamp || strsim::osa_distance(word, known) == 1 {
-        spelling.max(0.95)
-    } else if abbreviates {
-        spelling.max(0.85)
+    } else if is_timestamp || is_typo {
+        spelling.max(TYPO_SIMILARITY)
+    } else if is_abbreviation(word, known) {
+        spelling.max(ABBREVIATION_SIMILARITY)
     } else {
         spelling
     }
+}
+
+/// Whether the shorter word is the longer one with letters other than the first left out.
+fn is_abbreviation(word: &str, known: &str) -> bool {
+    let (short, long) = if word.len() < known.len() { (word, known) } else { (known, word) };
+    let mut remaining = long.chars();
+    short.len() >= MIN_ABBREVIATION_LEN
+        && short.chars().next() == long.chars().next()
+        && short.chars().all(|letter| remaining.any(|other| other == letter))
 }
 
 /// Returns `; did you mean "x"?`, or an empty string.

@@ -1,15 +1,17 @@
 //! Dry runs of goal changes: compares two versions on live data. Nothing is written.
 
-use super::Goal;
-use super::session::{EvaluationSummary, GoalError, GoalEvaluator};
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{Hash as _, Hasher as _};
+
 use tokio::sync::mpsc;
 use trued_model::finding::{Subject, Violation, desired_replicas};
 use trued_model::goal_check::GoalDiffRow;
 use trued_model::id::RepositoryId;
 use trued_model::{ByteSize, Timestamp};
+
+use super::Goal;
+use super::session::{EvaluationSummary, GoalError, GoalEvaluator};
 
 /// Maximum number of rows compared per version. Each row needs a few hundred bytes of memory.
 pub const MAX_COMPARED_ROWS: u64 = 500_000;
@@ -89,11 +91,13 @@ pub async fn compare(
                 diff.truncated = evaluated.truncated;
             }
             Err(problem) => {
+                // Rows that arrived before the error are not a valid result.
                 before.clear();
                 diff.active_error = Some(problem.message);
             }
         }
     }
+
     let mut seen = HashSet::new();
     let evaluated = for_each_row(evaluator, edited, now, |row| {
         if seen.insert(row.subject.clone()) {
@@ -103,26 +107,34 @@ pub async fn compare(
         }
     })
     .await?;
+
     diff.now = evaluated.now;
     diff.after = evaluated.rows;
     diff.truncated |= evaluated.truncated;
     diff.population = evaluated.population;
-    diff.removed = before.len() as u64;
-    let mut removed: Vec<_> = before.into_iter().collect();
-    removed.sort_by(|(left, _), (right, _)| left.cmp(right));
-    let removed = removed.into_iter().take(limit).map(|(subject, fingerprint)| GoalDiffRow {
-        sign: '-',
-        subject,
-        priority: fingerprint.priority,
-        was_priority: None,
-        reason: None,
-    });
-    diff.rows.extend(removed);
+    diff.add_removed(before, limit);
     diff.rows.sort_by(|left, right| left.subject.cmp(&right.subject));
     Ok(diff)
 }
 
 impl ResultDiff {
+    /// Records the rows of the active version that the edit did not return.
+    fn add_removed(&mut self, unmatched: HashMap<Subject, RowFingerprint>, limit: usize) {
+        self.removed = unmatched.len() as u64;
+        let mut removed: Vec<_> = unmatched.into_iter().collect();
+        // Sorted before the limit applies, so that hash order does not decide which rows are shown.
+        removed.sort_by(|(left, _), (right, _)| left.cmp(right));
+        for (subject, fingerprint) in removed.into_iter().take(limit) {
+            self.rows.push(GoalDiffRow {
+                sign: '-',
+                subject,
+                priority: fingerprint.priority,
+                was_priority: None,
+                reason: None,
+            });
+        }
+    }
+
     /// Compares one row of the edited version with the active version.
     fn add_row(
         &mut self,
@@ -135,6 +147,7 @@ impl ResultDiff {
         if previous.is_some_and(|previous| previous == RowFingerprint::of(row)) {
             return;
         }
+
         let is_new = previous.is_none();
         let count = if is_new { &mut self.added } else { &mut self.changed };
         *count += 1;

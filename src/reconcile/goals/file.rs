@@ -6,7 +6,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,6 +31,7 @@ mod reason;
 /// Maximum size of a goal file in bytes.
 pub const MAX_FILE_BYTES: usize = 256 * 1024;
 
+const MAX_NAME_LEN: usize = 100;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_MAX_ROWS: u64 = 500_000;
 
@@ -159,6 +159,7 @@ impl Goal {
     /// Returns the summary with parameters replaced by their values, such as `7 days` for `:age`.
     pub fn rendered_summary(&self) -> String {
         let mut text = self.summary.clone();
+        // Replace from the end, so that the earlier offsets stay valid.
         for (at, name) in summary_params(&self.summary).into_iter().rev() {
             let written = self
                 .overridden_params
@@ -181,16 +182,20 @@ impl Goal {
 /// Returns the goal name for a file path and, for a variant file, its engine.
 pub fn stem(path: &Path) -> Option<(&str, Option<SqlEngine>)> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".sql")?;
-    let variant = [SqlEngine::Postgres, SqlEngine::Sqlite].into_iter().find_map(|engine| {
-        Some((stem.strip_suffix(engine.as_str())?.strip_suffix('.')?, Some(engine)))
-    });
-    Some(variant.unwrap_or((stem, None)))
+    if let Some((name, suffix)) = stem.rsplit_once('.') {
+        for engine in [SqlEngine::Postgres, SqlEngine::Sqlite] {
+            if suffix == engine.as_str() {
+                return Some((name, Some(engine)));
+            }
+        }
+    }
+    Some((stem, None))
 }
 
 /// Whether `name` is a valid goal name: 1 to 100 lower case letters, digits and hyphens.
 pub fn is_valid_name(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    (1..=100).contains(&name.len()) && name.chars().all(is_allowed)
+    (1..=MAX_NAME_LEN).contains(&name.len()) && name.chars().all(is_allowed)
 }
 
 /// Returns the error for a file larger than [`MAX_FILE_BYTES`].
@@ -207,14 +212,16 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
         let hint = "delete it and create a new one with `trued goal new`";
         return Err(Diagnostic::with_code(0, "the file is empty", SYNTAX, hint));
     }
-    let prefer_truncation_error = |error| prefer_truncation_error(text, error);
-    let header = header::read(text).map_err(prefer_truncation_error)?;
+
+    let or_truncated = |error| prefer_truncation_error(text, error);
+    let header = header::read(text).map_err(or_truncated)?;
     let keys = HeaderValues::new(&header.lines);
-    let name = keys.name(path).map_err(prefer_truncation_error)?;
-    let params = keys.params().map_err(prefer_truncation_error)?;
+    let name = keys.name(path).map_err(or_truncated)?;
+    let params = keys.params().map_err(or_truncated)?;
     let known = bindable_names(&params, &[]);
     let query = sql::parse_query(text, header.end, engine, &known)?;
     check_complete(text)?;
+
     let repair =
         keys.find("repair").filter(|line| line.value != "none").map(|line| line.value.to_owned());
     let subject = keys.required_word("subject", SubjectKind::ALL, SubjectKind::as_str)?;
@@ -270,55 +277,59 @@ const REPLICA_TABLES: [&str; 5] =
 
 /// Rejects header keys that contradict each other or the query.
 fn check_combinations(goal: &Goal, keys: &HeaderValues<'_>) -> Result<(), Diagnostic> {
-    let is_plain = goal.kind == GoalKind::Plain;
-    let is_balance = goal.kind == GoalKind::Balance;
-    let is_shared = goal.batch.as_ref().is_some_and(|batch| batch.shared);
-    let is_replica = goal.subject == SubjectKind::Replica;
-    let needs_replica = "requires `subject: replica`";
-    let not_for_balance = "is not available with `kind: balance`";
+    // A key that the header does not set cannot conflict.
+    let reject_if_set = |key: &str, problem: &str| match keys.find(key) {
+        Some(line) => {
+            Err(Diagnostic::new(line.value_offset, format!("`{key}: {}` {problem}", line.value)))
+        }
+        None => Ok(()),
+    };
+
     let health_subject = goal.health.and_then(GoalHealthCode::subject).unwrap_or(goal.subject);
-    let needs_subject = format!("requires `subject: {health_subject}`");
-    let conflicts = [
-        ("health", health_subject != goal.subject, needs_subject.as_str()),
-        (
-            "for",
-            goal.min_consecutive > 1 && !goal.triggers.is_empty(),
-            "cannot be combined with `triggers`, which can run evaluations seconds apart",
-        ),
-        ("kind", !is_plain && !is_replica, needs_replica),
-        ("batch", is_shared && !is_replica, needs_replica),
-        (
-            "kind",
-            goal.kind == GoalKind::Placement && !goal.reads("placements"),
-            "requires a query that reads the view `placements`",
-        ),
-        (
-            "kind",
-            goal.kind == GoalKind::Placement && REPLICA_TABLES.iter().any(|name| goal.reads(name)),
-            "cannot read tables of replicas, because the query also runs on placements that do not \
-             exist yet: use only the columns of `placements`",
-        ),
-        ("batch", is_balance, not_for_balance),
-        ("reason", is_balance, not_for_balance),
-        ("recheck", is_balance, not_for_balance),
-    ];
-    let conflict = conflicts.into_iter().find_map(|(key, applies, problem)| {
-        let line = keys.find(key).filter(|_| applies)?;
-        Some(Diagnostic::new(line.value_offset, format!("`{key}: {}` {problem}", line.value)))
-    });
-    conflict.map_or(Ok(()), Err)
+    if health_subject != goal.subject {
+        reject_if_set("health", &format!("requires `subject: {health_subject}`"))?;
+    }
+    if goal.min_consecutive > 1 && !goal.triggers.is_empty() {
+        let problem = "cannot be combined with `triggers`, which can run evaluations seconds apart";
+        reject_if_set("for", problem)?;
+    }
+
+    if goal.subject != SubjectKind::Replica {
+        let problem = "requires `subject: replica`";
+        if goal.kind != GoalKind::Plain {
+            reject_if_set("kind", problem)?;
+        }
+        if goal.batch.as_ref().is_some_and(|batch| batch.shared) {
+            reject_if_set("batch", problem)?;
+        }
+    }
+
+    if goal.kind == GoalKind::Placement {
+        if !goal.reads("placements") {
+            reject_if_set("kind", "requires a query that reads the view `placements`")?;
+        }
+        if REPLICA_TABLES.iter().any(|name| goal.reads(name)) {
+            let problem = "cannot read tables of replicas, because the query also runs on \
+                placements that do not exist yet: use only the columns of `placements`";
+            reject_if_set("kind", problem)?;
+        }
+    }
+
+    if goal.kind == GoalKind::Balance {
+        for key in ["batch", "reason", "recheck"] {
+            reject_if_set(key, "is not available with `kind: balance`")?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the text after the header, without the empty `--` line that ends the header.
-fn query_text(text: &str, end: usize) -> &str {
-    let rest = text.get(end..).unwrap_or_default().trim();
-    let after = rest
-        .strip_prefix("--")
-        .filter(|after| after.is_empty() || after.starts_with(['\n', '\r', ' ', '\t']));
-    match after.map(|after| after.split_once('\n').unwrap_or((after, ""))) {
-        Some((line, below)) if line.trim().is_empty() => below.trim_start(),
-        _ => rest,
-    }
+fn query_text(text: &str, header_end: usize) -> &str {
+    let rest = text.get(header_end..).unwrap_or_default().trim();
+    let (first_line, below) = rest.split_once('\n').unwrap_or((rest, ""));
+    let is_separator = first_line.trim_end() == "--"
+        && matches!(first_line.chars().nth("--".len()), None | Some('\r' | ' ' | '\t'));
+    if is_separator { below.trim_start() } else { rest }
 }
 
 /// Rejects a file that ends mid-line, which was probably saved incompletely. A truncated query can
@@ -336,7 +347,10 @@ fn check_complete(text: &str) -> Result<(), Diagnostic> {
 fn prefer_truncation_error(text: &str, error: Diagnostic) -> Diagnostic {
     let last = text.rsplit('\n').next().unwrap_or_default();
     let is_cut = last.starts_with('-') && error.offset >= text.len() - last.len();
-    check_complete(text).err().filter(|_| is_cut).unwrap_or(error)
+    match check_complete(text) {
+        Err(truncated) if is_cut => truncated,
+        _ => error,
+    }
 }
 
 fn bindable_names(params: &BTreeMap<String, ParamValue>, more: &[&str]) -> Vec<String> {
@@ -355,8 +369,8 @@ pub fn summary_params(summary: &str) -> Vec<(usize, &str)> {
         let rest = after.strip_prefix(':')?;
         let end = rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '_').unwrap_or(rest.len());
         let name = rest.get(..end).filter(|name| is_valid_param_name(name))?;
-        let begins = !before.ends_with(|c: char| c.is_alphanumeric() || c == ':');
-        begins.then_some((at, name))
+        let starts_word = !before.ends_with(|c: char| c.is_alphanumeric() || c == ':');
+        starts_word.then_some((at, name))
     };
     summary.match_indices(':').filter_map(|(at, _)| param(at)).collect()
 }

@@ -13,7 +13,6 @@ use std::path::Path;
 
 use serde::Deserialize;
 use tokio::sync::mpsc;
-
 use trued_model::Timestamp;
 use trued_model::finding::{Subject, Violation};
 use trued_model::goal::SubjectKind;
@@ -115,27 +114,34 @@ pub async fn run(
     goal: &Goal,
     case: &FixtureCase,
 ) -> Result<Option<String>, FixtureError> {
-    let names = scratch.write(case).await?;
+    let ids = scratch.write(case).await?;
     let returned = evaluate(evaluator, goal).await?;
-    let mut lines = compare::compare(goal.subject, case, &names, &returned);
-    let subjects = subjects_to_recheck(goal.subject, case, &names, &returned);
-    for subject in subjects.into_iter().filter(|_| goal.has_recheck()) {
+    let mut lines = compare::compare(goal.subject, case, &ids, &returned);
+
+    let subjects = if goal.has_recheck() {
+        subjects_to_recheck(goal.subject, case, &ids, &returned)
+    } else {
+        Vec::new()
+    };
+    for subject in subjects {
         let is_violated = returned.iter().any(|violation| violation.subject == subject);
         if evaluator.recheck_at(goal, &subject, Some(FIXTURE_TIME)).await? != is_violated {
             let returned_by =
                 if is_violated { ReturnedBy::Evaluation } else { ReturnedBy::Recheck };
-            lines.push(compare::describe_disagreement(&names.display_name(&subject), returned_by));
+            lines.push(compare::describe_disagreement(&ids.display_name(&subject), returned_by));
         }
     }
-    if !lines.is_empty() {
-        let is_returned =
-            |name: &str| returned.iter().any(|row| names.display_name(&row.subject) == name);
-        lines.extend(compare::size_hints(goal, case, is_returned));
+    if lines.is_empty() {
+        return Ok(None);
     }
-    if !lines.is_empty() && !goal.params.is_empty() {
+
+    let is_returned =
+        |name: &str| returned.iter().any(|row| ids.display_name(&row.subject) == name);
+    lines.extend(compare::size_hints(goal, case, is_returned));
+    if !goal.params.is_empty() {
         lines.push(format!("  ({})", compare::describe_params(goal)));
     }
-    Ok((!lines.is_empty()).then(|| lines.join("\n")))
+    Ok(Some(lines.join("\n")))
 }
 
 /// Returns the subjects to recheck: all subjects in the case. Goals generate their own keys, so for
@@ -143,10 +149,10 @@ pub async fn run(
 fn subjects_to_recheck(
     kind: SubjectKind,
     case: &FixtureCase,
-    names: &CaseIds,
+    ids: &CaseIds,
     returned: &[Violation],
 ) -> Vec<Subject> {
-    let mut subjects = names.subjects(kind);
+    let mut subjects = ids.subjects(kind);
     if kind == SubjectKind::Key {
         subjects.extend(returned.iter().map(|row| row.subject.clone()));
         subjects
@@ -227,13 +233,15 @@ impl CaseIds {
         match kind {
             SubjectKind::Repository => repositories.map(Subject::Repository).collect(),
             SubjectKind::Fileserver => fileservers.map(Subject::Fileserver).collect(),
-            SubjectKind::Replica => repositories
-                .flat_map(|repository| {
-                    fileservers
-                        .clone()
-                        .map(move |fileserver| Subject::Replica(repository, fileserver))
-                })
-                .collect(),
+            SubjectKind::Replica => {
+                let mut replicas = Vec::new();
+                for repository in repositories {
+                    for fileserver in fileservers.clone() {
+                        replicas.push(Subject::Replica(repository, fileserver));
+                    }
+                }
+                replicas
+            }
             SubjectKind::Key => Vec::new(),
         }
     }

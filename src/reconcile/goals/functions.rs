@@ -115,17 +115,12 @@ pub fn deny_reason(name: &str) -> Option<DenyReason> {
     if CLOCK_WORDS.contains(&name) {
         return Some(CLOCK);
     }
+    // PostgreSQL's `query_to_xml` takes its query as text.
     if name.contains("_to_xml") {
         return Some(DYNAMIC_SQL);
     }
-    let named = DENIED_NAMES
-        .iter()
-        .find(|(_, names)| names.contains(&name))
-        .map(|(explanation, _)| *explanation);
-    named.or_else(|| {
-        DENIED_PREFIXES
-            .iter()
-            .find(|(start, _)| name.starts_with(start))
-            .map(|(_, explanation)| *explanation)
-    })
+    if let Some((reason, _)) = DENIED_NAMES.iter().find(|(_, names)| names.contains(&name)) {
+        return Some(*reason);
+    }
+    DENIED_PREFIXES.iter().find(|(prefix, _)| name.starts_with(prefix)).map(|(_, reason)| *reason)
 }

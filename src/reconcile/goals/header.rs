@@ -4,9 +4,10 @@
 //! is not `key: value` is an error, and so is a known key after the header. A typo must never
 //! silently turn a setting into a comment.
 
+use std::ops::Range;
+
 use super::diagnostic::{Diagnostic, did_you_mean, position};
 use super::value::Unit;
-use std::ops::Range;
 
 /// All standard keys, in documentation order.
 pub const KEYS: [&str; 20] = [
@@ -77,10 +78,12 @@ pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
     let mut header = Header { lines: Vec::new(), end: 0 };
     for range in line_ranges(text) {
         let line = &text[range.clone()];
+        // The file may begin with a byte order mark.
         let Some(comment) = line.trim_start_matches('\u{feff}').strip_prefix("--") else { break };
         if comment.trim().is_empty() {
             break;
         }
+
         let parsed = parse_line(text, range.start, line).map_err(|error| {
             if header.lines.is_empty() {
                 Diagnostic::new(error.offset, HEADER_FIRST_HINT)
@@ -135,27 +138,12 @@ fn parse_line<'a>(
     start: usize,
     line: &'a str,
 ) -> Result<HeaderLine<'a>, Diagnostic> {
-    let dashes = line.find("--").map_or(0, |at| at + 2);
-    let after = &line[dashes..];
-    let key_offset = start + dashes + (after.len() - after.trim_start().len());
-    let malformed = || {
-        // Recognize `-- subject = repository`.
-        let intended = after.split_once('=').map(|(key, value)| (key.trim(), value.trim()));
-        let message = match intended
-            .filter(|(key, _)| KEYS.contains(key) || EXTRA_KEYS.contains(key))
-        {
-            Some((key, value)) => {
-                format!("a header line is `-- key: value`: write `-- {key}: {value}`")
-            }
-            None => {
-                "a header line is `-- key: value`; end the header with an empty `--` line and put \
-                 comments after it"
-                    .to_owned()
-            }
-        };
-        Diagnostic::new(key_offset, message)
-    };
-    let (key, value) = after.split_once(':').ok_or_else(malformed)?;
+    let comment_start = line.find("--").map_or(0, |at| at + 2);
+    let comment = &line[comment_start..];
+    let key_offset = start + comment_start + (comment.len() - comment.trim_start().len());
+    let malformed = || Diagnostic::new(key_offset, malformed_line_message(comment));
+
+    let (key, value) = comment.split_once(':').ok_or_else(malformed)?;
     let key = key.trim();
     if key.is_empty() || !key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_')) {
         return Err(malformed());
@@ -165,21 +153,39 @@ fn parse_line<'a>(
     Ok(HeaderLine { key, value: value.trim(), key_offset, value_offset })
 }
 
+/// Explains the syntax of a header line, with the fix for one such as `-- subject = repository`.
+fn malformed_line_message(comment: &str) -> String {
+    if let Some((key, value)) = comment.split_once('=')
+        && is_known_key(key.trim())
+    {
+        return format!(
+            "a header line is `-- key: value`: write `-- {}: {}`",
+            key.trim(),
+            value.trim()
+        );
+    }
+    "a header line is `-- key: value`; end the header with an empty `--` line and put comments \
+     after it"
+        .to_owned()
+}
+
+fn is_known_key(key: &str) -> bool {
+    KEYS.contains(&key) || EXTRA_KEYS.contains(&key)
+}
+
 fn check_known_key(line: &HeaderLine<'_>) -> Result<(), Diagnostic> {
-    let mut keys = KEYS.iter().chain(&EXTRA_KEYS).copied();
-    if keys.clone().any(|key| key == line.key) {
+    if is_known_key(line.key) {
         return Ok(());
     }
-    let all = keys.clone().collect::<Vec<_>>().join(", ");
-    let near = match KEY_ALIASES.iter().find(|(key, _)| *key == line.key) {
+
+    let keys: Vec<_> = KEYS.iter().chain(&EXTRA_KEYS).copied().collect();
+    let near = match KEY_ALIASES.iter().find(|(alias, _)| *alias == line.key) {
         Some((_, key)) => format!("; did you mean \"{key}\"?"),
-        None => did_you_mean(line.key, keys.by_ref()),
+        None => did_you_mean(line.key, keys.iter().copied()),
     };
-    let near = if near.is_empty() { param_hint(line) } else { near };
-    Err(Diagnostic::new(
-        line.key_offset,
-        format!("unknown key \"{}\"{near} (keys: {all})", line.key),
-    ))
+    let hint = if near.is_empty() { param_hint(line) } else { near };
+    let message = format!("unknown key \"{}\"{hint} (keys: {})", line.key, keys.join(", "));
+    Err(Diagnostic::new(line.key_offset, message))
 }
 
 /// Returns a hint for a parameter written as a key, such as `size: 1GiB`.
@@ -193,43 +199,49 @@ fn param_hint(line: &HeaderLine<'_>) -> String {
 
 /// Rejects known keys after the header, where they would be silently ignored.
 fn reject_late_keys(text: &str, end: usize) -> Result<(), Diagnostic> {
-    let mut is_query = false;
-    let after = || line_ranges(text).skip_while(|range| range.end <= end && end > 0);
-    for range in after() {
+    let mut in_query = false;
+    let later_lines = || line_ranges(text).skip_while(|range| range.end <= end && end > 0);
+    for range in later_lines() {
         let line = &text[range.clone()];
         let trimmed = line.trim();
         let is_comment = trimmed.starts_with("--");
         let at = |key: &str| range.start + line.find(key).unwrap_or(0);
         // No query starts with `#`, but comments in many other formats do.
-        if let Some(intended) = trimmed.strip_prefix('#').filter(|_| !is_query) {
+        if let Some(intended) = trimmed.strip_prefix('#')
+            && !in_query
+        {
             let message =
                 format!("comments begin with `--`, not #: write `-- {}`", intended.trim());
             return Err(Diagnostic::new(at("#"), message));
         }
         match late_key(trimmed) {
-            Some(_) if is_comment && is_query && end == 0 => {
-                let first = after().find(|range| !text[range.clone()].trim().is_empty());
+            // There is no header, because other text precedes it.
+            Some(_) if is_comment && in_query && end == 0 => {
+                let first = later_lines().find(|range| !text[range.clone()].trim().is_empty());
                 let message = format!("this line is not a comment: {HEADER_FIRST_HINT}");
                 return Err(Diagnostic::new(first.map_or(0, |first| first.start), message));
             }
             Some(LINT) if is_comment => {}
             Some(key) if is_comment => {
-                let header_end_hint =
-                    if is_query { String::new() } else { header_end_hint(text, after().next()) };
+                let header_end_hint = if in_query {
+                    String::new()
+                } else {
+                    header_end_hint(text, later_lines().next())
+                };
                 let message = format!(
                     "key {key} appears after the end of the header and would be \
                      ignored{header_end_hint}"
                 );
                 return Err(Diagnostic::new(at(key), message));
             }
-            Some(key) if !is_query => {
+            Some(key) if !in_query => {
                 let message = format!(
                     "this line is missing `--`: write `-- {}`",
                     trimmed.trim_start_matches('-').trim()
                 );
                 return Err(Diagnostic::new(at(key), message));
             }
-            _ => is_query |= !is_comment && !trimmed.is_empty(),
+            _ => in_query |= !is_comment && !trimmed.is_empty(),
         }
     }
     Ok(())

@@ -9,7 +9,6 @@
 //! never saw the previous version on disk would otherwise have nothing to roll back to.
 
 use std::collections::BTreeMap;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +25,6 @@ use super::file::{Goal, stem};
 use super::lint;
 use super::overrides::{self, GoalOverride};
 use super::session::{GoalError, GoalEvaluator};
-
 use super::sqlstate::{self, FILE, SYNTAX};
 
 use check::check_variant;
@@ -153,6 +151,8 @@ impl GoalLibrary {
         if self.is_unchanged(&found) {
             return Ok(false);
         }
+
+        // A file may be in the middle of a save, so act only on what both reads agree on.
         tokio::time::sleep(REREAD_DELAY).await;
         let mut reread = self.read_files().await?;
         let missed =
@@ -172,10 +172,9 @@ impl GoalLibrary {
         for (_, slot) in self.slots.iter_mut().filter(|(name, _)| is_missing(name)) {
             changed |= slot.mark_missing(now, self.removal_grace);
         }
-        let keep =
-            |slot: &Slot| slot.missing_since.is_none_or(|since| now - since < self.removal_grace);
-        self.slots.retain(|_, slot| {
-            slot.missing_since.is_none() || (slot.entry.running.is_some() && keep(slot))
+        self.slots.retain(|_, slot| match slot.missing_since {
+            None => true,
+            Some(since) => slot.entry.running.is_some() && now - since < self.removal_grace,
         });
         changed || self.slots.len() != count_before
     }
@@ -237,7 +236,9 @@ impl GoalLibrary {
         };
         let rolled_back =
             slot.roll_back(format!("{reason}; this version never completed an evaluation"));
-        if let Some(running) = slot.entry.running.as_ref().filter(|_| rolled_back) {
+        if let Some(running) = &slot.entry.running
+            && rolled_back
+        {
             self.fallbacks.put(running);
         }
         rolled_back
@@ -271,9 +272,10 @@ impl GoalLibrary {
     pub async fn restore(&mut self, stored: &BTreeMap<String, String>) {
         let mut complete = true;
         for (name, text) in stored {
-            let path = self.slots.get(name).and_then(Slot::path);
-            let path = path.filter(|path| check_variant(path, self.evaluator.engine()).is_ok());
-            let path = path.unwrap_or_else(|| self.dir().join(format!("{name}.sql")));
+            let path = match self.slots.get(name).and_then(Slot::path) {
+                Some(path) if check_variant(&path, self.evaluator.engine()).is_ok() => path,
+                _ => self.dir().join(format!("{name}.sql")),
+            };
             // Boxed to keep the startup future small.
             let result = Box::pin(check(&path, text, &self.evaluator, &self.repairs)).await;
             let goal = match result {
@@ -289,6 +291,7 @@ impl GoalLibrary {
                     }
                 }
             };
+
             match self.slots.get_mut(name) {
                 Some(slot) if slot.entry.running.is_none() => slot.entry.running = Some(goal),
                 Some(_) => self.fallbacks.put(&goal),
@@ -323,6 +326,7 @@ impl GoalLibrary {
             self.slots.get(name).is_none_or(|slot| slot.validated.as_ref() != Some(read))
         };
         let new: Vec<_> = found.into_iter().filter(is_new).collect();
+
         // Validate concurrently, so that one slow check does not delay other goals.
         let evaluator = &self.evaluator;
         let repairs = &self.repairs;
@@ -330,11 +334,8 @@ impl GoalLibrary {
             new.iter().map(|(_, read)| validate_file(read, evaluator, repairs)).collect();
         let results: Vec<_> =
             stream::iter(validations).buffered(VALIDATION_CONCURRENCY).collect().await;
+
         for ((name, read), result) in new.into_iter().zip(results) {
-            if let Some(slot) = self.slots.get_mut(&name) {
-                slot.missing_since = None;
-                slot.entry.file_missing = false;
-            }
             let entry = GoalEntry { name: name.clone(), ..GoalEntry::default() };
             let slot = self.slots.entry(name).or_insert(Slot {
                 entry,
@@ -342,6 +343,8 @@ impl GoalLibrary {
                 previous: None,
                 missing_since: None,
             });
+            slot.missing_since = None;
+            slot.entry.file_missing = false;
             let result = reject_truncated(result, slot.entry.running.as_deref());
             changed |= slot.apply_result(read, result);
         }
@@ -357,22 +360,23 @@ impl GoalLibrary {
             });
             return Ok(builtin.collect());
         };
+
         let files = list_goal_files(dir).await.map_err(|error| {
             GoalError::unavailable(format!("goals directory {}: {error}", dir.display()))
         })?;
         let engine = self.evaluator.engine();
         let mut found = BTreeMap::new();
         for path in files {
-            let Some((name, variant)) =
-                stem(&path).map(|(name, variant)| (name.to_owned(), variant))
-            else {
-                continue;
-            };
-            let own = dir.join(format!("{name}.{}.sql", engine.as_str()));
+            let Some((name, variant)) = stem(&path) else { continue };
+            let name = name.to_owned();
+            let engine_variant = dir.join(format!("{name}.{}.sql", engine.as_str()));
             if let Err(error) = check_variant(&path, engine) {
                 let reason = error.to_string();
+                // A variant for another engine is an error only if the goal has no other file.
                 found.entry(name).or_insert(GoalFile::Unreadable { path, reason });
-            } else if variant.is_some() || !matches!(tokio::fs::try_exists(&own).await, Ok(true)) {
+            } else if variant.is_some()
+                || !matches!(tokio::fs::try_exists(&engine_variant).await, Ok(true))
+            {
                 found.insert(name, read_goal_file(path).await);
             }
         }
@@ -404,10 +408,9 @@ impl Slot {
 
     /// Returns the path of the last validated file.
     fn path(&self) -> Option<PathBuf> {
-        let path = |read: &GoalFile| match read {
-            GoalFile::Text { path, .. } | GoalFile::Unreadable { path, .. } => path.clone(),
-        };
-        self.validated.as_ref().map(path)
+        match self.validated.as_ref()? {
+            GoalFile::Text { path, .. } | GoalFile::Unreadable { path, .. } => Some(path.clone()),
+        }
     }
 
     fn runs(&self, digest: &str) -> bool {
@@ -420,15 +423,13 @@ impl Slot {
         let matches_state = |goal: &Arc<Goal>| state.digest.as_ref() == Some(&goal.digest);
         if runs(&state.completed_digest) {
             self.previous = None;
-        } else if runs(&state.rolled_back_digest)
-            && let Some(previous) = self
-                .previous
-                .clone()
-                .filter(matches_state)
-                .or_else(|| fallback.filter(matches_state))
-        {
-            self.previous = Some(previous);
-            self.roll_back(state.file_error.clone().unwrap_or_default());
+        } else if runs(&state.rolled_back_digest) {
+            // Roll back only to the version that the other controller rolled back to.
+            let mut known_versions = self.previous.clone().into_iter().chain(fallback);
+            if let Some(previous) = known_versions.find(matches_state) {
+                self.previous = Some(previous);
+                self.roll_back(state.file_error.clone().unwrap_or_default());
+            }
         }
     }
 
@@ -453,10 +454,12 @@ impl Slot {
                 return changed;
             }
         };
+
         self.validated = Some(read);
         let changed = self.entry.error.is_some() || self.entry.running != running;
         let digest = |goal: &Option<Arc<Goal>>| goal.as_ref().map(|goal| goal.digest.clone());
         if digest(&self.entry.running) != digest(&running) {
+            // Keep an older fallback, because the replaced version never completed an evaluation.
             self.previous = self.previous.take().or_else(|| self.entry.running.take());
         }
         self.entry.error = None;
@@ -512,9 +515,11 @@ fn reject_truncated(
 }
 
 fn is_truncated(goal: &Goal, previous: &Goal) -> bool {
-    let ends = |goal: &Goal| goal.text.trim_end().ends_with(';');
-    let is_cut = || previous.text.starts_with(&*goal.text) || lint::has_unused_param(goal);
-    ends(previous) && !ends(goal) && is_cut()
+    let has_semicolon = |goal: &Goal| goal.text.trim_end().ends_with(';');
+    if has_semicolon(goal) || !has_semicolon(previous) {
+        return false;
+    }
+    previous.text.starts_with(&*goal.text) || lint::has_unused_param(goal)
 }
 
 /// Returns the error for a goal whose file is missing.

@@ -5,11 +5,12 @@
 //! ([`check_safety`]); the other rules only warn. A `-- lint: ignore ID reason` comment line
 //! suppresses a rule. The reason is required, and unnecessary ignores are reported.
 
+use serde::Serialize;
+use trued_model::goal_check::{LintWarning, QueryPlan, SuppressedWarning};
+
 use super::diagnostic::{Diagnostic, GoalFileError, did_you_mean};
 use super::sqlstate::HEADER;
 use super::{Goal, SqlEngine};
-use serde::Serialize;
-use trued_model::goal_check::{LintWarning, QueryPlan, SuppressedWarning};
 
 mod enum_values;
 mod rules;
@@ -42,7 +43,7 @@ struct Breach {
     diagnostic: Diagnostic,
 }
 
-/// All rules. Limited to a dozen so that each stays worth reading.
+/// All rules, as `trued goal check --lint-rules` lists them.
 pub const RULES: [LintRule; 11] = [
     LintRule::safety(
         "no-condition",
@@ -119,9 +120,9 @@ pub fn check_safety(goal: &Goal, engine: SqlEngine) -> Result<(), GoalFileError>
     let in_file = |error: Diagnostic| error.in_file(&goal.path, &goal.text);
     let ignores = parse_ignores(goal).map_err(in_file)?;
     let found = rules::run_safety_rules(goal, engine);
-    let Some((rule, at)) = unsuppressed(&found, &ignores).next() else { return Ok(()) };
-    let problem = format!("{}: {}", at.message, rule.rationale);
-    Err(in_file(Diagnostic::with_code(at.offset, &problem, HEADER, rule.fix)))
+    let Some((rule, diagnostic)) = unsuppressed(&found, &ignores).next() else { return Ok(()) };
+    let problem = format!("{}: {}", diagnostic.message, rule.rationale);
+    Err(in_file(Diagnostic::with_code(diagnostic.offset, &problem, HEADER, rule.fix)))
 }
 
 /// Pairs each violation with its rule, omitting those that a directive suppresses.
@@ -144,20 +145,24 @@ pub fn lint(goal: &Goal, engine: SqlEngine, plan: Option<&QueryPlan>) -> Vec<Lin
     let found = rules::run_rules(goal, engine, plan);
     let ignores = parse_ignores(goal).unwrap_or_default();
     let mut warnings: Vec<_> = unsuppressed(&found, &ignores)
-        .map(|(rule, at)| build_warning(goal, rule.id, at.clone(), rule.rationale, rule.fix))
+        .map(|(rule, diagnostic)| {
+            build_warning(goal, rule.id, diagnostic.clone(), rule.rationale, rule.fix)
+        })
         .collect();
+
     // A condition that is never true has no meaningful plan, so scans only show once it is fixed.
     let has_suspect_condition =
         found.iter().any(|breach| CORRECTNESS_RULES.contains(&breach.rule_id));
-    let needs_plan =
+    let was_skipped =
         |id: &str| PLAN_RULES.contains(&id) && (plan.is_none() || has_suspect_condition);
-    for ignore in ignores.iter().filter(|ignore| !needs_plan(ignore.id)) {
+    for ignore in ignores.iter().filter(|ignore| !was_skipped(ignore.id)) {
         if !found.iter().any(|breach| breach.rule_id == ignore.id) {
-            let at = Diagnostic::new(ignore.at, format!("`ignore {}` is unnecessary", ignore.id));
+            let diagnostic =
+                Diagnostic::new(ignore.at, format!("`ignore {}` is unnecessary", ignore.id));
             warnings.push(build_warning(
                 goal,
                 "lint",
-                at,
+                diagnostic,
                 "it could hide a future warning",
                 "remove the line",
             ));
@@ -249,8 +254,14 @@ fn parse_ignore(text: &str, at: usize) -> Result<IgnoreDirective, String> {
     Ok(IgnoreDirective { id: known.id, at, reason: reason.trim().to_owned() })
 }
 
-fn build_warning(goal: &Goal, id: &str, at: Diagnostic, rationale: &str, fix: &str) -> LintWarning {
-    let message = goal.format_error(at.offset, at.message);
+fn build_warning(
+    goal: &Goal,
+    id: &str,
+    diagnostic: Diagnostic,
+    rationale: &str,
+    fix: &str,
+) -> LintWarning {
+    let message = goal.format_error(diagnostic.offset, diagnostic.message);
     LintWarning { id: id.to_owned(), message, rationale: rationale.to_owned(), fix: fix.to_owned() }
 }
 

@@ -4,15 +4,17 @@
 //! configuration overrides the file, and the database overrides both. An override that no longer
 //! matches the file is ignored and reported. This module does not store overrides.
 
+use std::collections::BTreeSet;
+use std::str::FromStr;
+
+use trued_model::cron::{self, CronError};
+use trued_model::goal::GoalMode;
+
 use super::Goal;
 use super::diagnostic::{did_you_mean, nearest};
 use super::file::BreakerSetting;
 use super::header;
 use super::value::{ParamValue, Unit, ValueError};
-use std::collections::BTreeSet;
-use std::str::FromStr;
-use trued_model::cron::{self, CronError};
-use trued_model::goal::GoalMode;
 
 /// Keys that can be overridden, in addition to `param.<name>`.
 pub const OVERRIDABLE_KEYS: [&str; 3] = ["mode", "schedule", "breaker"];
@@ -89,27 +91,31 @@ pub fn effective_digest(goal: &Goal) -> String {
 /// Returns one message for each unknown goal that has overrides, usually because of a typo.
 pub fn unknown_goal_errors(overrides: &[GoalOverride], goals: &[&str]) -> Vec<String> {
     let mut seen = BTreeSet::new();
-    let unknown = |entry: &&GoalOverride| !goals.contains(&entry.goal.as_str());
-    let first = overrides.iter().filter(unknown).filter(|entry| seen.insert(entry.goal.as_str()));
-    first
-        .map(|entry| {
-            let near = did_you_mean(&entry.goal, goals.iter().copied());
-            let for_goal = overrides.iter().filter(|other| other.goal == entry.goal);
-            let keys: BTreeSet<_> = for_goal.map(|entry| entry.name.as_str()).collect();
-            let keys = keys.into_iter().collect::<Vec<_>>().join(", ");
-            format!("{}: {keys} set for unknown goal \"{}\"{near}", entry.origin, entry.goal)
-        })
-        .collect()
+    let mut errors = Vec::new();
+    for entry in overrides {
+        if goals.contains(&entry.goal.as_str()) || !seen.insert(entry.goal.as_str()) {
+            continue;
+        }
+        let near = did_you_mean(&entry.goal, goals.iter().copied());
+        let for_goal = overrides.iter().filter(|other| other.goal == entry.goal);
+        let keys: BTreeSet<_> = for_goal.map(|other| other.name.as_str()).collect();
+        let keys = keys.into_iter().collect::<Vec<_>>().join(", ");
+        errors.push(format!(
+            "{}: {keys} set for unknown goal \"{}\"{near}",
+            entry.origin, entry.goal
+        ));
+    }
+    errors
 }
 
 /// Returns one message for each override that is invalid for its goal.
 pub fn invalid_override_errors<'a>(
     overrides: &[GoalOverride],
-    goal: impl Fn(&str) -> Option<&'a Goal>,
+    find_goal: impl Fn(&str) -> Option<&'a Goal>,
 ) -> Vec<String> {
     let check = |entry: &GoalOverride| {
-        let reason =
-            apply_override(&mut goal(&entry.goal)?.clone(), &entry.name, &entry.value).err()?;
+        let mut goal = find_goal(&entry.goal)?.clone();
+        let reason = apply_override(&mut goal, &entry.name, &entry.value).err()?;
         Some(format!("{}: goal.{}.{}: {reason}", entry.origin, entry.goal, entry.name))
     };
     overrides.iter().filter_map(check).collect()
@@ -127,6 +133,7 @@ pub fn check_key(goal: &Goal, name: &str) -> Result<(), OverrideError> {
     if keys.iter().any(|key| key == name) {
         return Ok(());
     }
+
     // The likeliest mistake is a parameter name without its prefix, as it appears in the file.
     let bare = name.strip_prefix("param.").unwrap_or(name);
     let param = goal.params.get_key_value(bare).map(|(key, _)| key.as_str());
@@ -174,6 +181,7 @@ fn override_param(goal: &mut Goal, name: &str, value: &str) -> Result<(), Overri
             "\"{value}\" does not match the type of param {param} in the file: {kind}"
         )));
     }
+
     let written = header::param(&goal.text, param);
     if let Some(new_unit) = Unit::of(value)
         && let Some(file_unit) = written.and_then(Unit::of)
@@ -186,6 +194,7 @@ fn override_param(goal: &mut Goal, name: &str, value: &str) -> Result<(), Overri
             "\"{value}\" is {new_unit}, and param {param} is {file_unit} in the file: {written}"
         )));
     }
+
     *old = new;
     goal.overridden_params.insert(param.to_owned(), value.to_owned());
     Ok(())

@@ -1,12 +1,14 @@
 //! Computes when a goal is due: its cron schedule plus a stable per-goal offset. Performs no I/O.
 
-use super::Goal;
-use chrono::{DateTime, Utc};
-use cron::Schedule;
 use std::str::FromStr as _;
 use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use cron::Schedule;
 use trued_model::rng;
 use trued_model::{Millis, Timestamp};
+
+use super::Goal;
 
 /// Schedule for goals that specify none, unless the configuration overrides it.
 pub const DEFAULT_SCHEDULE: &str = "0 */2 * * * *";

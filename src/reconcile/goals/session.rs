@@ -10,10 +10,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
+use trued_model::Timestamp;
 use trued_model::finding::{Subject, Violation};
 use trued_model::goal::SubjectKind;
-
-use trued_model::Timestamp;
 
 use super::Goal;
 use super::contract::{self, Column, ContractError};
@@ -293,6 +292,7 @@ fn format_timeout(timeout: Duration) -> String {
 fn check_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
     check_named_columns(goal, columns)?;
     let kind = match goal.kind {
+        // The query returns disks, although the findings are about replicas.
         GoalKind::Balance => SubjectKind::Fileserver,
         GoalKind::Plain | GoalKind::Placement => goal.subject,
     };
@@ -301,18 +301,29 @@ fn check_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
 
 /// Checks that the query returns the columns that the header requires.
 fn check_named_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
-    let in_reason =
-        goal.reason.iter().flat_map(|reason| reason.columns().map(|name| ("reason:", name)));
-    let order = goal.batch.iter().flat_map(|batch| &batch.order);
-    let in_batch = order.map(|key| ("batch:", key.column.as_str()));
-    let of_balance = [("kind:", "overfull"), ("kind:", "tolerance")];
-    let of_balance = of_balance.into_iter().filter(|_| goal.kind == GoalKind::Balance);
-    let mut required = in_reason.chain(in_batch).chain(of_balance);
-    let Some((key, name)) =
-        required.find(|(_, name)| columns.iter().all(|column| column.name != *name))
-    else {
+    if let Some(reason) = &goal.reason {
+        for name in reason.columns() {
+            require_column(goal, columns, "reason:", name)?;
+        }
+    }
+    if let Some(batch) = &goal.batch {
+        for sort_key in &batch.order {
+            require_column(goal, columns, "batch:", &sort_key.column)?;
+        }
+    }
+    if goal.kind == GoalKind::Balance {
+        for name in ["overfull", "tolerance"] {
+            require_column(goal, columns, "kind:", name)?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails at the header line that starts with `key` unless the query returns the column `name`.
+fn require_column(goal: &Goal, columns: &[Column], key: &str, name: &str) -> Result<(), GoalError> {
+    if columns.iter().any(|column| column.name == name) {
         return Ok(());
-    };
+    }
     let message = format!("{key} the query does not return column \"{name}\"");
     let message = sqlstate::message(&message, sqlstate::COLUMN, "add it to the SELECT list");
     Err(GoalError::definition(goal.format_error(goal.text.find(key).unwrap_or(0), message)))

@@ -6,6 +6,8 @@
 //! `WITH` that ends in one, with balanced parentheses, so it is safe to wrap as a subquery. Tables
 //! and columns are checked later, when the engine prepares it.
 
+use std::ops::Range;
+
 use super::SqlEngine;
 use super::diagnostic::{Diagnostic, nearest};
 use super::functions;
@@ -19,11 +21,11 @@ pub struct GoalQuery {
     pub text: String,
     /// Distinct parameter names for `$1`, `$2` and so on, in that order.
     pub names: Vec<String>,
-    /// The bare and quoted identifiers in the query, for suggestions.
+    /// The bare and quoted identifiers in the query: lower case, sorted and distinct.
     pub words: Vec<String>,
     spans: Vec<SourceSpan>,
     /// Byte range and number of each placeholder in the text.
-    placeholders: Vec<(std::ops::Range<usize>, usize)>,
+    placeholders: Vec<(Range<usize>, usize)>,
 }
 
 /// Maps a span of the query text to its offset in the file.
@@ -60,6 +62,7 @@ impl GoalQuery {
     /// and comments are unchanged.
     pub fn with_placeholders(&self, render: impl Fn(usize) -> String) -> String {
         let mut text = self.text.clone();
+        // Replace from the end, so that the earlier ranges stay valid.
         for (range, number) in self.placeholders.iter().rev() {
             text.replace_range(range.clone(), &format!(" {} ", render(*number)));
         }
@@ -76,13 +79,14 @@ pub fn parse_query(
     known: &[String],
 ) -> Result<GoalQuery, Diagnostic> {
     let mut tokens = tokenize(source, from, engine)
-        .map_err(|at| refine_token_error(source, from, engine, at))?;
+        .map_err(|error| refine_token_error(source, from, engine, error))?;
     if tokens.last().is_some_and(|last| last.is_symbol(source, ";")) {
         tokens.pop();
     }
     let Some(first) = tokens.first() else {
         return Err(Diagnostic::with_code(source.len(), "there is no query", SYNTAX, SELECT_HINT));
     };
+
     check_single_statement(source, &tokens)?;
     check_parentheses(source, &tokens)?;
     if first.is(source, "with") {
@@ -121,7 +125,9 @@ fn not_a_select_error(source: &str, first: &Token, next: Option<&Token>) -> Diag
             &format!("write `-- {line}`"),
         );
     }
+
     let upper = word.to_uppercase();
+    // Allow one typo for every three letters.
     let near = ["SELECT", "WITH"]
         .into_iter()
         .find(|verb| strsim::osa_distance(&upper, verb) <= verb.len() / 3);
@@ -141,16 +147,21 @@ fn not_a_select_error(source: &str, first: &Token, next: Option<&Token>) -> Diag
 
 /// Prefers the error about a bad first word, because an apostrophe in uncommented prose looks like
 /// an unterminated string.
-fn refine_token_error(source: &str, from: usize, engine: SqlEngine, at: Diagnostic) -> Diagnostic {
+fn refine_token_error(
+    source: &str,
+    from: usize,
+    engine: SqlEngine,
+    error: Diagnostic,
+) -> Diagnostic {
     let before = source
-        .get(..at.offset)
+        .get(..error.offset)
         .and_then(|before| tokenize(before, from, engine).ok())
         .unwrap_or_default();
     match before.first() {
         Some(first) if !first.is(source, "select") && !first.is(source, "with") => {
             not_a_select_error(source, first, before.get(1))
         }
-        _ => at,
+        _ => error,
     }
 }
 
@@ -194,10 +205,11 @@ fn check_parentheses(source: &str, tokens: &[Token]) -> Result<(), Diagnostic> {
             _ => {}
         }
     }
-    let unclosed = |start| {
-        Diagnostic::with_code(start, "this parenthesis is not closed", SYNTAX, "close it with )")
-    };
-    open.pop().map_or(Ok(()), |start| Err(unclosed(start)))
+    if let Some(start) = open.pop() {
+        let problem = "this parenthesis is not closed";
+        return Err(Diagnostic::with_code(start, problem, SYNTAX, "close it with )"));
+    }
+    Ok(())
 }
 
 const DML_STATEMENTS: [&str; 5] = ["insert", "update", "delete", "merge", "replace"];
@@ -241,7 +253,7 @@ fn check_token(
     let text = token.text(source);
     let before = index.checked_sub(1).and_then(|before| tokens.get(before));
     let next = tokens.get(index + 1);
-    let opens = next.is_some_and(|next| next.is_symbol(source, "("));
+    let is_call = next.is_some_and(|next| next.is_symbol(source, "("));
     let reject = |message: &str, code: &str, hint: &str| {
         Err(Diagnostic::with_code(token.start, message, code, hint))
     };
@@ -262,7 +274,8 @@ fn check_token(
                 "use the tables in docs/reference/schema.md",
             )
         }
-        TokenKind::Word | TokenKind::Quoted if opens => check_call(source, tokens, index),
+        TokenKind::Word | TokenKind::Quoted if is_call => check_call(source, tokens, index),
+        // PostgreSQL allows writes in a `WITH` clause, as in `WITH x AS (DELETE …)`.
         TokenKind::Word
             if before.is_some_and(|before| before.is_symbol(source, "("))
                 && is_any(text, &DML_STATEMENTS) =>
@@ -307,8 +320,9 @@ fn check_call(source: &str, tokens: &[Token], index: usize) -> Result<(), Diagno
     }
     let closes =
         |ahead: usize| tokens.get(index + ahead).is_some_and(|token| token.is_symbol(source, ")"));
-    let defaults = closes(2) || (name == "strftime" && closes(3));
-    if defaults && functions::CLOCK_DEFAULTS.contains(&name.as_str()) {
+    // The only argument of `strftime(format)` is not a time.
+    let lacks_time = closes(2) || (name == "strftime" && closes(3));
+    if lacks_time && functions::CLOCK_DEFAULTS.contains(&name.as_str()) {
         let explanation =
             "without a time argument it reads the clock, but an evaluation must be repeatable";
         return reject(explanation, "use :now");
@@ -326,9 +340,9 @@ fn check_attribute(source: &str, tokens: &[Token], index: usize) -> Result<(), D
     let is_column = matches!(owner.kind, TokenKind::Word | TokenKind::Quoted)
         && functions::COLUMN_NAMES.contains(&name.as_str());
     // `check_call` reports ordinary calls.
-    let opens = tokens.get(index + 3).is_some_and(|next| next.is_symbol(source, "("));
+    let is_call = tokens.get(index + 3).is_some_and(|next| next.is_symbol(source, "("));
     match functions::deny_reason(&name) {
-        Some(reason) if !is_column && !opens => Err(Diagnostic::with_code(
+        Some(reason) if !is_column && !is_call => Err(Diagnostic::with_code(
             token.start,
             &format!(".{name} can call {name}(), which is not allowed: {}", reason.explanation),
             FORBIDDEN,
@@ -429,11 +443,11 @@ impl GoalQuery {
         if !known.iter().any(|candidate| candidate == name) {
             return Err(unknown_param_error(at, name, known));
         }
-        let found = self.names.iter().position(|candidate| candidate == name);
-        Ok(1 + found.unwrap_or_else(|| {
-            self.names.push(name.to_owned());
-            self.names.len() - 1
-        }))
+        if let Some(index) = self.names.iter().position(|candidate| candidate == name) {
+            return Ok(index + 1);
+        }
+        self.names.push(name.to_owned());
+        Ok(self.names.len())
     }
 }
 

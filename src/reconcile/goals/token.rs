@@ -77,7 +77,8 @@ impl Token {
 pub fn tokenize(source: &str, from: usize, engine: SqlEngine) -> Result<Vec<Token>, Diagnostic> {
     let mut lexer = Lexer { source, position: from.min(source.len()), engine };
     let mut all = Vec::new();
-    while let Some(token) = lexer.next()? {
+    while let Some(token) = lexer.next_token()? {
+        // PostgreSQL joins strings across a line break, and escapes then apply to the second too.
         let continues = all.last().is_some_and(|last: &Token| last.kind == TokenKind::Escaped);
         if continues && matches!(token.kind, TokenKind::Text | TokenKind::Escaped) {
             let description = "a string directly after an E'' string is ambiguous";
@@ -105,7 +106,7 @@ struct Lexer<'a> {
 }
 
 impl Lexer<'_> {
-    fn next(&mut self) -> Result<Option<Token>, Diagnostic> {
+    fn next_token(&mut self) -> Result<Option<Token>, Diagnostic> {
         self.skip_blank()?;
         let start = self.position;
         let Some(first) = self.peek(0) else { return Ok(None) };
@@ -242,8 +243,8 @@ impl Lexer<'_> {
     /// on SQLite `$` starts a parameter.
     fn dollar(&mut self) -> Result<TokenKind, Diagnostic> {
         let start = self.position;
-        let tag_end =
-            self.rest().iter().skip(1).position(|byte| !(is_word_part(*byte) && *byte != b'$'));
+        let tag_end = self.rest().iter().skip(1).position(|byte| !is_name_part(*byte));
+        // The tag includes both dollar signs.
         let tag = tag_end.and_then(|end| self.rest().get(..end + 2)).unwrap_or_default();
         let is_quote = tag.ends_with(b"$") && !tag.get(1).is_some_and(u8::is_ascii_digit);
         if self.engine == SqlEngine::Sqlite || !is_quote {
@@ -251,6 +252,7 @@ impl Lexer<'_> {
                 if is_quote { "SQLite has no dollar quotes" } else { "unexpected character $" };
             return Err(Diagnostic::with_code(start, description, SYNTAX, PARAMETER_HINT));
         }
+
         let inside = self.rest().get(tag.len()..).unwrap_or_default();
         let Some(length) = inside.windows(tag.len()).position(|window| window == tag) else {
             let hint = format!("end it with {}", String::from_utf8_lossy(tag));
@@ -273,7 +275,7 @@ impl Lexer<'_> {
                 TokenKind::Symbol
             }
             Some(first) if is_word_start(first) => {
-                while self.peek(0).is_some_and(|byte| is_word_part(byte) && byte != b'$') {
+                while self.peek(0).is_some_and(is_name_part) {
                     self.position += 1;
                 }
                 TokenKind::Param
@@ -284,14 +286,15 @@ impl Lexer<'_> {
 
     fn number(&mut self) -> TokenKind {
         while let Some(byte) = self.peek(0) {
-            let exponent = matches!(byte, b'e' | b'E')
+            let is_signed_exponent = matches!(byte, b'e' | b'E')
                 && matches!(self.peek(1), Some(b'+' | b'-'))
                 && self.peek(2).is_some_and(|digit| digit.is_ascii_digit());
-            match byte {
-                _ if exponent => self.position += 2,
-                b'.' => self.position += 1,
-                _ if is_word_part(byte) && byte != b'$' => self.position += 1,
-                _ => break,
+            if is_signed_exponent {
+                self.position += 2;
+            } else if byte == b'.' || is_name_part(byte) {
+                self.position += 1;
+            } else {
+                break;
             }
         }
         TokenKind::Number
@@ -309,6 +312,7 @@ impl Lexer<'_> {
         match (word, self.peek(0), self.peek(1)) {
             (b"e" | b"E", Some(b'\''), _) => self.until_quote(b'\'', TokenKind::Escaped),
             (b"u" | b"U", Some(b'&'), Some(b'\'' | b'"')) => {
+                // Unicode escapes could disguise the name of a denied function.
                 let description = "U& strings and names are not allowed";
                 Err(Diagnostic::with_code(
                     start,
@@ -340,6 +344,11 @@ const fn is_word_start(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_' || byte >= 0x80
 }
 
+/// Whether a byte can continue a parameter, a number or the tag of a dollar quote.
+const fn is_name_part(byte: u8) -> bool {
+    is_word_start(byte) || byte.is_ascii_digit()
+}
+
 const fn is_word_part(byte: u8) -> bool {
-    is_word_start(byte) || byte.is_ascii_digit() || byte == b'$'
+    is_name_part(byte) || byte == b'$'
 }

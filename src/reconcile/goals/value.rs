@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 use trued_model::humanize::format_count;
-use trued_model::units::fraction_hint;
-use trued_model::units::{DURATION_UNITS, SIZE_UNITS, parse_duration};
+use trued_model::units::{DURATION_UNITS, SIZE_UNITS, fraction_hint, parse_duration};
 use trued_model::{ByteSize, Millis};
 
 /// The value bound to a query parameter.
@@ -34,6 +33,36 @@ impl std::fmt::Display for ParamValue {
 }
 
 impl ParamValue {
+    /// Parses a value. Digits with a unit are a duration, size or percentage, and digits alone are
+    /// an integer. Quoted values and values that do not start like a number are text.
+    ///
+    /// # Errors
+    /// Fails if the value starts like a number but has none of these forms.
+    pub fn parse(text: &str) -> Result<Self, ValueError> {
+        if let Some(inner) = strip_quotes(text) {
+            return Ok(Self::Text(inner.to_owned()));
+        }
+        if let Some(number) = version(text) {
+            return Ok(Self::Version(number));
+        }
+        if !text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.')) {
+            return Ok(Self::Text(text.to_owned()));
+        }
+        if let Some(number) = text.strip_suffix('%') {
+            return percentage(number)
+                .map(|percent| Self::Fraction(percent / 100.0))
+                .ok_or_else(|| ValueError::Param(text.to_owned()));
+        }
+        if let Ok(integer) = text.parse::<i64>() {
+            return Ok(Self::Integer(integer));
+        }
+        let millis = duration(text).map(|duration| Millis::from(duration).0);
+        millis
+            .or_else(|| size_with_unit(text).map(ByteSize::as_i64))
+            .map(Self::Integer)
+            .ok_or_else(|| ValueError::Param(text.to_owned()))
+    }
+
     /// Describes the value's type for error messages.
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -68,6 +97,12 @@ const UNIT_NAMES: [(&str, &str); 16] = [
 /// Describes the size syntax in error messages.
 pub const BYTES_SYNTAX: &str = "a number of bytes, like 1073741824 or \"1 GiB\"";
 
+/// Describes the duration syntax in error messages.
+pub const DURATION_SYNTAX: &str = "a duration such as 500ms, 30s, 5m, 2h or 7d";
+
+/// Exclusive upper bound of each part of a version.
+const VERSION_RADIX: i64 = 1_000_000;
+
 /// Returns a hint for an invalid duration, prefixed with `; `, or an empty string.
 pub fn duration_hint(text: &str) -> String {
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -76,9 +111,6 @@ pub fn duration_hint(text: &str) -> String {
     let fraction = fraction_hint(text);
     if fraction.is_empty() { unit_hint(text, &DURATION_UNITS) } else { fraction }
 }
-
-/// Describes the duration syntax in error messages.
-pub const DURATION_SYNTAX: &str = "a duration such as 500ms, 30s, 5m, 2h or 7d";
 
 /// Invalid text for a value. Displays the valid syntax and a suggestion.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -89,38 +121,6 @@ pub enum ValueError {
     /// The text is not a size.
     #[error("{}", invalid_size_message(.0))]
     Size(String),
-}
-
-impl ParamValue {
-    /// Parses a value. Digits with a unit are a duration, size or percentage, and digits alone are
-    /// an integer. Quoted values and values that do not start like a number are text.
-    ///
-    /// # Errors
-    /// Fails if the value starts like a number but has none of these forms.
-    pub fn parse(text: &str) -> Result<Self, ValueError> {
-        if let Some(inner) = strip_quotes(text) {
-            return Ok(Self::Text(inner.to_owned()));
-        }
-        if let Some(number) = version(text) {
-            return Ok(Self::Version(number));
-        }
-        if !text.starts_with(|c: char| c.is_ascii_digit() || matches!(c, '-' | '+' | '.')) {
-            return Ok(Self::Text(text.to_owned()));
-        }
-        if let Some(number) = text.strip_suffix('%') {
-            return percentage(number)
-                .map(|percent| Self::Fraction(percent / 100.0))
-                .ok_or_else(|| ValueError::Param(text.to_owned()));
-        }
-        if let Ok(integer) = text.parse::<i64>() {
-            return Ok(Self::Integer(integer));
-        }
-        let millis = duration(text).map(|duration| Millis::from(duration).0);
-        millis
-            .or_else(|| size_with_unit(text).map(ByteSize::as_i64))
-            .map(Self::Integer)
-            .ok_or_else(|| ValueError::Param(text.to_owned()))
-    }
 }
 
 /// The dimension of a value's unit.
@@ -151,18 +151,24 @@ impl Unit {
 /// Formats a value for use in a sentence: `7d` as `7 days`, `1GiB` as `1 GiB`, and text without
 /// quotes.
 pub fn humanize(text: &str) -> String {
-    let amount = || {
-        let (number, unit) = text.split_at_checked(text.find(|c: char| !c.is_ascii_digit())?)?;
-        let unit = unit.trim_start();
-        match Unit::of(text)? {
-            Unit::Time => {
-                let (word, _) = UNIT_NAMES.iter().find(|(_, name)| *name == unit)?;
-                Some(format_count(number.parse::<i64>().ok()?, word))
-            }
-            Unit::Bytes => Some(format!("{number} {unit}")),
+    if let Some(inner) = strip_quotes(text) {
+        return inner.to_owned();
+    }
+    humanize_amount(text).unwrap_or_else(|| text.to_owned())
+}
+
+/// Formats a duration or a size. Returns `None` for any other value.
+fn humanize_amount(text: &str) -> Option<String> {
+    let unit_start = text.find(|c: char| !c.is_ascii_digit())?;
+    let (number, unit) = text.split_at_checked(unit_start)?;
+    let unit = unit.trim_start();
+    match Unit::of(text)? {
+        Unit::Time => {
+            let (word, _) = UNIT_NAMES.iter().find(|(_, symbol)| *symbol == unit)?;
+            Some(format_count(number.parse::<i64>().ok()?, word))
         }
-    };
-    strip_quotes(text).map(str::to_owned).or_else(amount).unwrap_or_else(|| text.to_owned())
+        Unit::Bytes => Some(format!("{number} {unit}")),
+    }
 }
 
 pub fn duration(text: &str) -> Option<Duration> {
@@ -183,21 +189,25 @@ fn invalid_size_message(text: &str) -> String {
 /// Parses a percentage from 0 to 100, given without the `%` sign.
 pub fn percentage(number: &str) -> Option<f64> {
     let plain = number.trim_end();
-    let percent: f64 =
-        plain.chars().all(|c| c.is_ascii_digit() || c == '.').then(|| plain.parse().ok())??;
+    // `f64` would also accept a sign and an exponent.
+    if !plain.chars().all(|c| c.is_ascii_digit() || c == '.') {
+        return None;
+    }
+    let percent: f64 = plain.parse().ok()?;
     (0.0..=100.0).contains(&percent).then_some(percent)
 }
 
 /// Parses `vMAJOR.MINOR[.PATCH]` into the form of the `fileservers.*_version_number` columns.
 fn version(text: &str) -> Option<i64> {
-    let part = |part: &str| part.parse::<i64>().ok().filter(|part| (0..1_000_000).contains(part));
-    let parts: Vec<i64> = text.strip_prefix('v')?.split('.').map(part).collect::<Option<_>>()?;
+    let parse =
+        |digits: &str| digits.parse::<i64>().ok().filter(|part| (0..VERSION_RADIX).contains(part));
+    let parts: Vec<i64> = text.strip_prefix('v')?.split('.').map(parse).collect::<Option<_>>()?;
     let (major, minor, patch) = match parts[..] {
         [major, minor] => (major, minor, 0),
         [major, minor, patch] => (major, minor, patch),
         _ => return None,
     };
-    Some((major * 1_000_000 + minor) * 1_000_000 + patch)
+    Some((major * VERSION_RADIX + minor) * VERSION_RADIX + patch)
 }
 
 fn strip_quotes(text: &str) -> Option<&str> {
@@ -237,29 +247,37 @@ fn unit_hint(text: &str, units: &[(&str, i64)]) -> String {
     {
         return String::new();
     }
+
+    let suggestion = suggest_unit(number, unit, units);
+    let all = units.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+    format!("{suggestion} (units: {all})")
+}
+
+/// Returns `; did you mean ...?` if `unit` resembles one of `units`, or an empty string.
+fn suggest_unit(number: &str, unit: &str, units: &[(&str, i64)]) -> String {
     // `M` is ambiguous between minutes and mega.
     let matches_ignoring_case = |name: &str| unit != "M" && name.eq_ignore_ascii_case(unit);
     let lower = unit.to_ascii_lowercase();
-    let word = UNIT_NAMES
+    let symbol = UNIT_NAMES
         .iter()
         .find(|(word, _)| *word == lower.trim_end_matches('s'))
         .map(|(_, name)| *name);
     let found = units
         .iter()
         .map(|(name, _)| *name)
-        .find(|name| matches_ignoring_case(name) || word == Some(name));
-    let letter = ["K", "G", "T"].into_iter().find(|letter| letter.eq_ignore_ascii_case(unit));
-    let letter = letter.filter(|_| units.iter().any(|(name, _)| *name == "GiB"));
-    let near = if let Some(name) = found {
-        format!("; did you mean \"{number}{name}\"?")
-    } else if let Some(letter) = letter {
-        let decimal = if letter == "K" { "kB".to_owned() } else { format!("{letter}B") };
-        format!("; did you mean \"{number}{letter}iB\" or \"{number}{decimal}\"?")
-    } else {
-        String::new()
-    };
-    let all = units.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
-    format!("{near} (units: {all})")
+        .find(|name| matches_ignoring_case(name) || symbol == Some(name));
+    if let Some(name) = found {
+        return format!("; did you mean \"{number}{name}\"?");
+    }
+
+    // A bare prefix may mean the binary or the decimal unit.
+    let accepts_sizes = units.iter().any(|(name, _)| *name == "GiB");
+    let prefix = ["K", "G", "T"].into_iter().find(|prefix| prefix.eq_ignore_ascii_case(unit));
+    if accepts_sizes && let Some(prefix) = prefix {
+        let decimal = if prefix == "K" { "kB".to_owned() } else { format!("{prefix}B") };
+        return format!("; did you mean \"{number}{prefix}iB\" or \"{number}{decimal}\"?");
+    }
+    String::new()
 }
 
 #[cfg(test)]

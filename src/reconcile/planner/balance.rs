@@ -104,6 +104,7 @@ impl Pool {
         overfull.sort_by(|left, right| {
             right.utilization.total_cmp(&left.utilization).then(left.id.cmp(&right.id))
         });
+
         let mut seen: BTreeMap<RackId, usize> = BTreeMap::new();
         let mut ranked: Vec<(usize, &Disk)> = Vec::new();
         for disk in overfull {
@@ -111,7 +112,9 @@ impl Pool {
             ranked.push((*rank_in_rack, disk));
             *rank_in_rack += 1;
         }
+        // The sort is stable, so the fullest disk still comes first within each rank.
         ranked.sort_by_key(|(rank, _)| *rank);
+
         let levels = self.levels();
         ranked.into_iter().take(MAX_SOURCES).map(|(_, disk)| self.source(disk, levels)).collect()
     }
@@ -125,6 +128,7 @@ impl Pool {
         // part of its gap to the emptiest disk.
         let excess = if used > mean { used - mean } else { (used - emptiest) / 4.0 };
         let max_replica = if used > mean { excess + self.tolerance } else { used - emptiest };
+
         // A destination must end up emptier than the source. It should also stay near the
         // target, because a moved replica does not move again soon.
         let near_target = target + self.tolerance / 4.0;
@@ -139,18 +143,21 @@ impl Pool {
     }
 
     fn levels(&self) -> Levels {
-        let mut racks: BTreeMap<RackId, f64> = BTreeMap::new();
+        let mut rack_capacities: BTreeMap<RackId, f64> = BTreeMap::new();
         for disk in &self.disks {
-            *racks.entry(disk.rack_id).or_default() += disk.capacity.as_u64() as f64;
+            *rack_capacities.entry(disk.rack_id).or_default() += disk.capacity.as_u64() as f64;
         }
         let mut used: f64 =
             self.disks.iter().map(|disk| disk.utilization * disk.capacity.as_u64() as f64).sum();
-        let mut capacity: f64 = racks.values().sum();
+        let mut capacity: f64 = rack_capacities.values().sum();
         let mean = used / capacity;
+
         // With fewer racks than replicas, racks have to store several replicas of a repository.
         // The factors leave slack in both comparisons, because sizes are approximate.
-        if racks.len() as f64 * self.dataset_bytes > 0.99 * used {
-            for rack in racks.values().filter(|rack| *rack * mean > 1.02 * self.dataset_bytes) {
+        if rack_capacities.len() as f64 * self.dataset_bytes > 0.99 * used {
+            for rack in
+                rack_capacities.values().filter(|rack| *rack * mean > 1.02 * self.dataset_bytes)
+            {
                 used -= self.dataset_bytes;
                 capacity -= rack;
             }
@@ -173,6 +180,7 @@ impl Pool {
                 && !replica.forbidden.contains(&disk.id)
                 && in_rack(disk.rack_id) <= in_rack(source.disk.rack_id)
         };
+
         let mut eligible: Vec<&Disk> = self.disks.iter().filter(is_eligible).collect();
         eligible.sort_by(|left, right| left.utilization.total_cmp(&right.utilization));
         let mut ids: Vec<_> = eligible.iter().take(MAX_DESTINATIONS).map(|disk| disk.id).collect();
@@ -189,6 +197,7 @@ impl Pool {
 pub fn plan_moves(pool: &Pool, source: &Source, mut replicas: Vec<MovableReplica>) -> Vec<Move> {
     replicas.retain(|replica| (replica.bytes.as_u64() as f64) < source.max_replica_bytes);
     replicas.sort_by_key(|replica| (std::cmp::Reverse(replica.bytes), replica.repository_id));
+
     let mut moves = Vec::new();
     let mut moved_bytes = 0.0;
     for replica in replicas {

@@ -99,6 +99,7 @@ pub fn check_evacuation(
     if demand.repositories == 0 {
         return Ok(FeasibleEvacuation { needed: ByteSize::ZERO, placeable: ByteSize::ZERO });
     }
+
     let stays = |fileserver: &&Fileserver| !leaving.contains(&fileserver.id);
     let others: Vec<&Fileserver> = fleet
         .fileservers
@@ -113,6 +114,7 @@ pub fn check_evacuation(
             has: others.len(),
         });
     }
+
     let racks: BTreeSet<RackId> = others.iter().map(|fileserver| fileserver.rack_id).collect();
     let affected_racks: BTreeSet<RackId> = leaving
         .iter()
@@ -126,6 +128,7 @@ pub fn check_evacuation(
             has: racks.len(),
         });
     }
+
     let rack_space = free_space_by_rack(fleet, leaving);
     if racks.len() <= replication_factor {
         check_same_rack_space(fleet, demand, &rack_space)?;
@@ -144,6 +147,7 @@ pub fn check_evacuation(
             location: location.to_owned(),
         });
     }
+
     let largest = rack_space.values().map(|space| space.largest).max().unwrap_or_default();
     if largest < demand.largest {
         return Err(InfeasibleEvacuation::Largest { needed: demand.largest, placeable: largest });
@@ -196,6 +200,7 @@ fn check_same_rack_space(
         let empty = RackDemand { name: &fileserver.rack, needed: ByteSize::ZERO };
         by_rack.entry(fileserver.rack_id).or_insert(empty).needed += *bytes;
     }
+
     for (rack, RackDemand { name, needed }) in by_rack {
         if let Some(space) = rack_space.get(&rack)
             && space.sum < needed

@@ -26,6 +26,7 @@ pub struct Repair {
     pub throttle: Throttle,
     pub deadline: ProgressDeadline,
     pub retry: RetryPolicy,
+    /// The content of the file.
     pub text: Arc<str>,
 }
 
@@ -130,6 +131,7 @@ impl Repair {
 impl ProgressDeadline {
     /// Returns the deadline for a transfer of this size, in whole milliseconds.
     pub fn for_bytes(&self, size: ByteSize) -> Duration {
+        // The shift divides by one GiB.
         let transfer_millis = (self.per_gib.as_millis() * u128::from(size.as_u64())) >> 30;
         let transfer = Duration::from_millis(u64::try_from(transfer_millis).unwrap_or(u64::MAX));
         self.base.saturating_add(transfer)

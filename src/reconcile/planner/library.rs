@@ -5,7 +5,9 @@
 
 use super::file::{Repair, RepairFileError};
 use std::collections::BTreeMap;
-use std::io::Read as _;
+use std::fs::Permissions;
+use std::io::{Read as _, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -142,11 +144,12 @@ pub fn write_shipped(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
             continue;
         }
         // Write atomically, so that a concurrent reader never sees a partial file.
-        let readable = std::os::unix::fs::PermissionsExt::from_mode(0o644);
+        let readable = Permissions::from_mode(0o644);
         let mut file = tempfile::Builder::new().permissions(readable).tempfile_in(directory)?;
-        std::io::Write::write_all(&mut file, text.as_bytes())?;
+        file.write_all(text.as_bytes())?;
         match file.persist_noclobber(&path) {
             Ok(_) => written.push(path),
+            // Another process created the file since the check above.
             Err(error) if error.error.kind() == std::io::ErrorKind::AlreadyExists => {}
             Err(error) => return Err(error.error),
         }
@@ -180,6 +183,7 @@ pub fn read(path: &Path) -> std::io::Result<String> {
         return Err(std::io::Error::other("not a regular file"));
     }
     let mut text = String::new();
+    // The extra byte distinguishes a file at the limit from a larger one.
     file.take(MAX_BYTES + 1).read_to_string(&mut text)?;
     if text.len() as u64 > MAX_BYTES {
         return Err(std::io::Error::other(format!("file is larger than {MAX_BYTES} bytes")));

@@ -68,6 +68,7 @@ pub static LIMIT_KEYS: [LimitKey; 5] = [
 ];
 
 impl LimitKey {
+    /// Returns the allowed values of a key. An unknown key allows any non-negative value.
     pub fn bounds_of(name: &str) -> RangeInclusive<i64> {
         LIMIT_KEYS
             .iter()

@@ -389,12 +389,14 @@ fn choose(
             Some(cause) => causes.push(cause),
         }
     }
+
     let fewest = eligible
         .iter()
         .map(|server| request.rack_replicas(server))
         .min()
         .ok_or_else(|| to_deferral(request, &causes))?;
     eligible.retain(|server| request.rack_replicas(server) == fewest);
+
     // Limits are temporary but a poor rack choice is permanent, so apply limits only within the
     // best racks.
     let unthrottled: Vec<&Fileserver> =
@@ -430,6 +432,7 @@ fn least_utilized(
                 * headroom(server)
         })
         .collect();
+
     // Compare whole percentages, so that near ties are broken at random.
     let utilization = |server: &Fileserver| request.utilization(fleet, in_flight, server) / 100;
     let drawn = sampler.without_replacement(&weights, SAMPLE_SIZE);
@@ -450,6 +453,7 @@ fn to_deferral(request: &PlacementRequest<'_>, causes: &[ExclusionCause]) -> Def
     if let Some(placeable) = free_sizes.max().filter(|_| !has_rule) {
         return Deferral::NotEnoughSpace { needed: request.bytes, placeable };
     }
+
     let mut counts: BTreeMap<ExclusionCause, u32> = BTreeMap::new();
     for cause in causes {
         let cause = match cause {

@@ -308,6 +308,7 @@ impl<'a> Planner<'a> {
             }
             return check(id).and_then(|()| in_flight.limit_deferral(id).map_or(Ok(id), Err));
         }
+
         let unfinished =
             repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
         // Any eligible rack will do for a move, because none reduces rack diversity.
@@ -330,6 +331,7 @@ impl<'a> Planner<'a> {
         if sources.is_empty() {
             return Err(self.no_source_deferral());
         }
+
         // Resume from the same source, because another source has different pack files.
         let unfinished =
             self.repository.replica_on(destination).and_then(|replica| replica.copied_from);
@@ -337,6 +339,7 @@ impl<'a> Planner<'a> {
         let usage = |id| {
             self.fleet.recent_sources.get(id).saturating_add(self.in_flight.source_attempts(id))
         };
+
         // An evacuating fileserver can be the source of every transfer and is never a destination,
         // so it has free slots when the others do not. Wait for them rather than give it more than
         // its share.
@@ -354,6 +357,7 @@ impl<'a> Planner<'a> {
                     || usage(server.id) <= share
             });
         }
+
         let throttled = sources.iter().find_map(|server| self.in_flight.limit_deferral(server.id));
         sources.retain(|server| self.in_flight.limit_deferral(server.id).is_none());
         sources

@@ -42,11 +42,11 @@ impl RepairRegistry {
     /// Activates the definitions in `found`. A repair whose file was deleted remains until restart,
     /// because findings and goals refer to it.
     pub fn update(&self, found: &RepairSet) {
-        let mut all = self.repairs.write();
-        let mut next = RepairSet::clone(&all);
+        let mut active = self.repairs.write();
+        let mut next = RepairSet::clone(&active);
         next.by_name.extend(found.by_name.clone());
         *self.deleted.write() = missing_names(&next, found);
-        *all = Arc::new(next);
+        *active = Arc::new(next);
     }
 
     /// Returns the latest load error, or `None` if the files on disk are active.

@@ -57,10 +57,10 @@ impl FleetView {
     /// Returns the bytes available for placement: the smaller of the reported free space and the
     /// space below the utilization limit, minus incoming transfers.
     pub fn available_bytes(&self, fileserver: &Fileserver) -> ByteSize {
-        let ceiling = wide(fileserver.capacity) * i128::from(self.max_utilization) / 100;
-        let below_limit = ceiling - wide(fileserver.disk_used);
-        let arriving = wide(self.arriving.get(fileserver.id));
-        let available = below_limit.min(wide(fileserver.disk_free)) - arriving;
+        let ceiling = widen(fileserver.capacity) * i128::from(self.max_utilization) / 100;
+        let below_limit = ceiling - widen(fileserver.disk_used);
+        let arriving = widen(self.arriving.get(fileserver.id));
+        let available = below_limit.min(widen(fileserver.disk_free)) - arriving;
         ByteSize::from_i64(i64::try_from(available.max(0)).unwrap_or(i64::MAX))
     }
 
@@ -90,7 +90,7 @@ impl FleetView {
 }
 
 /// Widens a size for arithmetic that may overflow 64 bits or go negative.
-fn wide(size: ByteSize) -> i128 {
+fn widen(size: ByteSize) -> i128 {
     size.as_u64().into()
 }
 

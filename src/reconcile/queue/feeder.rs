@@ -243,6 +243,8 @@ impl Feeder {
                 () = out.closed() => return,
                 permits = self.take_permits() => permits,
             };
+
+            // Mark before the claim, so that a notification during the claim ends the next wait.
             listener.mark_seen();
             let ClaimBounds { limit, filter } = self.step_permits.claim_bounds(permits.len());
             let wait = match self.claim(limit, filter).await {
@@ -268,6 +270,8 @@ impl Feeder {
                     self.rng.jitter(BACKOFF.delay(failures - 1))
                 }
             };
+
+            // After a failure, only the backoff or a shutdown ends the wait.
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = out.closed() => return,

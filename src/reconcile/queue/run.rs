@@ -98,6 +98,7 @@ pub(super) async fn run_with_store(
         tasks: tasks.clone(),
         stop: stop.clone(),
     });
+
     // The monitor exits early only because of a bug, so restart it.
     let mut ticker = Ticker::immediate(&stop);
     while ticker.tick(rng.jitter(Duration::from_secs(1))).await {
@@ -119,6 +120,7 @@ pub(super) async fn run_with_store(
                 .layer(CatchPanicLayer::<_, AbortError>::new())
                 .build(move |claim: ClaimedAttempt| handle(Arc::clone(&handler), claim))
         });
+
         let result = monitor
             .run_with_signal(async move {
                 stopped.await;
@@ -130,6 +132,7 @@ pub(super) async fn run_with_store(
         }
         tracing::error!(?result, "worker monitor exited unexpectedly; restarting");
     }
+
     tasks.close();
     tasks.wait().await;
 }

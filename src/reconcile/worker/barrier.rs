@@ -46,10 +46,12 @@ impl WriteBarrier {
             *slot =
                 until.map(|until| BarrierLease { repository, until, raised_at: Instant::now() });
         }
+
         let is_raised = || slot.is_some_and(|lease| lease.raised_at.elapsed() < barrier::LIFETIME);
         if !is_raised() {
             return Ok(false);
         }
+
         let reason = loop {
             match pushes::blockers(db, repository).await?.open_push {
                 None => return Ok(is_raised()),

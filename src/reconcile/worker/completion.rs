@@ -93,6 +93,7 @@ impl Worker {
                 return;
             }
         };
+
         let AttemptOutcome { event, blame, .. } = result;
         if event == AttemptEvent::Fail {
             traces::mark_failed(&result.message);
@@ -307,12 +308,10 @@ impl Worker {
         let repository = repositories::by_id(&self.database, id).await.unwrap_or_default();
         let name = repository.map_or_else(|| format!("repository {id}"), |row| row.name);
         let Some(fileserver) = plan.destination_id else { return name };
-        let fileserver =
+        let row =
             fileservers::by_ids(&self.database, &[fileserver]).await.unwrap_or_default().pop();
-        format!(
-            "{name} on {}",
-            fileserver.map_or_else(|| "a removed fileserver".to_owned(), |row| row.name)
-        )
+        let location = row.map_or_else(|| "a removed fileserver".to_owned(), |row| row.name);
+        format!("{name} on {location}")
     }
 }
 

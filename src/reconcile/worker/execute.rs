@@ -42,6 +42,7 @@ impl Worker {
         } else {
             deadline.max(MIN_STALL_TIMEOUT)
         };
+
         let (progress, progress_rx) = watch::channel::<Option<OperationProgress>>(None);
         let cancel = CancellationToken::new();
         let cancel_guard = cancel.clone().drop_guard();
@@ -50,6 +51,7 @@ impl Worker {
             idle_timeout: stall_timeout.min(self.settings.agent_idle_timeout),
             progress,
         };
+
         let barrier = WriteBarrier::default();
         // The queue's panic layer is outside this function, so it could neither release the barrier
         // nor record the failure.
@@ -67,6 +69,7 @@ impl Worker {
             }
             () = abort.cancelled() => StepOutcome::Requeue,
         };
+
         drop(cancel_guard);
         barrier.release(&self.database).await;
         outcome
@@ -104,6 +107,7 @@ impl Worker {
     ) -> StepOutcome {
         match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
             Some(true) => {}
+            // An additive repair is harmless even if it is no longer needed.
             None if !attempt.plan.is_destructive() => {}
             Some(false) => {
                 return StepOutcome::Stale("the goal no longer reports the subject".into());
@@ -114,6 +118,7 @@ impl Worker {
                 );
             }
         }
+
         let step = StepContext { worker: self, attempt, control, barrier };
         let outcome = steps::run(step).await.unwrap_or_else(identity);
         if outcome != StepOutcome::ConcurrentPush {

@@ -40,9 +40,11 @@ impl LeaseRenewer<'_> {
             if requested_at >= expires_at {
                 return "the lease could not be renewed in time".into();
             }
+
             let text = progress.borrow().as_ref().map(format_progress);
             match tokio::time::timeout_at(expires_at, (self.renew)(text)).await {
                 Ok(Ok(true)) => {
+                    // The database may have renewed the lease at any time since the request.
                     expires_at = requested_at + self.duration;
                     wait = self.rng.jitter(self.renew_interval);
                 }

@@ -93,7 +93,7 @@ impl Worker {
     /// Runs until `stop` is cancelled. Running steps then get the grace period to finish, and the
     /// rest are requeued.
     pub async fn run(self, stop: CancellationToken) {
-        let workers = WorkerPoolConfig {
+        let config = WorkerPoolConfig {
             name: format!("{}-{:016x}", self.name, self.rng.next()),
             fleet: self.agents.fleet().to_owned(),
             concurrency: self.settings.concurrency,
@@ -106,6 +106,7 @@ impl Worker {
         let programs = self.programs.clone();
         let rng = Arc::clone(&self.rng);
         let shutdown_grace = self.settings.shutdown_grace;
+
         let abort = CancellationToken::new();
         let worker = Arc::new(self);
         let token = abort.clone();
@@ -114,14 +115,17 @@ impl Worker {
             let abort = token.clone();
             async move { worker.run_attempt(attempt, abort).await }.boxed()
         });
+
         let grace_timer = async {
             stop.cancelled().await;
             tokio::time::sleep(shutdown_grace).await;
             abort.cancel();
+            // Never finish, so that the pool can requeue the aborted attempts.
             std::future::pending::<()>().await;
         };
-        tracing::info!(worker = %workers.name, concurrency = workers.concurrency, "worker started");
-        let pool = trued_queue::run(workers, database, &notifications, handler, rng, stop.clone());
+
+        tracing::info!(worker = %config.name, concurrency = config.concurrency, "worker started");
+        let pool = trued_queue::run(config, database, &notifications, handler, rng, stop.clone());
         tokio::select! {
             () = pool => {}
             () = grace_timer => {}

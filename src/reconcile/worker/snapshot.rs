@@ -44,6 +44,7 @@ impl RepositorySnapshot {
     ) -> trued_db::Result<Option<Self>> {
         let Some(repository) = repositories::by_id(db, id).await? else { return Ok(None) };
         let replicas = repositories::replicas_of(db, &[id]).await?;
+
         let named_ids =
             [attempt.plan.source_id, attempt.plan.destination_id, attempt.subject.fileserver()];
         let ids: Vec<_> = replicas
@@ -53,6 +54,7 @@ impl RepositorySnapshot {
             .collect();
         let fileservers =
             fileservers::by_ids(db, &ids).await?.into_iter().map(|row| (row.id, row)).collect();
+
         let Some(fence) = pushes::closed_epoch(db, id).await? else { return Ok(None) };
         Ok(Some(Self { repository, replicas, fileservers, fence }))
     }

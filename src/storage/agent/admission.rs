@@ -40,6 +40,7 @@ use scheduler::{Job, Limits, Phase};
 pub(super) use machine::Machine;
 pub(super) use scheduler::{Decision, JobId, ShedReason};
 
+/// Interval at which quotas are refilled and pressure is sampled.
 const TICK: Duration = Duration::from_secs(1);
 /// CPU time charged at least per git process. Until it exits, the kernel reports its CPU time in
 /// steps of 10 ms, and an abandoned read is not measured again.
@@ -138,6 +139,7 @@ impl Admission {
         if job.accounts == accounts || !matches!(job.phase, Phase::Negotiating | Phase::Queued(_)) {
             return;
         }
+
         // Lower is better: within quota, then authenticated, then with fewer other jobs.
         let rank = |accounts: &Accounts| {
             let others = state.jobs.iter().filter(|(other, _)| **other != id);
@@ -174,10 +176,13 @@ impl Admission {
             let mut state = admission.state.lock();
             let now = Instant::now();
             let over_quota = state.ledger.charge_bytes(&accounts, bytes);
+
+            // The link is modeled as a queue that every response extends, within its quota or not.
             let backlog = state.link_free_at.saturating_duration_since(now).min(MAX_PAUSE);
             let earliest = now.checked_sub(IDLE_CREDIT).unwrap_or(now);
             let start = state.link_free_at.clamp(earliest, now + MAX_PAUSE);
             state.link_free_at = start + state.ledger.machine.transfer_time(bytes);
+
             let enforced = admission.settings.mode == AdmissionMode::Enforce;
             if over_quota && enforced { backlog } else { Duration::ZERO }
         }
@@ -240,6 +245,7 @@ impl Admission {
         let limits =
             Limits { max_queued: self.settings.max_queued, max_wait: self.settings.max_wait };
         let observing = self.settings.mode != AdmissionMode::Enforce;
+
         for (id, decision) in scheduler::schedule(&state.jobs, &state.ledger, limits, now) {
             let phase = match decision {
                 Decision::Start { over_quota, .. } => Phase::Running { over_quota },

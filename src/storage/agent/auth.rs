@@ -58,6 +58,7 @@ impl Authorizer {
         if text.len() > MAX_GRANT_LEN {
             return Err(forbidden("the grant is too long"));
         }
+
         let mut role = None;
         let grant = Grant::verify(text, |component| {
             let Some(signer) = self.trusted_keys.find(component) else {
@@ -68,6 +69,7 @@ impl Authorizer {
         })
         .map_err(|error| forbidden(format!("grant rejected: {error}")))?;
         let role = role.ok_or_else(|| forbidden("the grant names no component"))?;
+
         if grant.fleet != self.fleet {
             return Err(forbidden("the grant is for another fleet"));
         }
@@ -105,7 +107,7 @@ impl Authorizer {
         }
     }
 
-    /// Checks the grant's action and fileserver.
+    /// Checks that the grant is for this action and names this fileserver in the matching role.
     fn check_target(&self, grant: &Grant, action: Action) -> Result<(), RpcError> {
         if is_source_read(grant, action) {
             let source = grant.source.as_ref().map(|endpoint| endpoint.name.as_str());

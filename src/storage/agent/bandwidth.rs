@@ -43,12 +43,14 @@ impl BandwidthLimiter {
         if self.rate == 0 {
             return None;
         }
-        let cost = u128::from(bytes as u64) * 1_000_000_000 / u128::from(self.rate);
-        let cost = Duration::from_nanos(u64::try_from(cost).unwrap_or(u64::MAX));
+        let nanos = bytes as u128 * Duration::from_secs(1).as_nanos() / u128::from(self.rate);
+        let cost = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX));
+
         let mut reserved_until = self.reserved_until.lock();
+        // An idle limiter earns credit, but only for the length of the burst window.
         let earliest = now.checked_sub(BURST_WINDOW).unwrap_or(now);
-        let due =
-            reserved_until.map_or(earliest, |reserved_until| reserved_until.max(earliest)) + cost;
+        let start = reserved_until.unwrap_or(earliest).max(earliest);
+        let due = start + cost;
         *reserved_until = Some(due);
         Some(due)
     }

@@ -38,15 +38,20 @@ pub(super) fn write(path: &Path, bytes: &[u8], durability: Durability) -> io::Re
 /// one sector, overwrites that file and pads it with spaces. This is equally atomic, creates no
 /// file and needs one sync less.
 pub(super) fn write_json(path: &Path, json: &[u8], durability: Durability) -> io::Result<()> {
-    let existing = File::options().write(true).open(path).ok().and_then(|file| {
-        let size = usize::try_from(file.metadata().ok()?.len()).ok()?;
-        (json.len()..=SECTOR_SIZE).contains(&size).then_some((file, size))
-    });
-    let Some((file, size)) = existing else { return write(path, json, durability) };
+    let Some((file, size)) = open_for_overwrite(path, json.len()) else {
+        return write(path, json, durability);
+    };
     let mut padded = json.to_vec();
     padded.resize(size, b' ');
     file.write_all_at(&padded, 0)?;
     if durability == Durability::Durable { file.sync_data() } else { Ok(()) }
+}
+
+/// Opens an existing file whose size is between `min_size` and one sector, and returns that size.
+fn open_for_overwrite(path: &Path, min_size: usize) -> Option<(File, usize)> {
+    let file = File::options().write(true).open(path).ok()?;
+    let size = usize::try_from(file.metadata().ok()?.len()).ok()?;
+    (min_size..=SECTOR_SIZE).contains(&size).then_some((file, size))
 }
 
 fn write_contents(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
@@ -92,6 +97,7 @@ fn create_directory(directory: &Path) -> io::Result<()> {
 
 /// Syncs a directory so that its entries survive a power failure.
 pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
+    // The parent of a relative path with one component is empty.
     let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
     File::open(directory)?.sync_all()
 }

@@ -96,7 +96,7 @@ struct RepositorySlot {
     /// recovery that also holds `gate`.
     ref_lock: Arc<tokio::sync::Mutex<()>>,
     pushes: push_fence::ActivePushes,
-    shares: SharedLockCount,
+    shared_locks: SharedLockCount,
 }
 
 /// Whether pushes may run while a repair holds its repository.
@@ -144,9 +144,9 @@ struct SlotHandle {
 
 impl EpochRegistry {
     pub(super) fn new(layout: RootLayout) -> Arc<Self> {
-        let highest = std::fs::read(layout.highest_epochs()).ok();
+        let stored = std::fs::read(layout.highest_epochs()).ok();
         let highest =
-            highest.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+            stored.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
         Arc::new(Self {
             next_holder_id: AtomicU64::new(1),
             slots: Mutex::default(),
@@ -215,6 +215,7 @@ impl EpochRegistry {
         let mut handle = self.handle(id);
         let cancel = parent.child_token();
         self.take_over(&mut handle, epoch, access, &cancel).await?;
+
         let reason = "an earlier operation has not stopped";
         let gate = wait_for(&handle.slot.gate, CANCEL_TIMEOUT, &cancel, reason).await?;
         let ref_lock = if access == Access::Exclusive {
@@ -222,6 +223,8 @@ impl EpochRegistry {
         } else {
             None
         };
+
+        // Work without an epoch is an import, which must leave no lock file if it is rejected.
         let transient = epoch.is_none().then(|| self.transient_lock(id));
         let lock = self.lock_file(&handle.slot, id, transient, &cancel).await?;
         Ok(WriteGuard {
@@ -278,6 +281,7 @@ impl EpochRegistry {
             gate
         };
         handle.holder_id = Some(holder_id);
+
         let lock = lock_shared(&slot, &self.layout.lock(id), None).ok()??;
         Some(WriteGuard {
             cancel,
@@ -316,8 +320,10 @@ impl EpochRegistry {
                 self.persist(handle.id, RecordedEpochs { repair: epoch, ..recorded }).await?;
             }
         }
+
         let mut holder = slot.holder.lock();
         if let Some(previous) = &*holder {
+            // `None` orders below every epoch, so an import never cancels a repair.
             if epoch <= previous.epoch && !previous.is_background {
                 return Err(busy("the same operation is already running"));
             }
@@ -346,7 +352,7 @@ impl EpochRegistry {
             let slot = Arc::clone(slot);
             let transient = transient.clone();
             match blocking(move || lock_shared(&slot, &path, transient)).await? {
-                Some(share) => return Ok(share),
+                Some(lock) => return Ok(lock),
                 None if tokio::time::Instant::now() > deadline => {
                     return Err(busy("a git process started by a previous agent is still running"));
                 }
@@ -404,6 +410,7 @@ impl EpochRegistry {
             highest.push = highest.push.max(recorded.highest_push());
             *highest != previous
         };
+
         let highest_path = self.layout.highest_epochs();
         let highest = Arc::clone(&self.highest);
         let highest_file_lock = Arc::clone(&self.highest_file_lock);
@@ -440,9 +447,11 @@ impl Drop for SlotHandle {
             *holder = None;
         }
         drop(holder);
+
         if let Some(holder_id) = self.push_holder_id {
             self.slot.pushes.remove(holder_id);
         }
+
         let mut slots = self.epochs.slots.lock();
         // The two references are the map's and this one. No new reference can appear while the map
         // is locked.

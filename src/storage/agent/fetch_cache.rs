@@ -84,7 +84,9 @@ struct Index {
     keys: BTreeSet<CacheKey>,
     /// Scopes of the writes in progress.
     writes: HashMap<RepositoryId, Vec<Scope>>,
+    /// Bytes of the complete entries in memory.
     memory: u64,
+    /// Number of complete entries on disk.
     files: usize,
 }
 
@@ -166,15 +168,14 @@ impl FetchCache {
     /// Starts reading an existing entry, or adds one that `job` fills.
     pub(super) fn start(self: &Arc<Self>, key: CacheKey, job: Option<JobId>) -> CacheLookup {
         let mut index = self.index.lock();
-        let in_progress = index.writes.get(&key.repository);
-        if self.max_size.load(Ordering::Relaxed) == 0
-            || in_progress.is_some_and(|scopes| scopes.iter().any(|scope| *scope <= key.scope))
-        {
+        let is_disabled = self.max_size.load(Ordering::Relaxed) == 0;
+        if is_disabled || index.is_being_written(&key) {
             return CacheLookup::Bypass;
         }
         if let Some(found) = index.get(&key) {
             return CacheLookup::Found(found);
         }
+
         let (writer, reader) = SpoolWriter::new(Some(CacheFill { cache: Arc::clone(self), key }));
         let spool = writer.spool();
         let state = EntryState::Filling(job);
@@ -201,24 +202,28 @@ impl FetchCache {
         let mut ticker = Ticker::delayed(&stop);
         while ticker.tick(EVICTION_INTERVAL).await {
             let cache = Arc::clone(&self);
-            let pass = tokio::task::spawn_blocking(move || {
-                cache.update_limit();
-                let mut index = cache.index.lock();
-                // Entries behind one that was used more recently expire at their next lookup, or
-                // when they reach the front.
-                let expired = index.entries.iter().take_while(|(_, entry)| entry.is_expired());
-                for key in expired.map(|(key, _)| *key).collect::<Vec<_>>() {
-                    index.remove(&key);
-                }
-                cache.make_room(&mut index, 0);
-            });
+            let pass = tokio::task::spawn_blocking(move || cache.evict());
             stop.run_until_cancelled(pass).await;
         }
+    }
+
+    /// Removes expired entries and those that exceed the current limit. Blocks.
+    fn evict(&self) {
+        self.update_limit();
+        let mut index = self.index.lock();
+        // Entries behind one that was used more recently expire at their next lookup, or when they
+        // reach the front.
+        let expired = index.entries.iter().take_while(|(_, entry)| entry.is_expired());
+        for key in expired.map(|(key, _)| *key).collect::<Vec<_>>() {
+            index.remove(&key);
+        }
+        self.make_room(&mut index, 0);
     }
 
     fn update_limit(&self) {
         let free = rustix::fs::statvfs(&self.directory)
             .map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
+        // The cache's own files count as free. Otherwise, filling the cache would lower its limit.
         let share = (free + self.disk_used.load(Ordering::Relaxed)) / FREE_SPACE_DIVISOR;
         self.limit.store(share.min(self.max_size.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
@@ -226,6 +231,7 @@ impl FetchCache {
     /// Evicts files without readers until `bytes` more fit. Returns whether they do.
     fn make_room(&self, index: &mut Index, bytes: u64) -> bool {
         while self.disk_used.load(Ordering::Relaxed) + bytes > self.limit().as_u64() {
+            // Evicting a file that is being read frees nothing until its readers finish.
             let is_idle =
                 |entry: &Entry| entry.state == EntryState::OnDisk && entry.spool.is_idle();
             if !index.evict_oldest(is_idle) {
@@ -247,6 +253,12 @@ impl Entry {
 }
 
 impl Index {
+    /// Whether a write in progress affects the response.
+    fn is_being_written(&self, key: &CacheKey) -> bool {
+        let Some(scopes) = self.writes.get(&key.repository) else { return false };
+        scopes.iter().any(|scope| *scope <= key.scope)
+    }
+
     fn get(&mut self, key: &CacheKey) -> Option<CachedResponse> {
         let entry = self.entries.to_back(key)?;
         let state = entry.state;
@@ -337,11 +349,11 @@ impl CacheFill {
                 index.files += 1;
             }
         }
+
         let in_memory = |entry: &Entry| matches!(entry.state, EntryState::InMemory(_));
         while index.memory > MAX_MEMORY && index.evict_oldest(in_memory) {}
-        while index.files > MAX_FILES
-            && index.evict_oldest(|entry| entry.state == EntryState::OnDisk)
-        {}
+        let on_disk = |entry: &Entry| entry.state == EntryState::OnDisk;
+        while index.files > MAX_FILES && index.evict_oldest(on_disk) {}
     }
 
     /// Removes the entry. Its current readers continue.

@@ -97,7 +97,9 @@ struct Entry {
 /// The repairs that are running in a repository. Pushes use [`TrackedChange`] instead.
 #[derive(Debug, Clone, Copy, Default)]
 struct Activity {
+    /// Number of repairs that are writing.
     writing: u32,
+    /// The generation at which the running verification started.
     verifying: Option<i64>,
 }
 
@@ -113,8 +115,8 @@ pub(super) struct ActivityGuard {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct PersistedEntry {
     expected: MetadataDigest,
-    /// Bytes outside packs.
-    rest: i64,
+    #[serde(rename = "rest")]
+    non_pack_bytes: i64,
     #[serde(default)]
     version: i64,
 }
@@ -215,15 +217,13 @@ impl Inventory {
             let covered = if fingerprint.was_flagged { i64::MAX } else { fingerprint.generation };
             return self.record_expected(id, snapshot.as_ref(), covered);
         }
-        let mut inner = self.inner.lock();
-        inner.update_entry(id, |entry| {
+
+        // Something else changed the replica during the verification, so it needs another one.
+        self.update_and_persist(id, |entry| {
             entry.expected = verified;
             entry.observed = current;
             entry.changed = true;
-        });
-        let entry = inner.entries.get(&id).copied().unwrap_or_default();
-        drop(inner);
-        self.persist(id, entry)?;
+        })?;
         Ok(fingerprint.generation)
     }
 
@@ -286,6 +286,7 @@ impl Inventory {
         if since >= inner.generation {
             return page;
         }
+
         let remaining = inner.entries.range((Bound::Excluded(after), Bound::Unbounded));
         for (id, entry) in remaining.filter(|(_, entry)| entry.generation > since) {
             if page.entries.len() == limit {
@@ -352,6 +353,7 @@ impl Inventory {
             None => ByteSize::ZERO,
         };
         let version = self.committed_version(id);
+
         let mut inner = self.inner.lock();
         let changed_since = inner
             .entries
@@ -372,6 +374,18 @@ impl Inventory {
         Ok(if entry.changed { snapshot_generation } else { generation })
     }
 
+    fn update_and_persist(
+        &self,
+        id: RepositoryId,
+        change: impl FnOnce(&mut Entry),
+    ) -> io::Result<()> {
+        let mut inner = self.inner.lock();
+        inner.update_entry(id, change);
+        let entry = inner.entries.get(&id).copied().unwrap_or_default();
+        drop(inner);
+        self.persist(id, entry)
+    }
+
     /// Persists the expected state without fsync. Losing it in a power failure only causes an extra
     /// verification.
     fn persist(&self, id: RepositoryId, entry: Entry) -> io::Result<()> {
@@ -384,7 +398,7 @@ impl Inventory {
         };
         let text = serde_json::to_vec(&PersistedEntry {
             expected,
-            rest: entry.non_pack_bytes,
+            non_pack_bytes: entry.non_pack_bytes,
             version: entry.version,
         })?;
         durable::write_json(&path, &text, Durability::Atomic)
@@ -397,7 +411,6 @@ impl Inventory {
 }
 
 impl InventoryState {
-    /// Whether the agent is currently writing to the repository.
     fn is_being_written(&self, id: RepositoryId) -> bool {
         self.activity.get(&id).is_some_and(|activity| activity.writing > 0)
     }

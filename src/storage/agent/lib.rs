@@ -55,10 +55,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use trued_git::Git;
-use trued_model::ByteSize;
-use trued_model::Timestamp;
 use trued_model::grant::{Credentials, Role};
 use trued_model::wire::AgentStatus;
+use trued_model::{ByteSize, Timestamp};
 use trued_runtime::fair_share::FairSemaphore;
 use trued_runtime::listener::Transport;
 use trued_runtime::shutdown::Shutdown;
@@ -189,14 +188,16 @@ pub async fn run(
     validate_credentials(&options.credentials)?;
     let settings = options.settings;
     let (listener, address) = listen(options.listen).await?;
-    let root = std::path::absolute(&options.root)
+
+    let root_path = std::path::absolute(&options.root)
         .map_err(AgentError::io("resolving the root directory"))?;
-    let layout = RootLayout::new(root);
+    let layout = RootLayout::new(root_path);
     let root = lock_root(layout.clone(), options.credentials.clone()).await?;
     let (git, fsck) = find_git(&layout, &settings.fsck).await?;
     clean_staging(&layout)?;
     let trusted_keys = TrustedKeys::load(&layout, &options.credentials)
         .map_err(AgentError::io("reading trusted-keys.json"))?;
+
     let mut store =
         ReplicaStore::new(layout, git, &options.credentials, settings.capacity.nonzero())
             .map_err(AgentError::InvalidCredentials)?;
@@ -205,8 +206,13 @@ pub async fn run(
     let machine = Machine::detect(&options.admission);
     store.limit_git_memory(settings.max_git_memory, machine.memory);
     store.cache.set_max_size(options.fetch_cache.max_size);
-    let config = store.peers.identity().server_config();
-    let config = config.map_err(io::Error::other).map_err(AgentError::io("initializing TLS"))?;
+
+    let config = store
+        .peers
+        .identity()
+        .server_config()
+        .map_err(io::Error::other)
+        .map_err(AgentError::io("initializing TLS"))?;
     let transport = Transport::MutualTls { config, trusted: trusted_keys.subscribe() };
 
     let admission = Admission::new(options.admission, machine);
@@ -221,10 +227,12 @@ pub async fn run(
             storage::pack_verifier::run(Arc::clone(&store), rate, stop)
         });
     }
+
     tracing::info!(fileserver.name = agent.store.fileserver, %address, "agent listening");
     options.status.0.get_or_init(|| Arc::downgrade(&agent));
     ready(address);
     server::serve(listener, transport, Arc::clone(&agent), shutdown).await;
+
     if !agent.tasks.finish(SHUTDOWN_TIMEOUT).await {
         tracing::warn!("agent stopped with work still running");
     }
@@ -254,6 +262,7 @@ pub async fn check_before_join(
     root: &Path,
     address: SocketAddr,
 ) -> Result<Option<String>, AgentError> {
+    // The listener is dropped at once: this only tests that the address is free.
     listen(Listen::At(address)).await?;
     let root = std::path::absolute(root).map_err(AgentError::io("resolving the root directory"))?;
     root::create_root(&root)?;
@@ -343,23 +352,29 @@ async fn spawn_background_tasks(
     });
     monitor.sample(store).await;
     tasks.spawn("inventory-scan", move |stop| Arc::clone(&scanner).run(stop));
+
     let layout = store.layout.clone();
     let space = Arc::clone(&store.space);
     let epochs = Arc::clone(&agent.epochs);
     tasks.spawn("staging-gc", move |stop| {
         staging_gc::run(layout.clone(), Arc::clone(&space), Arc::clone(&epochs), stop)
     });
+
     let cache = Arc::clone(&store.cache);
     tasks.spawn("fetch-cache", move |stop| Arc::clone(&cache).run_eviction(stop));
+
     let admission = Arc::clone(&agent.admission);
     tasks.spawn("admission", move |stop| Arc::clone(&admission).run(stop));
+
     let pushes = Arc::clone(&agent.pushes);
     tasks.spawn("pushes", move |stop| Arc::clone(&pushes).run_expiry(stop));
+
     let status_monitor = Arc::clone(monitor);
     let status_store = Arc::clone(store);
     tasks.spawn("status", move |stop| {
         Arc::clone(&status_monitor).run_sampling(Arc::clone(&status_store), stop)
     });
+
     let test_monitor = Arc::clone(monitor);
     let test_store = Arc::clone(store);
     tasks.spawn("self-test", move |stop| {

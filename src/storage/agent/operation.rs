@@ -22,6 +22,8 @@ use trued_runtime::shutdown::Shutdown;
 
 /// Interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(800);
+/// Lines that may wait for a slow reader.
+const MAX_QUEUED_LINES: usize = 4;
 /// Time allowed for the caller to accept the final line.
 const RESULT_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -50,7 +52,7 @@ where
     F: FnOnce(OperationContext) -> Fut + Send + 'static,
     Fut: Future<Output = Result<T, RpcError>> + Send,
 {
-    let (sender, receiver) = mpsc::channel::<Bytes>(4);
+    let (sender, receiver) = mpsc::channel::<Bytes>(MAX_QUEUED_LINES);
     let cancel_on_drop = cancel.clone().drop_guard();
     let (progress, latest) = watch::channel(OperationProgress {
         phase: "starting".to_owned(),
@@ -61,7 +63,8 @@ where
         cancel: cancel.clone(),
         progress: Arc::new(move |update| drop(progress.send_replace(update))),
     };
-    let work = async move {
+
+    let task = async move {
         let mut running = std::pin::pin!(catch_panic(work(context)));
         let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
         let result = loop {
@@ -77,6 +80,7 @@ where
                 }
             }
         };
+
         let last = match result {
             Ok(value) => StreamMessage::Done(value),
             Err(error) => StreamMessage::Error(error),
@@ -84,7 +88,8 @@ where
         // If the caller is gone, it will retry and find the work done.
         let _ = sender.send_timeout(encode_line(&last), RESULT_SEND_TIMEOUT).await;
     };
-    tasks.spawn_once(work.in_current_span());
+    tasks.spawn_once(task.in_current_span());
+
     // The body owns the drop guard, so a disconnect cancels the operation.
     let lines = futures::stream::unfold(
         (receiver, cancel_on_drop),
@@ -102,8 +107,8 @@ pub(super) fn push_step<T: Serialize + Send + 'static>(
     tasks: &Shutdown,
     step: impl Future<Output = Result<T, RpcError>> + Send + 'static,
 ) -> ProgressStream<T> {
-    ndjson_stream(tasks, CancellationToken::new(), |work| async move {
-        let result = work.cancel.run_until_cancelled(step).await;
+    ndjson_stream(tasks, CancellationToken::new(), |context| async move {
+        let result = context.cancel.run_until_cancelled(step).await;
         result.unwrap_or_else(|| Err(RpcError::new(RpcErrorCode::Cancelled, "the caller left")))
     })
 }
@@ -123,10 +128,11 @@ where
     let (sender, receiver) = oneshot::channel();
     let context = OperationContext { cancel: cancel.clone(), progress: Arc::new(|_| {}) };
     let _cancel_on_drop = cancel.drop_guard();
-    let work = async move {
+    let task = async move {
+        // The receiver is gone if the caller has disconnected.
         let _ = sender.send(catch_panic(work(context)).await);
     };
-    tasks.spawn_once(work.in_current_span());
+    tasks.spawn_once(task.in_current_span());
     receiver.await.unwrap_or_else(|_| {
         Err(RpcError::new(RpcErrorCode::Failed, "the operation ended without a result"))
     })

@@ -164,14 +164,17 @@ impl OperationLog {
             if self.unwritten.lock().as_ref().is_none_or(Vec::is_empty) {
                 continue;
             }
+
             let log = Arc::clone(&self);
             let files = files.clone();
             let space = Arc::clone(&space);
-            let result = tokio::task::spawn_blocking(move || {
-                log.flush(&files, space.totals().map_or(ByteSize::ZERO, |totals| totals.free))
-            })
-            .await
-            .unwrap_or_else(|error| Err(io::Error::other(error)));
+            let flush = tokio::task::spawn_blocking(move || {
+                let free = space.totals().map_or(ByteSize::ZERO, |totals| totals.free);
+                log.flush(&files, free)
+            });
+            let result = flush.await.unwrap_or_else(|error| Err(io::Error::other(error)));
+
+            // Log only the first of consecutive failures.
             if let Err(error) = &result
                 && !failing
             {
@@ -191,6 +194,7 @@ impl OperationLog {
         } else {
             Err(io::ErrorKind::StorageFull.into())
         };
+        // `append` removes the records that it wrote, so the rest are lost.
         self.dropped.fetch_add(records.len(), Ordering::Relaxed);
         result
     }

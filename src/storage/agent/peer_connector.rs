@@ -47,6 +47,7 @@ impl PeerConnector {
 
     /// Makes git present this agent's key and accept only `peer`.
     pub(super) fn configure_git(&self, command: GitCommand, peer: &Endpoint) -> GitCommand {
+        // Git does not inherit the descriptor, so it opens the file through the agent's process.
         let path = format!("/proc/{}/fd/{}", std::process::id(), self.pem_file.as_raw_fd());
         command
             .setting("http.sslCert", &path)

@@ -94,16 +94,17 @@ impl PackPins {
 
     fn slot(self: &Arc<Self>, id: RepositoryId) -> Arc<PinSlot> {
         let mut slots = self.slots.lock();
-        slots.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let slot = Arc::new(PinSlot {
-                pins: Arc::clone(self),
-                id,
-                gate: Arc::default(),
-                counts: Mutex::default(),
-            });
-            slots.insert(id, Arc::downgrade(&slot));
-            slot
-        })
+        if let Some(slot) = slots.get(&id).and_then(Weak::upgrade) {
+            return slot;
+        }
+        let slot = Arc::new(PinSlot {
+            pins: Arc::clone(self),
+            id,
+            gate: Arc::default(),
+            counts: Mutex::default(),
+        });
+        slots.insert(id, Arc::downgrade(&slot));
+        slot
     }
 }
 

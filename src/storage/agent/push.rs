@@ -53,9 +53,12 @@ pub(super) async fn prepare(
     let cancel_on_drop = cancel.clone().drop_guard();
     // The first push is charged for the ref transaction.
     let meter = batch.records.first().map(|record| Arc::clone(&record.meter)).unwrap_or_default();
+
     let push = run_push(Arc::clone(agent), batch, epoch, request, cancel, vote_sender);
     agent.tasks.spawn_once(meter.scope(push).in_current_span());
+
     let vote = vote_receiver.await.unwrap_or_else(|_| Err(no_result_error()));
+    // Once the vote has arrived, the push must outlive this request.
     cancel_on_drop.disarm();
     vote
 }
@@ -145,6 +148,7 @@ async fn run_push(
     let Some(LockedPush { prepared, writer }) = locked else {
         return release_and_reply(batch, vote_sender, Ok(vote));
     };
+
     let (decision_sender, decision_receiver) = mpsc::channel(1);
     batch.prepared(epoch, decision_sender);
     let vote_delivered = vote_sender.send(Ok(vote)).is_ok();
@@ -153,6 +157,7 @@ async fn run_push(
     } else {
         None
     };
+
     let commit = decision.as_ref().is_some_and(|decision| decision.commit);
     let reply = decision.map(|decision| decision.reply);
     let result = if commit { prepared.commit(&store).await } else { prepared.abort(&store).await };
@@ -171,6 +176,7 @@ async fn run_push(
         }
     };
     batch.records.iter().for_each(|record| record.set_outcome(outcome));
+
     // A retry may only receive a response that the router asked for.
     let response = if reply.is_some() { result.clone().ok() } else { None };
     batch.complete(response);
@@ -178,6 +184,7 @@ async fn run_push(
     if let Some(reply) = reply {
         let _ = reply.send(result);
     }
+
     if committed {
         merge_small_packs(&agent, id, &cancel).await;
         pack_refs_when_idle(&agent, id, epoch, &cancel).await;
@@ -245,6 +252,7 @@ pub(super) async fn recover_interrupted(agent: &AgentState) {
         tracing::warn!(%error, "cannot list interrupted pushes");
         Vec::new()
     });
+    // All repositories share the deadline, which limits how long they can delay startup.
     let deadline = tokio::time::Instant::now() + ORPHAN_TIMEOUT;
     for id in interrupted {
         let writer = loop {

@@ -28,7 +28,7 @@ const MAX_REFS: usize = 200_000;
 const ENTRY_WEIGHT: usize = 10;
 /// Files and directories that most outside changes to refs modify.
 const WATCHED_PATHS: [&str; 5] = ["HEAD", "packed-refs", "refs", "refs/heads", "refs/tags"];
-/// Tries to select refs while `packed-refs` keeps being replaced.
+/// Maximum number of attempts to select refs while `packed-refs` keeps being replaced.
 const MAX_TRIES: usize = 3;
 
 /// The cached refs of all replicas. Methods that take a [`RefSource`] block.
@@ -157,6 +157,7 @@ impl RefCache {
             }
             _ => RefView::read(&source.repository, source.format, &source.key)?,
         };
+
         let mut entries = self.0.lock();
         // A push that started meanwhile owns the entry.
         let is_unchanged = |entry: &Entry| {
@@ -207,8 +208,10 @@ impl LockedRefs {
     pub(crate) fn publish(self, commands: &[RefCommand]) -> Result<Checksum, RpcError> {
         let RefSource { id, repository, key, .. } = &self.source;
         let view = self.view.refresh_refs(commands, key)?;
-        let written = commands.iter().find(|command| command.new.is_some()).or(commands.first());
-        let written = written.map(|command| Path::new(OsStr::from_bytes(&command.name.0)));
+
+        // Watch one ref that the push wrote, which reveals a restore from an earlier snapshot.
+        let command = commands.iter().find(|command| command.new.is_some()).or(commands.first());
+        let written = command.map(|command| Path::new(OsStr::from_bytes(&command.name.0)));
         let mut stamps = Vec::new();
         let watched = WATCHED_PATHS.map(Path::new);
         for name in watched.into_iter().chain(written).chain(written.and_then(Path::parent)) {
@@ -217,8 +220,10 @@ impl LockedRefs {
             stamps.push((path, stamp));
         }
         let stamped = Validity::Stamped(stamps);
+
         let checksum = view.checksum();
         let mut entries = self.cache.0.lock();
+        // An entry that expired during the push must stay expired.
         let validity = if entries.is_locked(*id) { stamped } else { Validity::Expired };
         entries.insert(*id, Entry { view, validity });
         drop(entries);

@@ -50,14 +50,17 @@ pub(super) fn acquire(
     let fleet = Some(credentials.fleet.as_str());
     let name = credentials.component.name.as_str();
     let owner = checked_owner(layout, fleet, name)?;
+
     let lock = lock(layout)?;
     let owner = match owner {
         Some(owner) => owner,
+        // Another agent may have initialized the root before this one got the lock.
         None => match checked_owner(layout, fleet, name)? {
             Some(owner) => owner,
             None => initialize(layout, credentials)?,
         },
     };
+
     for directory in
         [layout.repositories(), layout.staging(), layout.quarantine(), layout.journal()]
     {
@@ -110,6 +113,7 @@ pub(super) fn checked_owner(
             Ok(None)
         };
     };
+
     if found.format > FORMAT {
         return Err(AgentError::NewerRoot {
             root: layout.root().to_owned(),

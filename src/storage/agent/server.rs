@@ -48,6 +48,8 @@ const MAX_CONNECTIONS: usize = 4_096;
 const CALL_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a call waits for a concurrency permit before it is rejected.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The `Retry-After` header of a 503 response.
+const RETRY_AFTER_SECONDS: &str = "5";
 
 /// State shared by all request handlers.
 #[derive(Debug)]
@@ -218,6 +220,7 @@ fn long_calls() -> Vec<Handler> {
 
 fn routes(agent: &Arc<AgentState>) -> Router {
     handler::router(short_calls())
+        // A layer applies only to the routes before it, so long calls have no timeout.
         .layer(middleware::from_fn(call_timeout))
         .merge(handler::router(long_calls()))
         .fallback(async || RpcErrorResponse(handler::no_such_path()))
@@ -270,7 +273,7 @@ impl IntoResponse for RpcErrorResponse {
         if status == StatusCode::SERVICE_UNAVAILABLE {
             response
                 .headers_mut()
-                .insert(header::RETRY_AFTER, header::HeaderValue::from_static("5"));
+                .insert(header::RETRY_AFTER, header::HeaderValue::from_static(RETRY_AFTER_SECONDS));
         }
         response
     }

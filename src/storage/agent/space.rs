@@ -23,6 +23,12 @@ const MAX_MARGIN: ByteSize = ByteSize::mib(256);
 const MIN_INODE_MARGIN: u64 = 32;
 const MAX_INODE_MARGIN: u64 = 10_000;
 
+/// The margin is this fraction of the capacity, within the bounds above.
+const MARGIN_DIVISOR: u64 = 50;
+const INODE_MARGIN_DIVISOR: u64 = 100;
+/// A disk is nearly full if less than this fraction of its space or inodes is left.
+const NEARLY_FULL_DIVISOR: u64 = 10;
+
 /// A disk with less free space is full: every transfer reserves at least this much.
 const MIN_FREE: ByteSize = ByteSize::mib(1);
 
@@ -94,9 +100,7 @@ impl Reservation {
     }
 
     /// Accounts for stream data that is about to be written, growing the reservation if needed.
-    ///
-    /// # Errors
-    /// Returns [`RpcErrorCode::DiskFull`] with the space totals.
+    /// Returns [`RpcErrorCode::DiskFull`] if the data does not fit.
     pub fn reserve_and_record(&mut self, bytes: ByteSize) -> Result<(), RpcError> {
         while let Some(missing) = bytes.saturating_sub(self.unwritten()).nonzero() {
             self.bytes += match self.space.claim(RESERVATION_INCREMENT) {
@@ -198,7 +202,8 @@ impl DiskUsage {
     /// Whether only the margin of inodes is left.
     fn lacks_inodes(self) -> bool {
         self.inodes.is_some_and(|inodes| {
-            inodes.available < (inodes.total / 100).clamp(MIN_INODE_MARGIN, MAX_INODE_MARGIN)
+            let margin = inodes.total / INODE_MARGIN_DIVISOR;
+            inodes.available < margin.clamp(MIN_INODE_MARGIN, MAX_INODE_MARGIN)
         })
     }
 
@@ -213,10 +218,11 @@ impl DiskUsage {
         let remaining = capacity.saturating_sub(replica_bytes).min(self.available);
         // Blocks that are reserved for root are neither used nor available.
         let usable = capacity.min(self.used + self.available);
-        let has_few_inodes = self.inodes.is_some_and(|inodes| inodes.available < inodes.total / 10);
+        let has_few_inodes =
+            self.inodes.is_some_and(|inodes| inodes.available < inodes.total / NEARLY_FULL_DIVISOR);
         if remaining.saturating_sub(margin) < MIN_FREE || self.lacks_inodes() {
             DiskState::Full
-        } else if remaining.as_u64() < usable.as_u64() / 10 || has_few_inodes {
+        } else if remaining.as_u64() < usable.as_u64() / NEARLY_FULL_DIVISOR || has_few_inodes {
             DiskState::NearlyFull
         } else {
             DiskState::Ok
@@ -233,7 +239,7 @@ impl DiskUsage {
         unwritten: ByteSize,
     ) -> SpaceTotals {
         let total = capacity.unwrap_or(self.total);
-        let margin = ByteSize::new(total.as_u64() / 50).clamp(MIN_MARGIN, MAX_MARGIN);
+        let margin = ByteSize::new(total.as_u64() / MARGIN_DIVISOR).clamp(MIN_MARGIN, MAX_MARGIN);
         let on_disk = self.available.saturating_sub(unwritten);
         let remaining = match capacity {
             Some(capacity) => capacity.saturating_sub(replica_bytes + total_reserved).min(on_disk),

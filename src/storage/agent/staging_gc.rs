@@ -6,7 +6,7 @@
 //! restart. On a full disk, transfers are deleted immediately to leave space for pushes.
 
 use super::fencing::EpochRegistry;
-use super::layout::RootLayout;
+use super::layout::{INGEST_SUFFIX, RootLayout};
 use super::space::SpaceTracker;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -37,6 +37,7 @@ struct StagingEntry {
 
 /// Deletes abandoned entries at startup, before the agent serves. Returns the number deleted.
 pub(super) fn collect_at_startup(layout: &RootLayout, now: SystemTime) -> io::Result<u32> {
+    // No request is running yet, so no lock is needed.
     collect(layout, now, MAX_RETAINED_BYTES, |_| Some(()))
 }
 
@@ -92,15 +93,16 @@ fn collect<T>(
         }
     }
     entries.sort_by_key(|staged| std::cmp::Reverse(staged.modified));
-    let mut newer = ByteSize::ZERO;
+
+    let mut newer_transfers = ByteSize::ZERO;
     let mut cleared = 0;
     for staged in entries {
         let age = now.duration_since(staged.modified).unwrap_or_default();
-        let is_resumable =
-            staged.is_transfer || staged.path.to_string_lossy().ends_with("import.git");
-        let retain = is_resumable && age < RETENTION && (!staged.is_transfer || newer < max_bytes);
+        let is_import = staged.path.to_string_lossy().ends_with("import.git");
+        let is_resumable = if staged.is_transfer { newer_transfers < max_bytes } else { is_import };
+        let retain = is_resumable && age < RETENTION;
         if staged.is_transfer {
-            newer += staged.bytes;
+            newer_transfers += staged.bytes;
         }
         if !retain && let Some(_lock) = try_lock(staged.id) {
             match remove(&staged.path) {
@@ -121,9 +123,8 @@ fn inspect(path: &Path) -> io::Result<StagingEntry> {
     let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
     // Push objects get no ID, so they are deleted only at startup. At run time they belong to their
     // push session.
-    let is_ingest = name.ends_with(super::layout::INGEST_SUFFIX);
-    let id = name.split_once('-').filter(|_| !is_ingest);
-    let id = id.and_then(|(id, _)| id.parse().ok()).map(RepositoryId);
+    let is_ingest = name.ends_with(INGEST_SUFFIX);
+    let id = if is_ingest { None } else { repository_id(&name) };
     let mut staged = StagingEntry {
         path: path.to_owned(),
         id,
@@ -133,6 +134,12 @@ fn inspect(path: &Path) -> io::Result<StagingEntry> {
     };
     measure(path, &mut staged)?;
     Ok(staged)
+}
+
+/// Parses the ID at the start of an entry's name.
+fn repository_id(name: &str) -> Option<RepositoryId> {
+    let (id, _) = name.split_once('-')?;
+    id.parse().ok().map(RepositoryId)
 }
 
 /// Sums file sizes and finds the latest modification time, ignoring files that are deleted

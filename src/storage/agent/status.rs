@@ -60,7 +60,7 @@ struct HealthSample {
     self_test: Option<SelfTestFailure>,
 }
 
-/// What one blocking visit to the disk found.
+/// The values that one sample reads from the disk.
 struct DiskSample {
     root_error: Option<String>,
     highest_repository: RepositoryId,
@@ -139,6 +139,7 @@ impl StatusMonitor {
             load: load_average(),
         });
         let result = tokio::time::timeout(SAMPLE_TIMEOUT, task).await;
+
         let mut latest = self.latest.lock();
         match result {
             Ok(Ok(DiskSample { root_error, highest_repository, totals, load })) => {
@@ -146,6 +147,7 @@ impl StatusMonitor {
                 latest.load = load;
                 let describe = |error: &io::Error| format!("cannot query free disk space: {error}");
                 latest.root_error = root_error.or_else(|| totals.as_ref().err().map(describe));
+                // Keep the previous totals if the query failed.
                 latest.totals = totals.ok().or(latest.totals);
             }
             Ok(Err(_)) | Err(_) => {
@@ -185,7 +187,9 @@ impl StatusMonitor {
                 let seconds = SELF_TEST_TIMEOUT.as_secs();
                 Err(SelfTestFailure::Other(format!("the self-test timed out after {seconds} s")))
             });
+
             let failure = result.err();
+            // Log a failure only when it differs from the previous one.
             if failure != self.latest.lock().self_test
                 && let Some(failure) = failure.as_ref().and_then(SelfTestFailure::message)
             {

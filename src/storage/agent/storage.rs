@@ -50,6 +50,7 @@ pub use self::salvage::salvage;
 pub use self::scrub::scrub;
 pub use self::verify::verify;
 
+use super::fetch_cache::Scope;
 use super::store::ReplicaStore;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -71,8 +72,9 @@ pub async fn checksum(
         Ok((RefSnapshot::read(&replica.path, format)?, version))
     })
     .await?;
+
     // The caller may declare these refs authoritative, even if this agent did not write them.
-    store.cache.invalidate(id, crate::fetch_cache::Scope::Tags);
+    store.cache.invalidate(id, Scope::Tags);
     store.refs.expire(id);
     store.ref_checks.forget(id);
     let checksum = refs.checksum(&store.key, format);

@@ -1,11 +1,10 @@
 //! Resources shared by the agent's modules: paths, git, keys, disk space and the inventory.
 
 pub use super::bandwidth::BandwidthLimiter;
-use super::inventory::Fingerprint;
 pub use super::space::Reservation;
 
 use super::fetch_cache::{FetchCache, Scope};
-use super::inventory::{ChangedFiles, Inventory, TrackedChange};
+use super::inventory::{ChangedFiles, Fingerprint, Inventory, TrackedChange};
 use super::layout::RootLayout;
 use super::peer_connector::PeerConnector;
 use super::pins::PackPins;
@@ -82,11 +81,13 @@ impl ReplicaStore {
         let key = credentials.checksum_key.clone().ok_or("the checksum key is missing")?;
         let peers = PeerConnector::new(credentials)
             .map_err(|error| format!("cannot initialize TLS: {error:#}"))?;
+
         let inventory = Inventory::new(layout.clone());
         let cache = FetchCache::new(layout.root().to_owned());
         inventory.invalidate_on_change(Arc::clone(&cache));
         let space =
             Arc::new(SpaceTracker::new(layout.root().to_owned(), capacity, Arc::clone(&inventory)));
+
         let fleet = credentials.fleet.clone();
         let fileserver = credentials.component.name.clone();
         Ok(Self {
@@ -126,6 +127,8 @@ impl ReplicaStore {
         Some(format!("agent.max_git_memory ({})", format_size(limit)))
     }
 
+    /// Reserves disk space until the result is dropped.
+    ///
     /// # Errors
     /// Returns [`RpcErrorCode::DiskFull`] with the space totals.
     pub fn reserve(&self, bytes: ByteSize) -> Result<Reservation, RpcError> {

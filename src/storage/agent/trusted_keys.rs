@@ -70,9 +70,12 @@ impl TrustedKeys {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(error),
         };
-        let index = persisted
-            .filter(|persisted| persisted.credentials_digest == credentials_digest)
-            .map_or(initial, |persisted| KeyIndex::new(persisted.components, persisted.version));
+        let index = match persisted {
+            Some(persisted) if persisted.credentials_digest == credentials_digest => {
+                KeyIndex::new(persisted.components, persisted.version)
+            }
+            _ => initial,
+        };
         Ok(Self {
             layout: layout.clone(),
             fileserver: credentials.component.name.clone(),
@@ -115,10 +118,12 @@ impl TrustedKeys {
             .map_err(|error| {
                 RpcError::new(RpcErrorCode::Forbidden, format!("key list rejected: {error}"))
             })?;
+
         if list.fileserver != self.fileserver {
             let message = format!("the key list is for fileserver {}", list.fileserver);
             return Err(RpcError::new(RpcErrorCode::Forbidden, message));
         }
+        // Only the next version is accepted, so that an old signed list cannot be replayed.
         let expected = current.version + 1;
         if list.version != expected {
             let message = format!("the key list has version {}, not {expected}", list.version);
@@ -126,6 +131,7 @@ impl TrustedKeys {
         }
         validate(&list.trusted.components)
             .map_err(|reason| RpcError::new(RpcErrorCode::BadRequest, reason))?;
+
         let index = KeyIndex::new(list.trusted.components, list.version);
         self.persist(&index).map_err(|error| {
             RpcError::new(RpcErrorCode::Failed, format!("cannot persist the trusted keys: {error}"))
@@ -162,8 +168,8 @@ impl KeyIndex {
     fn new(mut components: Vec<Component>, version: u64) -> Self {
         components.sort_by(|left, right| left.id.cmp(&right.id));
         let list = TrustedComponents { components };
-        let entry = |entry: &Component| {
-            (entry.id.clone(), ComponentKeys { role: entry.role, keys: entry.keys() })
+        let entry = |component: &Component| {
+            (component.id.clone(), ComponentKeys { role: component.role, keys: component.keys() })
         };
         let components = list.components.iter().map(entry).collect();
         Self { digest: list.digest(), list, version, components }

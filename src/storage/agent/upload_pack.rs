@@ -61,6 +61,8 @@ pub(super) const ROUTER_SEND_TIMEOUT: Duration = Duration::from_hours(1);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Duration after which a read is reported as long-running.
 const LONG_READ_THRESHOLD: Duration = Duration::from_mins(1);
+/// Precedes an advertisement of protocol 0 or 1 over HTTP. `git upload-pack` does not write it.
+const SERVICE_HEADER: &[u8] = b"001e# service=git-upload-pack\n0000";
 
 /// Serves the reads of one agent.
 #[derive(Debug)]
@@ -233,13 +235,15 @@ impl ReadServer {
         permit: impl Future<Output = Result<ReadPermit, RpcError>>,
     ) -> Result<Body, RpcError> {
         let read = self.parse(id, options, request).await?;
-        let advertisement = read.exchange == Exchange::Advertisement;
+        let is_advertisement = read.exchange == Exchange::Advertisement;
         let log = read.log.clone();
         let for_router = read.options.caller == ReadCaller::Router;
+
         let mut head = Vec::new();
-        if advertisement && read.options.version() == Version::ZeroOrOne {
-            head.push(Frame::Data(Bytes::from_static(b"001e# service=git-upload-pack\n0000")));
+        if is_advertisement && read.options.version() == Version::ZeroOrOne {
+            head.push(Frame::Data(Bytes::from_static(SERVICE_HEADER)));
         }
+
         let pacer = read
             .options
             .is_client_traffic()
@@ -251,24 +255,26 @@ impl ReadServer {
                 log.update(|record| record.outcome = outcome);
             }
         })?;
+
         let response = ReadResponse { reader, pacer, log, bytes_sent: 0, _guard: guard };
         let mut frames = response.into_frames().fuse().boxed();
         // A routed request gets its headers at once, so that an expensive request does not look
         // like a hung fileserver.
-        if advertisement || !for_router {
+        if is_advertisement || !for_router {
             match frames.next().await {
                 _ if self.tasks.token().is_cancelled() => {
                     let reason = "the agent is shutting down";
                     return Err(RpcError::new(RpcErrorCode::Cancelled, reason));
                 }
                 Some(Frame::Exit(Err(failure))) => return Err(to_rpc_error(failure)),
-                Some(Frame::Exit(Ok(()))) if advertisement => {
+                Some(Frame::Exit(Ok(()))) if is_advertisement => {
                     let reason = "git exited without an advertisement";
                     return Err(RpcError::new(RpcErrorCode::Failed, reason));
                 }
                 frame => head.extend(frame),
             }
         }
+
         // At shutdown the response ends without an exit, which the caller treats as a lost
         // connection.
         let frames = stream::iter(head).chain(frames);
@@ -293,15 +299,13 @@ impl ReadServer {
             GitReadRequest::Advertisement => Exchange::Advertisement,
             GitReadRequest::Service { .. } => Exchange::Service,
         };
-        let body = match request {
-            GitReadRequest::Advertisement => {
-                RequestBody::buffer(Body::empty(), ContentEncoding::Identity, memory)
-            }
-            GitReadRequest::Service { request, encoding } => {
-                RequestBody::buffer(request, encoding, memory)
-            }
+        let (body, encoding) = match request {
+            GitReadRequest::Advertisement => (Body::empty(), ContentEncoding::Identity),
+            GitReadRequest::Service { request, encoding } => (request, encoding),
         };
+        let body = RequestBody::buffer(body, encoding, memory);
         let body = body.await.map_err(|error| memory_error(&error))?;
+
         let summary = if exchange == Exchange::Advertisement {
             RequestSummary::advertisement(options.version())
         } else if options.service == ReadService::UploadArchive {
@@ -334,6 +338,7 @@ impl ReadServer {
             let body = RequestBody::buffer(checked, ContentEncoding::Identity, account.empty());
             read.body = body.await.map_err(|error| memory_error(&error))?;
         }
+
         let cache = &self.store.cache;
         let size = self.store.inventory.bytes(read.id);
         // Such a clone would evict every other entry and still not fit.
@@ -342,6 +347,7 @@ impl ReadServer {
         if let Some(found) = key.and_then(|key| cache.get(&key)) {
             return Ok(self.follow(&read, found));
         }
+
         let permit = permit.await?;
         // No await may separate the new entry from its producer: cancelling this request would fail
         // the requests that have joined it.
@@ -385,6 +391,7 @@ impl ReadServer {
             (command, None)
         };
         let git = command.spawn().map_err(|error| cannot_start(&error))?;
+
         let producer = Producer {
             server: Arc::clone(self),
             id,
@@ -402,6 +409,7 @@ impl ReadServer {
         Ok(())
     }
 
+    /// Returns the reader of a cache entry that is complete or that another request is filling.
     fn follow(&self, read: &ParsedRead, found: CachedResponse) -> SpoolReader {
         match found {
             CachedResponse::Complete(reader) => {

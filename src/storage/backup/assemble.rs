@@ -57,6 +57,7 @@ impl RepositoryBackup {
         let mut lfs = PointLfs::default();
         for ancestor in self.ancestry(point).await? {
             lfs.objects.extend(ancestor.lfs.iter().map(|object| (*object, ancestor.id)));
+            // Each manifest lists all objects that its point lacks, so only the last one counts.
             lfs.missing = ancestor.missing_lfs;
         }
         lfs.objects.retain(|(object, _)| !purged.contains(&object.oid));
@@ -105,12 +106,15 @@ impl RepositoryBackup {
         let Some(manifest) = ancestry.last() else { return Ok(()) };
         let refs = self.refs(manifest).await?;
         let tips: String = refs.tips().into_iter().map(|tip| tip + "\n").collect();
+
         let path = directory.to_owned();
         let format = manifest.info.object_format;
         let created = tokio::task::spawn_blocking(move || create_repository(&path, format, &refs));
         created.await.map_err(io::Error::other).flatten().map_err(|error| {
             BackupError::Local(format!("cannot write to {}: {error}", directory.display()))
         })?;
+
+        // Oldest first, because a thin pack needs the objects of earlier points.
         for ancestor in &ancestry {
             if let Some(pack) = ancestor.pack {
                 let mut process = spawn(git, directory, "index-pack --stdin --fix-thin")?;
@@ -120,6 +124,7 @@ impl RepositoryBackup {
                 self.finish(process, b"", ancestor.id).await?;
             }
         }
+
         let process = spawn(git, directory, "rev-list --objects --quiet --stdin")?;
         self.finish(process, tips.as_bytes(), point).await
     }
@@ -184,11 +189,13 @@ fn create_repository(directory: &Path, format: ObjectFormat, refs: &RefSnapshot)
     fs::create_dir_all(directory.join("refs"))?;
     let core = "[core]\nrepositoryformatversion = 1\nbare = true\n";
     fs::write(directory.join("config"), format!("{core}[extensions]\nobjectformat = {format}\n"))?;
+
     let head = match &refs.head {
         RefTarget::Object(oid) => format!("{oid}\n"),
         RefTarget::Symbolic(target) => format!("ref: {target}\n"),
     };
     fs::write(directory.join("HEAD"), head)?;
+
     let mut packed = b"# pack-refs with: sorted \n".to_vec();
     for (name, target) in &refs.list {
         match target {

@@ -183,16 +183,14 @@ impl RepositoryBackup {
         let key = self.point_key(point, "manifest");
         let stored = self.store.read(&key, MAX_METADATA_SIZE).await;
         (self.progress)(0);
-        let manifest = stored.and_then(|bytes| Manifest::decode(&bytes)).and_then(|manifest| {
-            if manifest.fleet == self.fleet
-                && manifest.repository == self.id
-                && manifest.id == point
-            {
-                return Ok(manifest);
-            }
-            Err(StoreError::Mismatch("it describes another point".to_owned()))
-        });
-        manifest.map_err(|error| BackupError::reading(point, &key, error))
+
+        let reading_error = |error| BackupError::reading(point, &key, error);
+        let manifest = stored.and_then(|bytes| Manifest::decode(&bytes)).map_err(reading_error)?;
+        if manifest.fleet != self.fleet || manifest.repository != self.id || manifest.id != point {
+            let mismatch = StoreError::Mismatch("it describes another point".to_owned());
+            return Err(reading_error(mismatch));
+        }
+        Ok(manifest)
     }
 
     /// Reads the manifests that `point` needs, from the chain's full point up to its own.

@@ -117,6 +117,7 @@ impl Manifest {
         if hash != format!("{}\n", Digest::of(json).sha256).as_bytes() {
             return Err(invalid("its content does not match its hash"));
         }
+
         let manifest: Self =
             serde_json::from_slice(json).map_err(|error| invalid(&error.to_string()))?;
         if manifest.format != FORMAT {

@@ -60,29 +60,33 @@ impl RepositoryBackup {
         let created_at = newest.map_or(now, |newest| now.max(newest + Duration::from_millis(1)));
         let chain = parent.map_or(created_at, |parent| parent.id.chain);
         let id = PointId { created_at, chain, version };
+
         let pack = match pack {
             Some(pack) => Some(
                 self.store.upload(&self.point_key(id, "pack"), self.metered(pack), None).await?,
             ),
             None => None,
         };
-        let CopiedLfs { added: lfs, missing: missing_lfs } =
+        let CopiedLfs { added: added_lfs, missing: missing_lfs } =
             self.copy_lfs_objects(lfs, live_lfs, parent).await?;
         let text = refs.to_text();
-        let refs = Digest::of(&text);
+        let refs_digest = Digest::of(&text);
+
         // Missing objects cause retries, which must not each add an identical point.
         if let Some(parent) = parent
             && !missing_lfs.is_empty()
         {
-            let adds_nothing = pack.is_none() && lfs.is_empty();
-            let is_unchanged =
-                refs == parent.refs && info == parent.info && missing_lfs == parent.missing_lfs;
+            let adds_nothing = pack.is_none() && added_lfs.is_empty();
+            let is_unchanged = refs_digest == parent.refs
+                && info == parent.info
+                && missing_lfs == parent.missing_lfs;
             if adds_nothing && is_unchanged && newest == Some(parent.id.created_at) {
                 return Ok(parent.clone());
             }
         }
+
         self.store.put(&self.point_key(id, "refs"), text.into()).await?;
-        let bytes = refs.size + pack.map_or(ByteSize::ZERO, |pack| pack.size);
+        let bytes = refs_digest.size + pack.map_or(ByteSize::ZERO, |pack| pack.size);
         let manifest = Manifest {
             format: FORMAT,
             fleet: self.fleet.clone(),
@@ -90,9 +94,9 @@ impl RepositoryBackup {
             id,
             parent: parent.map(|parent| parent.id),
             info,
-            refs,
+            refs: refs_digest,
             pack,
-            lfs,
+            lfs: added_lfs,
             missing_lfs,
             depth: parent.map_or(0, |parent| parent.depth + 1),
             base_bytes: parent.map_or(bytes, |parent| parent.base_bytes),
@@ -115,13 +119,17 @@ impl RepositoryBackup {
         // Deleting a corrupt object does not make the repository whole.
         wanted.extend(parent.iter().flat_map(|parent| &parent.missing_lfs));
         wanted.retain(|oid| !stored.purged.contains(oid));
-        if let Some(parent) = parent.filter(|_| !wanted.is_empty()) {
+
+        if let Some(parent) = parent
+            && !wanted.is_empty()
+        {
             for object in self.ancestry(parent.id).await?.iter().flat_map(|point| &point.lfs) {
                 if stored.sizes.contains_key(&object.oid) {
                     wanted.remove(&object.oid);
                 }
             }
         }
+
         let mut added = Vec::new();
         let mut missing = Vec::new();
         for oid in wanted {

@@ -27,12 +27,13 @@ pub use vulnerabilities::vulnerability_warning;
 
 use anyhow::Context as _;
 use command_fds::CommandFdExt as _;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trued_model::ByteSize;
@@ -132,6 +133,7 @@ impl Git {
             std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
         let program =
             find_program(&path).context("cannot run git: is it installed and on the PATH?")?;
+
         let version = query_version(&program, &path)?;
         let parsed = parse_version(&version)
             .with_context(|| format!("cannot parse git version {version:?}"))?;
@@ -143,6 +145,7 @@ impl Git {
             static WARNED: std::sync::Once = std::sync::Once::new();
             WARNED.call_once(|| tracing::warn!("{warning}"));
         }
+
         let shared = GitState {
             version,
             empty_dir,
@@ -212,13 +215,16 @@ impl Git {
         let limit = self.memory_limit.map(|limit| limit + allowance());
         let mut process = subprocess::with_memory_limit(&self.shared.program, limit);
         process.arg0("git");
+
         process.env_clear();
         process.env("PATH", &self.shared.path);
         process.env("HOME", &self.shared.empty_dir);
+        // Callers match the text of git's messages, so it must not be translated.
         process.env("LANG", "C").env("LC_ALL", "C");
         process.env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_CONFIG_GLOBAL", "/dev/null");
         process.env("GIT_ATTR_NOSYSTEM", "1").env("GIT_NO_REPLACE_OBJECTS", "1");
         process.env("GIT_TERMINAL_PROMPT", "0");
+
         let mut hooks = OsString::from("core.hooksPath=");
         hooks.push(&self.shared.empty_dir);
         process.arg("-c").arg(hooks);
@@ -289,7 +295,7 @@ impl GitCommand {
         self,
         input: &[u8],
         max_output: usize,
-        timeout: std::time::Duration,
+        timeout: Duration,
         cancel: &CancellationToken,
     ) -> Result<GitOutput, GitError> {
         self.spawn()?.communicate(input, max_output, timeout, cancel).await
@@ -311,7 +317,9 @@ impl GitCommand {
         process.envs(self.variables.iter().map(|(name, value)| (name, value)));
         set_settings(&mut process, &self.settings);
         process.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        // A group of its own lets one signal reach git and its children.
         process.process_group(0);
+
         if let Some(lock) = &self.lock {
             let lock_fd = running::open_shared(lock).map_err(GitError::Start)?;
             process.preserved_fds(vec![lock_fd]);
@@ -321,6 +329,7 @@ impl GitCommand {
                 .fd_mappings(self.descriptors)
                 .map_err(|error| GitError::Start(std::io::Error::other(error)))?;
         }
+
         // Do not start a new trace for background work that has no parent span.
         let span = if tracing::Span::current().is_none() {
             tracing::Span::none()
@@ -344,7 +353,7 @@ fn set_settings(process: &mut std::process::Command, settings: &[(String, String
 }
 
 /// Accepts only `version=0` to `version=2`, so that no other client parameter reaches git.
-fn is_protocol(value: &std::ffi::OsStr) -> bool {
+fn is_protocol(value: &OsStr) -> bool {
     matches!(value.as_encoded_bytes(), b"version=0" | b"version=1" | b"version=2")
 }
 
@@ -356,6 +365,7 @@ fn create_empty_directory(root: &Path) -> anyhow::Result<PathBuf> {
     let empty_dir = empty_dir
         .canonicalize()
         .with_context(|| format!("cannot resolve {}", empty_dir.display()))?;
+
     let entry = std::fs::read_dir(&empty_dir)?.next();
     if let Some(Ok(entry)) = entry {
         anyhow::bail!("unexpected file {}: its directory must be empty", entry.path().display());
@@ -364,7 +374,7 @@ fn create_empty_directory(root: &Path) -> anyhow::Result<PathBuf> {
 }
 
 /// Returns the first executable named `git` in the directories of `path`.
-fn find_program(path: &std::ffi::OsStr) -> Option<PathBuf> {
+fn find_program(path: &OsStr) -> Option<PathBuf> {
     std::env::split_paths(path)
         .filter_map(|directory| std::path::absolute(directory.join("git")).ok())
         .find(|file| {
@@ -373,7 +383,7 @@ fn find_program(path: &std::ffi::OsStr) -> Option<PathBuf> {
 }
 
 /// Runs `git version` with `path` as `PATH` and returns the version number.
-fn query_version(program: &Path, path: &std::ffi::OsStr) -> anyhow::Result<String> {
+fn query_version(program: &Path, path: &OsStr) -> anyhow::Result<String> {
     let output = std::process::Command::new(program)
         .arg("version")
         .env_clear()

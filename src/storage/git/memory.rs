@@ -38,7 +38,8 @@ pub fn reports_failed_allocation(messages: &str) -> bool {
 /// size of a tree or delta bomb, this is proportional to what is on the disk.
 pub(super) fn object_allowance(repository: &Path) -> ByteSize {
     let files = std::fs::read_dir(repository.join("objects/pack")).into_iter().flatten().flatten();
-    let indexes = files.filter(|file| file.path().extension().is_some_and(|end| end == "idx"));
+    let indexes =
+        files.filter(|file| file.path().extension().is_some_and(|extension| extension == "idx"));
     let bytes: u64 = indexes.filter_map(|index| Some(index.metadata().ok()?.len())).sum();
     ByteSize::new(bytes.saturating_mul(HEAP_PER_INDEX_BYTE))
 }

@@ -78,7 +78,9 @@ impl EntryHeader {
             EntryKind::OffsetDelta { distance } => (OFFSET_DELTA, encode_distance(*distance)),
             EntryKind::RefDelta { base } => (REF_DELTA, base.to_vec()),
         };
+
         let mut encoded = Vec::new();
+        // The first byte has the type in bits 4 to 6 and the lowest four bits of the size.
         let mut byte = (type_number << 4) | (low_digit(self.size) & 0x0f);
         let mut rest = self.size >> 4;
         while rest > 0 {

@@ -13,6 +13,9 @@ use trued_runtime::body::ByteStream;
 /// Maximum packet size: 65,516 bytes of payload plus the length prefix.
 pub const MAX_PACKET_SIZE: usize = 65_520;
 
+/// Number of hexadecimal digits with which a packet starts.
+pub const LENGTH_PREFIX_LEN: usize = 4;
+
 /// Ends a message.
 pub const FLUSH: &[u8] = b"0000";
 /// Separates the sections of a protocol 2 command.
@@ -42,16 +45,16 @@ pub enum PacketError {
 
 /// Removes the first packet from a buffer. Leaves an incomplete one and returns `None`.
 pub fn decode(buffer: &mut BytesMut) -> Result<Option<Packet>, PacketError> {
-    let Some(digits) = buffer.get(..4) else { return Ok(None) };
+    let Some(digits) = buffer.get(..LENGTH_PREFIX_LEN) else { return Ok(None) };
     let length = parse_length(digits).ok_or(PacketError::Malformed)?;
     match length {
         0 => {
-            let _ = buffer.split_to(4);
+            let _ = buffer.split_to(LENGTH_PREFIX_LEN);
             Ok(Some(Packet::Flush))
         }
-        4..=MAX_PACKET_SIZE if buffer.len() < length => Ok(None),
-        4..=MAX_PACKET_SIZE => {
-            Ok(Some(Packet::Data(buffer.split_to(length).split_off(4).freeze())))
+        LENGTH_PREFIX_LEN..=MAX_PACKET_SIZE if buffer.len() < length => Ok(None),
+        LENGTH_PREFIX_LEN..=MAX_PACKET_SIZE => {
+            Ok(Some(Packet::Data(buffer.split_to(length).split_off(LENGTH_PREFIX_LEN).freeze())))
         }
         _ => Err(PacketError::Malformed),
     }
@@ -60,9 +63,9 @@ pub fn decode(buffer: &mut BytesMut) -> Result<Option<Packet>, PacketError> {
 /// Returns the total length of the packet that `bytes` starts with, or `None` if its length prefix
 /// is incomplete or invalid. The length may exceed [`MAX_PACKET_SIZE`].
 pub fn packet_length(bytes: &[u8]) -> Option<usize> {
-    match parse_length(bytes.get(..4)?)? {
+    match parse_length(bytes.get(..LENGTH_PREFIX_LEN)?)? {
         // Flush, delimiter and response-end packets.
-        0..=2 => Some(4),
+        0..=2 => Some(LENGTH_PREFIX_LEN),
         3 => None,
         length => Some(length),
     }
@@ -82,7 +85,7 @@ fn parse_length(digits: &[u8]) -> Option<usize> {
 
 /// Writes one packet. The payload must not exceed 65,516 bytes.
 pub fn encode(out: &mut BytesMut, payload: &[u8]) {
-    out.extend_from_slice(format!("{:04x}", payload.len() + 4).as_bytes());
+    out.extend_from_slice(format!("{:04x}", payload.len() + LENGTH_PREFIX_LEN).as_bytes());
     out.extend_from_slice(payload);
 }
 

@@ -25,6 +25,10 @@ use packed::PackedRefs;
 
 /// Maximum bytes read from a loose ref or HEAD.
 const MAX_LOOSE_SIZE: u64 = 8 * 1024;
+/// Maximum bytes of a corrupt ref that an error quotes.
+const MAX_QUOTED_LEN: usize = 80;
+/// Estimated bytes per line of the text format, for preallocation.
+const TYPICAL_LINE_LEN: usize = 64;
 
 type RefMap = BTreeMap<Vec<u8>, RefTarget>;
 
@@ -70,6 +74,7 @@ impl RefSnapshot {
             packed
         } else {
             let mut all: RefMap = packed.into_iter().collect();
+            // A loose ref overrides a packed one of the same name.
             all.append(&mut loose);
             all.into_iter().collect()
         };
@@ -92,6 +97,7 @@ impl RefSnapshot {
         {
             return Err(RefListError::InvalidHead(to.clone()));
         }
+
         let mut list = lines.map(|line| parse_line(line, format)).collect::<Result<Vec<_>, _>>()?;
         list.sort();
         let refs = Self { head, list };
@@ -110,7 +116,7 @@ impl RefSnapshot {
 
     /// Formats HEAD, then one line per ref in sorted order.
     pub fn to_text(&self) -> Vec<u8> {
-        let mut text = Vec::with_capacity(64 * (self.list.len() + 1));
+        let mut text = Vec::with_capacity(TYPICAL_LINE_LEN * (self.list.len() + 1));
         append_line(&mut text, None, &self.head);
         for (name, target) in &self.list {
             append_line(&mut text, Some(name), target);
@@ -250,13 +256,16 @@ fn read_loose_refs(
         }
         Err(error) => return Err(unreadable_error(directory, &error)),
     };
+
     for entry in entries {
         let entry = entry.map_err(|error| unreadable_error(directory, &error))?;
         let name = entry.file_name();
         let name = name.as_bytes();
+        // Git does not treat these files as refs either.
         if name.starts_with(b".") || name.ends_with(b".lock") {
             continue;
         }
+
         let length = prefix.len();
         prefix.extend_from_slice(name);
         let kind = entry.file_type().map_err(|error| unreadable_error(directory, &error))?;
@@ -301,14 +310,16 @@ fn read_target(
     if !kind.is_file() {
         return Err(corrupt_error(format!("{name} is not a regular file")));
     }
+
     let mut content = Vec::new();
     let read =
         fs::File::open(path).and_then(|file| file.take(MAX_LOOSE_SIZE).read_to_end(&mut content));
     match read {
         Ok(_) => parse_loose(&content, format).map(Some).ok_or_else(|| {
-            let start = content[..content.len().min(80)].escape_ascii();
+            let start = content[..content.len().min(MAX_QUOTED_LEN)].escape_ascii();
             corrupt_error(format!("{name} is corrupt: it contains \"{start}\""))
         }),
+        // Git may have packed or deleted the ref since it was inspected.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(unreadable_error(path, &error)),
     }

@@ -1,7 +1,6 @@
 //! A running git process: its pipes, exit status and cleanup on drop.
 
 use std::fs::File;
-use std::future::Future;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
@@ -27,6 +26,9 @@ use super::{GitError, GitState, GitThrottle, reports_failed_allocation};
 
 /// Time between SIGTERM and SIGKILL.
 const TERM_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Checks whether a killed process group is empty, before giving up.
+const GROUP_EXIT_CHECKS: u32 = 100;
+const GROUP_EXIT_INTERVAL: Duration = Duration::from_millis(10);
 /// Niceness of deprioritized work. It gets a third of the CPU time of other processes.
 const LOW_PRIORITY: i32 = 5;
 /// Time between samples of a metered process.
@@ -61,7 +63,6 @@ pub struct GitOutput {
 }
 
 impl GitOutput {
-    /// Whether the exit code was 0.
     pub fn ok(&self) -> bool {
         self.code == Some(0)
     }
@@ -177,6 +178,7 @@ impl RunningGit {
         let mut child = process.spawn().map_err(GitError::Start)?;
         let group = Some(Pid::from_child(&child));
         shared.running.fetch_add(1, Ordering::Relaxed);
+
         let stdin = child.stdin.take().map(ChildStdin::from_std).transpose();
         let stdout = child.stdout.take().map(ChildStdout::from_std).transpose();
         let stderr = child.stderr.take().and_then(|pipe| ChildStderr::from_std(pipe).ok());
@@ -184,6 +186,7 @@ impl RunningGit {
         shared.reaper.spawn(async move {
             let _ = sender.send(capture_stderr(stderr, is_noise).await);
         });
+
         let shared = Arc::clone(shared);
         let metered = group.and_then(MeteredProcess::new);
         let git_process =
@@ -233,6 +236,7 @@ impl RunningGit {
             Ok(output) => output,
             Err(error) => return Err(self.abort(error).await),
         };
+
         // Leave the process in `self` until it exits, so that dropping this future terminates it.
         let Some(git_process) = &mut self.git_process else {
             return Err(GitError::Io(std::io::Error::other("the process was already awaited")));
@@ -246,6 +250,7 @@ impl RunningGit {
             Ok(exit) => exit,
             Err(error) => return Err(self.abort(error).await),
         };
+
         git_process.span.record("exit", status.code());
         let stderr = match self.git_process.take() {
             Some(git_process) => git_process.stderr_text().await,
@@ -400,11 +405,11 @@ impl GitProcess {
     /// in the group forever.
     async fn wait_for_group_exit(&self) {
         let Some(group) = self.group else { return };
-        for _ in 0..100 {
+        for _ in 0..GROUP_EXIT_CHECKS {
             if test_kill_process_group(group).is_err() {
                 return;
             }
-            tokio::time::sleep(Duration::from_millis(10)).await;
+            tokio::time::sleep(GROUP_EXIT_INTERVAL).await;
         }
     }
 
@@ -440,6 +445,7 @@ async fn write_stdin(stdin: Option<ChildStdin>, input: &[u8]) {
 async fn read_stdout(stdout: Option<ChildStdout>, max_output: usize) -> Result<Vec<u8>, GitError> {
     let mut output = Vec::new();
     if let Some(stdout) = stdout {
+        // One extra byte shows whether the output exceeds the limit.
         let limit = u64::try_from(max_output).unwrap_or(u64::MAX).saturating_add(1);
         stdout.take(limit).read_to_end(&mut output).await.map_err(GitError::Io)?;
     }
@@ -460,10 +466,10 @@ async fn capture_stderr(
         (&mut stderr).take(MAX_STDERR as u64).read_until(b'\n', &mut line).await,
         Ok(1..)
     ) {
-        let is_noise = is_noise(String::from_utf8_lossy(&line).trim_end());
-        let limit = if is_noise { MAX_STDERR_NOISE } else { MAX_STDERR };
+        let is_important = !is_noise(String::from_utf8_lossy(&line).trim_end());
+        let limit = if is_important { MAX_STDERR } else { MAX_STDERR_NOISE };
         let remaining = limit.saturating_sub(captured.len());
-        if !is_noise || line.len() <= remaining {
+        if is_important || line.len() <= remaining {
             captured.extend_from_slice(&line[..remaining.min(line.len())]);
         }
         line.clear();

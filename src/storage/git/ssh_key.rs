@@ -38,6 +38,7 @@ pub fn parse(text: &str) -> Result<SshPublicKey, SshKeyError> {
     if text.len() > MAX_FILE_LEN || text.trim().contains('\n') {
         return Err(SshKeyError::Malformed);
     }
+
     // Any white space may separate the words of a pasted key.
     let mut words = text.split_whitespace();
     let algorithm = words.next().unwrap_or_default();
@@ -47,6 +48,7 @@ pub fn parse(text: &str) -> Result<SshPublicKey, SshKeyError> {
     if algorithm == "ssh-dss" {
         return Err(SshKeyError::Weak);
     }
+
     let data = words.next().unwrap_or_default();
     let key = PublicKey::from_openssh(&format!("{algorithm} {data}"))
         .map_err(|_| SshKeyError::Malformed)?;
@@ -59,6 +61,7 @@ pub fn parse(text: &str) -> Result<SshPublicKey, SshKeyError> {
         | KeyData::SkEd25519(_) => {}
         _ => return Err(SshKeyError::Malformed),
     }
+
     let comment = words.collect::<Vec<_>>().join(" ");
     Ok(SshPublicKey {
         algorithm: algorithm.to_owned(),

@@ -4,8 +4,9 @@
 //! Pausing uses SIGSTOP, so a paused process consumes only memory. Pauses are capped so that the
 //! work always finishes.
 
-use rustix::process::Signal;
 use std::time::Duration;
+
+use rustix::process::Signal;
 use tokio::time::Instant;
 
 /// Duty cycle of a background git process.
@@ -71,14 +72,18 @@ impl GitThrottle {
     }
 }
 
-/// Returns the one-minute load average in thousandths.
+/// Returns the one-minute load average in thousandths, or 0 if it cannot be read.
 pub fn load_average() -> i64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let first = text.split_whitespace().next().and_then(|number| {
-        let (integer, fraction) = number.split_once('.')?;
-        Some(integer.parse::<i64>().ok()? * 1000 + fraction.parse::<i64>().ok()? * 10)
-    });
-    first.unwrap_or_default()
+    parse_load_average(&text).unwrap_or(0)
+}
+
+/// Parses the first field of `/proc/loadavg`, which always has two decimal places.
+fn parse_load_average(text: &str) -> Option<i64> {
+    let (whole, hundredths) = text.split_whitespace().next()?.split_once('.')?;
+    let whole: i64 = whole.parse().ok()?;
+    let hundredths: i64 = hundredths.parse().ok()?;
+    Some(whole * 1000 + hundredths * 10)
 }
 
 #[cfg(test)]

@@ -92,12 +92,14 @@ pub(super) fn measure(process: Pid) -> ResourceUsage {
     let mut pending = vec![process.as_raw_nonzero().get()];
     for _ in 0..MAX_PROCESSES {
         let Some(pid) = pending.pop() else { break };
+        // A process that has just exited has no files, and counts as zero.
         let read = |name: &str| read_to_string(format!("/proc/{pid}/{name}")).unwrap_or_default();
         ticks += parse_ticks(&read("stat")).unwrap_or(0);
         pages += parse_private_pages(&read("statm")).unwrap_or(0);
         let children = read(&format!("task/{pid}/children"));
         pending.extend(children.split_whitespace().filter_map(|child| child.parse::<i32>().ok()));
     }
+
     let millis = ticks.saturating_mul(1_000) / rustix::param::clock_ticks_per_second().max(1);
     let memory = ByteSize::new(pages * rustix::param::page_size() as u64);
     ResourceUsage { cpu: Duration::from_millis(millis), memory }
@@ -106,7 +108,9 @@ pub(super) fn measure(process: Pid) -> ResourceUsage {
 /// Sums the user and system ticks of a process and its exited children. These fields follow the
 /// command name; see `proc(5)`.
 fn parse_ticks(stat: &str) -> Option<u64> {
+    // The command name is in parentheses, and may itself contain spaces and parentheses.
     let (_, fields) = stat.rsplit_once(')')?;
+    // Fields 14 to 17 are `utime`, `stime`, `cutime` and `cstime`. `fields` starts at field 3.
     let ticks =
         fields.split_whitespace().skip(11).take(4).map(|number| number.parse::<u64>().unwrap_or(0));
     Some(ticks.sum())

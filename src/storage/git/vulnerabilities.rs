@@ -11,12 +11,11 @@ const FIXED_IN: [u32; 3] = [2, 39, 1];
 /// is only a warning, because distributions backport fixes without changing the version.
 pub fn vulnerability_warning(version: &str) -> Option<String> {
     let mut numbers = version.split(['.', '-', ' ']).map(str::parse::<u32>);
-    let release = [
-        numbers.next()?.ok()?,
-        numbers.next()?.ok()?,
-        numbers.next().and_then(Result::ok).unwrap_or(0),
-    ];
-    (release < FIXED_IN).then(|| {
+    let major = numbers.next()?.ok()?;
+    let minor = numbers.next()?.ok()?;
+    let patch = numbers.next().and_then(Result::ok).unwrap_or(0);
+
+    ([major, minor, patch] < FIXED_IN).then(|| {
         format!(
             "git {version} has vulnerabilities that let a client run code on the server \
              (CVE-2022-41903, CVE-2022-23521): upgrade to 2.39.1 or newer, unless your \

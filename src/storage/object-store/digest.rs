@@ -90,8 +90,8 @@ impl DigestBuilder {
 /// `expected`. The last bytes are withheld until they are verified, so a consumer that knows the
 /// size never receives a complete but wrong object.
 pub fn verify(body: ByteStream, expected: Digest) -> ByteStream {
-    let mismatch = |message| io::Error::other(StoreError::Mismatch(message));
     let size = expected.size.as_u64();
+    // The state becomes `None` once the last chunk has been released.
     let start = Some((body, DigestBuilder::default()));
     let chunks = stream::try_unfold(start, move |state| async move {
         let Some((mut body, mut digest)) = state else { return Ok(None) };
@@ -108,18 +108,30 @@ pub fn verify(body: ByteStream, expected: Digest) -> ByteStream {
                 last = chunk;
             }
         }
-        let actual = digest.finish();
-        if actual.size != expected.size {
-            let actual = actual.size.as_u64();
-            return Err(mismatch(format!("the content has {actual} bytes, expected {size}")));
-        }
-        if actual.sha256 != expected.sha256 {
-            return Err(mismatch(format!(
-                "the content has SHA-256 hash {}, expected {}",
-                actual.sha256, expected.sha256
-            )));
-        }
+
+        check_digest(digest.finish(), expected)?;
         Ok(Some((last, None)))
     });
     chunks.boxed()
+}
+
+fn check_digest(actual: Digest, expected: Digest) -> io::Result<()> {
+    if actual.size != expected.size {
+        return Err(mismatch(format!(
+            "the content has {} bytes, expected {}",
+            actual.size.as_u64(),
+            expected.size.as_u64()
+        )));
+    }
+    if actual.sha256 != expected.sha256 {
+        return Err(mismatch(format!(
+            "the content has SHA-256 hash {}, expected {}",
+            actual.sha256, expected.sha256
+        )));
+    }
+    Ok(())
+}
+
+fn mismatch(message: String) -> io::Error {
+    io::Error::other(StoreError::Mismatch(message))
 }

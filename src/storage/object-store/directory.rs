@@ -18,6 +18,8 @@ use tokio::io::AsyncWriteExt as _;
 /// A deletion removes the directories that it empties, and may do so just after a writer created
 /// them. The writer then starts again, at most this often.
 const MAX_RESTARTS: u32 = 8;
+/// The mode bit that lets the group write.
+const GROUP_WRITABLE: u32 = 0o020;
 
 /// The root of a store, as one operation found it.
 #[derive(Debug, Clone)]
@@ -46,7 +48,7 @@ impl Directory {
                 root,
                 device: metadata.dev(),
                 inode: metadata.ino(),
-                is_shared: metadata.mode() & 0o020 != 0,
+                is_shared: metadata.mode() & GROUP_WRITABLE != 0,
             })
         })
         .await
@@ -72,6 +74,7 @@ impl Directory {
         let directory = self.clone();
         let destination = path.clone();
         let (file, staged) = blocking(&path, move || directory.stage(&destination)).await?;
+
         let mut file = tokio::fs::File::from_std(file);
         while let Some(chunk) = body.try_next().await? {
             file.write_all(&chunk).await.map_err(|error| unavailable(&path, &error))?;
@@ -79,6 +82,7 @@ impl Directory {
         // Only `flush` reports the error of the last write.
         file.flush().await.map_err(|error| unavailable(&path, &error))?;
         file.sync_all().await.map_err(|error| unavailable(&path, &error))?;
+
         let destination = path.clone();
         if blocking(&path, move || staged.publish(&destination, &mode)).await? {
             return Ok(());
@@ -156,6 +160,7 @@ impl StagedFile {
     fn publish(mut self, destination: &Path, mode: &PutMode) -> io::Result<bool> {
         let path = self.path.as_deref().ok_or(ErrorKind::NotFound)?;
         if *mode == PutMode::Create {
+            // Unlike a rename, a hard link fails if the destination exists.
             match fs::hard_link(path, destination) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => return Ok(false),
                 linked => linked?,
@@ -165,7 +170,8 @@ impl StagedFile {
             fs::rename(path, destination)?;
         }
         self.path = None;
-        sync_parent(destination).map(|()| true)
+        sync_parent(destination)?;
+        Ok(true)
     }
 }
 

@@ -49,6 +49,10 @@ const DIRECTORY_PART_BYTES: u64 = 64 << 10;
 const S3_BUFFER_SIZE: ByteSize = ByteSize::mib(1);
 /// Most parts that S3 accepts in one upload.
 const MAX_PARTS: u64 = 10_000;
+/// Parts of one upload that may be in flight before its stream is paused.
+const CONCURRENT_PARTS: usize = 2;
+const S3_MAX_RETRIES: usize = 5;
+const S3_RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 const CONCURRENT_DELETIONS: usize = 8;
 
 /// The location of a store: an absolute directory path or `s3://BUCKET[/PREFIX]`.
@@ -101,10 +105,11 @@ impl FromStr for StoreUrl {
             if !bucket.is_empty() && bucket.chars().all(is_allowed) && Path::parse(prefix).is_ok() {
                 return Ok(Self::S3 { bucket: bucket.to_owned(), prefix: prefix.to_owned() });
             }
-        } else if let path = text.strip_prefix("file://").unwrap_or(text)
-            && path.starts_with('/')
-        {
-            return Ok(Self::Directory(path.into()));
+        } else {
+            let path = text.strip_prefix("file://").unwrap_or(text);
+            if path.starts_with('/') {
+                return Ok(Self::Directory(path.into()));
+            }
         }
         Err("expected an absolute directory path or s3://BUCKET/PREFIX".to_owned())
     }
@@ -252,10 +257,14 @@ impl Store {
         let backend = match url {
             StoreUrl::Directory(path) => Backend::Directory(path.clone()),
             StoreUrl::S3 { bucket, prefix } => {
-                let retry_timeout = Duration::from_secs(30);
+                let retry = RetryConfig {
+                    max_retries: S3_MAX_RETRIES,
+                    retry_timeout: S3_RETRY_TIMEOUT,
+                    ..RetryConfig::default()
+                };
                 let bucket = s3_settings
                     .with_bucket_name(bucket)
-                    .with_retry(RetryConfig { max_retries: 5, retry_timeout, ..Default::default() })
+                    .with_retry(retry)
                     .with_http_connector(s3_client::S3Client::new(roots)?)
                     .build()?;
                 Backend::S3(Arc::new(PrefixStore::new(bucket, prefix.as_str())))
@@ -295,6 +304,7 @@ impl Store {
             }
             Connection::S3(bucket) => bucket,
         };
+
         let path = Path::from(key);
         let is_conditional = mode == PutMode::Create;
         match bucket.put_opts(&path, content.clone().into(), mode.into()).await {
@@ -326,6 +336,7 @@ impl Store {
             Some(expected) => verify(body, expected),
             None => body.inspect_ok(|chunk| digest.update(chunk)).boxed(),
         };
+
         let written = match connection {
             Connection::Directory(directory) => {
                 directory.write(key, body, PutMode::Overwrite).await
@@ -368,9 +379,6 @@ impl Store {
 
     /// Returns an object's total size and its content from `offset`, which must be 0 or
     /// less than the size. Use [`verify`] to check the content.
-    ///
-    /// # Errors
-    /// Returns [`StoreError::NotFound`] if the object does not exist.
     pub async fn download(
         &self,
         key: &str,
@@ -391,6 +399,7 @@ impl Store {
         let listing = async move {
             let connection = store.connect().await?;
             let objects = connection.objects().list(Some(&prefix)).err_into::<StoreError>();
+            // After the last object, yield an error if the listing turns out to be incomplete.
             let end = stream::once(async move { connection.check_listing().await.err().map(Err) });
             Ok::<_, StoreError>(objects.chain(end.filter_map(std::future::ready)))
         };
@@ -454,6 +463,7 @@ async fn upload_in_parts(
         };
         first_part.extend_from_slice(&chunk);
     }
+
     let upload = bucket.put_multipart(path).await?;
     let mut parts = WriteMultipart::new_with_chunk_size(upload, part_bytes);
     parts.put(first_part.into());
@@ -461,11 +471,12 @@ async fn upload_in_parts(
         while let Some(chunk) = body.try_next().await? {
             // Copying releases the network buffer, which may be much larger than the chunk.
             parts.write(&chunk);
-            parts.wait_for_capacity(2).await?;
+            parts.wait_for_capacity(CONCURRENT_PARTS).await?;
         }
         Ok::<(), StoreError>(())
     };
     if let Err(error) = written.await {
+        // The original error matters more than a failure to clean up.
         let _ = parts.abort().await;
         return Err(error);
     }

@@ -56,12 +56,15 @@ impl Store {
         let mut result = self.probe_reads().await;
         if result.is_ok() && !health.accepts_writes.swap(true, Ordering::Relaxed) {
             result = self.put(PROBE_KEY, Bytes::from_static(b"probe\n")).await;
+            // A leftover probe is harmless, because the next one replaces it.
             let _ = self.delete(PROBE_KEY).await;
         }
-        *health.problem.lock() = self.note_write(result).err().map(|error| match error {
-            StoreError::Unavailable(reason) => reason,
-            other => other.to_string(),
-        });
+
+        *health.problem.lock() = match self.note_write(result) {
+            Ok(()) => None,
+            Err(StoreError::Unavailable(reason)) => Some(reason),
+            Err(other) => Some(other.to_string()),
+        };
     }
 
     async fn probe_reads(&self) -> Result<(), StoreError> {

@@ -40,10 +40,11 @@ impl HttpService for S3Client {
         let status = response.status();
         let headers = std::mem::take(response.headers_mut());
         let body = reqwest::Body::from(response).map_err(classify);
-        let mut response = HttpResponse::new(HttpResponseBody::new(body));
-        *response.status_mut() = status;
-        *response.headers_mut() = headers;
-        Ok(response)
+
+        let mut converted = HttpResponse::new(HttpResponseBody::new(body));
+        *converted.status_mut() = status;
+        *converted.headers_mut() = headers;
+        Ok(converted)
     }
 }
 

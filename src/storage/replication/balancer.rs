@@ -84,6 +84,8 @@ pub fn order(
             });
         }
     }
+
+    // This makes each class contiguous, with its least loaded replica first.
     ranked.sort_unstable();
     let mut order = ReplicaOrder::default();
     for members in ranked.chunk_by_mut(|left, right| left.class == right.class) {

@@ -30,6 +30,7 @@ impl DebugRules {
     /// After a failure, the previous rules apply until they expire.
     pub async fn reload(&self, db: &Database) -> Result<(), DatabaseError> {
         let rules = trued_db::debug_rules::current(db).await?;
+        // Without rules the time is unused, so skip its query.
         let now = if rules.is_empty() { Timestamp::EPOCH } else { db.now().await? };
         self.replace(rules, now);
         Ok(())

@@ -84,6 +84,7 @@ impl FailureDetector {
             RequestOutcome::Success => *self = Self::default(),
             RequestOutcome::Failure => {
                 self.failures = self.failures.saturating_add(1);
+                // One failure is enough to end a probation.
                 if self.failures >= FAILURE_THRESHOLD || self.health != LocalHealth::Online {
                     self.health = LocalHealth::Offline;
                     self.probe = false;

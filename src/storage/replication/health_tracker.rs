@@ -113,8 +113,10 @@ impl HealthTracker {
     pub fn begin(self: &Arc<Self>, fileserver: FileserverId, endpoint: &Endpoint) -> RequestGuard {
         let mut states = self.states.lock();
         if states.len() >= MAX_TRACKED {
+            // Keep the states that a `RequestGuard` will still update.
             states.retain(|_, state| state.running > 0);
         }
+
         let state = states.entry(fileserver).or_insert_with(|| FileserverState {
             endpoint: endpoint.clone(),
             detector: FailureDetector::default(),
@@ -176,7 +178,9 @@ impl HealthTracker {
             log_transition(state);
             // Once the fileserver is online, the load in the database is newer than the last
             // heartbeat's.
-            state.load = state.load.filter(|_| state.detector.health() != LocalHealth::Online);
+            if state.detector.health() == LocalHealth::Online {
+                state.load = None;
+            }
         }
         self.update_gauge(&states);
     }
@@ -198,11 +202,13 @@ impl HealthTracker {
             // The heartbeat was for a demotion, or a read has succeeded since it was sent.
             if load.is_none() && state.lost_races >= LOST_RACES_THRESHOLD {
                 state.demoted_until = Some(now + DEMOTED_FOR);
+                // `record_outcome` takes the lock again.
                 drop(states);
                 self.record_outcome(fileserver, RequestOutcome::Failure, RequestRole::Regular, now);
             }
             return;
         }
+
         if load.is_none() {
             // Do not report during probation, so that controllers can bring the fileserver back and
             // reads can probe it.

@@ -18,6 +18,8 @@ const MIN_DELAY: Duration = Duration::from_millis(50);
 const MAX_DELAY: Duration = Duration::from_secs(1);
 /// Number of listings from which the delay is computed.
 const WINDOW: usize = 1_000;
+/// Position of the 99th percentile in a sorted window.
+const PERCENTILE_INDEX: usize = WINDOW * 99 / 100 - 1;
 /// Backup requests per 100 listings.
 const BUDGET_PERCENT: u32 = 2;
 /// Backup requests available at once, for the listings in flight when a fileserver stops.
@@ -62,9 +64,10 @@ impl Hedger {
         let mut latencies = self.latencies.lock();
         let oldest = latencies.recent.pop_front();
         latencies.recent.push_back(latency);
+        // Fast listings all clamp to `MIN_DELAY`, and then leave the percentile unchanged.
         if oldest != Some(latency) {
             let mut samples: Vec<_> = latencies.recent.iter().copied().collect();
-            let (_, percentile, _) = samples.select_nth_unstable(WINDOW * 99 / 100 - 1);
+            let (_, percentile, _) = samples.select_nth_unstable(PERCENTILE_INDEX);
             latencies.percentile = *percentile;
         }
     }
@@ -85,6 +88,7 @@ impl Hedger {
         if !self.budget.try_withdraw() {
             return Race::Primary(primary.await, None);
         }
+
         let (result, primary) = match future::select(primary, start_backup()).await {
             Either::Left((result, backup)) => return Race::Primary(result, Some(backup)),
             Either::Right(finished) => finished,
@@ -92,6 +96,7 @@ impl Hedger {
         if usable(&result) {
             return Race::Backup(result);
         }
+        // Keep the backup's result, so that a failover does not repeat its request.
         Race::Primary(primary.await, Some(future::ready(result).boxed()))
     }
 }

@@ -85,7 +85,7 @@ impl PushMetrics {
         self.batch_size.observe(f64::from(u32::try_from(pushes).unwrap_or(u32::MAX)));
     }
 
-    /// The outcome is `committed`, `refused`, `unavailable`, `aborted` or `unknown`.
+    /// The outcome is `committed`, `refused`, `unavailable`, `overloaded`, `aborted` or `unknown`.
     pub fn completed(&self, outcome: &str, pack_size: ByteSize, elapsed: Duration) {
         self.completed.with([outcome]).inc();
         self.bytes.inc_by(pack_size.as_u64());

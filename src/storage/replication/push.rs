@@ -152,13 +152,13 @@ impl PushCoordinator {
 
     async fn recovery_timeouts(&self, id: RepositoryId) -> trued_db::Result<RecoveryTimeouts> {
         let definitions = repairs::definitions(&self.database).await?;
-        let bytes =
-            repositories::by_id(&self.database, id).await?.map_or(ByteSize::ZERO, |row| row.bytes);
+        let repository = repositories::by_id(&self.database, id).await?;
+        let size = repository.map_or(ByteSize::ZERO, |repository| repository.bytes);
         let PushSettings { lease, straggler_timeout, .. } = self.settings;
         Ok(RecoveryTimeouts {
             lease,
             straggler: straggler_timeout,
-            stall: (self.recovery_deadline)(&definitions, bytes),
+            stall: (self.recovery_deadline)(&definitions, size),
             ..RecoveryTimeouts::default()
         })
     }
@@ -186,10 +186,10 @@ impl PushCoordinator {
     }
 
     /// Records the result of a push request to a replica in the metrics and the health tracker.
-    fn record_try(&self, replica: &PushReplica, outcome: &str, result: RequestOutcome) {
-        self.metrics.uploaded(outcome);
+    fn record_try(&self, replica: &PushReplica, metric_label: &str, outcome: RequestOutcome) {
+        self.metrics.uploaded(metric_label);
         if let Some(health_tracker) = self.health_tracker.get() {
-            health_tracker.begin(replica.id, &replica.endpoint).end(result);
+            health_tracker.begin(replica.id, &replica.endpoint).end(outcome);
         }
     }
 }

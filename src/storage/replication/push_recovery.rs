@@ -3,7 +3,7 @@
 //!
 //! Recovery first takes over the push row, so that the old router can no longer close or
 //! acknowledge it. It then fences every reachable replica, which makes their state final.
-//! [`decide_recovery`](trued_model::push::decide_recovery) decides the outcome, and this module
+//! [`decide_recovery`] decides the outcome, and this module
 //! applies it. Once a quorum matches, the rest get only limited time, so a hung replica does not
 //! block pushes. Recovery is idempotent: if it is interrupted, the next caller takes over the row.
 
@@ -17,12 +17,11 @@ use tracing::Instrument as _;
 use trued_db::pushes::{self, ClaimedPush, ClosedState, OwnPush, PushReplica};
 use trued_db::{Database, DatabaseError};
 use trued_model::checksum::Checksum;
-
 use trued_model::fleet::{ReplicaState, quorum};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{
-    FencedVoter, InDoubtPush, RecoveryDecision, UnrecoverableReason, decide_recovery as decide,
+    FencedVoter, InDoubtPush, RecoveryDecision, UnrecoverableReason, decide_recovery,
 };
 use trued_model::wire::push::FenceRequest;
 use trued_model::wire::route::Empty;
@@ -160,8 +159,9 @@ impl PushRecovery<'_> {
         if self.sync_push_epoch(takeover.repository.id, ahead).await? {
             return Ok(None);
         }
+
         let responses = FenceResponses { takeover, open: &open, fenced: &fenced };
-        let outcome = match decide(&takeover.voters, &fenced, &open) {
+        let outcome = match decide_recovery(&takeover.voters, &fenced, &open) {
             RecoveryDecision::Wait => RecoveryOutcome::Pending(responses.no_quorum_message()),
             RecoveryDecision::NeedsOperator(reason) => {
                 self.escalate(takeover, &describe_unrecoverable(&reason, &takeover.replicas))
@@ -212,6 +212,7 @@ impl PushRecovery<'_> {
             .filter(|replica| is_live_or_leaving(replica) && !replica.root_replaced)
             .map(|replica| self.fence_replica(takeover, replica))
             .collect();
+
         let mut straggler_wait = StragglerWait::new(self.timeouts.straggler);
         let mut fenced = Vec::new();
         let mut ahead = Vec::new();
@@ -219,7 +220,7 @@ impl PushRecovery<'_> {
             let next = straggler_wait.next(&mut requests, is_decided(takeover, &fenced, open));
             // Further responses may save a catch-up, but are not worth waiting for a hung disk.
             let lacks_quorum =
-                matches!(decide(&takeover.voters, &fenced, open), RecoveryDecision::Wait);
+                matches!(decide_recovery(&takeover.voters, &fenced, open), RecoveryDecision::Wait);
             let next = if lacks_quorum {
                 next.await
             } else {
@@ -285,6 +286,7 @@ impl PushRecovery<'_> {
                 in_sync.extend(caught_up);
             }
         }
+
         if in_sync.len() < needed {
             let have = in_sync.len();
             return Ok(RecoveryOutcome::Pending(format!(
@@ -308,6 +310,7 @@ impl PushRecovery<'_> {
         let handle = takeover.handle;
         // The agent replaces a corrupt replica with the source's packs.
         trued_db::prunes::inherit(self.database, repository.id, None, id).await.ok()?;
+
         let request = ResyncRequest {
             identity: ReplicaIdentity {
                 repository: repository.id,
@@ -332,6 +335,7 @@ impl PushRecovery<'_> {
             epoch: handle.epoch,
             source: source.clone(),
         };
+
         // Move `control` into the call, so that progress forwarding ends with it.
         let call = async move {
             self.agents.run(calls::CatchUp, agent, transfer, &request, &control).await
@@ -349,6 +353,7 @@ impl PushRecovery<'_> {
                 return None;
             }
         };
+
         match caught_up {
             Ok(response) => (response.checksum == takeover.new).then_some(id),
             Err(error) => {
@@ -463,7 +468,7 @@ impl FenceResponses<'_> {
 
 /// Returns whether the responses decide the push without any replica having to catch up.
 fn is_decided(takeover: &ClaimedPush, fenced: &[FencedVoter], open: &InDoubtPush) -> bool {
-    match decide(&takeover.voters, fenced, open) {
+    match decide_recovery(&takeover.voters, fenced, open) {
         RecoveryDecision::Committed { in_sync, .. } | RecoveryDecision::Aborted { in_sync, .. } => {
             in_sync.len() >= quorum(open.voter_count) as usize
         }

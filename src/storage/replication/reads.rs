@@ -247,8 +247,11 @@ impl ReadRouter {
         let kind = inspect::kind(request, replay.as_ref());
         let debug_rules =
             self.rules.debug.select(&context.repository, &context.client.user, kind, &self.rng);
-        let packets =
-            inspect::describe(request, replay.as_ref().filter(|_| !debug_rules.is_empty()));
+        let packets = if debug_rules.is_empty() {
+            Vec::new()
+        } else {
+            inspect::describe(request, replay.as_ref())
+        };
         let mut read = PendingRead {
             kind,
             debug_rules,
@@ -263,6 +266,7 @@ impl ReadRouter {
             faults: ReplicaFaults::default(),
             error: None,
         };
+
         let grace_end = Instant::now() + UNAVAILABLE_GRACE;
         let mut retry = 0;
         loop {
@@ -279,6 +283,7 @@ impl ReadRouter {
             } else {
                 read.error = Some(ReadError::CurrentRefsUnknown);
             }
+
             let pause = self.rng.jitter(BACKOFF.delay(retry));
             let next_round = Instant::now() + pause;
             if !read.may_try_at(next_round) || (!read.may_recover && next_round >= grace_end) {
@@ -319,7 +324,9 @@ impl ReadRouter {
             {
                 break;
             }
-            let last = round.replicas.is_empty()
+
+            // A streamed body can be sent only once.
+            let is_last = round.replicas.is_empty()
                 || read.replay.as_ref().is_some_and(ReplayableBody::is_streamed);
             let body = read.replay.as_mut().map(ReplayableBody::body);
             if matches!(body, Some(None)) {
@@ -334,8 +341,9 @@ impl ReadRouter {
             {
                 return Err(ReadError::RetryBudgetExhausted);
             }
+
             read.tries += 1;
-            let until = self.try_deadline(read.deadline, last && !round.failures.are_shared());
+            let until = self.try_deadline(read.deadline, is_last && !round.failures.are_shared());
             let opening = match round.backup.take() {
                 Some(backup) => backup,
                 None => self.open(route.id, &replica, read, body.flatten(), until),
@@ -378,6 +386,7 @@ impl ReadRouter {
                 }
             }
         }
+
         self.suspects.diagnose(route.id, &round.failures, Served::Nowhere);
         // Another round would add load to the replicas that shed the read.
         let response = round.shed.or(round.rejection);
@@ -426,6 +435,7 @@ impl ReadRouter {
             }
             tiers
         };
+
         let now = Instant::now();
         let preference = ReadPreference {
             rack: &self.settings.rack,
@@ -445,7 +455,11 @@ impl ReadRouter {
 
     /// Returns the deadline of one try. The last replica gets all remaining time, and others get
     /// the per-try timeout.
-    fn try_deadline(&self, deadline: Instant, last: bool) -> Instant {
-        if last { deadline } else { deadline.min(Instant::now() + self.settings.per_try_timeout) }
+    fn try_deadline(&self, deadline: Instant, is_last: bool) -> Instant {
+        if is_last {
+            deadline
+        } else {
+            deadline.min(Instant::now() + self.settings.per_try_timeout)
+        }
     }
 }

@@ -53,8 +53,8 @@ impl ReplayableBody {
         let mut buffer = Vec::new();
         let rest = loop {
             let Some(block) = next_block(&mut blocks, &mut deadline).await? else { break None };
-            // A vector doubles its capacity.
             let size = buffer.len() + block.len();
+            // A vector doubles its capacity, so twice the size is reserved.
             if size > max_bytes || memory.grow_to(2 * size).is_err() {
                 let blocks = futures::stream::iter([Ok(block)]).chain(blocks).boxed();
                 break Some(UnreadBody { blocks, deadline });

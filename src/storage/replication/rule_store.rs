@@ -72,6 +72,7 @@ impl RuleStore {
     async fn refresh_routing(&self) -> Result<(), DatabaseError> {
         let stored = routing_rules::current(&self.database).await?;
         let text = stored.map(|row| row.rules).unwrap_or_default();
+
         let mut rules = Arc::clone(&self.routing.read().rules);
         if *self.routing_text.lock() != text {
             match RuleSet::parse(&text) {
@@ -84,11 +85,15 @@ impl RuleStore {
                 }
             }
         }
+
+        // Attributes can change while the rules do not, so every poll reads them.
         let attributes = if rules.needs_attributes() {
             routing_rules::attributes(&self.database).await?
         } else {
             BTreeMap::new()
         };
+
+        // The text is stored last, so that the next poll parses it again if a query failed.
         *self.routing.write() = Arc::new(Routing { rules, attributes });
         *self.routing_text.lock() = text;
         Ok(())
@@ -102,10 +107,11 @@ impl RuleStore {
         rng: &Rng,
     ) -> Option<Tiers> {
         let routing = Arc::clone(&self.routing.read());
-        (!routing.rules.is_empty()).then(|| {
-            let sources = routing_rules::sources(replicas, &routing.attributes);
-            routing.rules.resolve(reader, &sources, rng)
-        })
+        if routing.rules.is_empty() {
+            return None;
+        }
+        let sources = routing_rules::sources(replicas, &routing.attributes);
+        Some(routing.rules.resolve(reader, &sources, rng))
     }
 
     /// Returns the key that signs routing overrides, or `None` if none was ever issued. It is read

@@ -159,6 +159,7 @@ impl Authorizer {
         if let Some(hash) = secret.and_then(git_token::hash) {
             return self.authorize_git_token(access, target, hash, address).await;
         }
+
         // With anonymous access, unknown credentials are ignored.
         if self.allows_anonymous(access) {
             return AuthDecision::Allowed(ANONYMOUS_USER.to_owned());
@@ -250,6 +251,7 @@ impl Authorizer {
         if decision != AuthDecision::Hidden || access == Access::Read {
             return decision;
         }
+
         // The write is denied. Reveal that only if the client may read the repository.
         if self.allows_anonymous(Access::Read) {
             return AuthDecision::ReadOnly;

@@ -89,15 +89,18 @@ async fn handle(
     let (parts, body) = request.into_parts();
     let uri = &parts.uri;
     let headers = &parts.headers;
+    // A proxy could disagree about where such a body ends, which allows request smuggling.
     if headers.contains_key(header::TRANSFER_ENCODING)
         && headers.contains_key(header::CONTENT_LENGTH)
     {
         return responses::bad_request("the request has both Content-Length and Transfer-Encoding");
     }
+
     if let Some(target) = lfs::parse_path(uri.path()) {
         let served = lfs::handle(&frontend, target, address.network(), connection, &parts, body);
         return Box::pin(served).await;
     }
+
     let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {
         frontend.rejections.count(Access::Read, "refused");
         return responses::not_found();
@@ -117,13 +120,17 @@ async fn handle(
             );
         }
     };
-    let is_post = matches!(target.endpoint, GitEndpoint::Request(_));
-    let method = if is_post { Method::POST } else { Method::GET };
+
+    let allowed_method = match target.endpoint {
+        GitEndpoint::Request(_) => Method::POST,
+        _ => Method::GET,
+    };
     // axum removes the body from the response to a HEAD request.
-    let requested = if parts.method == Method::HEAD { Method::GET } else { parts.method.clone() };
-    if requested != method {
-        return responses::method_not_allowed(&method);
+    let method = if parts.method == Method::HEAD { Method::GET } else { parts.method.clone() };
+    if method != allowed_method {
+        return responses::method_not_allowed(&allowed_method);
     }
+
     let access = call.access();
     let content_type = responses::content_type(&call);
     let credentials = match parse_credentials(headers) {
@@ -137,6 +144,7 @@ async fn handle(
             return responses::bad_request("the request has more than one Authorization header");
         }
     };
+
     let request = GitRequest {
         name: target.name,
         credentials,
@@ -149,6 +157,7 @@ async fn handle(
         call,
     };
     let result = frontend.service.clone().oneshot(request).await;
+
     // Other errors take precedence, so that a client is asked for its credentials first.
     if let Some(invalid) = invalid_body
         && matches!(result, Ok(_) | Err(GitError::InvalidRequest(_) | GitError::Push(_)))

@@ -68,7 +68,9 @@ impl LeaseStore {
 
     async fn read_database(&self) -> trued_db::Result<()> {
         if self.key.get().is_none() {
-            let _ = self.key.set(secrets::ensure(&self.db, Secret::RouteMap, self.new_key).await?);
+            let key = secrets::ensure(&self.db, Secret::RouteMap, self.new_key).await?;
+            // A concurrent refresh would have set the same key.
+            let _ = self.key.set(key);
         }
         self.clock.sync(self.db.now()).await?;
         Ok(())
@@ -87,7 +89,7 @@ impl LeaseStore {
     /// Returns the expiry and value of an authentic entry in Redis.
     async fn get<V: DeserializeOwned>(&self, key: &str) -> Option<(Timestamp, V)> {
         let stored = self.redis.get(key).await?;
-        let (mac, payload) = stored.split_first_chunk::<32>()?;
+        let (mac, payload) = stored.split_first_chunk::<{ blake3::OUT_LEN }>()?;
         // `Hash` compares in constant time.
         if self.mac(key, payload)? != blake3::Hash::from(*mac) {
             return None;
@@ -98,7 +100,8 @@ impl LeaseStore {
     /// Encodes an entry for Redis: the MAC, then the expiry and value as JSON.
     fn seal<V: Serialize>(&self, key: &str, expires_at: Timestamp, value: &V) -> Option<Vec<u8>> {
         let payload = serde_json::to_vec(&(expires_at, value)).ok()?;
-        Some([self.mac(key, &payload)?.as_bytes().as_slice(), payload.as_slice()].concat())
+        let mac = self.mac(key, &payload)?;
+        Some([mac.as_bytes().as_slice(), payload.as_slice()].concat())
     }
 }
 
@@ -120,7 +123,7 @@ struct Slot<V> {
     lookups: u32,
     counted_since: Instant,
     /// Locked by the lookup that is refreshing the entry.
-    flight: Arc<tokio::sync::Mutex<()>>,
+    refresh_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl<V> Slot<V> {
@@ -157,7 +160,7 @@ pub struct Fill<'a, V> {
     cache: &'a LeasedCache<V>,
     key: String,
     expires_at: Timestamp,
-    flight: OwnedMutexGuard<()>,
+    refresh_lock: OwnedMutexGuard<()>,
 }
 
 impl<V: Serialize + DeserializeOwned> LeasedCache<V> {
@@ -176,13 +179,14 @@ impl<V: Serialize + DeserializeOwned> LeasedCache<V> {
     /// one Redis request and one fill.
     pub async fn lookup(&self, key: &str) -> Lookup<'_, V> {
         let key = format!("{}:{key}", self.namespace);
-        let flight = self.count_lookup(&key);
+        let refresh_lock = self.count_lookup(&key);
         if let Some(value) = self.in_memory(&key) {
             return Lookup::Memory(value);
         }
-        let Ok(flight) = Arc::clone(&flight).try_lock_owned() else {
+
+        let Ok(refresh_lock) = Arc::clone(&refresh_lock).try_lock_owned() else {
             // Only a cached result can be shared: any other may predate this request.
-            drop(flight.lock().await);
+            drop(refresh_lock.lock().await);
             return self.in_memory(&key).map_or(Lookup::Miss(None), Lookup::Memory);
         };
         if let Some((expires_at, value)) = self.store.get::<V>(&key).await
@@ -192,11 +196,14 @@ impl<V: Serialize + DeserializeOwned> LeasedCache<V> {
             self.remember(&key, expires_at, &value);
             return Lookup::Redis(value);
         }
+
         let Some(now) = self.store.now() else { return Lookup::Miss(None) };
         if !self.take_lookups(&key) {
             return Lookup::Miss(None);
         }
-        Lookup::Miss(Some(Fill { cache: self, key, expires_at: now.earliest + self.lease, flight }))
+        // The earliest possible time errs towards a shorter lease.
+        let expires_at = now.earliest + self.lease;
+        Lookup::Miss(Some(Fill { cache: self, key, expires_at, refresh_lock }))
     }
 
     /// An expiry far in the future predates a backward step of the database's clock.
@@ -228,21 +235,23 @@ impl<V: Serialize + DeserializeOwned> LeasedCache<V> {
         let now = Instant::now();
         if slots.len() >= CAPACITY {
             slots.retain(|_, slot| self.valid_value(slot).is_some());
+            // Freeing at least half keeps the scan above from running on every lookup.
             if slots.len() > CAPACITY / 2 {
                 slots.clear();
             }
         }
+
         let slot = slots.entry(key.to_owned()).or_insert_with(|| Slot {
             entry: None,
             lookups: 0,
             counted_since: now,
-            flight: Arc::default(),
+            refresh_lock: Arc::default(),
         });
         if now > slot.counted_since + 2 * self.lease {
             slot.restart_count(now);
         }
         slot.lookups = slot.lookups.saturating_add(1);
-        Arc::clone(&slot.flight)
+        Arc::clone(&slot.refresh_lock)
     }
 
     /// Returns whether the key had enough lookups for a fill, and if so restarts the count.
@@ -259,9 +268,10 @@ impl<V: Serialize + DeserializeOwned> LeasedCache<V> {
 impl<V: Serialize + DeserializeOwned> Fill<'_, V> {
     /// Caches the value in memory and, if it is reachable, in Redis.
     pub async fn store(self, value: &Arc<V>) {
-        let Self { cache, key, expires_at, flight } = self;
+        let Self { cache, key, expires_at, refresh_lock } = self;
         cache.remember(&key, expires_at, value);
-        drop(flight);
+        // Waiting lookups can use the value in memory, and need not wait for Redis.
+        drop(refresh_lock);
         if let Some(sealed) = cache.store.seal::<V>(&key, expires_at, value) {
             cache.store.redis.set(&key, &sealed, cache.lease).await;
         }

@@ -73,6 +73,7 @@ impl LfsToken {
         if blake3::Hash::from_hex(signature).ok()? != blake3::keyed_hash(key, content.as_bytes()) {
             return None;
         }
+
         let fields: Vec<&str> = content.split('.').collect();
         let &[repository, access, expires_at, user, issued_to] = fields.as_slice() else {
             return None;

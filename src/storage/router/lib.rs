@@ -129,6 +129,7 @@ impl Router {
             };
             shutdown.spawn_once(ssh::serve(listener, frontend, shutdown.clone()));
         }
+
         let frontend = http::HttpFrontend {
             serves_lfs: self.lfs.is_some(),
             has_public_url: http::has_public_url(&settings, &listener),
@@ -178,8 +179,10 @@ impl Router {
             metrics,
             rng: Arc::clone(&self.rng),
         });
+
         let rules = Arc::clone(&reads.rules);
         shutdown.spawn("rules", move |stop| Arc::clone(&rules).run(stop));
+
         let tracker = Arc::clone(&reads.health_tracker);
         let rng = Arc::clone(&self.rng);
         shutdown.spawn("heartbeat", move |stop| {
@@ -202,6 +205,7 @@ impl Router {
             let tracker = Arc::clone(&tracker);
             health_tracker::run_reporter(tracker, db.clone(), name.clone(), rack.clone(), stop)
         });
+
         let db = self.database.clone();
         let name = self.name.clone();
         shutdown.spawn("saturation", move |stop| {

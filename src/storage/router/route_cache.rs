@@ -128,6 +128,8 @@ impl RouteCache {
             }
             Lookup::Miss(fill) => fill,
         };
+
+        // Filling the map records a lease, which is a write.
         let Some(fill) = fill.filter(|_| self.is_database_writable()) else {
             return self.resolve(target).await;
         };
@@ -148,7 +150,9 @@ impl RouteCache {
     ) -> Result<Option<Arc<Route>>, DatabaseDown> {
         let record = route_leases::record(&self.db, &target.name, target.bare_name());
         let recorded = tokio::time::timeout(LEASE_TIMEOUT, record).await;
+        // If no lease was recorded, the route is served but not stored in the map.
         let leased = recorded.ok().and_then(Result::ok).unwrap_or_default();
+
         let found = self.resolve_in_database(target).await?;
         if let Some(route) = &found
             && !route.replicas.is_empty()
@@ -245,6 +249,7 @@ impl RouteCache {
             tracing::info!("database recovered; no longer using cached routes");
         }
         self.metrics.set_database_down(false);
+
         // The cache is invalidated by current name, so an entry under a former name would go stale.
         match found.as_ref().filter(|route| !target.uses_former_name(route)) {
             Some(route) => state.routes.put(&target.name, route, at),
@@ -279,8 +284,10 @@ impl CacheState {
     ) -> Option<Arc<Route>> {
         let since = self.outage.map_or(now, |outage| outage.since);
         let entry = self.routes.get(&target.name)?;
-        (now < since + max_stale && since < entry.at + max_stale)
-            .then(|| Arc::new(Route { is_fallback: true, ..Route::clone(&entry.route) }))
+        if now >= since + max_stale || since >= entry.at + max_stale {
+            return None;
+        }
+        Some(Arc::new(Route { is_fallback: true, ..Route::clone(&entry.route) }))
     }
 }
 

@@ -98,16 +98,19 @@ pub(crate) async fn serve(ssh: SshListener, frontend: SshFrontend, tasks: Shutdo
 fn config(host_keys: HostKeys) -> Config {
     let mut config = Config::default();
     config.server_id = SshId::Standard("SSH-2.0-trued".into());
+
     // FIPS clients and old versions of JGit have no other key exchange in common with russh.
     let nist_curves = [kex::ECDH_SHA2_NISTP256, kex::ECDH_SHA2_NISTP384, kex::ECDH_SHA2_NISTP521];
     config.preferred.kex.to_mut().extend(nist_curves);
     // `ssh-rsa` signs with SHA-1. RSA keys remain usable with SHA-2.
     config.preferred.key.to_mut().retain(|algorithm| *algorithm != Algorithm::Rsa { hash: None });
     config.keys = host_keys.into_keys();
+
     config.methods = MethodSet::from(&[MethodKind::PublicKey, MethodKind::KeyboardInteractive][..]);
     // Keys cannot be guessed, and a delay would apply to every key that a client tries first.
     config.auth_rejection_time = Duration::ZERO;
     config.max_auth_attempts = MAX_AUTH_ATTEMPTS;
+
     config.max_channels = MAX_CHANNELS;
     config.window_size = INITIAL_WINDOW;
     config.channel_buffer_size = CHANNEL_MESSAGES;

@@ -42,6 +42,7 @@ impl RetryBudget {
     /// Credits the budget for one request.
     pub fn deposit(&self) {
         let credit = |balance: i64| Some((balance + self.credit_per_request).min(self.max_balance));
+        // `credit` never returns `None`, so the update cannot fail.
         let _ = self.balance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, credit);
     }
 

@@ -81,8 +81,8 @@ impl Importer {
         request: &ImportRequest,
     ) -> Result<ImportResponse, CallError> {
         let call = Invocation::new(calls::FinishImport, id, request);
-        let request = AgentRequest::new(&self.clients, agent, grant, &call);
-        parse_json(agent, &request.send_within(FINISH_TIMEOUT).await?)
+        let agent_request = AgentRequest::new(&self.clients, agent, grant, &call);
+        parse_json(agent, &agent_request.send_within(FINISH_TIMEOUT).await?)
     }
 }
 
@@ -157,6 +157,7 @@ async fn wait_for_stall(progress: &Mutex<UploadProgress>, idle_timeout: Duration
         let current = *progress.lock();
         let allowed = current.allowed_pause(idle_timeout);
         match current.last_read {
+            // The upload is waiting for its own input, which is not the agent's fault.
             None => tokio::time::sleep(idle_timeout).await,
             Some(last_read) if last_read.elapsed() >= allowed => return allowed,
             Some(last_read) => tokio::time::sleep_until(last_read + allowed).await,

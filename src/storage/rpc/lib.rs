@@ -30,7 +30,6 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-
 use trued_model::grant::{Credentials, Endpoint, Grant};
 use trued_model::wire::route::{Call, Empty, Invocation, Progress, Route};
 use trued_model::wire::scope::{self, Scope};
@@ -177,8 +176,8 @@ impl AgentClient {
         C: Call<Response = Progress<T>>,
         T: DeserializeOwned,
     {
-        let request = self.request(agent, &Invocation::new(call, scope, request));
-        request.send_operation(control).await
+        let agent_request = self.request(agent, &Invocation::new(call, scope, request));
+        agent_request.send_operation(control).await
     }
 
     /// Fetches the agent's status within `timeout`, which each kind of health check sets itself.

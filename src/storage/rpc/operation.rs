@@ -40,6 +40,7 @@ pub(super) async fn read_result<T: DeserializeOwned>(
             Ok(Some(Err(error))) => return Err(unreachable_error(agent, &error)),
             Ok(Some(Ok(chunk))) => chunk,
         };
+
         buffer.extend_from_slice(&chunk);
         while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = buffer.drain(..=end).collect();
@@ -86,6 +87,7 @@ pub async fn stalled(mut progress: watch::Receiver<Option<OperationProgress>>, t
     loop {
         match tokio::time::timeout_at(deadline, progress.changed()).await {
             Err(_) => return,
+            // The sender is gone, so there will be no more progress.
             Ok(Err(_)) => return tokio::time::sleep_until(deadline).await,
             Ok(Ok(())) => {
                 let current = progress.borrow_and_update().clone();

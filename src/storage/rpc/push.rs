@@ -5,7 +5,6 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
-
 use trued_model::grant::{Endpoint, GRANT_HEADER, Grant};
 use trued_model::wire::push::IngestResult;
 use trued_model::wire::query::ServiceQuery;
@@ -44,8 +43,8 @@ impl AgentClient {
         C: Call<Response = Progress<T>>,
         T: DeserializeOwned,
     {
-        let request = self.request(agent, &Invocation::new(call, scope, request));
-        request.send_push_step(idle_timeout).await
+        let agent_request = self.request(agent, &Invocation::new(call, scope, request));
+        agent_request.send_push_step(idle_timeout).await
     }
 
     /// Streams the pack of a registered push at the rate that the agent reads it. Returns once the

@@ -72,6 +72,7 @@ impl AgentClient {
                 Invocation::new(calls::UploadArchive, id, &Raw)
             }
         };
+
         let mut request = self.request(agent, &call).header(FRAMED_HEADER, "1");
         request = request.header(CLIENT_HEADER, &options.client.to_header());
         if let Some(refs) = refs.and_then(|refs| serde_json::to_string(&refs).ok()) {
@@ -93,6 +94,7 @@ impl AgentClient {
             }
             request = request.body(body);
         }
+
         let response = request.send_read(&self.read_pool, self.clients.identity(), timeout).await?;
         let body = response.bytes_stream().map_err(std::io::Error::other).boxed();
         Ok(decode_frames(agent.clone(), StreamReader::new(body)))
@@ -118,16 +120,16 @@ impl AgentClient {
         &self,
         agent: &Endpoint,
         id: RepositoryId,
-        request: Vec<u8>,
+        body: Vec<u8>,
         timeout: Duration,
     ) -> Result<ByteStream, CallError> {
-        let call = self
+        let request = self
             .request(agent, &Invocation::new(calls::UploadPack, id, &Raw))
             .header(REPAIR_HEADER, "1")
             .header("git-protocol", "version=2")
             .header("content-type", ReadService::UploadPack.request_type())
-            .body(reqwest::Body::from(request));
-        let response = call.send_read(&self.read_pool, self.clients.identity(), timeout).await?;
+            .body(reqwest::Body::from(body));
+        let response = request.send_read(&self.read_pool, self.clients.identity(), timeout).await?;
         Ok(response.bytes_stream().map_err(std::io::Error::other).boxed())
     }
 
@@ -155,9 +157,9 @@ impl AgentClient {
         timeout: Duration,
     ) -> Result<UnreadRefs<'a>, CallError> {
         let started = Instant::now();
-        let call = self.request(agent, &Invocation::new(calls::SelectRefs, id, selection));
+        let request = self.request(agent, &Invocation::new(calls::SelectRefs, id, selection));
         let response =
-            call.header(CLIENT_HEADER, &client.to_header()).send_streaming(timeout).await?;
+            request.header(CLIENT_HEADER, &client.to_header()).send_streaming(timeout).await?;
         Ok(UnreadRefs { agent, response, timeout: timeout.saturating_sub(started.elapsed()) })
     }
 }
@@ -178,6 +180,8 @@ fn decode_frames(agent: Endpoint, body: impl AsyncRead + Unpin + Send + 'static)
             unread.received = unread.received.saturating_add(data.len());
             return Ok(Some((frame, Some(unread))));
         }
+        // Reading to the end lets the pool reuse the connection. After a larger response, the
+        // agent waits for the router to close it instead.
         if unread.received <= ROUTER_CLOSES_AFTER {
             let _ = tokio::time::timeout(BODY_END_TIMEOUT, unread.body.read_u8()).await;
         }
@@ -220,6 +224,7 @@ impl UnreadRefs<'_> {
         let Self { agent, response, timeout } = self;
         let text =
             with_timeout(agent, timeout, read_body(agent, response, MAX_REF_LIST_BYTES)).await?;
+
         let mut parts = text.splitn(2, |byte| *byte == b'\n');
         let checksum = parse_json(agent, parts.next().unwrap_or_default())?;
         let listing = RefListing::parse(parts.next().unwrap_or_default(), format)

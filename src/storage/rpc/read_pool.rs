@@ -54,6 +54,8 @@ impl ReadPool {
         if let Some(client) = clients.get(keys) {
             return Ok(client.clone());
         }
+
+        // The TLS connector passes its `https` URLs to this one, which must accept them.
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false);
         tcp.set_nodelay(true);
@@ -68,6 +70,7 @@ impl ReadPool {
             .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
             .http1_max_buf_size(BUFFER_SIZE)
             .build(Connector::new(Timeout::new(tls, CONNECT_TIMEOUT)));
+
         if clients.len() >= MAX_CLIENTS {
             clients.clear();
         }

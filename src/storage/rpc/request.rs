@@ -49,6 +49,7 @@ pub(super) fn clients(identity: Identity) -> Arc<PinnedClients> {
 /// A request that has not been sent yet.
 pub(super) struct AgentRequest<'a> {
     agent: &'a Endpoint,
+    /// A failure to create the HTTP client is reported when the request is sent.
     request: anyhow::Result<RequestBuilder>,
 }
 
@@ -65,8 +66,8 @@ impl<'a> AgentRequest<'a> {
             route::Method::Put => Method::PUT,
             route::Method::Delete => Method::DELETE,
         };
-        let request = clients.get(&agent.keys).map(|http| http.request(method, call.url(agent)));
-        let mut request = Self { agent, request }.header(GRANT_HEADER, grant);
+        let builder = clients.get(&agent.keys).map(|http| http.request(method, call.url(agent)));
+        let mut request = Self { agent, request: builder }.header(GRANT_HEADER, grant);
         if let Some(trace) = traces::current() {
             request = request.header(traces::HEADER, &trace.to_string());
         }
@@ -217,16 +218,16 @@ pub(super) fn parse_json<T: DeserializeOwned>(
 /// another server.
 async fn decode_error(agent: &Endpoint, response: Response) -> CallError {
     let status = response.status();
-    match read_body(agent, response, MAX_RESPONSE_BYTES).await {
-        Err(error) => error,
-        Ok(bytes) => match serde_json::from_slice::<RpcError>(&bytes) {
-            Ok(rejection) => rejection.into(),
-            Err(_) if status.is_server_error() => {
-                RpcError::new(RpcErrorCode::Failed, format!("{} returned {status}", agent.name))
-                    .into()
-            }
-            Err(_) => invalid_response(agent, &format!("unexpected status {status}")),
-        },
+    let body = match read_body(agent, response, MAX_RESPONSE_BYTES).await {
+        Ok(body) => body,
+        Err(error) => return error,
+    };
+    match serde_json::from_slice::<RpcError>(&body) {
+        Ok(rejection) => rejection.into(),
+        Err(_) if status.is_server_error() => {
+            RpcError::new(RpcErrorCode::Failed, format!("{} returned {status}", agent.name)).into()
+        }
+        Err(_) => invalid_response(agent, &format!("unexpected status {status}")),
     }
 }
 

@@ -67,11 +67,13 @@ impl Connector {
         if let Some(client) = self.clients.lock().get(&origin) {
             return Ok(client.clone());
         }
+
         let resolver = CheckedResolver { policy: Arc::clone(&self.policy), url: url.clone() };
         // A client never resolves an address that is written in the URL.
         if let Some(address) = literal_address(url) {
             resolver.check(address)?;
         }
+
         let builder = builder_with(self.tls.clone())
             .user_agent(concat!("git/trued-", env!("CARGO_PKG_VERSION")))
             .connect_timeout(STALL_TIMEOUT)
@@ -85,6 +87,7 @@ impl Connector {
             None => builder.dns_resolver(resolver),
         };
         let client = builder.build()?;
+
         let mut clients = self.clients.lock();
         if clients.len() >= MAX_CLIENTS {
             clients.clear();
@@ -95,6 +98,7 @@ impl Connector {
 
     /// Records the address of the upstream's own server from a response of that server.
     pub(crate) fn pin(&self, response: &Response) {
+        // Behind a proxy, the peer is the proxy.
         if self.proxies.for_url(response.url()).is_none()
             && let Some(peer) = response.remote_addr()
         {
@@ -114,6 +118,8 @@ impl Connector {
             let proxy = format!("{}://{user}{}", proxy.scheme(), host_and_port(proxy));
             return Ok(vec![(proxy_key, proxy), ("http.proxyAuthMethod".into(), "basic".into())]);
         }
+
+        // An empty value exempts this origin from `REFUSING_PROXY`.
         let mut settings = vec![(proxy_key, String::new())];
         if literal_address(url).is_none() {
             let resolver = CheckedResolver { policy: Arc::clone(&self.policy), url: url.clone() };
@@ -123,6 +129,7 @@ impl Connector {
             };
             let addresses: Vec<_> = resolver.allowed().await?.into_iter().map(format).collect();
             let entry = format!("{}:{}", host_and_port(url), addresses.join(","));
+            // Git must use the checked addresses, and not resolve the name again.
             settings.push(("http.curloptResolve".into(), entry));
         }
         Ok(settings)
@@ -140,8 +147,8 @@ fn host_and_port(url: &Url) -> String {
     format!("{}:{port}", url.host_str().unwrap_or_default())
 }
 
-/// Resolves the host of one origin. The client connects to the very addresses that were checked,
-/// so changing a DNS record after the check achieves nothing.
+/// Resolves the host of one origin. The client connects to the addresses that were checked, so a
+/// later change to a DNS record has no effect.
 #[derive(Clone)]
 struct CheckedResolver {
     policy: Arc<AddressPolicy>,

@@ -1,6 +1,6 @@
 //! Credentials for an upstream, and the `ssh` command that uses them.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
@@ -56,16 +56,21 @@ impl Credentials {
     pub(crate) fn ssh_command(&self, directory: &Path) -> anyhow::Result<String> {
         if self.inherit_ssh {
             // Git runs with a cleared environment.
-            let variable = |name| Some(format!("{name}={} ", quote(&std::env::var(name).ok()?)));
-            let variables: String =
-                ["HOME", "USER", "SSH_AUTH_SOCK"].into_iter().filter_map(variable).collect();
+            let mut variables = String::new();
+            for name in ["HOME", "USER", "SSH_AUTH_SOCK"] {
+                if let Ok(value) = std::env::var(name) {
+                    write!(variables, "{name}={} ", quote(&value))?;
+                }
+            }
             let ssh = std::env::var("GIT_SSH_COMMAND").unwrap_or_else(|_| "ssh".to_owned());
             return Ok(format!("{variables}{ssh} {SSH_OPTIONS}"));
         }
+
         let (Some(key), Some(known_hosts)) = (&self.ssh_private_key, &self.known_hosts) else {
             anyhow::bail!("an SSH upstream requires a private key and its known host keys");
         };
         let file_option = |option: &str, content: &str| -> anyhow::Result<String> {
+            // `ssh` expands `%` in these options, and splits an unquoted value at spaces.
             let path = write_private(directory, option, content)?.replace('%', "%%");
             Ok(quote(&format!("{option}=\"{path}\"")))
         };

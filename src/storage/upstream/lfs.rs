@@ -30,6 +30,8 @@ const BATCH_SIZE: usize = 100;
 const BATCH_LIFETIME: Duration = Duration::from_mins(1);
 /// Maximum size of a JSON response in bytes.
 const MAX_RESPONSE: usize = 4 << 20;
+/// The exit status of a shell that does not know a command.
+const COMMAND_NOT_FOUND: i32 = 127;
 /// Headers that an action may not set, because they select the server or delimit the request.
 const RESERVED_HEADERS: [&str; 4] =
     ["host", "proxy-authorization", "content-length", "transfer-encoding"];
@@ -97,6 +99,7 @@ impl Upstream {
                 let remaining = &objects[progress.finished..];
                 let batch = &remaining[..remaining.len().min(BATCH_SIZE)];
                 if let Err(error) = self.download_batch(batch, &mut store, &mut progress).await {
+                    // Any error other than throttling ends the download.
                     let throttled = error.downcast::<Throttled>()?;
                     let wait = progress.waits.spend(throttled)?;
                     let seconds = wait.as_secs();
@@ -129,6 +132,7 @@ impl Upstream {
             match opened {
                 Ok(Some(body)) => store(*object, body).await.with_context(context)?,
                 Ok(None) => progress.missing.push(*object),
+                // A fresh link cannot have expired, so the rejection of the first is final.
                 Err(error) if index > 0 && error.is::<LinkRejected>() => break,
                 Err(error) => return Err(error.context(context())),
             }
@@ -153,10 +157,10 @@ impl Upstream {
                 return Ok(Some(Action { href: url.into(), header: None }));
             }
         };
+
         let command = self.ssh(&server.ssh_arguments("git-lfs-authenticate", Some("download")));
         let output = command.run(b"", MAX_RESPONSE, QUERY_TIMEOUT, &self.options.cancel).await?;
-        // The remote shell's code for an unknown command.
-        if output.code == Some(127) {
+        if output.code == Some(COMMAND_NOT_FOUND) {
             return Ok(None);
         }
         self.check_output(&output).context("git-lfs-authenticate failed")?;
@@ -171,6 +175,7 @@ impl Upstream {
         let Some(endpoint) = self.lfs_endpoint().await? else { return Ok(links) };
         let url = format!("{}/objects/batch", endpoint.href.trim_end_matches('/'));
         let url = Url::parse(&url).context("the LFS server's URL is invalid")?;
+
         let objects: Vec<_> = batch
             .iter()
             .map(|entry| json!({"oid": entry.oid.to_string(), "size": entry.size}))
@@ -184,6 +189,7 @@ impl Upstream {
             StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED => return Ok(links),
             status => bail!("the upstream's LFS server returned {status}"),
         }
+
         let body = read_body(response, MAX_RESPONSE).await?;
         let response: Option<BatchResponse> = serde_json::from_slice(&body).ok();
         for object in response.context("the upstream's LFS response is invalid")?.objects {

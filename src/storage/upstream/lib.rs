@@ -49,6 +49,8 @@ const MAX_LISTING: usize = 256 << 20;
 const MAX_CAPABILITIES: usize = 64 << 10;
 /// Maximum output in bytes of a git command that lists no refs.
 const MAX_OUTPUT: usize = 1 << 20;
+/// Maximum output in bytes of `git count-objects -v`.
+const MAX_COUNT_OUTPUT: usize = 1 << 10;
 /// Maximum number of characters in an error message from the upstream.
 const MAX_MESSAGE: usize = 1000;
 
@@ -179,6 +181,7 @@ impl Upstream {
                 output.stdout
             }
         };
+
         let advertisement = String::from_utf8_lossy(&advertisement);
         let Some((_, rest)) = advertisement.split_once("object-format=") else { return Ok(None) };
         Ok(Some(if rest.starts_with("sha256") { ObjectFormat::Sha256 } else { ObjectFormat::Sha1 }))
@@ -194,10 +197,11 @@ impl Upstream {
         let arguments =
             ["clone", "--mirror", "--quiet", "--template=", "--", self.url.as_str(), path.as_str()];
         self.transfer(self.command(None, &arguments), b"", on_progress).await?;
+
         // Before version 2.41, git clones an empty repository as SHA-1 whatever its format.
         let count = self.command(Some(repository), &["count-objects", "-v"]);
-        let count = count.run(b"", 1 << 10, QUERY_TIMEOUT, &self.options.cancel).await?;
-        let is_empty = count.stdout.starts_with(b"count: 0\nsize: 0\nin-pack: 0\n");
+        let output = count.run(b"", MAX_COUNT_OUTPUT, QUERY_TIMEOUT, &self.options.cancel).await?;
+        let is_empty = output.stdout.starts_with(b"count: 0\nsize: 0\nin-pack: 0\n");
         if is_empty && self.advertised_format().await? == Some(ObjectFormat::Sha256) {
             for (key, value) in
                 [("core.repositoryFormatVersion", "1"), ("extensions.objectFormat", "sha256")]
@@ -226,24 +230,20 @@ impl Upstream {
         patterns: &[String],
         on_progress: OnProgress<'_>,
     ) -> anyhow::Result<()> {
-        let mut refspecs = Vec::new();
-        for pattern in patterns {
-            let name = pattern.strip_prefix('^').unwrap_or(pattern);
-            let is_valid = name.starts_with("refs/") && !name.contains([':', '\n']);
-            ensure!(is_valid, "invalid ref pattern {pattern:?}");
-            let is_excluded = name != pattern;
-            refspecs.push(if is_excluded {
-                format!("^{name}\n")
-            } else {
-                format!("+{name}:{name}\n")
-            });
-        }
+        let refspecs = patterns
+            .iter()
+            .map(String::as_str)
+            .map(refspec_line)
+            .collect::<anyhow::Result<Vec<_>>>()?;
+
         if !repository.join("HEAD").exists() {
             let path = std::path::absolute(repository)?.display().to_string();
             let format = format!("--object-format={format}");
             let arguments = ["init", "--bare", "--template=", format.as_str(), path.as_str()];
             self.transfer(self.command(None, &arguments), b"", on_progress).await?;
         }
+
+        // Without a refspec, git would fetch HEAD.
         if refspecs.is_empty() {
             return Ok(());
         }
@@ -276,22 +276,28 @@ impl Upstream {
 
     /// Builds an `ssh` command. It runs as an alias, so that it is controlled and limited like git.
     fn ssh(&self, arguments: &[String]) -> GitCommand {
-        let arguments = arguments.iter().map(String::as_str);
-        self.command(None, &std::iter::once("ssh").chain(arguments).collect::<Vec<_>>())
+        let mut alias = vec!["ssh"];
+        alias.extend(arguments.iter().map(String::as_str));
+        self.command(None, &alias)
     }
 
     /// Converts a failure of git or `ssh` to an error without secrets.
     fn check_output(&self, output: &GitOutput) -> anyhow::Result<()> {
-        // The banner of `ssh` would tell the user to edit our temporary copy of the known hosts.
-        let is_wrong_host_key = output.stderr.contains("Host key verification failed");
-        ensure!(
-            output.ok() || !is_wrong_host_key || self.credentials.inherit_ssh,
-            "Host key verification failed: the upstream's key is not in the known hosts file"
-        );
-        ensure!(
-            output.ok() || !output.stderr.contains(REFUSING_PROXY),
-            "the upstream told git to download from another server, which is not allowed"
-        );
+        if !output.ok() {
+            // The banner of `ssh` would tell the user to edit our temporary known hosts file.
+            let is_wrong_host_key = output.stderr.contains("Host key verification failed");
+            if is_wrong_host_key && !self.credentials.inherit_ssh {
+                bail!(
+                    "Host key verification failed: the upstream's key is not in the known hosts \
+                     file"
+                );
+            }
+            if output.stderr.contains(REFUSING_PROXY) {
+                bail!(
+                    "the upstream told git to download from another server, which is not allowed"
+                );
+            }
+        }
         ensure!(
             !output.failed_to_allocate(),
             "git needs more memory than worker.git_memory allows: {}",
@@ -312,11 +318,13 @@ impl Upstream {
             set("core.sshCommand", &ssh);
             return Ok(settings);
         };
+
         set("protocol.http.allow", "always");
         if let Some(basic) = self.credentials.basic() {
             let key = format!("http.{}.extraHeader", url.origin().ascii_serialization());
             set(&key, &format!("Authorization: Basic {basic}"));
         }
+
         let outbound = &self.options.outbound;
         let uses_tls = |url: &Url| url.scheme() == "https";
         if uses_tls(url) || outbound.proxies.for_url(url).is_some_and(uses_tls) {
@@ -346,6 +354,7 @@ impl Upstream {
                 url = target;
                 continue;
             }
+
             match response.status() {
                 StatusCode::OK => {}
                 status @ (StatusCode::UNAUTHORIZED
@@ -355,6 +364,7 @@ impl Upstream {
                 }
                 status => bail!("the upstream returned {status}"),
             }
+
             url.set_query(None);
             let base = url.as_str().strip_suffix("/info/refs");
             let base = base.context("the upstream redirects to a page that is not a repository")?;
@@ -397,13 +407,28 @@ impl Upstream {
         if let Location::Http(url) = &self.url.location {
             secrets.extend(self.connector.secrets(url));
         }
-        let secrets = secrets.into_iter().filter(|secret| !secret.is_empty());
-        let message = secrets.fold(message.to_owned(), |text, secret| text.replace(&secret, "***"));
-        // `ssh` frames its warnings with `@`.
-        let words = message.split(|c: char| c.is_control() || c == ' ');
-        let words: Vec<_> = words.filter(|word| word.contains(|ch| ch != '@')).collect();
+        let mut redacted = message.to_owned();
+        for secret in secrets.iter().filter(|secret| !secret.is_empty()) {
+            redacted = redacted.replace(secret.as_str(), "***");
+        }
+
+        // `ssh` frames its warnings with `@`, so words without any other character are dropped.
+        let words: Vec<_> = redacted
+            .split(|c: char| c.is_control() || c == ' ')
+            .filter(|word| word.contains(|c| c != '@'))
+            .collect();
         words.join(" ").chars().take(MAX_MESSAGE).collect()
     }
+}
+
+/// Converts a ref pattern to a line for `git fetch --stdin`.
+fn refspec_line(pattern: &str) -> anyhow::Result<String> {
+    let name = pattern.strip_prefix('^').unwrap_or(pattern);
+    // A colon would select another destination, and a newline would start another refspec.
+    let is_valid = name.starts_with("refs/") && !name.contains([':', '\n']);
+    ensure!(is_valid, "invalid ref pattern {pattern:?}");
+    let is_excluded = name != pattern;
+    Ok(if is_excluded { format!("^{name}\n") } else { format!("+{name}:{name}\n") })
 }
 
 fn advertisement_url(repository: &Url) -> anyhow::Result<Url> {

@@ -41,7 +41,10 @@ pub(crate) struct SshLocation {
 impl SshLocation {
     /// Returns the host as an HTTP URL would contain it.
     pub(crate) fn url_host(&self) -> String {
-        self.host.parse::<Ipv6Addr>().map_or_else(|_| self.host.clone(), |host| format!("[{host}]"))
+        match self.host.parse::<Ipv6Addr>() {
+            Ok(address) => format!("[{address}]"),
+            Err(_) => self.host.clone(),
+        }
     }
 
     /// Returns the arguments of `ssh` that run `program PATH [operation]` on the server.
@@ -51,8 +54,10 @@ impl SshLocation {
         let is_plain = operation.is_some() && is_word(path, "/+");
         let path = if is_plain { path.clone() } else { quote(path) };
         let command: Vec<_> = [program, &path].into_iter().chain(operation).collect();
-        let destination =
-            user.as_ref().map_or_else(|| host.clone(), |user| format!("{user}@{host}"));
+        let destination = match user {
+            Some(user) => format!("{user}@{host}"),
+            None => host.clone(),
+        };
         let port = port.map(|port| format!("-p{port}"));
         port.into_iter().chain(["--".to_owned(), destination, command.join(" ")]).collect()
     }
@@ -179,18 +184,24 @@ fn parse_ssh(authority: &str, path: &str) -> Result<Location, UrlError> {
         }
         _ => (address, None),
     };
+
     let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let is_valid = ipv6.map_or_else(|| is_word(host, ""), |host| host.parse::<Ipv6Addr>().is_ok())
-        && user.is_none_or(|user| is_word(user, "@+"))
-        && !path.is_empty()
+    let is_valid_host = match ipv6 {
+        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
+        None => is_word(host, ""),
+    };
+    let is_valid_user = user.is_none_or(|user| is_word(user, "@+"));
+    let is_valid_path = !path.is_empty()
         && !path.contains(char::is_control)
         // Some servers remove the leading slashes before they pass the path to a command.
         && !path.trim_start_matches('/').starts_with('-')
         // Git would look for the host there.
         && !path.contains("@[");
-    if !is_valid {
+    if !(is_valid_host && is_valid_user && is_valid_path) {
         return Err(UrlError::Malformed);
     }
+
+    // As in git, `/~user/path` is relative to a home directory.
     let path = path.strip_prefix('/').filter(|path| path.starts_with('~')).unwrap_or(path);
     Ok(Location::Ssh(SshLocation {
         user: user.map(str::to_owned),

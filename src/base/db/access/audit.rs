@@ -31,13 +31,13 @@ pub(crate) struct PendingAuditEntry {
 }
 
 impl From<&AuditEvent<'_>> for PendingAuditEntry {
-    fn from(change: &AuditEvent<'_>) -> Self {
+    fn from(event: &AuditEvent<'_>) -> Self {
         Self {
-            actor: change.actor.to_owned(),
-            action: change.action.to_owned(),
-            subject: change.subject.to_owned(),
-            reason: change.reason.map(str::to_owned),
-            detail: change.detail.clone(),
+            actor: event.actor.to_owned(),
+            action: event.action.to_owned(),
+            subject: event.subject.to_owned(),
+            reason: event.reason.map(str::to_owned),
+            detail: event.detail.clone(),
         }
     }
 }
@@ -91,18 +91,18 @@ impl PendingAuditEntry {
 }
 
 /// Appends an entry for a change that has already been made.
-pub async fn append(db: &Database, change: &AuditEvent<'_>) -> Result<()> {
+pub async fn append(db: &Database, event: &AuditEvent<'_>) -> Result<()> {
     db.write(
         r"/* audit::append */
           INSERT INTO audit_log (at, actor, action, subject, reason, detail)
           SELECT now, $1, $2, $3, $4, $5
             FROM clock",
     )
-    .bind(change.actor)
-    .bind(change.action)
-    .bind(change.subject)
-    .bind(change.reason)
-    .bind(Json(&change.detail))
+    .bind(event.actor)
+    .bind(event.action)
+    .bind(event.subject)
+    .bind(event.reason)
+    .bind(Json(&event.detail))
     .execute()
     .await
     .sql_context("appending to the audit log")?;
@@ -153,6 +153,7 @@ pub async fn page(
         .await
         .sql_context(context)?;
     let (Some(first), Some(last)) = (first, last) else { return Ok((Vec::new(), None)) };
+
     let before = before.unwrap_or(i64::MAX).min(last + 1);
     let from = before.saturating_sub(MAX_SCAN_ROWS);
     let rows: Vec<AuditRecord> = db
@@ -177,7 +178,9 @@ pub async fn page(
         .fetch_all()
         .await
         .sql_context(context)?;
+
     let is_full = i64::try_from(rows.len()).is_ok_and(|count| count >= limit);
+    // A page that is not full has exhausted its ID range, so the next page starts below it.
     let next = if is_full { rows.last().map_or(from, |row| row.id) } else { from };
     Ok((rows, (next > first).then_some(next)))
 }

@@ -10,6 +10,11 @@ use trued_model::key::PublicKey;
 use crate::engine::transaction::Tx;
 use crate::{Database, DatabaseError, Result, SqlContext};
 
+/// Maximum length of a stored saturation or key update error, in characters.
+const MAX_STATUS_CHARS: usize = 256;
+/// Maximum length of a stored dependency error, in characters.
+const MAX_DEPENDENCY_ERROR_CHARS: usize = 512;
+
 /// Returns the trusted components, ordered by ID: all except revoked ones and the agents of retired
 /// fileservers.
 pub async fn list(db: &Database) -> Result<Vec<Component>> {
@@ -102,6 +107,7 @@ pub(crate) async fn delete_unused(tx: &mut Tx, component: &Component) -> Result<
 /// Like [`add`], within a transaction.
 pub(crate) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
     let context = "adding a component";
+    // Without a `WHERE` clause, SQLite would parse `ON CONFLICT` as a join condition.
     let inserted = tx
         .query(
             r"/* components::insert */
@@ -122,6 +128,8 @@ pub(crate) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
     if inserted == 1 {
         return Ok(());
     }
+
+    // The ID exists. Repeating a registration succeeds, even during a key rotation.
     let matching: i64 = tx
         .query(
             r"/* components::count_matching */
@@ -149,6 +157,7 @@ pub(crate) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
 
 /// Permanently revokes a component. Returns whether it was active.
 pub async fn revoke(db: &Database, id: &str) -> Result<bool> {
+    // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
     let revoked = tx
         .query(
@@ -276,6 +285,7 @@ pub async fn key_status(db: &Database, id: &str, key: PublicKey) -> Result<KeySt
     Ok(match row {
         None => KeyStatus::Unknown,
         Some(row) if row.revoked_at.is_some() => KeyStatus::Revoked,
+        // Checked first, because both columns hold the new key after `OldKey::Revoke`.
         Some(row) if row.next_public_key == Some(key) => KeyStatus::Next,
         Some(row) if row.public_key == key => KeyStatus::Current,
         Some(_) => KeyStatus::Replaced,
@@ -296,7 +306,7 @@ pub async fn record_saturation(db: &Database, name: &str, saturation: &str) -> R
            WHERE name = $1 AND revoked_at IS NULL",
     )
     .bind(name)
-    .bind(printable(saturation, 256))
+    .bind(printable(saturation, MAX_STATUS_CHARS))
     .execute()
     .await
     .sql_context("recording a component's saturation")?;
@@ -329,7 +339,7 @@ pub async fn record_key_update(db: &Database, name: &str, error: Option<&str>) -
            WHERE id = $1",
     )
     .bind(name)
-    .bind(error.map(|text| printable(text, 256)))
+    .bind(error.map(|text| printable(text, MAX_STATUS_CHARS)))
     .execute()
     .await
     .sql_context("recording a key update")?;
@@ -370,7 +380,8 @@ pub struct DependencyErrors {
 
 /// Replaces a component's errors. Writes nothing if they are unchanged.
 pub async fn record_dependency_errors(db: &Database, errors: &DependencyErrors) -> Result<()> {
-    let printable = |error: Option<&str>| error.map(|text| printable(text, 512));
+    let sanitize =
+        |error: Option<&str>| error.map(|text| printable(text, MAX_DEPENDENCY_ERROR_CHARS));
     db.write(
         r"/* components::record_dependency_errors */
           UPDATE components
@@ -381,9 +392,9 @@ pub async fn record_dependency_errors(db: &Database, errors: &DependencyErrors) 
                   OR redis_error IS DISTINCT FROM CAST($4 AS TEXT))",
     )
     .bind(&errors.component)
-    .bind(printable(errors.lfs_store.as_deref()))
-    .bind(printable(errors.backup_store.as_deref()))
-    .bind(printable(errors.redis.as_deref()))
+    .bind(sanitize(errors.lfs_store.as_deref()))
+    .bind(sanitize(errors.backup_store.as_deref()))
+    .bind(sanitize(errors.redis.as_deref()))
     .execute()
     .await
     .sql_context("recording the state of a component's dependencies")?;

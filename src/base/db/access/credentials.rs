@@ -55,7 +55,7 @@ impl TokenKind {
     pub(crate) fn rejection(self, name: &str, is_taken: bool) -> DatabaseError {
         let noun = self.noun();
         let limit = self.max_valid();
-        DatabaseError::Rejected(if !is_taken {
+        let message = if !is_taken {
             format!("the limit of {limit} valid {noun}s is reached; revoke unused tokens")
         } else if self == Self::Api {
             format!(
@@ -64,7 +64,8 @@ impl TokenKind {
             )
         } else {
             format!("{noun} name {name} is already used; choose another")
-        })
+        };
+        DatabaseError::Rejected(message)
     }
 }
 
@@ -95,8 +96,10 @@ pub async fn revoke(db: &Database, kind: TokenKind, name: &str) -> Result<bool> 
                WHERE name = $1 AND revoked_at IS NULL"
         }
     };
+
     let mut tx = Tx::begin(db).await?;
     let revoked = tx.query(statement).bind(name).execute().await.sql_context(context)?;
+    // Browser sessions are created only with API tokens.
     if kind == TokenKind::Api {
         tx.query(
             r"/* tokens::delete_sessions */

@@ -65,10 +65,12 @@ async fn grant_privileges(pool: &sqlx::PgPool) -> std::result::Result<String, sq
     sqlx::query("/* dashboards_role::lock, postgres */ LOCK TABLE goals_role IN EXCLUSIVE MODE")
         .execute(&mut *tx)
         .await?;
+
     let views: Vec<String> = DASHBOARDS.iter().map(|name| (*name).to_owned()).collect();
     let statements: Vec<(bool, String)> =
         sqlx::query_as(STATEMENTS).bind(views).fetch_all(&mut *tx).await?;
     execute_statements(&mut tx, statements).await?;
+
     let role = sqlx::query_scalar(
         r"/* dashboards_role::name, postgres */
           SELECT 'trued_dashboards_' || oid

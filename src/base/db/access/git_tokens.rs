@@ -72,6 +72,8 @@ pub async fn create(db: &Database, new: &NewGitToken<'_>) -> Result<Option<Times
         tx.commit().await?;
         return Ok(expires_at);
     }
+
+    // Release SQLite's only write connection before reading why nothing was inserted.
     drop(tx);
     let is_taken = by_name(db, new.name).await?.is_some();
     Err(TokenKind::Git.rejection(new.name, is_taken))

@@ -87,13 +87,19 @@ pub async fn ensure(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Resu
         }
         None => (managed_role_name(pool).await?, server.address(server.address_index())),
     };
-    let stored_password =
-        stored.filter(|stored| managed && stored.role == role).and_then(|stored| stored.password);
+
+    // Keep the stored password, because running components log in with it.
+    let stored_password = match stored {
+        Some(stored) if managed && stored.role == role => stored.password,
+        _ => None,
+    };
     let reuses_password = stored_password.is_some();
     let password = stored_password.unwrap_or_else(|| encode_password(secret));
+    // `ALTER ROLE` receives a verifier, so the password never appears in a statement.
     let verifier = managed.then(|| scram_verifier(&password));
     let options = if managed { options.username(&role).password(&password) } else { options };
     let options = options.disable_statement_logging();
+
     let probed = match grant_privileges(pool, &role, verifier.as_deref(), reuses_password).await {
         Ok(()) => verify::extra_privileges(&options).await,
         Err(error) => Err(error),
@@ -106,6 +112,7 @@ pub async fn ensure(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Resu
         }
         Err(error) => error,
     };
+
     let reason = error_message(&error);
     // Running components use these credentials, so delete them only if login fails.
     if reuses_password
@@ -117,8 +124,12 @@ pub async fn ensure(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Resu
     Ok(RoleStatus::Unavailable { reason })
 }
 
+/// Returns the server's own message if there is one, without the prefix that sqlx adds.
 pub(crate) fn error_message(error: &sqlx::Error) -> String {
-    error.as_database_error().map_or_else(|| error.to_string(), |error| error.message().to_owned())
+    match error.as_database_error() {
+        Some(server_error) => server_error.message().to_owned(),
+        None => error.to_string(),
+    }
 }
 
 async fn managed_role_name(pool: &PgPool) -> Result<String> {
@@ -252,6 +263,7 @@ async fn grant_privileges(
     sqlx::query("/* goals_role::lock, postgres */ LOCK TABLE goals_role IN EXCLUSIVE MODE")
         .execute(&mut *tx)
         .await?;
+
     let published: Vec<String> = PUBLISHED.iter().map(|name| (*name).to_owned()).collect();
     let statements: Vec<(bool, String)> = sqlx::query_as(STATEMENTS)
         .bind(role)
@@ -271,6 +283,7 @@ pub(crate) async fn execute_statements(
     statements: Vec<(bool, String)>,
 ) -> std::result::Result<(), sqlx::Error> {
     for (required, statement) in statements {
+        // A savepoint, because a failed statement would abort the whole transaction.
         let mut step = tx.begin().await?;
         match execute_raw(&mut step, statement).await {
             Ok(()) => step.commit().await?,
@@ -283,7 +296,7 @@ pub(crate) async fn execute_statements(
 
 #[allow(
     clippy::disallowed_types,
-    reason = "GRANT and its like take no parameters; the server wrote the text"
+    reason = "statements such as GRANT take no parameters; the server wrote the text"
 )]
 async fn execute_raw(
     step: &mut sqlx::Transaction<'_, sqlx::Postgres>,

@@ -31,6 +31,7 @@ pub async fn ensure(db: &Database, secret: Secret, new: [u8; 32]) -> Result<[u8;
     if let Some(key) = find(db, secret).await? {
         return Ok(key);
     }
+
     db.write(
         r"/* secrets::ensure */
           INSERT INTO secrets (name, value)
@@ -42,6 +43,8 @@ pub async fn ensure(db: &Database, secret: Secret, new: [u8; 32]) -> Result<[u8;
     .execute()
     .await
     .sql_context("storing a shared key")?;
+
+    // Read the key again, because a concurrent caller may have stored its own first.
     let missing = || DatabaseError::InvalidData(format!("the key {} is missing", secret.name()));
     find(db, secret).await?.ok_or_else(missing)
 }
@@ -58,6 +61,9 @@ pub async fn find(db: &Database, secret: Secret) -> Result<Option<[u8; 32]>> {
         .optional_scalar()
         .await
         .sql_context("reading a shared key")?;
-    let invalid = |_| DatabaseError::InvalidData(format!("{} is not 32 bytes long", secret.name()));
-    value.map(|value| value.try_into().map_err(invalid)).transpose()
+    let Some(value) = value else { return Ok(None) };
+    let key = <[u8; 32]>::try_from(value).map_err(|_| {
+        DatabaseError::InvalidData(format!("{} is not 32 bytes long", secret.name()))
+    })?;
+    Ok(Some(key))
 }

@@ -59,6 +59,7 @@ pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
     .execute()
     .await
     .sql_context("replacing an expired SSH key")?;
+
     let added = tx
         .query(
             r"/* ssh_keys::add */
@@ -87,12 +88,15 @@ pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
         tx.commit().await?;
         return Ok(());
     }
+
+    // Release SQLite's only write connection before reading why nothing was inserted.
     drop(tx);
-    Err(DatabaseError::Rejected(if by_fingerprint(db, fingerprint).await?.is_some() {
+    let message = if by_fingerprint(db, fingerprint).await?.is_some() {
         format!("SSH key {fingerprint} already exists")
     } else {
         format!("the limit of {MAX_KEYS} SSH keys is reached; remove unused keys")
-    }))
+    };
+    Err(DatabaseError::Rejected(message))
 }
 
 /// Returns a page of keys with fingerprints after `after`, ordered by fingerprint.
@@ -130,6 +134,7 @@ pub async fn by_fingerprint(db: &Database, fingerprint: &str) -> Result<Option<S
 
 /// Removes a key. Returns `false` if it is unknown.
 pub async fn remove(db: &Database, fingerprint: &str) -> Result<bool> {
+    // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
     let removed = tx
         .query(

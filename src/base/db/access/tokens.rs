@@ -80,6 +80,8 @@ pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Timestam
         tx.commit().await?;
         return Ok(expires_at);
     }
+
+    // Release SQLite's only write connection before reading why nothing was inserted.
     drop(tx);
     let is_taken = by_name(db, new.name).await?.is_some();
     Err(TokenKind::Api.rejection(new.name, is_taken))
@@ -185,6 +187,7 @@ pub async fn create_session(
 ) -> Result<()> {
     let context = "creating a session";
     let mut tx = Tx::begin(db).await?;
+
     tx.query(
         r"/* tokens::expire_sessions */
           DELETE FROM sessions
@@ -197,10 +200,12 @@ pub async fn create_session(
                                    LIMIT $2)",
     )
     .bind(token)
+    // Leave room for the new session.
     .bind(MAX_SESSIONS_PER_TOKEN - 1)
     .execute()
     .await
     .sql_context(context)?;
+
     tx.query(
         r"/* tokens::create_session */
           INSERT INTO sessions (hash, token, expires_at)

@@ -34,18 +34,22 @@ impl<T, R> Batcher<T, R> {
     {
         let (sender, mut receiver) = oneshot::channel();
         self.pending.lock().push_back((item, sender));
-        let _turn = tokio::select! {
+
+        let _writer_guard = tokio::select! {
             biased;
             result = &mut receiver => return result.ok(),
             writer_lock = self.writer_lock.lock() => writer_lock,
         };
+
         // Let tasks that were woken together with this one enqueue their items.
         tokio::task::yield_now().await;
+        // More than one batch may be queued ahead of this caller's item.
         loop {
             match receiver.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => {}
                 result => return result.ok(),
             }
+
             let (batch, callers): (Vec<_>, Vec<_>) = {
                 let mut pending = self.pending.lock();
                 let batch_size = pending.len().min(MAX_BATCH_SIZE);

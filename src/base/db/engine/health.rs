@@ -62,6 +62,7 @@ impl Default for DatabaseHealth {
 }
 
 impl DatabaseHealth {
+    /// Describes for an operator why writes fail, or returns `None` if the database is available.
     pub fn problem(&self) -> Option<String> {
         match &self.state {
             DatabaseState::Available => None,
@@ -121,35 +122,40 @@ pub fn durability_warnings(settings: &DurabilitySettings, servers: usize) -> Vec
              PostgreSQL host: {name} is off"
         ));
     }
-    let commit = settings.synchronous_commit.as_str();
-    if commit == "off" {
+    if settings.synchronous_commit == "off" {
         warnings.push(
             "AN ACKNOWLEDGED PUSH CAN BE LOST by a crash of PostgreSQL: synchronous_commit is off"
                 .to_owned(),
         );
     }
+
     let can_fail_over =
         settings.standbys > 0 || servers > 1 || !settings.synchronous_standbys.trim().is_empty();
-    let reason = match commit {
-        _ if settings.synchronous_standbys.trim().is_empty() => {
-            "synchronous_standby_names is empty".to_owned()
-        }
-        "local" | "off" => {
-            format!("synchronous_commit is {commit}, so no commit waits for a standby")
-        }
-        "remote_write" => {
-            "synchronous_commit is remote_write, so a standby has commits in memory but not on \
-             disk"
-                .to_owned()
-        }
-        _ => return warnings,
-    };
-    if can_fail_over {
+    if can_fail_over && let Some(reason) = failover_risk(settings) {
         warnings.push(format!(
             "AN ACKNOWLEDGED PUSH CAN BE LOST by a failover of PostgreSQL: {reason}"
         ));
     }
     warnings
+}
+
+/// Returns why an acknowledged commit may not be on a standby's disk, if the settings allow that.
+fn failover_risk(settings: &DurabilitySettings) -> Option<String> {
+    if settings.synchronous_standbys.trim().is_empty() {
+        return Some("synchronous_standby_names is empty".to_owned());
+    }
+    let commit = settings.synchronous_commit.as_str();
+    match commit {
+        "local" | "off" => {
+            Some(format!("synchronous_commit is {commit}, so no commit waits for a standby"))
+        }
+        "remote_write" => Some(
+            "synchronous_commit is remote_write, so a standby has commits in memory but not on \
+             disk"
+                .to_owned(),
+        ),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -39,16 +39,18 @@ struct MonitorState {
     probed: bool,
 }
 
-/// When each write was first seen waiting for a standby, keyed by process ID and statement start
-/// time.
+/// Identifies a statement by its process ID and its start time in milliseconds.
+type StatementKey = (i32, i64);
+
+/// When each write was first seen waiting for a standby.
 #[derive(Default)]
-struct StandbyWaits(BTreeMap<(i32, i64), Instant>);
+struct StandbyWaits(BTreeMap<StatementKey, Instant>);
 
 impl StandbyWaits {
     /// Replaces the set of waiting writes. Returns whether any has waited too long.
-    fn update(&mut self, writes: Vec<(i32, i64)>, now: Instant) -> bool {
-        let since = writes.into_iter().map(|key| (key, self.0.get(&key).copied().unwrap_or(now)));
-        self.0 = since.collect();
+    fn update(&mut self, writes: Vec<StatementKey>, now: Instant) -> bool {
+        let waits = writes.into_iter().map(|key| (key, self.0.get(&key).copied().unwrap_or(now)));
+        self.0 = waits.collect();
         self.0.values().any(|since| now.duration_since(*since) >= STANDBY_TIMEOUT)
     }
 }
@@ -90,6 +92,7 @@ async fn check_current(
         return None;
     }
     let round_trip = started.elapsed();
+
     // An existing connection does not prove that new ones succeed. If the pool is unusable,
     // reconnect to find out.
     if !is_pool_healthy(server).await {
@@ -98,6 +101,7 @@ async fn check_current(
         );
         return None;
     }
+
     let writes = waiting_writes(&mut connection).await;
     let stalled = state.standby_waits.update(writes, Instant::now());
     let outcome = if stalled { ProbeOutcome::WaitingForStandby } else { ProbeOutcome::Available };
@@ -108,6 +112,7 @@ async fn check_current(
             tracing::info!("the database is committing writes again");
         }
     }
+
     if state.settings_at.is_none_or(|at| at.elapsed() > SETTINGS_INTERVAL) {
         state.settings_at = Some(Instant::now());
         read_settings(server, &outcome, &mut connection).await;
@@ -132,24 +137,13 @@ async fn find_primary(server: &PostgresBackend, replacement: ReplacePool) -> Opt
             Ok((connection, read_only))
         })
     });
+
     let mut readable = None;
     let mut connect_error = None;
     for (index, probe_result) in futures::future::join_all(probes).await.into_iter().enumerate() {
         match probe_result {
             Some(Ok((connection, false))) => {
-                if replacement == ReplacePool::Always
-                    || index != server.address_index()
-                    || !is_pool_healthy(server).await
-                {
-                    server.replace_pool(index);
-                }
-                if server.record_probe(&ProbeOutcome::Available, |health| health.round_trip = None)
-                {
-                    tracing::info!(
-                        server = server.display_address(index),
-                        "the database is available again"
-                    );
-                }
+                switch_to_primary(server, index, replacement).await;
                 return Some(connection);
             }
             // Prefer the current server.
@@ -159,24 +153,44 @@ async fn find_primary(server: &PostgresBackend, replacement: ReplacePool) -> Opt
             None => {}
         }
     }
-    let outcome = match readable {
-        Some(index) => ProbeOutcome::ReadOnly(server.display_address(index)),
-        None => ProbeOutcome::Down(
-            connect_error
-                .unwrap_or_else(|| format!("no response within {} s", CONNECT_TIMEOUT.as_secs())),
-        ),
+
+    record_outage(server, readable, connect_error);
+    None
+}
+
+/// Directs the pool to the writable server at `index` and publishes that it is available.
+async fn switch_to_primary(server: &PostgresBackend, index: usize, replacement: ReplacePool) {
+    if replacement == ReplacePool::Always
+        || index != server.address_index()
+        || !is_pool_healthy(server).await
+    {
+        server.replace_pool(index);
+    }
+    if server.record_probe(&ProbeOutcome::Available, |health| health.round_trip = None) {
+        tracing::info!(server = server.display_address(index), "the database is available again");
+    }
+}
+
+/// Publishes that no server is writable. `readable` is the index of a read-only one, if any.
+fn record_outage(server: &PostgresBackend, readable: Option<usize>, connect_error: Option<String>) {
+    let outcome = match (readable, connect_error) {
+        (Some(index), _) => ProbeOutcome::ReadOnly(server.display_address(index)),
+        (None, Some(reason)) => ProbeOutcome::Down(reason),
+        (None, None) => {
+            ProbeOutcome::Down(format!("no response within {} s", CONNECT_TIMEOUT.as_secs()))
+        }
     };
     let changed = server.record_probe(&outcome, |health| health.round_trip = None);
     if changed {
         let message = server.health().problem().unwrap_or_default();
         tracing::error!("{message}");
     }
+
     // Abort statements that are stuck on the old pool, and let reads continue on any read-only
     // server.
     if changed || readable.is_some_and(|index| index != server.address_index()) {
         server.replace_pool(readable.unwrap_or(server.address_index()));
     }
-    None
 }
 
 /// Connects to an address. If authentication fails, retries once with the password from the file.
@@ -229,7 +243,7 @@ pub(crate) async fn is_read_only(connection: &mut PgConnection) -> Result<bool, 
 
 /// Returns the process ID and start time of writes that wait for a synchronous standby. Only this
 /// role's sessions are visible.
-async fn waiting_writes(connection: &mut PgConnection) -> Vec<(i32, i64)> {
+async fn waiting_writes(connection: &mut PgConnection) -> Vec<StatementKey> {
     let query = sqlx::query_as(
         r"/* pool_monitor::waiting_writes, postgres */
           SELECT pid, CAST(EXTRACT(EPOCH FROM query_start) * 1000 AS BIGINT)

@@ -23,6 +23,7 @@ use trued_runtime::clock;
 
 use crate::attempts::SucceededAttempt;
 use crate::engine::batcher::Batcher;
+use crate::engine::{pool_monitor, timeouts};
 use crate::health::{DatabaseHealth, DatabaseState};
 use crate::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext, address};
 
@@ -32,6 +33,16 @@ const MAX_CONNECTIONS: u32 = 20;
 /// Connections idle for less than this are not pinged before use, unless another connection was
 /// lost meanwhile.
 const PING_AFTER_IDLE: Duration = Duration::from_secs(2);
+
+/// Pooled connections that are idle for this long are closed.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// SQLSTATE class `invalid_authorization_specification`, which includes a wrong password.
+const INVALID_AUTHORIZATION_CLASS: &str = "28";
+/// SQLSTATE `admin_shutdown`.
+const ADMIN_SHUTDOWN: &str = "57P01";
+/// SQLSTATE `crash_shutdown`.
+const CRASH_SHUTDOWN: &str = "57P02";
 
 /// When a connection was last lost during a statement.
 type LastDisconnect = Arc<Mutex<Option<Instant>>>;
@@ -50,6 +61,7 @@ struct Inner {
     auth_failed: AtomicBool,
     last_disconnect: LastDisconnect,
     current: RwLock<CurrentPool>,
+    /// Incremented when the pool is replaced, which aborts the statements on the old one.
     generation: watch::Sender<u64>,
     health: watch::Sender<DatabaseHealth>,
     success_batcher: Batcher<SucceededAttempt, bool>,
@@ -84,6 +96,7 @@ impl PostgresBackend {
             }
             addresses.push(options.disable_statement_logging());
         }
+
         let address_index = select_address(&addresses).await?;
         let last_disconnect = LastDisconnect::default();
         let current = CurrentPool {
@@ -91,6 +104,7 @@ impl PostgresBackend {
             address_index,
         };
         reject_transaction_pooler(&addresses[address_index]).await?;
+
         Ok(Self {
             inner: Arc::new(Inner {
                 addresses: RwLock::new(addresses),
@@ -115,19 +129,22 @@ impl PostgresBackend {
     /// such file.
     pub(crate) async fn current_credentials(&self) -> Option<(String, String)> {
         let path = self.inner.password_file.get()?;
-        match tokio::fs::read_to_string(path).await {
-            Ok(text) => {
-                // An empty file means that the URL's password applies.
-                let password = text.trim_end_matches(['\r', '\n']);
-                let role = || self.address(0).get_username().to_owned();
-                (!password.is_empty()).then(|| (role(), password.to_owned()))
-            }
+        let text = match tokio::fs::read_to_string(path).await {
+            Ok(text) => text,
             Err(error) => {
                 let path = path.display();
                 tracing::warn!(%path, %error, "failed to read the database password file");
-                None
+                return None;
             }
+        };
+
+        let password = text.trim_end_matches(['\r', '\n']);
+        // An empty file means that the URL's password applies.
+        if password.is_empty() {
+            return None;
         }
+        let role = self.address(0).get_username().to_owned();
+        Some((role, password.to_owned()))
     }
 
     /// Reloads the password for new connections. Returns `false` if there is no password file.
@@ -183,7 +200,7 @@ impl PostgresBackend {
     /// a nested borrow would deadlock with a monitor that is waiting to update it.
     fn outage_reason(&self) -> Option<String> {
         let health = self.inner.health.borrow();
-        health.is_down().then(|| health.problem()).flatten()
+        if health.is_down() { health.problem() } else { None }
     }
 
     pub(crate) fn address_index(&self) -> usize {
@@ -223,13 +240,18 @@ impl PostgresBackend {
         self.inner.health.send_modify(|health| {
             changed =
                 discriminant(&health.state) != discriminant(&outcome.to_state(Timestamp::EPOCH));
+            // An outage keeps its start time for as long as its kind stays the same.
             let since = match &health.state {
                 DatabaseState::ReadOnly { since, .. }
                 | DatabaseState::WaitingForStandby { since }
-                | DatabaseState::Down { since, .. } => Some(*since),
-                DatabaseState::Available | DatabaseState::Unwritable { .. } => None,
+                | DatabaseState::Down { since, .. }
+                    if !changed =>
+                {
+                    *since
+                }
+                _ => clock::now(),
             };
-            health.state = outcome.to_state(since.filter(|_| !changed).unwrap_or_else(clock::now));
+            health.state = outcome.to_state(since);
             update(health);
         });
         changed
@@ -241,7 +263,9 @@ pub(crate) enum ProbeOutcome {
     Available,
     /// Writes are blocked on a synchronous standby.
     WaitingForStandby,
+    /// Contains the address of the read-only server.
     ReadOnly(String),
+    /// Contains the server or network error.
     Down(String),
 }
 
@@ -284,6 +308,7 @@ impl PoolHandle {
         if let Some(reason) = self.server.outage_reason() {
             return Err(io_error(ErrorKind::NotConnected, &reason));
         }
+
         let mut generation = self.generation.clone();
         let result = tokio::select! {
             biased;
@@ -292,6 +317,7 @@ impl PoolHandle {
                 Err(io_error(ErrorKind::ConnectionAborted, "the connection pool was replaced"))
             }
         };
+
         if result.as_ref().is_err_and(is_auth_failure) {
             self.server.inner.auth_failed.store(true, Ordering::Relaxed);
         }
@@ -327,7 +353,7 @@ fn io_error(kind: ErrorKind, reason: &str) -> sqlx::Error {
 /// Whether the server rejected the role or its password.
 pub(crate) fn is_auth_failure(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
-    code.is_some_and(|code| code.starts_with("28"))
+    code.is_some_and(|code| code.starts_with(INVALID_AUTHORIZATION_CLASS))
 }
 
 /// Whether the connection was lost during a statement; another connection may still work. Excludes
@@ -340,7 +366,9 @@ pub(crate) fn is_connection_lost(error: &sqlx::Error) -> bool {
         // point.
         sqlx::Error::Protocol(message) => message.contains("response from SSLRequest"),
         // An administrator terminated the session, or the server went down.
-        sqlx::Error::Database(error) => matches!(error.code().as_deref(), Some("57P01" | "57P02")),
+        sqlx::Error::Database(error) => {
+            matches!(error.code().as_deref(), Some(ADMIN_SHUTDOWN | CRASH_SHUTDOWN))
+        }
         _ => false,
     }
 }
@@ -351,7 +379,7 @@ fn create_pool(options: &PgConnectOptions, last_disconnect: &LastDisconnect) -> 
     PgPoolOptions::new()
         .max_connections(MAX_CONNECTIONS)
         .acquire_timeout(CONNECTION_TIMEOUT)
-        .idle_timeout(Duration::from_mins(5))
+        .idle_timeout(IDLE_TIMEOUT)
         .test_before_acquire(false)
         // Disable JIT. These statements take milliseconds, but high row estimates would add half a
         // second of compilation.
@@ -360,7 +388,7 @@ fn create_pool(options: &PgConnectOptions, last_disconnect: &LastDisconnect) -> 
                 let sql =
                     "/* postgres::session, postgres */ SELECT set_config('jit', 'off', false)";
                 sqlx::query(sql).execute(&mut *connection).await?;
-                crate::engine::timeouts::limit_postgres(connection).await
+                timeouts::limit_postgres(connection).await
             })
         })
         .before_acquire(move |connection, meta| {
@@ -383,7 +411,7 @@ async fn select_address(addresses: &[PgConnectOptions]) -> Result<usize> {
     for (index, options) in addresses.iter().enumerate() {
         let probe = async {
             let mut connection = options.connect().await?;
-            let read_only = crate::engine::pool_monitor::is_read_only(&mut connection).await?;
+            let read_only = pool_monitor::is_read_only(&mut connection).await?;
             connection.close().await?;
             Ok(read_only)
         };
@@ -435,6 +463,8 @@ async fn shares_sessions(options: &PgConnectOptions) -> std::result::Result<bool
     let seen_by_second = has_marker(&mut second).await?;
     let seen_by_first = has_marker(&mut first).await?;
     sqlx::raw_sql(UNPIN_SESSION).execute(&mut second).await?;
+
+    // The result is already known, so a failure to close is irrelevant.
     let _ = first.close().await;
     let _ = second.close().await;
     Ok(seen_by_second || !seen_by_first)

@@ -41,6 +41,7 @@ pub(crate) async fn migrate_with(db: &Database, migrator: &Migrator) -> Result<u
         }
         SchemaState::Behind(missing) => missing,
     };
+
     match db.pools() {
         Pools::Sqlite(_) if missing == 0 => {}
         // sqlx takes no migration lock on SQLite, so one enclosing transaction serves as the lock.
@@ -49,7 +50,8 @@ pub(crate) async fn migrate_with(db: &Database, migrator: &Migrator) -> Result<u
             let mut transaction =
                 pools.write.begin_with("BEGIN IMMEDIATE").await.sql_context(context)?;
             timeouts::limit_sqlite(&mut transaction, timeouts::BULK).await.sql_context(context)?;
-            migrator.run_direct(None, &mut *transaction, false).await.map_err(map_migrate_error)?;
+            let skip = false;
+            migrator.run_direct(None, &mut *transaction, skip).await.map_err(map_migrate_error)?;
             transaction.commit().await.sql_context(context)?;
         }
         Pools::Postgres(server) => online::migrate(server, migrator, missing > 0).await?,
@@ -79,6 +81,7 @@ async fn applied_migrations(db: &Database) -> Result<Vec<(i64, String)>> {
     if exists == 0 {
         return Ok(Vec::new());
     }
+
     let applied: Vec<(i64, String)> = db
         .read(
             r"/* schema::applied */
@@ -101,13 +104,16 @@ async fn applied_migrations(db: &Database) -> Result<Vec<(i64, String)>> {
 }
 
 fn compare(migrator: &Migrator, applied: &[(i64, String)]) -> SchemaState {
-    let ours: Vec<i64> = migrator.iter().map(|migration| migration.version).collect();
-    let known = ours.iter().copied().max().unwrap_or_default();
-    let newer: Vec<_> = applied.iter().filter(|(version, _)| !ours.contains(version)).collect();
+    let embedded: Vec<i64> = migrator.iter().map(|migration| migration.version).collect();
+    let known = embedded.iter().copied().max().unwrap_or_default();
+
+    let newer: Vec<_> = applied.iter().filter(|(version, _)| !embedded.contains(version)).collect();
     let found = newer.iter().map(|(version, _)| *version).max();
     let is_contracted = newer.iter().any(|(_, name)| name.starts_with(CONTRACT_PREFIX));
+
     let is_applied = |wanted: i64| applied.iter().any(|(version, _)| *version == wanted);
-    let missing = ours.iter().filter(|version| !is_applied(**version)).count();
+    let missing = embedded.iter().filter(|version| !is_applied(**version)).count();
+
     match found {
         Some(found) if is_contracted => SchemaState::Incompatible { found, known },
         _ if missing > 0 => SchemaState::Behind(missing),
@@ -125,6 +131,7 @@ fn newer_schema_error(found: i64, known: i64) -> DatabaseError {
 
 fn map_migrate_error(error: MigrateError) -> DatabaseError {
     match error {
+        // Both engines have the same migration numbers, so either one gives the highest.
         MigrateError::VersionMissing(found) => newer_schema_error(
             found,
             migrator(Engine::Sqlite).iter().map(|known| known.version).max().unwrap_or_default(),

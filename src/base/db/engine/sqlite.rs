@@ -35,6 +35,16 @@ const SHORT_INTERVAL: Duration = Duration::from_secs(1);
 const WAL_AUTOCHECKPOINT_PAGES: &str = "16384";
 /// Name of the threads on which sqlx runs this database's connections.
 const THREAD_NAME: &str = "trued-sqlite";
+/// Delay before opening a file again that another process has locked.
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+// Primary result codes: https://www.sqlite.org/rescode.html
+const SQLITE_READONLY: i32 = 8;
+const SQLITE_IOERR: i32 = 10;
+const SQLITE_CORRUPT: i32 = 11;
+const SQLITE_FULL: i32 = 13;
+const SQLITE_CANTOPEN: i32 = 14;
+const SQLITE_NOTADB: i32 = 26;
 
 /// An open SQLite database. SQLite allows one writer at a time, so this process's writers queue in
 /// the pool rather than on the file lock.
@@ -56,6 +66,7 @@ impl SqliteBackend {
                     .to_owned(),
             ));
         }
+
         let options = SqliteConnectOptions::new()
             .filename(path)
             .create_if_missing(true)
@@ -69,36 +80,9 @@ impl SqliteBackend {
         abort_on_connection_panic();
         create_private_file(path);
         initialize_file(&options).await?;
-        // Renewing the deadline is a round trip to the connection's thread, so it replaces the
-        // pool's ping.
-        let pool = || {
-            SqlitePoolOptions::new().test_before_acquire(false).after_connect(|connection, _| {
-                Box::pin(timeouts::limit_sqlite(connection, timeouts::DEFAULT))
-            })
-        };
-        let write = pool()
-            .acquire_timeout(WRITE_ACQUIRE_TIMEOUT)
-            .max_connections(1)
-            .before_acquire(|connection, _| {
-                Box::pin(async move {
-                    timeouts::limit_sqlite(connection, timeouts::DEFAULT).await?;
-                    if connection.is_in_transaction() {
-                        return Ok(false);
-                    }
-                    // The previous user may have disabled durable commits. SQLite applies this
-                    // pragma when parsing it, so it must not be a cached statement.
-                    connection.execute(sqlx::raw_sql("PRAGMA synchronous = FULL")).await?;
-                    Ok(true)
-                })
-            });
-        let read = pool()
-            .acquire_timeout(CONNECTION_TIMEOUT)
-            .max_connections(READ_POOL_SIZE)
-            .before_acquire(|connection, _| {
-                Box::pin(async move {
-                    timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.map(|()| true)
-                })
-            });
+
+        let write = write_pool_options();
+        let read = read_pool_options();
         Ok(Self {
             read: read.connect_lazy_with(options.clone().pragma("query_only", "ON")),
             write: write.connect_lazy_with(options.clone()),
@@ -151,6 +135,7 @@ impl SqliteBackend {
                 None => return,
             },
         };
+
         self.health.send_modify(|health| match (&health.state, &state) {
             (DatabaseState::Available, DatabaseState::Available)
             | (DatabaseState::Unwritable { .. }, DatabaseState::Unwritable { .. }) => {}
@@ -184,13 +169,54 @@ impl SqliteBackend {
     }
 }
 
+/// Returns the options that both pools share.
+fn pool_options() -> SqlitePoolOptions {
+    // Renewing the deadline is a round trip to the connection's thread, so it replaces the pool's
+    // ping.
+    SqlitePoolOptions::new().test_before_acquire(false).after_connect(|connection, _| {
+        Box::pin(timeouts::limit_sqlite(connection, timeouts::DEFAULT))
+    })
+}
+
+fn write_pool_options() -> SqlitePoolOptions {
+    let options = pool_options().acquire_timeout(WRITE_ACQUIRE_TIMEOUT).max_connections(1);
+    options.before_acquire(|connection, _| {
+        Box::pin(async move {
+            timeouts::limit_sqlite(connection, timeouts::DEFAULT).await?;
+            // Discard a connection whose transaction SQLite may have rolled back by itself.
+            if connection.is_in_transaction() {
+                return Ok(false);
+            }
+            // The previous user may have disabled durable commits. SQLite applies this pragma when
+            // parsing it, so it must not be a cached statement.
+            connection.execute(sqlx::raw_sql("PRAGMA synchronous = FULL")).await?;
+            Ok(true)
+        })
+    })
+}
+
+fn read_pool_options() -> SqlitePoolOptions {
+    let options =
+        pool_options().acquire_timeout(CONNECTION_TIMEOUT).max_connections(READ_POOL_SIZE);
+    options.before_acquire(|connection, _| {
+        Box::pin(async move {
+            timeouts::limit_sqlite(connection, timeouts::DEFAULT).await?;
+            Ok(true)
+        })
+    })
+}
+
 /// Returns SQLite's message if the file is full, corrupt, read-only or inaccessible, as opposed to
 /// locked by another writer.
 fn storage_error_message(error: &sqlx::Error) -> Option<String> {
     let error = error.as_database_error()?;
     let code = error.code().and_then(|code| code.parse::<i32>().ok()).unwrap_or(0);
-    // The low byte is the primary result code: https://www.sqlite.org/rescode.html
-    matches!(code & 0xff, 8 | 10 | 11 | 13 | 14 | 26).then(|| error.message().to_owned())
+    // The low byte of an extended result code is the primary result code.
+    match code & 0xff {
+        SQLITE_READONLY | SQLITE_IOERR | SQLITE_CORRUPT | SQLITE_FULL | SQLITE_CANTOPEN
+        | SQLITE_NOTADB => Some(error.message().to_owned()),
+        _ => None,
+    }
 }
 
 /// Creates the file and enables WAL mode. Retries, because SQLite's busy timeout does not cover
@@ -203,7 +229,7 @@ async fn initialize_file(options: &SqliteConnectOptions) -> Result<()> {
                 return connection.close().await.sql_context("opening the database file");
             }
             Err(error) if error.is_conflict() && tokio::time::Instant::now() < deadline => {
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                tokio::time::sleep(OPEN_RETRY_DELAY).await;
             }
             Err(error) => return Err(error),
         }

@@ -17,6 +17,9 @@ use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext};
 /// Maximum number of attempts for a transaction that conflicts with another.
 const MAX_ATTEMPTS: u32 = 5;
 
+/// Base of the backoff after a conflict, which doubles with every failed attempt.
+const BACKOFF_BASE: Duration = Duration::from_millis(10);
+
 /// Begins a PostgreSQL transaction and sets its lock and idle timeouts in one round trip.
 const BEGIN: &str = r"BEGIN /* transaction::begin */;
     SET LOCAL lock_timeout = '10s';
@@ -64,7 +67,7 @@ async fn should_retry(error: &DatabaseError, attempts: &mut u32) -> bool {
     if !error.is_conflict() || *attempts >= MAX_ATTEMPTS {
         return false;
     }
-    tokio::time::sleep(Duration::from_millis(10 << *attempts)).await;
+    tokio::time::sleep(BACKOFF_BASE * 2_u32.pow(*attempts)).await;
     true
 }
 
@@ -88,8 +91,7 @@ impl Tx {
     /// be recomputed and has no effects outside the database.
     pub(crate) async fn begin_non_durable(db: &Database) -> Result<Self> {
         match db.pools() {
-            // The pool restores `synchronous = FULL` for the next user; see
-            // [`SqliteBackend::open`].
+            // The pool restores `synchronous = FULL` for the next user.
             Pools::Sqlite(pools) => {
                 Self::begin_sqlite(pools, "PRAGMA synchronous = NORMAL; BEGIN IMMEDIATE").await
             }

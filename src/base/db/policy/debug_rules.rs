@@ -65,6 +65,7 @@ pub async fn add(
     .execute()
     .await
     .sql_context("pruning debug rules")?;
+
     let id: Option<i64> = tx
         .query(
             r"/* debug_rules::add */
@@ -92,6 +93,7 @@ pub async fn add(
 
 /// Deletes a rule, if it exists.
 pub async fn remove(db: &Database, id: i64) -> Result<()> {
+    // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* debug_rules::remove */

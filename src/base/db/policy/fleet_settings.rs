@@ -25,6 +25,7 @@ pub async fn default_replication_factor(db: &Database) -> Result<u32> {
 /// # Errors
 /// Fails if the schema does not allow the value.
 pub async fn set_default_replication_factor(db: &Database, replication_factor: u32) -> Result<()> {
+    // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* fleet_settings::set_default_replication_factor */

@@ -43,7 +43,9 @@ pub async fn put(
     actor: &str,
     reason: &str,
 ) -> Result<()> {
+    // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
+    // Without a `WHERE` clause, SQLite would parse `ON CONFLICT` as a join condition.
     tx.query(
         r"/* goal_overrides::put */
           INSERT INTO goal_settings (goal, name, value, actor, reason, at)
@@ -104,6 +106,7 @@ pub(crate) async fn delete_for_goals(tx: &mut Tx, goals: &Strings) -> Result<()>
         .fetch_all()
         .await
         .sql_context("deleting overrides of removed goals")?;
+
     for (goal, name, value) in deleted {
         let detail = serde_json::json!({ "name": name, "was": value, "is": null });
         PendingAuditEntry::for_removed_goal("goal.unset", &goal, detail).insert(tx).await?;

@@ -64,6 +64,8 @@ async fn try_set(
     if old == value {
         return Ok(false);
     }
+
+    // Without a `WHERE` clause, SQLite would parse `ON CONFLICT` as a join condition.
     let change = match value {
         Some(value) => tx
             .query(
@@ -91,6 +93,7 @@ async fn try_set(
             .bind(name),
     };
     change.execute().await.sql_context(context)?;
+
     let detail = serde_json::json!({ "old": old, "new": value });
     tx.query(
         r"/* limits::audit */

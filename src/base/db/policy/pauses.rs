@@ -68,6 +68,7 @@ pub async fn put(
 ) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     delete_expired(&mut tx).await?;
+    // Without a `WHERE` clause, SQLite would parse `ON CONFLICT` as a join condition.
     tx.query(
         r"/* pauses::put */
           INSERT INTO pauses (name, actor, reason, until, at)
@@ -121,7 +122,9 @@ pub async fn end(db: &Database, name: &str) -> Result<bool> {
 
 /// Deletes the pauses and warning mutes of these goals.
 pub(crate) async fn delete_for_goals(tx: &mut Tx, goals: &Strings) -> Result<()> {
+    // Expired entries go first, so that they get no audit entry.
     delete_expired(tx).await?;
+    // `substr` removes the prefix that `LIKE` matched, which leaves the goal's name.
     let sql = tx.engine().sql(
         r"/* pauses::delete_for_goals, sqlite */
           DELETE FROM pauses
@@ -141,6 +144,7 @@ pub(crate) async fn delete_for_goals(tx: &mut Tx, goals: &Strings) -> Result<()>
         .fetch_all()
         .await
         .sql_context("deleting pauses of removed goals")?;
+
     for pause in deleted {
         let (action, subject) = match pause.code() {
             Some(code) => ("health.unmute", code),

@@ -70,6 +70,8 @@ pub async fn set(db: &Database, quota: &QuotaOverride, set_by: &str, reason: &st
     .execute()
     .await
     .sql_context("pruning quota overrides")?;
+
+    // The count omits this account, so that its override can be replaced at the limit.
     let written = tx
         .query(
             r"/* quota_overrides::set */
@@ -106,6 +108,7 @@ pub async fn set(db: &Database, quota: &QuotaOverride, set_by: &str, reason: &st
 pub async fn unset(db: &Database, account: &Account) -> Result<()> {
     let dimension = account.dimension();
     let name = account.name();
+    // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* quota_overrides::unset */

@@ -34,6 +34,7 @@ pub async fn current(db: &Database) -> Result<Option<RoutingRulesRow>> {
 
 /// Replaces the rules. The caller validates them.
 pub async fn set(db: &Database, rules: &str, set_by: &str, reason: &str) -> Result<()> {
+    // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* routing_rules::set */
@@ -75,13 +76,14 @@ pub async fn attributes(db: &Database) -> Result<BTreeMap<FileserverId, Attribut
         .fetch_all()
         .await
         .sql_context("reading fileserver versions and labels")?;
-    let mut all = BTreeMap::<FileserverId, Attributes>::new();
+
+    let mut by_fileserver = BTreeMap::<FileserverId, Attributes>::new();
     for AttributeRow { id, agent_version, key, value } in rows {
-        let entry = all.entry(id).or_default();
+        let entry = by_fileserver.entry(id).or_default();
         entry.version = agent_version.unwrap_or_default();
         entry.labels.0.extend(key.zip(value));
     }
-    Ok(all)
+    Ok(by_fileserver)
 }
 
 /// Describes `replicas` to the rules, in the same order.

@@ -30,6 +30,8 @@ pub(crate) use completion::SucceededAttempt;
 mod completion;
 mod write_lock;
 
+const ADMITTING: &str = "admitting attempts";
+
 /// Returns all queued and running attempts, including those with expired leases. The concurrency
 /// limits bound the result. Attempts with unknown steps are left to the newer version that created
 /// them.
@@ -88,16 +90,16 @@ pub struct StartCount {
 pub async fn started_since(db: &Database, since: Timestamp) -> Result<Vec<StartCount>> {
     db.read(
         r"/* attempts::started_since */
-              SELECT queued_at / 1000 AS second, repair, count(*) AS count
-                FROM (SELECT queued_at, repair
-                        FROM attempts
-                       WHERE queued_at >= $1
-                       UNION ALL
-                      SELECT queued_at, repair
-                        FROM attempt_history
-                       WHERE queued_at >= $1) AS started
-               GROUP BY queued_at / 1000, repair
-               ORDER BY queued_at / 1000, repair",
+          SELECT queued_at / 1000 AS second, repair, count(*) AS count
+            FROM (SELECT queued_at, repair
+                    FROM attempts
+                   WHERE queued_at >= $1
+                   UNION ALL
+                  SELECT queued_at, repair
+                    FROM attempt_history
+                   WHERE queued_at >= $1) AS started
+           GROUP BY queued_at / 1000, repair
+           ORDER BY queued_at / 1000, repair",
     )
     .bind(since)
     .fetch_all()
@@ -148,12 +150,12 @@ pub async fn enqueue(
 }
 
 async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(AttemptId, FindingId)>> {
-    let context = "admitting attempts";
     // An asynchronous commit is safe: an attempt has no external effect until it is claimed, and
     // the claim's commit also flushes this one.
     let mut tx = Tx::begin_non_durable(db).await?;
     let findings = Ids(rows.iter().map(|row| row.finding_id.0).collect());
     let ready = lock_ready(&mut tx, &findings).await?;
+
     let sql = tx.engine().sql(
         r"/* attempts::enqueue, sqlite */
           INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
@@ -196,8 +198,15 @@ async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(Attempt
           RETURNING id, finding_id",
     );
     let created: Vec<(AttemptId, FindingId)> =
-        tx.query(sql).bind(Json(rows)).bind(&ready).fetch_all().await.sql_context(context)?;
+        tx.query(sql).bind(Json(rows)).bind(&ready).fetch_all().await.sql_context(ADMITTING)?;
+
     let running = Ids(created.iter().map(|(_, finding)| finding.0).collect());
+    mark_running(&mut tx, &running).await?;
+    tx.commit().await?;
+    Ok(created)
+}
+
+async fn mark_running(tx: &mut Tx, findings: &Ids) -> Result<()> {
     let sql = tx.engine().sql(
         r"/* attempts::start_findings, sqlite */
           UPDATE findings
@@ -208,9 +217,8 @@ async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(Attempt
              SET state = 'running', deferral = NULL
            WHERE id = ANY($1)",
     );
-    tx.query(sql).bind(&running).execute().await.sql_context(context)?;
-    tx.commit().await?;
-    Ok(created)
+    tx.query(sql).bind(findings).execute().await.sql_context(ADMITTING)?;
+    Ok(())
 }
 
 /// Locks and returns those of the given findings that are ready.
@@ -294,24 +302,30 @@ async fn try_claim(
            LIMIT $2
              FOR UPDATE SKIP LOCKED",
     );
-    let selected: Vec<(i64, String)> =
+    let queued: Vec<(i64, String)> =
         tx.query(sql).bind(steps).bind(limit).fetch_all().await.sql_context(context)?;
-    if selected.is_empty() {
+    if queued.is_empty() {
         return Ok(Vec::new());
     }
-    let outliving = selected.iter().filter(|(_, step)| outlives_repository(step));
+
+    let outliving = queued.iter().filter(|(_, step)| outlives_repository(step));
     let outliving = Ids(outliving.map(|(id, _)| *id).collect());
-    let selected = Ids(selected.into_iter().map(|(id, _)| id).collect());
+    let selected = Ids(queued.into_iter().map(|(id, _)| id).collect());
+
     increment_epochs(&mut tx, &selected, &outliving).await?;
     increment_tombstone_epochs(&mut tx, &outliving).await?;
     let mut claimed = assign_to_worker(&mut tx, &selected, &outliving, worker, lease).await?;
     let locking =
         claimed.iter().filter(|attempt| attempt.plan.write_lock).map(|attempt| attempt.id.0);
     write_lock::acquire(&mut tx, &Ids(locking.collect()), lease).await?;
+
+    // The attempts that could not be assigned have no repository any more.
     let mut vanished = selected;
     vanished.0.retain(|id| claimed.iter().all(|attempt| attempt.id.0 != *id));
     completion::finish_vanished(&mut tx, &vanished).await?;
     tx.commit().await?;
+
+    // `RETURNING` does not preserve the order of the selection.
     claimed.sort_by_key(|attempt| (attempt.is_optional(), Reverse(attempt.priority), attempt.id));
     Ok(claimed)
 }
@@ -402,7 +416,8 @@ async fn assign_to_worker(
                                      FROM tombstones t
                                     WHERE t.repository_id = attempts.repository_id),
                                   epoch + 1)
-           WHERE id IN (SELECT value FROM json_each($1)) AND state || '' = 'queued'
+           WHERE id IN (SELECT value FROM json_each($1))
+             AND state || '' = 'queued'
              AND (repository_id IS NULL
                   OR EXISTS (SELECT 1
                                FROM repositories p
@@ -431,7 +446,8 @@ async fn assign_to_worker(
                                      FROM tombstones t
                                     WHERE t.repository_id = attempts.repository_id),
                                   epoch + 1)
-           WHERE id = ANY($1) AND state || '' = 'queued'
+           WHERE id = ANY($1)
+             AND state || '' = 'queued'
              AND (repository_id IS NULL
                   OR EXISTS (SELECT 1
                                FROM repositories p
@@ -508,6 +524,7 @@ pub async fn requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
 
 async fn try_requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
+    // An attempt without a repository keeps its epoch, because the next claim increments it.
     let requeued = tx
         .query(
             r"/* attempts::requeue */
@@ -557,6 +574,7 @@ async fn try_cancel_and_postpone(
     let mut tx = Tx::begin(db).await?;
     let (attempts, mut affected): (Vec<i64>, Vec<i64>) =
         lock_by_findings(&mut tx, ids).await?.into_iter().unzip();
+
     let now = now(&mut tx).await?;
     let until = now + wait;
     let paused = paused_by(actor, until);
@@ -672,6 +690,7 @@ async fn try_cancel_one(
     let finding: Option<i64> =
         tx.query(sql).bind(id).optional_scalar().await.sql_context("cancelling an attempt")?;
     let Some(finding) = finding else { return Ok(false) };
+
     let now = now(&mut tx).await?;
     let transition = FindingTransition::waiting(paused_by(actor, now + wait), wait);
     archive(&mut tx, &Ids::of(&[id]), &cancelled_by(actor, transition), now).await?;

@@ -41,6 +41,8 @@ async fn try_refresh(db: &Database) -> Result<RefreshSummary> {
         Engine::Sqlite => sync_in_two_passes(&mut tx).await?,
         Engine::Postgres => sync_in_one_pass(&mut tx).await?,
     };
+
+    // No row of the background scan batch is single-fault, so every goal examines them all.
     let batch_added = tx
         .query(
             r"/* candidates::add_batch */
@@ -67,6 +69,7 @@ async fn try_refresh(db: &Database) -> Result<RefreshSummary> {
 
 /// Synchronizes all rows outside the background scan batch.
 async fn sync_in_two_passes(tx: &mut Tx) -> Result<RefreshSummary> {
+    // Without `WHERE TRUE`, SQLite could parse `ON CONFLICT` as a join condition.
     let added = tx
         .query(
             r"/* candidates::add */
@@ -97,6 +100,8 @@ async fn sync_in_two_passes(tx: &mut Tx) -> Result<RefreshSummary> {
         .execute()
         .await
         .sql_context(CONTEXT)?;
+
+    // A repository that the view missed (`drift`) stays while it has an open finding.
     let removed = tx
         .query(
             r"/* candidates::remove */
@@ -137,6 +142,7 @@ async fn sync_in_one_pass(tx: &mut Tx) -> Result<RefreshSummary> {
     ] {
         tx.query(sql).execute().await.sql_context(CONTEXT)?;
     }
+
     let sql = r"/* candidates::sync_in_one_pass, postgres */
         WITH differing AS MATERIALIZED (
           SELECT repository_id, v.single_fault, v.faulty_fileserver_id, v.replication_factor,

@@ -133,6 +133,7 @@ pub async fn events_since(db: &Database, since: Timestamp) -> Result<BTreeSet<Go
         .scalars()
         .await
         .sql_context(context)?;
+
     let mut events: BTreeSet<_> =
         actions.iter().flat_map(|action| audited_events(action)).copied().collect();
     for (event, sql) in PROBES {
@@ -179,6 +180,7 @@ pub async fn goals_with_repairs(db: &Database) -> Result<Vec<String>> {
 /// Returns the goals that have a finding for a repository on which another goal's attempt succeeded
 /// after `since`. That attempt may have resolved the finding, as a resync does for a last replica.
 pub async fn goals_affected_by_repairs(db: &Database, since: Timestamp) -> Result<Vec<String>> {
+    // `CROSS JOIN` makes SQLite start from the recent attempts.
     db.read(
         r"/* change_probes::goals_affected_by_repairs */
           SELECT DISTINCT f.goal || ''

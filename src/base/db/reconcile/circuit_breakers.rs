@@ -94,13 +94,15 @@ pub(crate) async fn apply_observation(
     );
     let row: Option<BreakerRow> =
         tx.query(sql).bind(name).fetch_optional().await.sql_context("reading a circuit breaker")?;
+
     let before = row.map(CircuitBreaker::from);
     let after = circuit_breaker::next_state(name, before.clone(), observation);
     if let Some(breaker) = &after
         && after != before
     {
         write(tx, breaker).await?;
-        if breaker.tripped != before.is_some_and(|before| before.tripped) {
+        let was_tripped = before.is_some_and(|before| before.tripped);
+        if breaker.tripped != was_tripped {
             PendingAuditEntry::for_breaker(breaker).insert(tx).await?;
         }
     }
@@ -168,6 +170,7 @@ async fn try_approve(
             .await
             .sql_context(context)?;
         let Some((since, cause)) = row else { continue };
+
         let detail = serde_json::json!({ "since": since, "saw": cause });
         tx.query(
             r"/* circuit_breakers::audit */
@@ -289,6 +292,8 @@ async fn try_release(db: &Database, breaker: &CircuitBreaker, limit: i64) -> Res
     );
     let released =
         tx.query(sql).bind(&breaker.name).bind(limit).execute().await.sql_context(context)?;
+
+    // The row is deleted last, because `release` finds held findings only through it.
     if released == 0 && breaker.is_reset() {
         tx.query(
             r"/* circuit_breakers::delete */

@@ -43,10 +43,14 @@ pub async fn promote_due(db: &Database, limit: i64) -> Result<u64> {
         .optional_scalar()
         .await
         .sql_context("checking for due findings")?;
-    if due.is_some() { retry_conflicts(|| try_promote(db, limit)).await } else { Ok(0) }
+    if due.is_none() {
+        return Ok(0);
+    }
+    retry_conflicts(|| try_promote(db, limit)).await
 }
 
 async fn try_promote(db: &Database, limit: i64) -> Result<u64> {
+    // If a crash loses this commit, the findings are still due and are promoted again.
     let mut tx = Tx::begin_non_durable(db).await?;
     let last_replicas = promote_last_replicas(&mut tx, limit).await?;
     let sql = tx.engine().sql(
@@ -82,6 +86,7 @@ async fn try_promote(db: &Database, limit: i64) -> Result<u64> {
 
 /// Promotes last-replica findings separately, so that other due findings never delay them.
 async fn promote_last_replicas(tx: &mut Tx, limit: i64) -> Result<u64> {
+    // Class -1 is `PriorityClass::LastReplica`. The literal matches the index `findings_due_last`.
     let sql = tx.engine().sql(
         r"/* findings::promote_last_replicas, sqlite */
           UPDATE findings
@@ -373,6 +378,7 @@ pub async fn defer(db: &Database, deferred: &[DeferredFinding]) -> Result<u64> {
 }
 
 async fn try_defer(db: &Database, deferred: &[DeferredFinding]) -> Result<u64> {
+    // If a crash loses this commit, the findings are still ready and are deferred again.
     let mut tx = Tx::begin_non_durable(db).await?;
     // Forces a lookup by ID: the index of ready findings may be very large.
     let sql = tx.engine().sql(
@@ -730,6 +736,7 @@ async fn try_bump(
 ) -> Result<u64> {
     let context = "changing the priority of findings";
     let mut tx = Tx::begin(db).await?;
+    // `bumped` stops the next evaluation from restoring the priority that the goal returns.
     let sql = tx.engine().sql(
         r"/* findings::bump, sqlite */
           UPDATE findings
@@ -744,6 +751,7 @@ async fn try_bump(
     );
     let bumped: Vec<i64> =
         tx.query(sql).bind(ids).bind(priority).scalars().await.sql_context(context)?;
+
     let sql = tx.engine().sql(
         r"/* findings::bump_attempts, sqlite */
           UPDATE attempts
@@ -758,7 +766,8 @@ async fn try_bump(
     audit_and_commit(tx, actor, "backlog.bump", &bumped).await
 }
 
-/// Writes the audit entry and commits the transaction.
+/// Writes the audit entry, commits the transaction and returns the number of findings. Rolls back
+/// if there are none.
 pub(crate) async fn audit_and_commit(
     mut tx: Tx,
     actor: ActionContext<'_>,
@@ -769,6 +778,7 @@ pub(crate) async fn audit_and_commit(
     if count == 0 {
         return Ok(0);
     }
+
     let listed = &ids[..ids.len().min(MAX_AUDITED_IDS)];
     let detail = serde_json::json!({ "findings": listed, "count": count, "filter": actor.filter });
     let subject =

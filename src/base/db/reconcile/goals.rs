@@ -51,9 +51,12 @@ pub async fn state(db: &Database, goal: &str) -> Result<Option<GoalStatus>> {
 /// Deletes all other goals, closes their findings, and removes their overrides, pauses and mutes
 /// with audit entries. Unchanged rows are not written.
 pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
-    let known = states(db).await?.into_iter().map(|state| state.goal);
-    let removed: Vec<_> =
-        known.filter(|name| goals.iter().all(|goal| goal.goal != *name)).collect();
+    let removed: Vec<String> = states(db)
+        .await?
+        .into_iter()
+        .map(|state| state.goal)
+        .filter(|name| goals.iter().all(|goal| goal.goal != *name))
+        .collect();
     register_partial(db, goals, &removed).await
 }
 
@@ -72,54 +75,61 @@ async fn try_register(db: &Database, goals: &[GoalRegistration], removed: &[Stri
     let removed = Strings(removed.to_vec());
     let mut tx = Tx::begin(db).await?;
     for goal in goals {
-        let sql = r"/* goals::register */
-            INSERT INTO goal_states
-                   (goal, state, digest, file_error, rolled_back_digest, rolled_back_at, text)
-            SELECT $1, 'unknown', $2, $3, $4,
-                   CASE WHEN CAST($4 AS TEXT) IS NULL THEN NULL ELSE now END,
-                   $5
-              FROM clock
-             WHERE true
-                ON CONFLICT (goal) DO UPDATE
-               SET digest = excluded.digest,
-                   file_error = excluded.file_error,
-                   rolled_back_digest = excluded.rolled_back_digest,
-                   text = COALESCE(excluded.text, goal_states.text),
-                   rolled_back_at = CASE
-                                      WHEN goal_states.rolled_back_digest
-                                           IS DISTINCT FROM excluded.rolled_back_digest
-                                      THEN excluded.rolled_back_at
-                                      ELSE goal_states.rolled_back_at
-                                    END,
-                   state = CASE
-                             WHEN excluded.digest IS NULL THEN 'unknown'
-                             ELSE goal_states.state
-                           END,
-                   error = CASE
-                             WHEN excluded.digest IS NULL THEN excluded.file_error
-                             ELSE goal_states.error
-                           END
-             WHERE goal_states.digest IS DISTINCT FROM excluded.digest
-                OR goal_states.file_error IS DISTINCT FROM excluded.file_error
-                OR goal_states.rolled_back_digest IS DISTINCT FROM excluded.rolled_back_digest
-                OR (excluded.digest IS NULL AND goal_states.state <> 'unknown')
-                OR (goal_states.text IS NULL AND excluded.text IS NOT NULL)";
-        tx.query(sql)
-            .bind(&goal.goal)
-            .bind(&goal.digest)
-            .bind(&goal.file_error)
-            .bind(&goal.rolled_back_digest)
-            .bind(goal.definition.as_deref())
-            .execute()
-            .await
-            .sql_context(context)?;
+        upsert_state(&mut tx, goal).await?;
     }
+
     for sql in removal_statements(tx.engine()) {
         tx.query(sql).bind(&removed).execute().await.sql_context(context)?;
     }
     Box::pin(goal_overrides::delete_for_goals(&mut tx, &removed)).await?;
     Box::pin(pauses::delete_for_goals(&mut tx, &removed)).await?;
     tx.commit().await
+}
+
+/// Inserts or updates a goal's row. Writes nothing if the row is up to date.
+async fn upsert_state(tx: &mut Tx, goal: &GoalRegistration) -> Result<()> {
+    let sql = r"/* goals::register */
+        INSERT INTO goal_states
+               (goal, state, digest, file_error, rolled_back_digest, rolled_back_at, text)
+        SELECT $1, 'unknown', $2, $3, $4,
+               CASE WHEN CAST($4 AS TEXT) IS NULL THEN NULL ELSE now END,
+               $5
+          FROM clock
+         WHERE true
+            ON CONFLICT (goal) DO UPDATE
+           SET digest = excluded.digest,
+               file_error = excluded.file_error,
+               rolled_back_digest = excluded.rolled_back_digest,
+               text = COALESCE(excluded.text, goal_states.text),
+               rolled_back_at = CASE
+                                  WHEN goal_states.rolled_back_digest
+                                       IS DISTINCT FROM excluded.rolled_back_digest
+                                  THEN excluded.rolled_back_at
+                                  ELSE goal_states.rolled_back_at
+                                END,
+               state = CASE
+                         WHEN excluded.digest IS NULL THEN 'unknown'
+                         ELSE goal_states.state
+                       END,
+               error = CASE
+                         WHEN excluded.digest IS NULL THEN excluded.file_error
+                         ELSE goal_states.error
+                       END
+         WHERE goal_states.digest IS DISTINCT FROM excluded.digest
+            OR goal_states.file_error IS DISTINCT FROM excluded.file_error
+            OR goal_states.rolled_back_digest IS DISTINCT FROM excluded.rolled_back_digest
+            OR (excluded.digest IS NULL AND goal_states.state <> 'unknown')
+            OR (goal_states.text IS NULL AND excluded.text IS NOT NULL)";
+    tx.query(sql)
+        .bind(&goal.goal)
+        .bind(&goal.digest)
+        .bind(&goal.file_error)
+        .bind(&goal.rolled_back_digest)
+        .bind(goal.definition.as_deref())
+        .execute()
+        .await
+        .sql_context("registering goals")?;
+    Ok(())
 }
 
 /// Returns the last active definition of each of `goals`, and of every goal whose edit was rolled
@@ -302,6 +312,7 @@ pub(crate) struct LockedGoal {
 /// Fails if the goal was removed after `started_at`, since a recreated row would never be deleted.
 pub(crate) async fn lock(tx: &mut Tx, goal: &str, started_at: Timestamp) -> Result<LockedGoal> {
     let context = "locking a goal";
+    // The update changes no value. It only takes the row lock.
     let existing = tx
         .query(
             r"/* goals::lock */
@@ -317,6 +328,7 @@ pub(crate) async fn lock(tx: &mut Tx, goal: &str, started_at: Timestamp) -> Resu
     if let Some(locked) = existing {
         return Ok(locked);
     }
+
     // A separate statement, so that it sees a removal that the previous one waited for.
     let created = tx
         .query(
@@ -342,9 +354,7 @@ pub(crate) async fn lock(tx: &mut Tx, goal: &str, started_at: Timestamp) -> Resu
 }
 
 /// Records a failed evaluation and sets the goal's state to unknown. Findings are unchanged.
-///
-/// # Errors
-/// Fails if the goal was removed meanwhile.
+/// Fails if the goal was removed during the evaluation.
 pub async fn record_failure(
     db: &Database,
     goal: &str,
@@ -372,6 +382,7 @@ pub async fn record_failure(
     .execute()
     .await
     .sql_context(context)?;
+
     let id = tx
         .query(
             r"/* goals::failed_evaluation */

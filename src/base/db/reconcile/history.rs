@@ -54,7 +54,6 @@ impl HistoryTable {
         Self::DebugRules,
     ];
 
-    /// Returns a human-readable name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Findings => "closed findings",
@@ -137,8 +136,7 @@ const EXPIRE_EVALUATIONS: &str = r"/* history::evaluations */
                    ORDER BY started_at
                    LIMIT $2)";
 
-/// A pending adoption is checked against later pushes, however long its fileserver is
-/// offline.
+/// A pending adoption is checked against later pushes, however long its fileserver is offline.
 const EXPIRE_PUSHES: &str = r"/* history::pushes */
     DELETE FROM pushes
      WHERE id IN (SELECT u.id
@@ -254,7 +252,6 @@ pub enum RoutineHistory {
 impl RoutineHistory {
     pub const ALL: [Self; 2] = [Self::Attempts, Self::Findings];
 
-    /// Returns a human-readable name.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Attempts => "routine verification and maintenance attempts",
@@ -341,17 +338,21 @@ pub async fn expire_routine(
         .optional_scalar()
         .await
         .sql_context("finding the end of a history batch")?;
-    let next = last.map_or(before, |last| last + MILLISECOND);
+    // Without a last row, fewer than `limit` rows remain and the batch extends to `before`.
+    let batch_end = last.map_or(before, |last| last + MILLISECOND);
+
     let deleted = db
         .write(routine.expiry_statement())
         .bind(from)
-        .bind(next)
+        .bind(batch_end)
         .bind(limit)
         .execute()
         .await
         .sql_context("pruning history")?;
+
     // An evaluation can close thousands of findings at one timestamp, so a full batch may have left
     // some behind.
     let is_full = deleted >= limit.unsigned_abs();
-    Ok((deleted, if is_full { next - MILLISECOND } else { next }))
+    let resume_from = if is_full { batch_end - MILLISECOND } else { batch_end };
+    Ok((deleted, resume_from))
 }

@@ -16,6 +16,7 @@ const CLOCK_STEP_THRESHOLD: Duration = Duration::from_mins(1);
 /// Acquires or renews a lease for `ttl`, which must be the same for all contenders. Returns `false`
 /// if another holder has it.
 pub async fn acquire(db: &Database, name: &str, holder: &str, ttl: Duration) -> Result<bool> {
+    // Without `WHERE true`, SQLite would parse `ON CONFLICT` as the start of a join condition.
     let acquired = db
         .write(
             r"/* leases::acquire */

@@ -34,6 +34,7 @@ async fn try_store(db: &Database, active: &BTreeMap<String, String>) -> Result<(
         .execute()
         .await
         .sql_context(context)?;
+
     for (repair, definition) in active {
         // Another controller may have inserted the row concurrently.
         tx.query(

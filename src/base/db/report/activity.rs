@@ -80,62 +80,72 @@ pub struct FindingLookup {
 
 /// Looks up an open or closed finding. Returns `None` if it never existed or has expired.
 pub async fn look_up_finding(db: &Database, id: i64) -> Result<Option<FindingLookup>> {
-    let context = "reading a finding";
-    let open: Option<RawBacklogRow> = db
-        .read(
-            r"/* report::activity::open */
-              SELECT n.id, n.goal, n.subject,
-                     r.name AS repository,
-                     f.name AS fileserver,
-                     n.repair, n.state, n.priority,
-                     CAST(n.evidence AS TEXT) AS evidence,
-                     n.reason,
-                     CAST(n.deferral AS TEXT) AS deferral,
-                     n.opened_at, n.tries, n.ineffective, n.next_at, a.progress
-                FROM findings n
-                LEFT JOIN repositories r ON r.id = n.repository_id
-                LEFT JOIN fileservers f ON f.id = n.fileserver_id
-                LEFT JOIN attempts a ON a.finding_id = n.id
-               WHERE n.id = $1",
-        )
-        .bind(id)
-        .fetch_optional()
-        .await
-        .sql_context(context)?;
-    let closed: Option<ClosedFindingRow> = db
-        .read(
-            r"/* report::activity::closed */
-              SELECT h.id, h.goal, h.subject,
-                     f.name AS fileserver,
-                     h.repair, h.reason, h.opened_at, h.closed_at, h.tries
-                FROM finding_history h
-                LEFT JOIN fileservers f ON f.id = h.fileserver_id
-               WHERE h.id = $1",
-        )
-        .bind(id)
-        .fetch_optional()
-        .await
-        .sql_context(context)?;
+    // A finding only moves from open to closed, so this order finds one that closes meanwhile.
+    let open = open_finding(db, id).await?;
+    let closed = closed_finding(db, id).await?;
     if open.is_none() && closed.is_none() {
         return Ok(None);
     }
-    let evidence: Option<String> = db
-        .read(
-            r"/* report::activity::evidence */
-              SELECT CAST(evidence AS TEXT)
-                FROM findings
-               WHERE id = $1
-               UNION ALL
-              SELECT CAST(evidence AS TEXT)
-                FROM finding_history
-               WHERE id = $1",
-        )
-        .bind(id)
-        .optional_scalar()
-        .await
-        .sql_context(context)?;
-    let evidence = evidence.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+
+    let json = evidence_json(db, id).await?;
+    let evidence = json.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
     Ok(Some(FindingLookup { open: open.map(RawBacklogRow::decode), closed, evidence }))
+}
+
+async fn open_finding(db: &Database, id: i64) -> Result<Option<RawBacklogRow>> {
+    db.read(
+        r"/* report::activity::open */
+          SELECT n.id, n.goal, n.subject,
+                 r.name AS repository,
+                 f.name AS fileserver,
+                 n.repair, n.state, n.priority,
+                 CAST(n.evidence AS TEXT) AS evidence,
+                 n.reason,
+                 CAST(n.deferral AS TEXT) AS deferral,
+                 n.opened_at, n.tries, n.ineffective, n.next_at, a.progress
+            FROM findings n
+            LEFT JOIN repositories r ON r.id = n.repository_id
+            LEFT JOIN fileservers f ON f.id = n.fileserver_id
+            LEFT JOIN attempts a ON a.finding_id = n.id
+           WHERE n.id = $1",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("reading a finding")
+}
+
+async fn closed_finding(db: &Database, id: i64) -> Result<Option<ClosedFindingRow>> {
+    db.read(
+        r"/* report::activity::closed */
+          SELECT h.id, h.goal, h.subject,
+                 f.name AS fileserver,
+                 h.repair, h.reason, h.opened_at, h.closed_at, h.tries
+            FROM finding_history h
+            LEFT JOIN fileservers f ON f.id = h.fileserver_id
+           WHERE h.id = $1",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("reading a finding")
+}
+
+async fn evidence_json(db: &Database, id: i64) -> Result<Option<String>> {
+    db.read(
+        r"/* report::activity::evidence */
+          SELECT CAST(evidence AS TEXT)
+            FROM findings
+           WHERE id = $1
+           UNION ALL
+          SELECT CAST(evidence AS TEXT)
+            FROM finding_history
+           WHERE id = $1",
+    )
+    .bind(id)
+    .optional_scalar()
+    .await
+    .sql_context("reading a finding")
 }
 
 /// Returns a finding's live and finished attempts, newest first.

@@ -11,6 +11,9 @@ use trued_model::report::{RepositoryCounts, RepositoryGroup};
 use crate::engine::values::Ids;
 use crate::{Database, Result, SqlContext};
 
+/// Error context of the queries behind [`impaired_after`].
+const LISTING: &str = "listing under-replicated repositories";
+
 /// Returns whether [`count`] reads fewer than `limit` index entries. Reads at most `limit` entries
 /// of each index itself.
 pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
@@ -76,6 +79,7 @@ pub async fn count(db: &Database) -> Result<RepositoryCounts> {
         .fetch_one()
         .await
         .sql_context(context)?;
+
     let rows: Vec<ImpairedRow> = db
         .read(
             r"/* report::availability::count */
@@ -92,8 +96,10 @@ pub async fn count(db: &Database) -> Result<RepositoryCounts> {
         .fetch_all()
         .await
         .sql_context(context)?;
+
     let mut counts = RepositoryCounts { counted_at, ..RepositoryCounts::default() };
     for ImpairedRow { availability, count, first, last } in rows {
+        // `first` and `last` are the same repository in a group of one.
         let mut examples = vec![first, last];
         examples.dedup();
         let group = RepositoryGroup { count, examples };
@@ -104,6 +110,8 @@ pub async fn count(db: &Database) -> Result<RepositoryCounts> {
             Availability::Unavailable => counts.unavailable = group,
         }
     }
+
+    // The two queries do not share a snapshot, so the difference can be negative.
     counts.healthy = (total - counts.total()).max(0);
     Ok(counts)
 }
@@ -143,89 +151,116 @@ pub async fn impaired_after(
     after: RepositoryId,
     window: u16,
 ) -> Result<(Vec<RepositoryId>, Option<RepositoryId>)> {
-    let context = "listing under-replicated repositories";
     let size = usize::from(window);
     let limit = i64::from(window);
-    let found: Vec<RepositoryId> = db
-        .read(
-            r"/* report::availability::suspects */
-              SELECT id
-                FROM (SELECT id
-                        FROM repositories
-                       WHERE miscounted AND id > $1
-                       ORDER BY id
-                       LIMIT $2) AS a
-               UNION
-              SELECT id
-                FROM (SELECT DISTINCT repository_id AS id
-                        FROM replicas
-                       WHERE NOT in_sync AND repository_id > $1
-                       ORDER BY 1
-                       LIMIT $2) AS b
-               UNION
-              SELECT id
-                FROM (SELECT DISTINCT repository_id AS id
-                        FROM replicas
-                       WHERE state <> 'live' AND repository_id > $1
-                       ORDER BY 1
-                       LIMIT $2) AS c
-               UNION
-              SELECT id
-                FROM (SELECT DISTINCT repository_id AS id
-                        FROM replicas_ahead
-                       WHERE repository_id > $1
-                       ORDER BY 1
-                       LIMIT $2) AS d
-               ORDER BY 1
-               LIMIT $2",
-        )
-        .bind(after)
-        .bind(limit)
-        .scalars()
-        .await
-        .sql_context(context)?;
-    let mut suspects: BTreeSet<_> = found.into_iter().collect();
-    let window_end =
-        |ids: &BTreeSet<RepositoryId>| ids.last().copied().filter(|_| ids.len() >= size);
-    let down: Vec<FileserverId> = db
-        .read(
-            r"/* report::availability::down */
-              SELECT id
-                FROM fileservers
-               WHERE health = 'offline' OR empty_since IS NOT NULL",
-        )
-        .scalars()
-        .await
-        .sql_context(context)?;
-    for fileserver in down {
+    let mut suspects: BTreeSet<_> = flagged_after(db, after, limit).await?.into_iter().collect();
+    for fileserver in unreachable_fileservers(db).await? {
         // Each fileserver narrows the range for the next one.
-        let until = window_end(&suspects).map_or(i64::MAX, |id| id.0);
-        let found: Vec<RepositoryId> = db
-            .read(
-                r"/* report::availability::suspects_on */
-                  SELECT repository_id
-                    FROM replicas
-                   WHERE fileserver_id = $1
-                     AND repository_id > $2
-                     AND repository_id <= $3
-                   ORDER BY repository_id
-                   LIMIT $4",
-            )
-            .bind(fileserver)
-            .bind(after)
-            .bind(until)
-            .bind(limit)
-            .scalars()
-            .await
-            .sql_context(context)?;
-        suspects.extend(found);
+        let until = window_end(&suspects, size).unwrap_or(RepositoryId(i64::MAX));
+        let stored = stored_on(db, fileserver, after, until, limit).await?;
+        suspects.extend(stored);
         while suspects.len() > size {
             suspects.pop_last();
         }
     }
-    let next = window_end(&suspects);
+    let next = window_end(&suspects, size);
+
     let ids: Vec<_> = suspects.into_iter().collect();
     let mut impaired = of(db, &ids).await?;
     impaired.retain(|_, availability| *availability != Availability::Healthy);
     Ok((impaired.into_keys().collect(), next))
+}
+
+/// Returns the last suspect if a window of `size` is full.
+fn window_end(suspects: &BTreeSet<RepositoryId>, size: usize) -> Option<RepositoryId> {
+    if suspects.len() < size {
+        return None;
+    }
+    suspects.last().copied()
+}
+
+/// Returns the first repositories above `after` that are miscounted, or have a replica that is out
+/// of sync, not live or ahead of the database.
+async fn flagged_after(
+    db: &Database,
+    after: RepositoryId,
+    limit: i64,
+) -> Result<Vec<RepositoryId>> {
+    db.read(
+        r"/* report::availability::suspects */
+          SELECT id
+            FROM (SELECT id
+                    FROM repositories
+                   WHERE miscounted AND id > $1
+                   ORDER BY id
+                   LIMIT $2) AS a
+           UNION
+          SELECT id
+            FROM (SELECT DISTINCT repository_id AS id
+                    FROM replicas
+                   WHERE NOT in_sync AND repository_id > $1
+                   ORDER BY 1
+                   LIMIT $2) AS b
+           UNION
+          SELECT id
+            FROM (SELECT DISTINCT repository_id AS id
+                    FROM replicas
+                   WHERE state <> 'live' AND repository_id > $1
+                   ORDER BY 1
+                   LIMIT $2) AS c
+           UNION
+          SELECT id
+            FROM (SELECT DISTINCT repository_id AS id
+                    FROM replicas_ahead
+                   WHERE repository_id > $1
+                   ORDER BY 1
+                   LIMIT $2) AS d
+           ORDER BY 1
+           LIMIT $2",
+    )
+    .bind(after)
+    .bind(limit)
+    .scalars()
+    .await
+    .sql_context(LISTING)
+}
+
+/// Returns the fileservers that are offline or whose storage root was replaced.
+async fn unreachable_fileservers(db: &Database) -> Result<Vec<FileserverId>> {
+    db.read(
+        r"/* report::availability::down */
+          SELECT id
+            FROM fileservers
+           WHERE health = 'offline' OR empty_since IS NOT NULL",
+    )
+    .scalars()
+    .await
+    .sql_context(LISTING)
+}
+
+/// Returns the first repositories in `(after, until]` that have a replica on `fileserver`.
+async fn stored_on(
+    db: &Database,
+    fileserver: FileserverId,
+    after: RepositoryId,
+    until: RepositoryId,
+    limit: i64,
+) -> Result<Vec<RepositoryId>> {
+    db.read(
+        r"/* report::availability::suspects_on */
+          SELECT repository_id
+            FROM replicas
+           WHERE fileserver_id = $1
+             AND repository_id > $2
+             AND repository_id <= $3
+           ORDER BY repository_id
+           LIMIT $4",
+    )
+    .bind(fileserver)
+    .bind(after)
+    .bind(until)
+    .bind(limit)
+    .scalars()
+    .await
+    .sql_context(LISTING)
 }

@@ -1,6 +1,8 @@
 //! Counts and lists the backlog: the open findings that have a repair.
 
 use std::collections::BTreeMap;
+use std::fmt;
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use trued_model::finding::{Deferral, FindingState, STALLED_AFTER};
@@ -56,6 +58,32 @@ impl BacklogCounts {
     pub fn total(&self) -> i64 {
         self.states.iter().map(|(_, count)| count).sum()
     }
+
+    fn add_row(&mut self, row: CountRow) {
+        let CountRow { state, repair, goal, count, failing, oldest, since, long_waits } = row;
+        self.oldest = Some(self.oldest.unwrap_or(oldest).min(oldest));
+        match self.states.iter_mut().find(|(entry, _)| *entry == state) {
+            Some((_, total)) => *total += count,
+            None => self.states.push((state, count)),
+        }
+        if state == FindingState::Ready {
+            self.add_ready(&repair, count, since);
+        }
+        if long_waits > 0 && state != FindingState::Blocked {
+            *self.long_waits.entry(goal.clone()).or_default() += long_waits;
+        }
+        self.goals.push(GoalBacklog { goal, repair, state, count, failing });
+    }
+
+    fn add_ready(&mut self, repair: &str, count: i64, since: Timestamp) {
+        match self.ready.iter_mut().find(|ready| ready.repair == repair) {
+            Some(ready) => {
+                ready.count += count;
+                ready.since = ready.since.min(since);
+            }
+            None => self.ready.push(ReadyBacklog { repair: repair.to_owned(), count, since }),
+        }
+    }
 }
 
 /// Selects findings from the backlog. Unset fields match everything.
@@ -83,7 +111,7 @@ impl BacklogFilter {
     }
 }
 
-/// Counts open findings per fileserver.
+/// Returns each fileserver ID that has open findings, with their number.
 pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
     db.read(
         r"/* report::backlog::by_fileserver */
@@ -131,26 +159,10 @@ pub async fn counts(db: &Database) -> Result<BacklogCounts> {
         .fetch_all()
         .await
         .sql_context("counting the backlog")?;
+
     let mut counts = BacklogCounts::default();
-    for CountRow { state, repair, goal, count, failing, oldest, since, long_waits } in rows {
-        counts.oldest = Some(counts.oldest.unwrap_or(oldest).min(oldest));
-        match counts.states.iter_mut().find(|(entry, _)| *entry == state) {
-            Some((_, total)) => *total += count,
-            None => counts.states.push((state, count)),
-        }
-        if state == FindingState::Ready {
-            match counts.ready.iter_mut().find(|ready| ready.repair == repair) {
-                Some(ready) => {
-                    ready.count += count;
-                    ready.since = ready.since.min(since);
-                }
-                None => counts.ready.push(ReadyBacklog { repair: repair.clone(), count, since }),
-            }
-        }
-        if long_waits > 0 && state != FindingState::Blocked {
-            *counts.long_waits.entry(goal.clone()).or_default() += long_waits;
-        }
-        counts.goals.push(GoalBacklog { goal, repair, state, count, failing });
+    for row in rows {
+        counts.add_row(row);
     }
     Ok(counts)
 }
@@ -165,6 +177,7 @@ pub async fn ids(
     if let Some(shortlist) = selective::shortlist(db, filter).await? {
         return selective::matching_ids(db, filter, &shortlist, after, limit).await;
     }
+
     let FilterValues { goal, fileserver, state } = filter.bind_values();
     db.read(
         r"/* report::backlog::ids */
@@ -194,6 +207,7 @@ pub async fn top_deferral(db: &Database, repair: &str) -> Result<Option<String>>
     let top: Option<(Option<String>, i64)> = db
         .read(
             // Order by the index of deferred findings. Otherwise SQLite scans the whole backlog.
+            // `|| ''` keeps the query planner from using an index on `repair` instead.
             r"/* report::backlog::common_deferral */
               SELECT s.why, count(*) AS many
                 FROM (SELECT CAST(deferral AS TEXT) AS why
@@ -223,8 +237,8 @@ pub struct BacklogCursor {
     pub id: i64,
 }
 
-impl std::fmt::Display for BacklogCursor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl fmt::Display for BacklogCursor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.priority, self.id)
     }
 }
@@ -234,14 +248,16 @@ impl std::fmt::Display for BacklogCursor {
 #[error("invalid backlog cursor {0:?}: expected PRIORITY.ID, such as 500.17")]
 pub struct ParseCursorError(String);
 
-impl std::str::FromStr for BacklogCursor {
+impl FromStr for BacklogCursor {
     type Err = ParseCursorError;
 
     fn from_str(text: &str) -> std::result::Result<Self, Self::Err> {
-        let parse_parts = |(priority, id): (&str, &str)| {
-            Some(Self { priority: priority.parse().ok()?, id: id.parse().ok()? })
-        };
-        text.split_once('.').and_then(parse_parts).ok_or_else(|| ParseCursorError(text.to_owned()))
+        let invalid = || ParseCursorError(text.to_owned());
+        let (priority, id) = text.split_once('.').ok_or_else(invalid)?;
+        Ok(Self {
+            priority: priority.parse().map_err(|_| invalid())?,
+            id: id.parse().map_err(|_| invalid())?,
+        })
     }
 }
 
@@ -257,6 +273,7 @@ pub async fn list(
         let rows = selective::list(db, filter, &shortlist, after, limit).await?;
         return Ok(rows.into_iter().map(RawBacklogRow::decode).collect());
     }
+
     let FilterValues { goal, fileserver, state } = filter.bind_values();
     let rows: Vec<RawBacklogRow> = db
         .read(
@@ -353,14 +370,15 @@ impl RawBacklogRow {
     pub(super) fn decode(self) -> BacklogRow {
         let evidence: serde_json::Value = serde_json::from_str(&self.evidence).unwrap_or_default();
         let count = |column: &str| u32::try_from(evidence.get(column)?.as_u64()?).ok();
+        let deferral: Option<Deferral> =
+            self.deferral.as_deref().and_then(|text| serde_json::from_str(text).ok());
+
         BacklogRow {
             countable: count("countable"),
             replication_factor: count("replication_factor"),
             id: self.id,
             state: self.state,
-            occupied_fileservers: self.deferral.as_deref().and_then(|text| {
-                serde_json::from_str::<Deferral>(text).ok()?.occupied_fileservers()
-            }),
+            occupied_fileservers: deferral.and_then(|deferral| deferral.occupied_fileservers()),
             wait_reason: self.deferral.map(|text| describe_deferral(&text)),
             goal: self.goal,
             subject: self.subject,
@@ -380,6 +398,8 @@ impl RawBacklogRow {
 
 /// Formats a stored deferral. One written by a newer version is returned verbatim.
 fn describe_deferral(text: &str) -> String {
-    serde_json::from_str::<Deferral>(text)
-        .map_or_else(|_| text.to_owned(), |deferral| deferral.to_string())
+    match serde_json::from_str::<Deferral>(text) {
+        Ok(deferral) => deferral.to_string(),
+        Err(_) => text.to_owned(),
+    }
 }

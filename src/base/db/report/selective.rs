@@ -34,26 +34,30 @@ const IDS_BY_GOAL_SQL: &str = r"/* report::selective::of_goal */
 /// Returns a superset of the IDs that match the filter, or `None` if the filter is not selective.
 pub(crate) async fn shortlist(db: &Database, filter: &BacklogFilter) -> Result<Option<Ids>> {
     let FilterValues { goal, fileserver, .. } = filter.bind_values();
-    if !fileserver.is_empty()
-        && let Some(shortlist) =
-            if_complete(probe_by_name(db, IDS_BY_FILESERVER_SQL, fileserver).await?)
-    {
-        return Ok(Some(shortlist));
+    if !fileserver.is_empty() {
+        let ids = probe_by_name(db, IDS_BY_FILESERVER_SQL, fileserver).await?;
+        if is_complete(&ids) {
+            return Ok(Some(Ids(ids)));
+        }
     }
-    if let Some(state) = filter.state
-        && let Some(shortlist) = if_complete(probe_by_state(db, state).await?)
-    {
-        return Ok(Some(shortlist));
+    if let Some(state) = filter.state {
+        let ids = probe_by_state(db, state).await?;
+        if is_complete(&ids) {
+            return Ok(Some(Ids(ids)));
+        }
     }
-    if goal.is_empty() {
-        return Ok(None);
+    if !goal.is_empty() {
+        let ids = probe_by_name(db, IDS_BY_GOAL_SQL, goal).await?;
+        if is_complete(&ids) {
+            return Ok(Some(Ids(ids)));
+        }
     }
-    Ok(if_complete(probe_by_name(db, IDS_BY_GOAL_SQL, goal).await?))
+    Ok(None)
 }
 
-/// Returns the IDs if they are complete, which is the case when the limit was not reached.
-fn if_complete(ids: Vec<i64>) -> Option<Ids> {
-    i64::try_from(ids.len()).is_ok_and(|count| count < SELECTIVE_LIMIT).then_some(Ids(ids))
+/// Whether a probe returned all its matches, which is the case if it did not reach the limit.
+fn is_complete(ids: &[i64]) -> bool {
+    i64::try_from(ids.len()).is_ok_and(|count| count < SELECTIVE_LIMIT)
 }
 
 async fn probe_by_name(db: &Database, sql: &'static str, name: &str) -> Result<Vec<i64>> {

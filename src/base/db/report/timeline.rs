@@ -6,6 +6,7 @@ use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow, InventoryDri
 use super::backlog::RawBacklogRow;
 use crate::{Database, Result, SqlContext};
 
+/// What a timeline is about. For key subjects, see [`keyed`](super::keyed).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TimelineSubject {
     /// A repository and its replicas.
@@ -28,8 +29,7 @@ impl TimelineSubject {
 /// Returns up to `limit` open findings of the subject, most urgent first.
 pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result<Vec<BacklogRow>> {
     let (repository, fileserver) = subject.bind_values();
-
-    let rows: Vec<RawBacklogRow> = if repository > 0 {
+    let result = if repository > 0 {
         db.read(
             r"/* report::timeline::open, of a repository */
               SELECT n.id, n.goal, n.subject,
@@ -77,8 +77,8 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
         .bind(limit)
         .fetch_all()
         .await
-    }
-    .sql_context("reading open findings of a subject")?;
+    };
+    let rows: Vec<RawBacklogRow> = result.sql_context("reading open findings of a subject")?;
     Ok(rows.into_iter().map(RawBacklogRow::decode).collect())
 }
 
@@ -117,7 +117,7 @@ pub async fn finished(
     limit: i64,
 ) -> Result<Vec<AttemptRow>> {
     let (repository, fileserver) = subject.bind_values();
-    if repository > 0 {
+    let result = if repository > 0 {
         db.read(
             r"/* report::timeline::finished, of a repository */
               SELECT a.id, a.goal, a.subject, a.repair, a.step, a.number,
@@ -159,8 +159,8 @@ pub async fn finished(
         .bind(limit)
         .fetch_all()
         .await
-    }
-    .sql_context("reading finished attempts of a subject")
+    };
+    result.sql_context("reading finished attempts of a subject")
 }
 
 /// Returns closed findings, newest first. For a fileserver, searches only the fleet's last 1,000.
@@ -170,7 +170,7 @@ pub async fn closed(
     limit: i64,
 ) -> Result<Vec<ClosedFindingRow>> {
     let (repository, fileserver) = subject.bind_values();
-    if repository > 0 {
+    let result = if repository > 0 {
         db.read(
             r"/* report::timeline::closed, of a repository */
               SELECT h.id, h.goal, h.subject,
@@ -207,8 +207,8 @@ pub async fn closed(
         .bind(limit)
         .fetch_all()
         .await
-    }
-    .sql_context("reading closed findings of a subject")
+    };
+    result.sql_context("reading closed findings of a subject")
 }
 
 /// Returns the inventory drift of a repository's replicas.

@@ -91,13 +91,17 @@ pub async fn heaviest(
         .fetch_all()
         .await
         .sql_context("ranking traffic")?;
-    let entry =
-        |row: NamedTotals| TrafficEntry { dimension, name: row.name, totals: row.sums.into() };
-    Ok(rows.into_iter().map(entry).collect())
+    let entries = rows.into_iter().map(|row| TrafficEntry {
+        dimension,
+        name: row.name,
+        totals: row.sums.into(),
+    });
+    Ok(entries.collect())
 }
 
 /// Returns the fleet's totals for each minute with traffic from `since` on, oldest first.
 pub async fn by_minute(db: &Database, since: Timestamp) -> Result<Vec<(Timestamp, TrafficTotals)>> {
+    // Every dimension describes the same requests, so only one of them is summed.
     let rows: Vec<MinuteTotals> = db
         .read(
             r"/* report::traffic::by_minute */

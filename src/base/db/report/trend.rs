@@ -28,6 +28,7 @@ struct EvaluationCounts {
 /// Returns the recent successful evaluations of each goal that has findings, ordered by goal and
 /// time. Counts that are only lower bounds are excluded.
 pub async fn recent_evaluations(db: &Database) -> Result<Vec<(String, Vec<BacklogSample>)>> {
+    // CROSS JOIN makes SQLite start from the few goals instead of the many evaluations.
     let rows: Vec<EvaluationCounts> = db
         .read(
             r"/* report::trend::evaluations */
@@ -51,6 +52,8 @@ pub async fn recent_evaluations(db: &Database) -> Result<Vec<(String, Vec<Backlo
         .fetch_all()
         .await
         .sql_context("reading recent evaluations")?;
+
+    // The rows of one goal are adjacent.
     let mut goals: Vec<(String, Vec<BacklogSample>)> = Vec::new();
     for row in rows {
         let sample = BacklogSample {
@@ -88,6 +91,7 @@ pub async fn top_deferral(db: &Database, goal: &str) -> Result<Option<Deferral>>
         .fetch_optional()
         .await
         .sql_context("reading a goal's deferral reasons")?;
+    // A deferral that a newer version wrote may not parse, and then counts as none.
     Ok(top.and_then(|(reason, _)| serde_json::from_str(&reason).ok()))
 }
 
@@ -192,7 +196,6 @@ pub struct AttemptSample {
     pub destination_id: Option<FileserverId>,
     /// Bytes transferred, or expected while the attempt is live.
     pub bytes: ByteSize,
-
     pub queued_at: Timestamp,
     /// Claim time, or `None` while no worker has a slot for it.
     pub started_at: Option<Timestamp>,

@@ -119,6 +119,7 @@ impl PushReplica {
     }
 }
 
+/// Returns a repository's replicas in every state, ordered by fileserver.
 pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     db.read(
         r"/* pushes::replicas */
@@ -399,6 +400,7 @@ async fn check_blockers(
     if let Some(lock) = gates.lock() {
         return Ok(Some(OpenOutcome::Locked(lock)));
     }
+
     let open_push: Option<BlockingPush> = tx
         .query(
             r"/* pushes::blocking_push_in_tx */
@@ -419,7 +421,8 @@ async fn check_blockers(
     Ok((row.version != base_version).then_some(OpenOutcome::VersionChanged))
 }
 
-/// Allocates the next push epoch, greater than `min_epoch`. The repository row must be locked.
+/// Allocates the next push epoch, greater than `min_epoch`, and ends any reservation (see
+/// [`turn`]). The repository row must be locked.
 async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Result<i64> {
     tx.query(
         r"/* pushes::next_epoch */
@@ -437,6 +440,7 @@ async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Re
     .sql_context("allocating a push epoch")
 }
 
+/// Inserts the open push and returns its ID.
 async fn insert(
     tx: &mut Tx,
     request: &OpenPushRequest<'_>,
@@ -467,7 +471,8 @@ async fn insert(
     .sql_context("opening a push")
 }
 
-async fn insert_batched(tx: &mut Tx, open: i64, batched: &[PushEntry<'_>]) -> Result<()> {
+/// Inserts the other pushes of a batch, copying the shared columns from the open push.
+async fn insert_batched(tx: &mut Tx, open_id: i64, batched: &[PushEntry<'_>]) -> Result<()> {
     let sql = tx.engine().sql(
         r"/* pushes::insert_batched, sqlite */
           INSERT INTO pushes
@@ -490,7 +495,12 @@ async fn insert_batched(tx: &mut Tx, open: i64, batched: &[PushEntry<'_>]) -> Re
             FROM pushes u, jsonb_array_elements($2) e (value)
            WHERE u.id = $1",
     );
-    tx.query(sql).bind(open).bind(Json(batched)).execute().await.sql_context("opening a push")?;
+    tx.query(sql)
+        .bind(open_id)
+        .bind(Json(batched))
+        .execute()
+        .await
+        .sql_context("opening a push")?;
     Ok(())
 }
 
@@ -591,6 +601,7 @@ async fn try_abort(db: &Database, push: PushHandle, diverged: &Ids) -> Result<bo
     if lock(&mut tx, push.repository).await?.is_none() {
         return Ok(false);
     }
+
     tx.query(
         r"/* pushes::delete_batched */
           DELETE FROM pushes
@@ -600,10 +611,12 @@ async fn try_abort(db: &Database, push: PushHandle, diverged: &Ids) -> Result<bo
     .execute()
     .await
     .sql_context("closing a push")?;
+
     // Returning early rolls the deletion back.
     if !close(&mut tx, push, ClosedState::Aborted, None).await? {
         return Ok(false);
     }
+
     let sql = tx.engine().sql(
         r"/* pushes::mark_diverged, sqlite */
           UPDATE replicas
@@ -739,6 +752,7 @@ async fn advance_version(
     .execute()
     .await
     .sql_context(context)?;
+
     let sql = tx.engine().sql(
         r"/* pushes::mark_stale, sqlite */
           UPDATE replicas

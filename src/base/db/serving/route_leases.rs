@@ -100,12 +100,15 @@ pub async fn wait_for_outdated(db: &Database, repository: RepositoryId) {
                 Ok(remaining) if remaining.is_zero() => return,
                 Ok(remaining) => {
                     tracing::debug!(?remaining, "waiting for outdated route leases to expire");
-                    return tokio::time::sleep(remaining).await;
+                    tokio::time::sleep(remaining).await;
+                    return;
                 }
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     };
+
+    // A timeout is not a failure: by then, every lease that predates the change has expired.
     let _ = tokio::time::timeout(MAX_WAIT, Box::pin(wait)).await;
 }
 

@@ -70,7 +70,7 @@ struct RouteRow {
     refs: Option<RefState>,
     voter_count: u32,
     in_sync: bool,
-    /// `None` if the repository has no readable replica.
+    /// `None` if the repository has no live or leaving replica.
     replica: Option<ReadReplica>,
 }
 
@@ -111,8 +111,10 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
         .fetch_all()
         .await
         .sql_context("looking up a repository's route")?;
-    let exact = rows.iter().any(|row| row.name == name);
-    let mut rows = rows.into_iter().filter(|row| !exact || row.name == name).peekable();
+
+    // The query returns both repositories if both names exist. `name` takes precedence.
+    let has_name = rows.iter().any(|row| row.name == name);
+    let mut rows = rows.into_iter().filter(|row| !has_name || row.name == name).peekable();
     let Some(first) = rows.peek() else { return Ok(None) };
     let mut route = Route {
         refs: first.refs,
@@ -135,6 +137,7 @@ pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option
     if let Some(route) = by_name(db, name, fallback).await? {
         return Ok(Some(route));
     }
+
     let renamed: Option<(RepositoryId, String)> = db
         .read(
             r"/* routing::resolve */
@@ -157,10 +160,11 @@ pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option
         .fetch_optional()
         .await
         .sql_context("looking up a former repository name")?;
-    let Some((id, name)) = renamed else { return Ok(None) };
+    let Some((id, current_name)) = renamed else { return Ok(None) };
+
     // A second rename between the queries must not look like a free name, which a push could claim.
-    let route = by_name(db, &name, &name).await?.filter(|route| route.id == id);
-    Ok(Some(route.unwrap_or(Route::empty(id, name))))
+    let route = by_name(db, &current_name, &current_name).await?.filter(|route| route.id == id);
+    Ok(Some(route.unwrap_or(Route::empty(id, current_name))))
 }
 
 fn replica_from_row(row: &impl EngineRow) -> sqlx::Result<Option<ReadReplica>> {

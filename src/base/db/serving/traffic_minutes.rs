@@ -20,30 +20,35 @@ struct TrafficRow {
     totals: TrafficTotals,
 }
 
-fn rows(report: &TrafficMinute) -> impl Iterator<Item = TrafficRow> {
-    let row = move |dimension, name, totals| TrafficRow {
-        minute: report.minute,
-        dimension,
-        name,
-        bucket: report.bucket,
-        repository_id: None,
-        totals,
-    };
-    let accounts = report.accounts.iter().map(move |(account, totals)| {
-        let dimension = account.dimension().as_str();
-        match account {
-            Account::Repository(id) => {
-                TrafficRow { repository_id: Some(*id), ..row(dimension, id.to_string(), *totals) }
-            }
-            Account::User(user) => row(dimension, user.clone(), *totals),
-            Account::Address(address) => row(dimension, address.to_string(), *totals),
-        }
-    });
-    let operations = report
-        .operations
-        .iter()
-        .map(move |(operation, totals)| row("operation", operation.to_string(), *totals));
-    accounts.chain(operations)
+/// Returns one row for each account and each operation in a report.
+fn rows_of(report: &TrafficMinute) -> Vec<TrafficRow> {
+    let mut rows = Vec::new();
+    for (account, totals) in &report.accounts {
+        let (name, repository_id) = match account {
+            Account::Repository(id) => (id.to_string(), Some(*id)),
+            Account::User(user) => (user.clone(), None),
+            Account::Address(address) => (address.to_string(), None),
+        };
+        rows.push(TrafficRow {
+            minute: report.minute,
+            dimension: account.dimension().as_str(),
+            name,
+            bucket: report.bucket,
+            repository_id,
+            totals: *totals,
+        });
+    }
+    for (operation, totals) in &report.operations {
+        rows.push(TrafficRow {
+            minute: report.minute,
+            dimension: "operation",
+            name: operation.to_string(),
+            bucket: report.bucket,
+            repository_id: None,
+            totals: *totals,
+        });
+    }
+    rows
 }
 
 /// Stores a fileserver's totals in one statement and returns the number of rows written. A repeated
@@ -53,7 +58,7 @@ pub async fn record(
     fileserver: FileserverId,
     minutes: &[TrafficMinute],
 ) -> Result<u64> {
-    let rows: Vec<_> = minutes.iter().flat_map(rows).collect();
+    let rows: Vec<_> = minutes.iter().flat_map(rows_of).collect();
     let sql = db.engine().sql(
         r"/* traffic_minutes::record, sqlite */
           INSERT INTO traffic_minutes

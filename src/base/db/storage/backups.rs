@@ -13,6 +13,7 @@ use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::repositories::lock;
 use crate::{Database, DatabaseError, Result, SqlContext};
 
+/// Error context of the statements behind [`finish`].
 const RECORDING: &str = "recording a backup";
 
 /// A due backup, as read before the repository's content.
@@ -160,6 +161,8 @@ pub async fn pending(db: &Database, id: RepositoryId) -> Result<Option<PendingBa
 
 /// Returns the repository's chains, oldest first.
 pub async fn chains(db: &Database, id: RepositoryId) -> Result<Vec<Chain>> {
+    // Here and below, `+ 0` hides a column's index from the query planner. That index covers the
+    // whole fleet, whereas one repository has few chains.
     db.read(
         r"/* backups::chains */
           SELECT chain, base_changes, points, version, backed_up_at, verified_at, error,
@@ -199,7 +202,7 @@ pub async fn later_version(
 }
 
 /// Begins a transaction under the repository's lock. Rejects an attempt that is no longer running.
-async fn begin(db: &Database, attempt: &Attempt, id: RepositoryId) -> Result<Tx> {
+async fn begin_for_attempt(db: &Database, attempt: &Attempt, id: RepositoryId) -> Result<Tx> {
     let mut tx = Tx::begin(db).await?;
     lock(&mut tx, id).await?;
     let running: bool = tx
@@ -226,8 +229,7 @@ async fn begin(db: &Database, attempt: &Attempt, id: RepositoryId) -> Result<Tx>
 /// chains in the store that have no row, for example after a database rebuild. Their retention
 /// starts now.
 ///
-/// # Errors
-/// Fails if the attempt has lost its lease.
+/// Returns [`DatabaseError::Rejected`] if the attempt has lost its lease.
 pub async fn finish(
     db: &Database,
     attempt: &Attempt,
@@ -245,7 +247,7 @@ async fn try_finish(
     point: Option<WrittenPoint>,
     untracked: &[Timestamp],
 ) -> Result<()> {
-    let mut tx = begin(db, attempt, pending.repository_id).await?;
+    let mut tx = begin_for_attempt(db, attempt, pending.repository_id).await?;
     for chain in untracked {
         track_chain(&mut tx, pending, *chain).await?;
     }
@@ -260,6 +262,7 @@ async fn try_finish(
     tx.commit().await
 }
 
+/// Inserts a row for a chain that was found in the store.
 async fn track_chain(tx: &mut Tx, pending: PendingBackup, chain: Timestamp) -> Result<()> {
     tx.query(
         r"/* backups::track */
@@ -330,6 +333,7 @@ async fn record_point(tx: &mut Tx, pending: PendingBackup, point: WrittenPoint) 
     Ok(())
 }
 
+/// Records that a purged repository's removal has reached the backup store.
 async fn clear_tombstone(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     tx.query(
         r"/* backups::clear_tombstone */
@@ -344,7 +348,8 @@ async fn clear_tombstone(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     Ok(())
 }
 
-/// A concurrent push is due from the start of this backup. A concurrent request stays urgent.
+/// Marks the backup as done, unless the repository changed meanwhile. A concurrent push is then due
+/// from the start of this backup, and a concurrent request stays urgent.
 async fn clear_due(tx: &mut Tx, pending: PendingBackup) -> Result<()> {
     tx.query(
         r"/* backups::clear_due */
@@ -368,8 +373,7 @@ async fn clear_due(tx: &mut Tx, pending: PendingBackup) -> Result<()> {
 
 /// Records a trial restore. An `error` requests a new chain. Success clears earlier errors.
 ///
-/// # Errors
-/// Fails if the attempt has lost its lease.
+/// Returns [`DatabaseError::Rejected`] if the attempt has lost its lease.
 pub async fn record_verification(
     db: &Database,
     attempt: &Attempt,
@@ -377,7 +381,7 @@ pub async fn record_verification(
     chain: Timestamp,
     error: Option<&str>,
 ) -> Result<()> {
-    let mut tx = begin(db, attempt, id).await?;
+    let mut tx = begin_for_attempt(db, attempt, id).await?;
     tx.query(
         r"/* backups::record_verification */
           UPDATE backup_chains
@@ -404,14 +408,13 @@ pub async fn record_verification(
 /// Returns the repository's oldest chain that may be deleted, which no longer counts as verified.
 /// It is never a live repository's current chain or newest verified chain.
 ///
-/// # Errors
-/// Fails if the attempt has lost its lease.
+/// Returns [`DatabaseError::Rejected`] if the attempt has lost its lease.
 pub async fn begin_expiry(
     db: &Database,
     attempt: &Attempt,
     id: RepositoryId,
 ) -> Result<Option<Timestamp>> {
-    let mut tx = begin(db, attempt, id).await?;
+    let mut tx = begin_for_attempt(db, attempt, id).await?;
     let chain = tx
         .query(
             r"/* backups::begin_expiry */

@@ -160,13 +160,14 @@ pub async fn rolled_back(
 /// Result of one inventory comparison.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InventoryDiff {
-    /// Expected but absent. Their checksums are cleared and they are marked out of sync.
+    /// Expected but absent, with the inventory generation. Their checksums are cleared and they are
+    /// marked out of sync.
     pub missing: Vec<(RepositoryId, i64)>,
     /// Modified outside the agent, with the inventory generation. They need verification.
     pub changed: Vec<(RepositoryId, i64)>,
-    /// Present on disk but unknown to the database.
+    /// Present on disk but unknown to the database, with the inventory generation.
     pub untracked: Vec<(RepositoryId, i64)>,
-    /// Replicas with a journalled version ahead of the database.
+    /// Ahead of the database, with the journalled version.
     pub ahead: Vec<(RepositoryId, i64)>,
     /// Consistent again. Their `missing` and `untracked` flags are cleared; only verification
     /// clears `changed`.
@@ -176,14 +177,14 @@ pub struct InventoryDiff {
 /// JSON form of a repository ID and its inventory generation.
 #[derive(serde::Serialize)]
 struct GenerationRow {
-    id: i64,
+    id: RepositoryId,
     generation: i64,
 }
 
 /// JSON form of a repository ID and its journalled version.
 #[derive(serde::Serialize)]
 struct VersionRow {
-    id: i64,
+    id: RepositoryId,
     version: i64,
 }
 
@@ -211,18 +212,19 @@ pub async fn record(
         rows += record_replicas_ahead(db, fileserver, chunk).await?;
     }
     for chunk in differences.consistent.chunks(BATCH_SIZE) {
-        rows += clear_flags(db, fileserver, &Ids::of(chunk)).await?;
-        rows += clear_replicas_ahead(db, fileserver, &Ids::of(chunk)).await?;
+        let ids = Ids::of(chunk);
+        rows += clear_flags(db, fileserver, &ids).await?;
+        rows += clear_replicas_ahead(db, fileserver, &ids).await?;
     }
     Ok(rows)
 }
 
 fn generation_rows(chunk: &[(RepositoryId, i64)]) -> Vec<GenerationRow> {
-    chunk.iter().map(|&(id, generation)| GenerationRow { id: id.0, generation }).collect()
+    chunk.iter().map(|&(id, generation)| GenerationRow { id, generation }).collect()
 }
 
 fn version_rows(chunk: &[(RepositoryId, i64)]) -> Vec<VersionRow> {
-    chunk.iter().map(|&(id, version)| VersionRow { id: id.0, version }).collect()
+    chunk.iter().map(|&(id, version)| VersionRow { id, version }).collect()
 }
 
 async fn flag_missing(
@@ -256,11 +258,11 @@ async fn flag_missing(
              AND state IN ('live', 'leaving')
              AND (in_sync OR checksum IS NOT NULL)",
     );
-    let replicas =
+    let invalidated =
         tx.query(sql).bind(fileserver).bind(&ids).execute().await.sql_context(context)?;
     let flags = flag(&mut tx, fileserver, "missing", chunk).await?;
     tx.commit().await?;
-    Ok(replicas + flags)
+    Ok(invalidated + flags)
 }
 
 async fn flag_changed(

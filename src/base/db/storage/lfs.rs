@@ -22,7 +22,7 @@ pub struct LfsRecord {
     pub size: ByteSize,
     /// The state at `checked_at`.
     pub state: LfsState,
-    /// When the state was established, or the epoch while a scrub is requested.
+    /// When the state was established, or [`Timestamp::EPOCH`] while a scrub is requested.
     pub checked_at: Timestamp,
 }
 
@@ -60,7 +60,7 @@ pub async fn find(db: &Database, id: RepositoryId, oids: Vec<String>) -> Result<
     db.read(sql).bind(id).bind(&oids).fetch_all().await.sql_context("looking up LFS objects")
 }
 
-/// Returns up to `limit` of a repository's records, in the order of their IDs, starting behind
+/// Returns up to `limit` of a repository's records, in the order of their IDs, starting after
 /// `after`.
 pub async fn page(
     db: &Database,
@@ -198,6 +198,7 @@ pub async fn record_states(
     changes: &[(&LfsRecord, LfsState)],
 ) -> Result<()> {
     let context = "recording the state of an LFS object";
+    // `|| ''` and `+ 0` hide the indexes on these columns, so the row is found by its primary key.
     let update = r"/* lfs::record_state */
         UPDATE lfs_objects
            SET state = $5, checked_at = (SELECT now FROM clock)
@@ -205,6 +206,7 @@ pub async fn record_states(
            AND oid = $2
            AND state || '' = $3
            AND checked_at + 0 = $4";
+
     // A store rarely loses only one object, so all repositories are compared with it. A loss that
     // this comparison is going to find anyway does not start it again.
     let suspect_store = r"/* lfs::suspect_store */
@@ -215,6 +217,7 @@ pub async fn record_states(
                    FROM repositories
                   WHERE id = $1
                     AND (lfs_verified_at = 0 OR lfs_verified_at >= lfs_suspect_since))";
+
     let mut tx = Tx::begin(db).await?;
     lock(&mut tx, id).await?;
     let mut found_loss = false;
@@ -229,7 +232,9 @@ pub async fn record_states(
             .execute()
             .await
             .sql_context(context)?;
-        found_loss |= written > 0 && *state == LfsState::Missing;
+        if written > 0 && *state == LfsState::Missing {
+            found_loss = true;
+        }
     }
     if found_loss {
         tx.query(suspect_store).bind(id).execute().await.sql_context(context)?;
@@ -294,7 +299,11 @@ pub async fn reported_repositories(db: &Database, goal: &str, limit: usize) -> R
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
     let sql = r"/* lfs::reported_repositories */
         SELECT p.name
-          FROM (SELECT repository_id FROM findings WHERE goal = $1 ORDER BY subject LIMIT $2) n
+          FROM (SELECT repository_id
+                  FROM findings
+                 WHERE goal = $1
+                 ORDER BY subject
+                 LIMIT $2) n
           JOIN repositories p ON p.id = n.repository_id
          ORDER BY p.name";
     db.read(sql)

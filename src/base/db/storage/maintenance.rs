@@ -44,6 +44,7 @@ pub async fn record_rebuild(
     retry_conflicts(|| update_replica(db, repository, fileserver, epoch, sql)).await
 }
 
+/// Runs `sql` with the repository as `$1` and the fileserver as `$2`, if `epoch` is current.
 async fn update_replica(
     db: &Database,
     repository: RepositoryId,
@@ -55,6 +56,7 @@ async fn update_replica(
     if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
         return Ok(rejection);
     }
+
     tx.query(sql)
         .bind(repository)
         .bind(fileserver)
@@ -94,6 +96,7 @@ async fn try_record_corruption(
     if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
         return Ok(rejection);
     }
+
     tx.query(
         r"/* maintenance::record_corruption */
           UPDATE replicas
@@ -114,6 +117,7 @@ async fn try_record_corruption(
     .execute()
     .await
     .sql_context(context)?;
+
     tx.query(
         r"/* maintenance::clear_flags */
           DELETE FROM inventory_drift
@@ -156,6 +160,7 @@ async fn try_record_pack_stats(
     if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
         return Ok(rejection);
     }
+
     tx.query(
         r"/* maintenance::record_pack_stats */
           UPDATE replicas
@@ -204,7 +209,7 @@ pub async fn record_source(
 }
 
 /// Raises the repair epoch to a value reported by an agent, so that the next claim exceeds it.
-/// Needed after a database restore.
+/// Needed after a database restore. Returns whether the epoch changed.
 pub async fn raise_epoch(
     db: &Database,
     repository: RepositoryId,

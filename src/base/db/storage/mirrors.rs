@@ -92,8 +92,8 @@ pub fn refusal_message(url: &str) -> String {
     format!("this repository is a read-only mirror: push to {url}")
 }
 
-/// Returns a mirror's serialized credentials. Returns `None` if `mirror` is out of date, so that
-/// new credentials are never sent to a previous upstream.
+/// Returns a mirror's serialized credentials. Returns `None` if the URL has changed since `mirror`
+/// was read, so that new credentials are never sent to a previous upstream.
 pub async fn credentials(db: &Database, mirror: &Mirror) -> Result<Option<String>> {
     db.read(
         r"/* mirrors::credentials */
@@ -134,6 +134,7 @@ pub async fn set(db: &Database, id: RepositoryId, settings: MirrorSettings<'_>) 
     .execute()
     .await
     .sql_context(context)?;
+
     if let Some(credentials) = settings.credentials {
         tx.query(
             r"/* mirrors::set_credentials */

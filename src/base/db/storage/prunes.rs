@@ -104,6 +104,7 @@ pub async fn inherit(
 /// Returns the last 50,000 object IDs that refs had before a push at `version` or later. Undoing
 /// those pushes needs their history.
 pub async fn replaced_tips(db: &Database, id: RepositoryId, version: i64) -> Result<Vec<String>> {
+    // `+ 0` keeps PostgreSQL from walking the primary key, which covers the whole fleet's pushes.
     let sql = db.engine().sql(
         r"/* prunes::replaced_tips, sqlite */
           SELECT c.value ->> '$.old.oid'
@@ -148,6 +149,7 @@ pub async fn finish(
     if let Err(rejection) = lock_and_check(&mut tx, id, None, epoch).await? {
         return Ok(rejection);
     }
+
     tx.query(
         r"/* prunes::forget_quarantined */
           DELETE FROM quarantine
@@ -158,6 +160,7 @@ pub async fn finish(
     .execute()
     .await
     .sql_context(context)?;
+
     tx.query(
         r"/* prunes::finish */
           DELETE FROM pending_prunes
@@ -184,8 +187,8 @@ pub async fn finish(
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct PendingPrune {
     pub fileserver: String,
-    /// `unavailable`, `no healthy replica`, `waiting for repair`, `queued` or, for an orphan, `too
-    /// few replicas`.
+    /// `unavailable`, `no healthy replica`, `waiting for repair`, `queued` or, for an untracked
+    /// replica, `too few replicas`.
     pub state: String,
     /// Whether the fileserver is known to store a copy.
     pub has_copy: bool,
@@ -195,31 +198,31 @@ pub struct PendingPrune {
 pub async fn pending(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
     db.read(
         r"/* prunes::pending */
-              SELECT f.name AS fileserver,
-                     CASE
-                       WHEN f.health = 'offline' OR f.empty_since IS NOT NULL THEN 'unavailable'
-                       WHEN NOT EXISTS (SELECT 1 FROM healthy_replicas h WHERE h.repository_id = $1)
-                       THEN 'no healthy replica'
-                       WHEN NOT r.in_sync OR r.state IN ('creating', 'removing')
-                       THEN 'waiting for repair'
-                       WHEN i.found = 'untracked'
-                            AND (SELECT p.healthy_count < p.replication_factor
-                                   FROM repository_redundancy p
-                                  WHERE p.repository_id = $1)
-                       THEN 'too few replicas'
-                       ELSE 'queued'
-                     END AS state,
-                     r.state IS NOT NULL
-                     OR i.found IS NOT NULL
-                     OR EXISTS (SELECT 1
-                                  FROM quarantine q
-                                 WHERE q.repository_id = $1 AND q.fileserver_id = f.id) AS has_copy
-                FROM pending_prunes n
-                JOIN fileservers f ON f.id = n.fileserver_id
-                LEFT JOIN replicas r ON r.repository_id = $1 AND r.fileserver_id = f.id
-                LEFT JOIN inventory_drift i ON i.repository_id = $1 AND i.fileserver_id = f.id
-               WHERE n.repository_id = $1
-               ORDER BY f.name",
+          SELECT f.name AS fileserver,
+                 CASE
+                   WHEN f.health = 'offline' OR f.empty_since IS NOT NULL THEN 'unavailable'
+                   WHEN NOT EXISTS (SELECT 1 FROM healthy_replicas h WHERE h.repository_id = $1)
+                   THEN 'no healthy replica'
+                   WHEN NOT r.in_sync OR r.state IN ('creating', 'removing')
+                   THEN 'waiting for repair'
+                   WHEN i.found = 'untracked'
+                        AND (SELECT p.healthy_count < p.replication_factor
+                               FROM repository_redundancy p
+                              WHERE p.repository_id = $1)
+                   THEN 'too few replicas'
+                   ELSE 'queued'
+                 END AS state,
+                 r.state IS NOT NULL
+                 OR i.found IS NOT NULL
+                 OR EXISTS (SELECT 1
+                              FROM quarantine q
+                             WHERE q.repository_id = $1 AND q.fileserver_id = f.id) AS has_copy
+            FROM pending_prunes n
+            JOIN fileservers f ON f.id = n.fileserver_id
+            LEFT JOIN replicas r ON r.repository_id = $1 AND r.fileserver_id = f.id
+            LEFT JOIN inventory_drift i ON i.repository_id = $1 AND i.fileserver_id = f.id
+           WHERE n.repository_id = $1
+           ORDER BY f.name",
     )
     .bind(id)
     .fetch_all()
@@ -241,6 +244,7 @@ pub async fn earlier_chains(
     id: RepositoryId,
     before: Before,
 ) -> Result<Vec<Timestamp>> {
+    // `+ 0` keeps the query planner from walking the primary key, which covers the whole fleet.
     db.read(
         r"/* prunes::earlier_chains */
           SELECT chain

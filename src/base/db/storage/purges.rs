@@ -58,8 +58,9 @@ pub async fn begin(
 ) -> Result<PurgeDecision> {
     // A replica at the normal path can justify purging a quarantined one on the same fileserver,
     // but not itself.
-    let is_eligible = |id: &&FileserverId| purge.path.is_some() || **id != purge.fileserver;
-    let confirmed = Ids(confirmed.iter().filter(is_eligible).map(|id| id.0).collect());
+    let is_quarantined = purge.path.is_some();
+    let eligible = confirmed.iter().filter(|&&id| is_quarantined || id != purge.fileserver);
+    let confirmed = Ids(eligible.map(|id| id.0).collect());
     retry_conflicts(|| try_begin(db, purge, &confirmed)).await
 }
 
@@ -70,8 +71,7 @@ async fn try_begin(
 ) -> Result<PurgeDecision> {
     let mut tx = Tx::begin(db).await?;
     let row = lock(&mut tx, purge.repository).await?;
-    let epoch = repair_epoch(&mut tx, purge.repository, row.as_ref()).await?;
-    let Some(epoch) = epoch else {
+    let Some(epoch) = repair_epoch(&mut tx, purge.repository, row.as_ref()).await? else {
         return Ok(PurgeDecision::Denied(
             "no repository or tombstone has this ID; an operator must decide".into(),
         ));
@@ -79,6 +79,7 @@ async fn try_begin(
     if epoch != purge.epoch {
         return Ok(PurgeDecision::StaleEpoch);
     }
+
     let decision = match (purge.path, &row) {
         (Some(path), row) => {
             check_quarantined(&mut tx, purge, path, row.as_ref(), confirmed).await?
@@ -90,8 +91,8 @@ async fn try_begin(
     Ok(decision)
 }
 
-/// Returns the epoch of the locked repository `row`, or else locks its tombstone and returns that
-/// one's.
+/// Returns the repair epoch of the locked repository `row`. Without a row, locks the tombstone and
+/// returns its epoch.
 async fn repair_epoch(
     tx: &mut Tx,
     id: RepositoryId,
@@ -100,6 +101,7 @@ async fn repair_epoch(
     if let Some(row) = row {
         return Ok(Some(row.repair_epoch));
     }
+
     let sql = tx.engine().sql(
         r"/* purges::tombstone, sqlite */
           SELECT repair_epoch
@@ -144,6 +146,7 @@ async fn check_quarantined(
     let Some(row) = row.filter(|row| row.removed_at.is_none()) else {
         return Ok(PurgeDecision::Allowed(None));
     };
+
     let sql = tx.engine().sql(
         r"/* purges::count_healthy, sqlite */
           SELECT count(*)
@@ -174,7 +177,8 @@ async fn check_quarantined(
     Ok(PurgeDecision::Allowed(Some(row.version)))
 }
 
-/// Marks a replica of a removed repository as unusable for an undelete.
+/// Decides whether a replica of a removed repository may be purged. If so, marks it as unusable for
+/// an undelete.
 async fn check_removed(
     tx: &mut Tx,
     purge: PendingPurge<'_>,
@@ -230,18 +234,22 @@ async fn check_untracked(
     if untracked == 0 || tracked > 0 {
         return Ok(PurgeDecision::NotFound);
     }
+
     if let Some(disk_name) = purge.name {
-        let known = match row {
+        let recorded_name = match row {
             Some(row) => Some(row.name.clone()),
             None => tombstone_name(tx, purge.repository).await?,
         };
-        if let Some(known) = known.filter(|known| known != disk_name) {
+        if let Some(recorded_name) = recorded_name
+            && recorded_name != disk_name
+        {
             return Ok(PurgeDecision::NeedsOperator(format!(
-                "its metadata names {disk_name}, but its ID belongs to {known}; an operator must \
-                 decide"
+                "its metadata names {disk_name}, but its ID belongs to {recorded_name}; an \
+                 operator must decide"
             )));
         }
     }
+
     let Some(row) = row else { return Ok(PurgeDecision::Allowed(None)) };
     let others = count_healthy(tx, purge.repository, confirmed).await?;
     if others < i64::from(row.replication_factor) {
@@ -322,6 +330,7 @@ pub(crate) async fn tombstone_if_empty(tx: &mut Tx, id: RepositoryId) -> Result<
     if remaining > 0 {
         return Ok(());
     }
+
     for sql in [
         r"/* purges::tombstone_if_empty */
           INSERT INTO tombstones (repository_id, name, removed_at, repair_epoch, backup_due_since)

@@ -33,6 +33,7 @@ pub async fn record(
     if entries.is_empty() {
         return Ok(0);
     }
+
     let sql = db.engine().sql(
         r"/* quarantine::record, sqlite */
           INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)

@@ -70,16 +70,19 @@ pub async fn restore(
     if batch.is_empty() {
         return Ok(outcome);
     }
+
     let mut tx = Tx::begin(db).await?;
     delete_finished_imports(&mut tx, batch).await?;
     let mut known = known_ids(&mut tx, batch).await?;
     let mut taken = taken_names(&mut tx, batch).await?;
+
     let mut repositories = Vec::new();
     let mut replicas = Vec::new();
     for restored in batch {
         if !known.insert(restored.id) {
             continue;
         }
+        // A removed repository has released its name, and is stored under its ID.
         let mut name =
             if restored.removed { format!("@{}", restored.id) } else { restored.name.clone() };
         if taken.contains(&name) {
@@ -95,6 +98,7 @@ pub async fn restore(
     if repositories.is_empty() {
         return Ok(outcome);
     }
+
     insert_repositories(&mut tx, &repositories).await?;
     insert_replicas(&mut tx, &replicas).await?;
     clear_untracked_flags(&mut tx, &replicas).await?;
@@ -107,7 +111,7 @@ pub async fn restore(
 /// JSON form of a [`RestoredRepository`], for the bulk insert.
 #[derive(serde::Serialize)]
 struct RepositoryRow {
-    id: i64,
+    id: RepositoryId,
     name: String,
     removed_name: Option<String>,
     object_format: ObjectFormat,
@@ -123,15 +127,15 @@ struct RepositoryRow {
 impl RepositoryRow {
     fn new(restored: &RestoredRepository, name: String) -> Self {
         Self {
-            id: restored.id.0,
+            id: restored.id,
             name,
             removed_name: restored.removed.then(|| restored.name.clone()),
             object_format: restored.object_format,
             bytes: restored.bytes,
             replication_factor: restored.replication_factor,
             version: restored.version,
-            checksum: restored.checksum.as_ref().map(|sum| hex::encode(sum.sum)),
-            checksum_key: restored.checksum.as_ref().map(|sum| sum.key),
+            checksum: restored.checksum.as_ref().map(|checksum| hex::encode(checksum.sum)),
+            checksum_key: restored.checksum.as_ref().map(|checksum| checksum.key),
             push_epoch: restored.push_epoch,
             repair_epoch: restored.repair_epoch,
         }
@@ -141,9 +145,9 @@ impl RepositoryRow {
 /// JSON form of a [`RestoredReplica`], for the bulk insert.
 #[derive(serde::Serialize)]
 struct ReplicaRow {
-    repository_id: i64,
+    repository_id: RepositoryId,
     state: ReplicaState,
-    fileserver_id: i64,
+    fileserver_id: FileserverId,
     version: i64,
     checksum: Option<String>,
     checksum_key: Option<i64>,
@@ -154,12 +158,12 @@ struct ReplicaRow {
 impl ReplicaRow {
     fn new(repository: &RestoredRepository, replica: &RestoredReplica) -> Self {
         Self {
-            repository_id: repository.id.0,
+            repository_id: repository.id,
             state: if repository.removed { ReplicaState::Removing } else { ReplicaState::Live },
-            fileserver_id: replica.fileserver_id.0,
+            fileserver_id: replica.fileserver_id,
             version: replica.version,
-            checksum: replica.checksum.as_ref().map(|sum| hex::encode(sum.sum)),
-            checksum_key: replica.checksum.as_ref().map(|sum| sum.key),
+            checksum: replica.checksum.as_ref().map(|checksum| hex::encode(checksum.sum)),
+            checksum_key: replica.checksum.as_ref().map(|checksum| checksum.key),
             in_sync: replica.in_sync,
             bytes: replica.bytes,
         }
@@ -373,6 +377,7 @@ pub async fn reserve_ids_through(db: &Database, highest: RepositoryId) -> Result
     if highest.0 < 1 {
         return Ok(());
     }
+
     db.write(
         r"/* rebuild::reserve_ids_through */
           UPDATE counters

@@ -60,25 +60,27 @@ pub(crate) async fn enqueue(tx: &mut Tx, id: RepositoryId, kind: MarkerKind) -> 
     Ok(())
 }
 
+/// A row of `removal_markers` with the endpoint of its agent.
+#[derive(sqlx_macros::FromRow)]
+struct MarkerRow {
+    repository_id: RepositoryId,
+    fileserver_id: FileserverId,
+    name: String,
+    url: String,
+    #[sqlx(flatten)]
+    keys: AgentKeys,
+    removed: bool,
+    changed_at: Timestamp,
+    version: i64,
+}
+
 /// Returns the markers for online fileservers of the first few repositories in `ids` that have any,
 /// by repository.
 pub async fn pending(
     db: &Database,
     ids: RangeInclusive<RepositoryId>,
 ) -> Result<Vec<PendingMarker>> {
-    #[derive(sqlx_macros::FromRow)]
-    struct Row {
-        repository_id: RepositoryId,
-        fileserver_id: FileserverId,
-        name: String,
-        url: String,
-        #[sqlx(flatten)]
-        keys: AgentKeys,
-        removed: bool,
-        changed_at: Timestamp,
-        version: i64,
-    }
-    let rows: Vec<Row> = db
+    let rows: Vec<MarkerRow> = db
         .read(
             r"/* removal_markers::pending */
               WITH deliverable AS NOT MATERIALIZED (

@@ -40,19 +40,20 @@ pub enum RemovalDecision {
 pub async fn begin(
     db: &Database,
     repository: RepositoryId,
-    from: FileserverId,
+    fileserver: FileserverId,
     version: i64,
     epoch: i64,
     confirmed: &[FileserverId],
 ) -> Result<RemovalDecision> {
-    let confirmed = Ids(confirmed.iter().filter(|id| **id != from).map(|id| id.0).collect());
-    retry_conflicts(|| try_begin(db, repository, from, version, epoch, &confirmed)).await
+    // A replica cannot justify its own removal.
+    let confirmed = Ids(confirmed.iter().filter(|id| **id != fileserver).map(|id| id.0).collect());
+    retry_conflicts(|| try_begin(db, repository, fileserver, version, epoch, &confirmed)).await
 }
 
 async fn try_begin(
     db: &Database,
     repository: RepositoryId,
-    from: FileserverId,
+    fileserver: FileserverId,
     version: i64,
     epoch: i64,
     confirmed: &Ids,
@@ -70,6 +71,7 @@ async fn try_begin(
             replication_factor: row.replication_factor,
         });
     }
+
     let marked = tx
         .query(
             r"/* removals::begin */
@@ -80,7 +82,7 @@ async fn try_begin(
                  AND state IN ('live', 'leaving')",
         )
         .bind(repository)
-        .bind(from)
+        .bind(fileserver)
         .execute()
         .await
         .sql_context("marking a replica for removal")?;
@@ -155,6 +157,7 @@ async fn try_cancel(
         Ok(row) => row,
         Err(rejection) => return Ok(rejection),
     };
+
     let in_sync = row.checksum.as_ref() == Some(checksum);
     let updated = tx
         .query(
@@ -205,17 +208,17 @@ pub struct QuarantineRecord {
 pub async fn finish(
     db: &Database,
     repository: RepositoryId,
-    from: FileserverId,
+    fileserver: FileserverId,
     epoch: i64,
     quarantined: Option<&QuarantineRecord>,
 ) -> Result<WriteOutcome> {
-    retry_conflicts(|| try_finish(db, repository, from, epoch, quarantined)).await
+    retry_conflicts(|| try_finish(db, repository, fileserver, epoch, quarantined)).await
 }
 
 async fn try_finish(
     db: &Database,
     repository: RepositoryId,
-    from: FileserverId,
+    fileserver: FileserverId,
     epoch: i64,
     quarantined: Option<&QuarantineRecord>,
 ) -> Result<WriteOutcome> {
@@ -225,14 +228,14 @@ async fn try_finish(
         Some(_) => return Ok(WriteOutcome::StaleEpoch),
         None => return Ok(WriteOutcome::RepositoryChanged),
     }
-    let deleted = delete_replica(&mut tx, repository, from).await?;
+    let deleted = delete_replica(&mut tx, repository, fileserver).await?;
     if deleted != 1 {
         return Ok(WriteOutcome::RepositoryChanged);
     }
     if let Some(quarantined) = quarantined {
-        record_quarantine(&mut tx, repository, from, quarantined).await?;
+        record_quarantine(&mut tx, repository, fileserver, quarantined).await?;
     }
-    clear_inventory_flags(&mut tx, repository, from).await?;
+    clear_inventory_flags(&mut tx, repository, fileserver).await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
 }
@@ -241,7 +244,7 @@ async fn try_finish(
 pub(crate) async fn delete_replica(
     tx: &mut Tx,
     repository: RepositoryId,
-    from: FileserverId,
+    fileserver: FileserverId,
 ) -> Result<u64> {
     tx.query(
         r"/* removals::delete_replica */
@@ -251,7 +254,7 @@ pub(crate) async fn delete_replica(
              AND state = 'removing'",
     )
     .bind(repository)
-    .bind(from)
+    .bind(fileserver)
     .execute()
     .await
     .sql_context("deleting a removed replica")
@@ -261,7 +264,7 @@ pub(crate) async fn delete_replica(
 pub(crate) async fn clear_inventory_flags(
     tx: &mut Tx,
     repository: RepositoryId,
-    from: FileserverId,
+    fileserver: FileserverId,
 ) -> Result<()> {
     tx.query(
         r"/* removals::clear_inventory_flags */
@@ -269,7 +272,7 @@ pub(crate) async fn clear_inventory_flags(
            WHERE repository_id = $1 AND fileserver_id = $2",
     )
     .bind(repository)
-    .bind(from)
+    .bind(fileserver)
     .execute()
     .await
     .sql_context("clearing a removed replica's inventory flags")?;

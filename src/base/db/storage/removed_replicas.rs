@@ -42,6 +42,7 @@ async fn try_invalidate(db: &Database, replica: RemovedReplica) -> Result<WriteO
     if let Some(rejection) = lock_removed(&mut tx, replica).await? {
         return Ok(rejection);
     }
+
     tx.query(
         r"/* removed_replicas::insert */
           INSERT INTO replicas (repository_id, fileserver_id, state, state_since)
@@ -55,6 +56,7 @@ async fn try_invalidate(db: &Database, replica: RemovedReplica) -> Result<WriteO
     .execute()
     .await
     .sql_context("adding a replica to a removed repository")?;
+
     mark_out_of_sync(&mut tx, replica.repository, replica.fileserver).await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
@@ -99,6 +101,7 @@ async fn try_finish_copy(
     if let Some(rejection) = lock_removed(&mut tx, copy).await? {
         return Ok(rejection);
     }
+
     let updated = tx
         .query(
             r"/* removed_replicas::finish_copy */
@@ -112,7 +115,9 @@ async fn try_finish_copy(
                      checksum_key = p.checksum_key,
                      verified_at = (SELECT now FROM clock)
                 FROM repositories p
-               WHERE p.id = $1 AND replicas.repository_id = $1 AND replicas.fileserver_id = $2",
+               WHERE p.id = $1
+                 AND replicas.repository_id = $1
+                 AND replicas.fileserver_id = $2",
         )
         .bind(copy.repository)
         .bind(copy.fileserver)

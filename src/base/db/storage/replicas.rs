@@ -72,9 +72,9 @@ impl MeasurementRow {
             checksum_key: checksum.map(|checksum| checksum.key),
             in_sync: checksum.is_some() && checksum == authoritative,
             bytes: measured.bytes,
-            packs: measured.pack_stats.map(|counts| counts.packs),
-            loose: measured.pack_stats.map(|counts| counts.loose),
-            indexed: measured.pack_stats.map(|counts| counts.indexed),
+            packs: measured.pack_stats.map(|stats| stats.packs),
+            loose: measured.pack_stats.map(|stats| stats.loose),
+            indexed: measured.pack_stats.map(|stats| stats.indexed),
             generation: measured.verified_generation,
         }
     }
@@ -106,7 +106,8 @@ async fn try_record(
         Ok(row) => row,
         Err(rejection) => return Ok(rejection),
     };
-    write(&mut tx, &row, version, measured).await?;
+
+    write_measurements(&mut tx, &row, version, measured).await?;
     update_repository_size(&mut tx, repository, measured).await?;
     raise_voter_count(&mut tx, repository).await?;
     tx.commit().await?;
@@ -135,7 +136,8 @@ pub(crate) async fn lock_and_check(
     Ok(Ok(row))
 }
 
-async fn write(
+/// Stores the measurements, and clears the inventory flags that they verify.
+async fn write_measurements(
     tx: &mut Tx,
     repository: &Repository,
     version: i64,
@@ -143,7 +145,7 @@ async fn write(
 ) -> Result<()> {
     let rows: Vec<MeasurementRow> = measured
         .iter()
-        .map(|measured| MeasurementRow::new(measured, repository.checksum.as_ref()))
+        .map(|replica| MeasurementRow::new(replica, repository.checksum.as_ref()))
         .collect();
     let sql = tx.engine().sql(
         r"/* replicas::record, sqlite */
@@ -250,8 +252,8 @@ async fn update_repository_size(
     repository: RepositoryId,
     measured: &[ReplicaMeasurement],
 ) -> Result<()> {
-    let intact = measured.iter().filter(|measured| measured.checksum.is_some());
-    let Some(bytes) = intact.filter_map(|measured| measured.bytes).max() else { return Ok(()) };
+    let intact = measured.iter().filter(|replica| replica.checksum.is_some());
+    let Some(bytes) = intact.filter_map(|replica| replica.bytes).max() else { return Ok(()) };
     tx.query(
         r"/* replicas::update_repository_size */
           UPDATE repositories
@@ -273,6 +275,7 @@ async fn update_repository_size(
 ///
 /// The caller must hold the repository row lock and have checked that no push is open.
 pub(crate) async fn raise_voter_count(tx: &mut Tx, repository: RepositoryId) -> Result<()> {
+    // `there` counts the reachable replicas: a majority of at most `2 * there - 1` voters.
     tx.query(
         r"/* replicas::raise_voter_count */
           UPDATE repositories
@@ -321,6 +324,7 @@ pub async fn begin_copy(
     if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
         return Ok(rejection);
     }
+
     tx.query(
         r"/* replicas::begin_copy */
           INSERT INTO replicas (repository_id, fileserver_id, state, state_since)
@@ -334,6 +338,7 @@ pub async fn begin_copy(
     .execute()
     .await
     .sql_context(context)?;
+
     let state: String = tx
         .query(
             r"/* replicas::state */
@@ -406,9 +411,6 @@ pub async fn finish_copy(
 /// Like [`finish_copy`], but also marks the live replica `replaces` as leaving. This happens in the
 /// same transaction and only if the new replica is in sync, so the countable replicas never
 /// decrease.
-///
-/// # Errors
-/// Fails if the measurement has no checksum.
 pub async fn finish_move(
     db: &Database,
     repository: RepositoryId,
@@ -439,6 +441,7 @@ async fn try_finish_copy(
         Ok(row) => row,
         Err(rejection) => return Ok(rejection),
     };
+
     let affected = tx
         .query(
             r"/* replicas::finish_copy */
@@ -460,7 +463,7 @@ async fn try_finish_copy(
     if affected != 1 {
         return Ok(WriteOutcome::RepositoryChanged);
     }
-    write(&mut tx, &row, version, std::slice::from_ref(measured)).await?;
+    write_measurements(&mut tx, &row, version, std::slice::from_ref(measured)).await?;
     // Existing inventory flags refer to the previous replica at this location.
     tx.query(
         r"/* replicas::clear_previous_flags */
@@ -472,8 +475,11 @@ async fn try_finish_copy(
     .execute()
     .await
     .sql_context(context)?;
+
     update_repository_size(&mut tx, repository, std::slice::from_ref(measured)).await?;
-    if let Some(replaces) = replaces.filter(|_| measured.checksum == row.checksum) {
+
+    let is_in_sync = measured.checksum == row.checksum;
+    if is_in_sync && let Some(replaces) = replaces {
         mark_leaving(&mut tx, repository, replaces).await?;
     }
     raise_voter_count(&mut tx, repository).await?;
@@ -524,10 +530,12 @@ async fn try_reinstate(
     if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
         return Ok(rejection);
     }
+
     // Every push checks the replica's contents, but the voter count must not change during a push.
     if push_is_open(&mut tx, repository).await? {
         return Ok(WriteOutcome::RepositoryChanged);
     }
+
     let updated = tx
         .query(
             r"/* replicas::reinstate */
@@ -562,6 +570,7 @@ pub async fn abandon_copy(
     if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
         return Ok(rejection);
     }
+
     tx.query(
         r"/* replicas::abandon_copy */
           DELETE FROM replicas

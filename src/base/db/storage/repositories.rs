@@ -43,7 +43,7 @@ pub async fn by_name(db: &Database, name: &str) -> Result<Option<Repository>> {
 
 /// Returns the repository with this ID, even if it is removed.
 pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Repository>> {
-    // Avoids [`by_ids`]: PostgreSQL replans a statement with a short array on every call, and every
+    // Avoids `by_ids`: PostgreSQL replans a statement with a short array on every call, and every
     // push and attempt calls this.
     db.read(
         r"/* repositories::by_id */
@@ -228,6 +228,7 @@ async fn check_plan_is_current(
     attempt: &Attempt,
     change: FactorChange,
 ) -> Result<()> {
+    // The finding's desired factor, and whether the goal was edited since its last evaluation.
     let current: Option<(Option<i64>, bool)> = tx
         .query(
             r"/* repositories::check_plan_is_current */
@@ -248,18 +249,21 @@ async fn check_plan_is_current(
         .fetch_optional()
         .await
         .sql_context("checking a planned replication factor")?;
-    let reason = match current {
-        None => "the attempt has lost its lease".to_owned(),
-        Some((_, true)) => "the goal was edited and has not been evaluated since".to_owned(),
-        Some((desired, _)) if desired != Some(change.to.into()) => {
-            format!("the goal no longer returns replication factor {}", change.to)
-        }
-        Some(_) if repository.replication_factor != change.from => {
-            format!("the replication factor is no longer {}", change.from)
-        }
-        Some(_) => return Ok(()),
+
+    let reject = |reason: String| Err(DatabaseError::Rejected(reason));
+    let Some((desired_factor, is_goal_edited)) = current else {
+        return reject("the attempt has lost its lease".to_owned());
     };
-    Err(DatabaseError::Rejected(reason))
+    if is_goal_edited {
+        return reject("the goal was edited and has not been evaluated since".to_owned());
+    }
+    if desired_factor != Some(change.to.into()) {
+        return reject(format!("the goal no longer returns replication factor {}", change.to));
+    }
+    if repository.replication_factor != change.from {
+        return reject(format!("the replication factor is no longer {}", change.from));
+    }
+    Ok(())
 }
 
 async fn try_set_replication_factor(
@@ -279,6 +283,7 @@ async fn try_set_replication_factor(
             "cannot lower the voter count while a push is in progress; try again".to_owned(),
         ));
     }
+
     let voter_count = before.voter_count.min(replication_factor);
     tx.query(
         r"/* repositories::set_replication_factor */
@@ -292,6 +297,8 @@ async fn try_set_replication_factor(
     .execute()
     .await
     .sql_context(context)?;
+
+    // The voter count must not change during a push.
     if !push_is_open(&mut tx, id).await? {
         replicas::raise_voter_count(&mut tx, id).await?;
     }
@@ -334,6 +341,7 @@ pub(crate) async fn lock_all(tx: &mut Tx, ids: &Ids) -> Result<()> {
     if tx.engine() == Engine::Sqlite {
         return Ok(());
     }
+
     tx.query(
         r"/* repositories::lock_all, postgres */
           SELECT id
@@ -409,6 +417,7 @@ async fn try_remove(db: &Database, id: RepositoryId) -> Result<Repository> {
     ] {
         tx.query(sql).bind(id).execute().await.sql_context(context)?;
     }
+
     removal_markers::enqueue(&mut tx, id, MarkerKind::Removed).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
     tombstone_if_empty(&mut tx, id).await?;
@@ -429,11 +438,16 @@ pub async fn undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
 async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
     let context = "restoring a repository";
     let mut tx = Tx::begin(db).await?;
-    lock(&mut tx, id).await?.filter(|row| row.removed_at.is_some()).ok_or_else(|| {
-        DatabaseError::Rejected(format!("repository {id} is not removed or was already purged"))
-    })?;
+    let is_removed = lock(&mut tx, id).await?.is_some_and(|row| row.removed_at.is_some());
+    if !is_removed {
+        return Err(DatabaseError::Rejected(format!(
+            "repository {id} is not removed or was already purged"
+        )));
+    }
     ensure_name_available(&mut tx, name).await?;
     ensure_restorable(&mut tx, id).await?;
+
+    // The marker and the former name are read from columns that the update below clears.
     removal_markers::enqueue(&mut tx, id, MarkerKind::Undeleted).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
     record_former_name(&mut tx, id).await?;
@@ -450,6 +464,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     .execute()
     .await
     .sql_context(context)?;
+
     tx.query(
         r"/* repositories::undelete_replicas */
           UPDATE replicas
@@ -465,6 +480,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     .execute()
     .await
     .sql_context(context)?;
+
     // Inventory comparisons skipped these replicas while the repository was removed.
     tx.query(
         r"/* repositories::mark_all_unverified */
@@ -480,6 +496,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     .execute()
     .await
     .sql_context(context)?;
+
     let after = lock(&mut tx, id).await?;
     tx.commit().await?;
     after.ok_or_else(|| DatabaseError::Rejected(format!("repository {id} no longer exists")))
@@ -548,6 +565,7 @@ async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
     .execute()
     .await
     .sql_context(context)?;
+
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
     // Verification rewrites the name in each replica's metadata, which a database rebuild depends
     // on.
@@ -632,8 +650,8 @@ pub async fn had_name(db: &Database, id: RepositoryId, name: &str) -> Result<boo
     Ok(known > 0)
 }
 
-/// Returns the removed repositories that had this name, most recently removed first, each under
-/// that name.
+/// Returns up to 100 removed repositories that had this name, most recently removed first, each
+/// under that name.
 pub async fn removed_by_name(db: &Database, name: &str) -> Result<Vec<Repository>> {
     db.read(
         r"/* repositories::removed_by_name */

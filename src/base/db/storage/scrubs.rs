@@ -23,6 +23,7 @@ pub async fn request(db: &Database, id: RepositoryId, goals: &[String]) -> Resul
 async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Result<u64> {
     let context = "requesting a scrub";
     let mut tx = Tx::begin(db).await?;
+    // The lock order is the repository first, then its replicas.
     repositories::lock(&mut tx, id).await?;
     let replicas = tx
         .query(
@@ -36,6 +37,7 @@ async fn try_request(db: &Database, id: RepositoryId, goals: &[String]) -> Resul
         .execute()
         .await
         .sql_context(context)?;
+
     lfs::request_scrub(&mut tx, id).await?;
     clear_backoff(&mut tx, id, goals).await?;
     tx.commit().await?;

@@ -97,23 +97,32 @@ pub async fn evacuate<T, E>(
     let is_leaving = |id: &FileserverId, intent: Intent| {
         evacuation.fileservers.contains(id) || matches!(intent, Intent::Evacuate | Intent::Retire)
     };
-    let mut all = fileservers::all(db).await?;
-    all.retain(|fileserver| is_leaving(&fileserver.id, fileserver.intent));
-    let mut summed: Vec<FileserverId> = all.into_iter().map(|fileserver| fileserver.id).collect();
-    summed.sort_unstable();
+
+    let mut expected: Vec<FileserverId> = fileservers::all(db)
+        .await?
+        .into_iter()
+        .filter(|fileserver| is_leaving(&fileserver.id, fileserver.intent))
+        .map(|fileserver| fileserver.id)
+        .collect();
+    // Sorted like the result of `lock`, so that the two can be compared.
+    expected.sort_unstable();
+
     let mut tx = Tx::begin(db).await?;
     // Sum before locking: this scans all replicas on these fileservers, and the lock would block
     // status updates for the whole fleet.
-    let mut totals = compute_totals(&mut tx, &Ids::of(&summed)).await?;
+    let mut totals = compute_totals(&mut tx, &Ids::of(&expected)).await?;
+
     let intents = lock(&mut tx).await?;
     let leaving: Vec<FileserverId> = intents
         .into_iter()
         .filter(|(id, intent)| is_leaving(id, *intent))
         .map(|(id, _)| id)
         .collect();
-    if leaving != summed {
+    if leaving != expected {
+        // An intent changed before the lock was taken.
         totals = compute_totals(&mut tx, &Ids::of(&leaving)).await?;
     }
+
     let decision = decide(&leaving, &totals);
     if decision.is_ok() && !evacuation.dry_run {
         mark_evacuating(&mut tx, evacuation).await?;
@@ -220,6 +229,7 @@ async fn compute_totals(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> 
     );
     let totals: EvacuationTotals =
         tx.query(sql).bind(leaving).fetch_one().await.sql_context(context)?;
+
     let sql = tx.engine().sql(
         r"/* drains::bytes_by_fileserver, sqlite */
           SELECT r.fileserver_id, COALESCE(sum(r.bytes), 0)
@@ -322,6 +332,7 @@ pub async fn record_progress(db: &Database) -> Result<u64> {
     if !is_evacuating {
         return Ok(0);
     }
+
     db.write(
         r"/* drains::record_progress */
           UPDATE fileservers
@@ -356,9 +367,9 @@ pub struct ReplicaUsage {
 pub async fn replica_usage(db: &Database, id: FileserverId) -> Result<ReplicaUsage> {
     db.read(
         r"/* drains::replica_usage */
-              SELECT count(*) AS replicas, CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS bytes
-                FROM replicas
-               WHERE fileserver_id = $1",
+          SELECT count(*) AS replicas, CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS bytes
+            FROM replicas
+           WHERE fileserver_id = $1",
     )
     .bind(id)
     .fetch_one()
@@ -410,7 +421,7 @@ async fn repositories_page(
 /// # Errors
 /// Fails if the storage root has not changed.
 pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
-    let empty: Option<Option<Timestamp>> = db
+    let empty_since: Option<Option<Timestamp>> = db
         .read(
             r"/* drains::empty_since */
               SELECT empty_since
@@ -421,9 +432,10 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
         .optional_scalar()
         .await
         .sql_context("checking a fileserver's storage root")?;
-    if empty.flatten().is_none() {
+    if empty_since.flatten().is_none() {
         return Err(DatabaseError::Rejected("its storage root has not changed".to_owned()));
     }
+
     let mut marked = 0;
     let mut after = RepositoryId(0);
     loop {
@@ -433,6 +445,7 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
         marked += retry_conflicts(|| try_invalidate(db, id, &page)).await?;
         after = last;
     }
+
     db.write(
         r"/* drains::accept_root */
           UPDATE fileservers
@@ -627,6 +640,7 @@ pub async fn delete_lost_replicas(
         .scalars()
         .await
         .sql_context("listing lost fileservers")?;
+
     // Query each fileserver separately: a single query scanned all replicas, even though usually no
     // fileserver is lost.
     let mut stored = BTreeSet::new();
@@ -636,10 +650,14 @@ pub async fn delete_lost_replicas(
     let batch_size = usize::try_from(BATCH_SIZE).unwrap_or(usize::MAX);
     let window: Vec<RepositoryId> = stored.into_iter().take(batch_size).collect();
     let Some(end) = window.last().copied() else { return Ok((0, None)) };
-    let ids = select_deletable(db, &Ids::of(&window)).await?;
-    let deleted =
-        if ids.0.is_empty() { 0 } else { retry_conflicts(|| try_delete(db, &ids)).await? };
-    Ok((deleted, (window.len() >= batch_size).then_some(end)))
+    let next_cursor = (window.len() >= batch_size).then_some(end);
+
+    let deletable = select_deletable(db, &Ids::of(&window)).await?;
+    if deletable.0.is_empty() {
+        return Ok((0, next_cursor));
+    }
+    let deleted = retry_conflicts(|| try_delete(db, &deletable)).await?;
+    Ok((deleted, next_cursor))
 }
 
 /// Selects, without locking, the repositories whose lost replica appears deletable. After a large
@@ -774,6 +792,7 @@ async fn try_delete(db: &Database, ids: &Ids) -> Result<u64> {
         .execute()
         .await
         .sql_context("deleting replicas of lost fileservers")?;
+
     if deleted > 0 {
         tombstone_empty_repositories(&mut tx, ids).await?;
     }

@@ -136,6 +136,7 @@ pub(crate) async fn insert(
     .execute()
     .await
     .sql_context(context)?;
+
     tx.query(
         r"/* fileservers::add */
           INSERT INTO fileservers (name, rack_id, url, health_since)
@@ -152,6 +153,8 @@ pub(crate) async fn insert(
     .execute()
     .await
     .sql_context(context)?;
+
+    // `RETURNING` would yield no row for an existing fileserver that the upsert left unchanged.
     let (id, actual_rack): (FileserverId, String) = tx
         .query(
             r"/* fileservers::added */
@@ -266,8 +269,9 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
         .await
         .sql_context(context)?;
     ensure_found(id, changed)?;
+
     if intent == Intent::Retire {
-        let replica_count: i64 = tx
+        let found_replicas: i64 = tx
             .query(
                 r"/* fileservers::has_replicas */
                   SELECT count(*)
@@ -280,7 +284,7 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
             .scalar()
             .await
             .sql_context(context)?;
-        if replica_count > 0 {
+        if found_replicas > 0 {
             return Err(DatabaseError::Rejected(
                 "the fileserver still has replicas; evacuate it before retiring it".to_owned(),
             ));
@@ -293,7 +297,7 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
 /// Deletes what is known about a retired fileserver's disk, so that no goal waits for its agent. If
 /// it returns to service, a full inventory comparison finds its files again.
 async fn forget_observations(tx: &mut Tx, id: FileserverId) -> Result<()> {
-    for sql in [
+    let statements = [
         r"/* fileservers::forget_status */
           UPDATE fileservers
              SET health = 'offline',
@@ -318,7 +322,8 @@ async fn forget_observations(tx: &mut Tx, id: FileserverId) -> Result<()> {
         r"/* fileservers::forget_lease */
           DELETE FROM maintenance_leases
            WHERE fileserver_id = $1",
-    ] {
+    ];
+    for sql in statements {
         tx.query(sql).bind(id).execute().await.sql_context("retiring a fileserver")?;
     }
     Ok(())
@@ -489,6 +494,7 @@ pub async fn record_inventory_comparison(
     .execute()
     .await
     .sql_context(context)?;
+
     tx.query(
         r"/* fileservers::lower_drift_generations */
           UPDATE inventory_drift
@@ -505,6 +511,7 @@ pub async fn record_inventory_comparison(
 
 /// Returns the maintained replica counter of each fileserver that has replicas.
 pub async fn replica_counts(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
+    // A counter is named `replicas@ID`, so the ID starts at the tenth character.
     db.read(
         r"/* fileservers::replica_counts */
           SELECT CAST(substr(name, 10) AS BIGINT) AS fileserver_id, value

@@ -18,6 +18,8 @@ pub async fn ensure(db: &Database, new: &FleetIdentity) -> Result<FleetIdentity>
     if let Some(fleet) = find(db).await? {
         return Ok(fleet);
     }
+
+    // Without `WHERE true`, SQLite would parse `ON CONFLICT` as the start of a join condition.
     db.write(
         r"/* fleet::ensure */
           INSERT INTO fleet (id, fleet_id, checksum_key_id, checksum_key, created_at)
@@ -32,6 +34,8 @@ pub async fn ensure(db: &Database, new: &FleetIdentity) -> Result<FleetIdentity>
     .execute()
     .await
     .sql_context("creating the fleet identity")?;
+
+    // Read the row back, because another process may have inserted it first.
     find(db)
         .await?
         .ok_or_else(|| DatabaseError::InvalidData("the fleet identity row is missing".to_owned()))
@@ -48,9 +52,9 @@ pub async fn find(db: &Database) -> Result<Option<FleetIdentity>> {
         .fetch_optional()
         .await
         .sql_context("reading the fleet identity")?;
-    let Some((fleet_id, id, secret)) = row else { return Ok(None) };
+    let Some((fleet_id, key_id, secret)) = row else { return Ok(None) };
     let secret = secret.try_into().map_err(|_| {
         DatabaseError::InvalidData("the checksum key is not 32 bytes long".to_owned())
     })?;
-    Ok(Some(FleetIdentity { fleet_id, checksum_key: ChecksumKey { id, secret } }))
+    Ok(Some(FleetIdentity { fleet_id, checksum_key: ChecksumKey { id: key_id, secret } }))
 }

@@ -35,6 +35,8 @@ pub async fn all(db: &Database) -> Result<Vec<FileserverFlow>> {
 
 /// Returns only the `landed` bytes of each fileserver. Cheaper than [`all`].
 pub async fn unreported_bytes(db: &Database) -> Result<Vec<(FileserverId, ByteSize)>> {
+    // The conditions repeat those of `landed` in the `fileserver_flows` view. Both intervals are in
+    // milliseconds.
     db.read(
         r"/* flows::unreported_bytes */
           SELECT g.id,

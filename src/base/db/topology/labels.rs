@@ -50,9 +50,6 @@ pub async fn of(db: &Database, owner: LabelOwner, ids: Vec<i64>) -> Result<BTree
 }
 
 /// Returns what [`update`] would return, without changing anything.
-///
-/// # Errors
-/// See [`update`].
 pub async fn preview(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relabelled>> {
     let current = of(db, update.owner, update.objects.keys().copied().collect()).await?;
     differences(update, current)
@@ -73,6 +70,7 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
     let engine = db.engine();
     let ids = Ids(update.objects.keys().copied().collect());
     let mut tx = Tx::begin(db).await?;
+
     if engine == Engine::Postgres {
         // Serializes updates, so that the limit and the audit entries are exact. Locking the
         // objects instead would delay pushes and heartbeats.
@@ -86,9 +84,11 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
         .await
         .sql_context(context)?;
     }
+
     let rows =
         tx.query(owner.select_sql(engine)).bind(&ids).fetch_all().await.sql_context(context)?;
     let changed = differences(update, group_by_object(rows))?;
+
     for key in &update.change.remove {
         tx.query(owner.delete_sql(engine))
             .bind(&ids)
@@ -106,6 +106,7 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
             .await
             .sql_context(context)?;
     }
+
     for object in &changed {
         let event = AuditEvent {
             actor: update.actor,
@@ -204,6 +205,7 @@ impl LabelOwner {
 
     /// Sets the key `$2` to `$3` on the objects `$1`.
     fn upsert_sql(self, engine: Engine) -> &'static str {
+        // Without `WHERE true`, SQLite would parse `ON CONFLICT` as the start of a join condition.
         match self {
             Self::Fileserver => engine.sql(
                 r"/* labels::set_on_fileservers, sqlite */

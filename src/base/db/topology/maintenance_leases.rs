@@ -10,10 +10,9 @@ use std::time::Duration;
 use trued_model::id::FileserverId;
 use trued_model::{Millis, Timestamp};
 
-use crate::drains::lock;
 use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result, SqlContext, drains};
 
 /// The impact of stopping a set of fileservers now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,16 +41,22 @@ pub async fn request(
     let requested = Ids::of(ids);
     let stopped =
         |reserved: &[FileserverId]| Ids(ids.iter().chain(reserved).map(|id| id.0).collect());
+
+    // Reading the leases also deletes expired ones. A separate transaction releases those row locks
+    // before the count, which scans every replica on the fileservers.
     let mut tx = Tx::begin(db).await?;
-    let before = other_leases(&mut tx, ids).await?;
+    let reserved_before = other_leases(&mut tx, ids).await?;
     tx.commit().await?;
+
     let mut tx = Tx::begin(db).await?;
-    let mut counts = count_affected(&mut tx, &requested, &stopped(&before)).await?;
-    lock(&mut tx).await?;
+    let mut counts = count_affected(&mut tx, &requested, &stopped(&reserved_before)).await?;
+
+    drains::lock(&mut tx).await?;
     let reserved = other_leases(&mut tx, ids).await?;
-    if reserved != before {
+    if reserved != reserved_before {
         counts = count_affected(&mut tx, &requested, &stopped(&reserved)).await?;
     }
+
     let Affected { repositories, below_quorum, at_quorum } = counts;
     let mut until = None;
     if below_quorum == 0 && !ttl.is_zero() {
@@ -168,6 +173,7 @@ async fn reserve(
     actor: &str,
     reason: Option<&str>,
 ) -> Result<Timestamp> {
+    // Without `WHERE true`, SQLite would parse `ON CONFLICT` as the start of a join condition.
     tx.query(
         r"/* maintenance_leases::reserve */
           INSERT INTO maintenance_leases (fileserver_id, until, actor, reason)

@@ -208,11 +208,11 @@ impl std::fmt::Display for Deferral {
                 f.write_str("the step would leave too few replicas for a write quorum")
             }
             Self::ReplicaNeeded { others, replication_factor } => {
-                let are = if *others == 1 { "other is" } else { "others are" };
+                let others_are = if *others == 1 { "other is" } else { "others are" };
                 write!(
                     f,
-                    "the replica is needed: {others} {are} known to be healthy, the replication \
-                     factor is {replication_factor}"
+                    "the replica is needed: {others} {others_are} known to be healthy, the \
+                     replication factor is {replication_factor}"
                 )
             }
             Self::NoSource => f.write_str("no reachable replica has the authoritative checksum"),
@@ -231,9 +231,10 @@ impl std::fmt::Display for Deferral {
                      replica",
                     format_count(*fileservers, "fileserver")
                 )?;
-                rules
-                    .iter()
-                    .try_for_each(|rule| write!(f, "; placement rule {rule} excludes others"))
+                for rule in rules {
+                    write!(f, "; placement rule {rule} excludes others")?;
+                }
+                Ok(())
             }
             Self::NotEnoughSpace { needed, placeable } => {
                 let (needed, placeable) = format_size_pair(*needed, *placeable);

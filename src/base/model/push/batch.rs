@@ -30,11 +30,13 @@ impl PushBatch {
         updates: &[RefCommand],
         current: &RefListing,
     ) -> bool {
+        // A command for a symbolic ref applies to its target, so it uses both names.
         let names: Vec<RefName> = requested
             .iter()
             .flat_map(|command| [Some(command.name.clone()), current.resolve(&command.name)])
             .flatten()
             .collect();
+
         let is_used =
             |name: &RefName| self.names.contains(&name.0) || has_path_conflict(&self.names, name);
         if !self.updates.is_empty()
@@ -43,6 +45,7 @@ impl PushBatch {
         {
             return false;
         }
+
         self.names.extend(names.into_iter().map(|name| name.0));
         self.updates.extend_from_slice(updates);
         true

@@ -113,6 +113,8 @@ pub fn decide(commands: &[RefCommand], current: &RefListing, rules: CommandRules
     check_aliases(commands, &mut checked);
     check_duplicates(&mut checked);
     check_conflicts(&mut checked, current, rules);
+
+    // An alias takes its target's result only now, because any check above can still reject it.
     for index in 0..checked.len() {
         if let Some(other) = checked[index].alias_of {
             checked[index].rejected = checked[other].rejected;
@@ -123,6 +125,7 @@ pub fn decide(commands: &[RefCommand], current: &RefListing, rules: CommandRules
             entry.rejected.get_or_insert(RejectReason::Atomic);
         }
     }
+
     let decisions = checked
         .iter()
         .map(|entry| entry.rejected.map_or(CommandDecision::Accept, CommandDecision::Reject))
@@ -161,12 +164,14 @@ fn check_command(
         }
         _ => Ok(command.name.clone()),
     };
+
     let rejected = validity.err().or(target.as_ref().err().copied());
     let name = target.unwrap_or_else(|_| command.name.clone());
     let value = current.get(&name).cloned();
     let rejected = rejected
         .or_else(|| check_current_branch_deletion(command, &name, current).filter(|_| !moves_head))
         .or_else(|| check_old_value(command, value.as_ref()));
+
     CheckedCommand {
         via_symref: name != command.name,
         is_noop: value == command.new,
@@ -227,6 +232,7 @@ fn check_old_value(command: &RefCommand, value: Option<&RefTarget>) -> Option<Re
 /// Requires identical updates for a symbolic ref and its target in one push. The target's command
 /// performs the update.
 fn check_aliases(commands: &[RefCommand], checked: &mut [CheckedCommand]) {
+    // Reversed, so that the map keeps the first of several commands for one name.
     let by_name: BTreeMap<&RefName, usize> =
         commands.iter().enumerate().rev().map(|(index, command)| (&command.name, index)).collect();
     for index in 0..checked.len() {
@@ -261,12 +267,14 @@ fn check_duplicates(checked: &mut [CheckedCommand]) {
 /// of a client's atomic push do not free names.
 fn check_conflicts(checked: &mut [CheckedCommand], current: &RefListing, rules: CommandRules) {
     let mut names: BTreeSet<&[u8]> = current.refs.keys().map(|name| &name.0[..]).collect();
+    // Only creations and deletions change the set of names. They have exactly one of the values.
     let (deleted, created): (Vec<usize>, Vec<usize>) = (0..checked.len())
         .filter(|index| checked[*index].rejected.is_none() && !checked[*index].is_noop)
         .filter(|index| {
             checked[*index].effect.old.is_none() != checked[*index].effect.new.is_none()
         })
         .partition(|index| checked[*index].effect.new.is_none());
+
     let mut rejected = Vec::new();
     let deletions_free_names = !rules.atomic || rules.by_server;
     if deletions_free_names {
@@ -282,6 +290,8 @@ fn check_conflicts(checked: &mut [CheckedCommand], current: &RefListing, rules: 
             names.insert(&name.0);
         }
     }
+
+    // Recorded afterwards, because `names` borrows from `checked`.
     for index in rejected {
         checked[index].rejected = Some(RejectReason::Conflict);
     }

@@ -10,6 +10,9 @@ use std::collections::BTreeMap;
 /// Maximum depth to which git follows symbolic refs.
 const MAX_SYMREF_DEPTH: usize = 5;
 
+/// Maximum number of bytes of an invalid line that an error quotes.
+const MAX_QUOTED_BYTES: usize = 120;
+
 /// `HEAD` and the refs of a replica: all of them, or those of a
 /// [`RefSelection`](crate::wire::push::RefSelection).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,16 +34,18 @@ impl RefListing {
             .strip_suffix(b"\n")
             .ok_or_else(|| ParseListingError("the last line is truncated".to_owned()))?;
         let mut lines = body.split(|byte| *byte == b'\n');
+
         let first = lines.next().unwrap_or_default();
         let (head, name) = parse_line(first, format).ok_or_else(|| invalid_line(first))?;
         if name.0 != HEAD {
             return Err(ParseListingError("the first line is not HEAD".to_owned()));
         }
+
         let mut refs = BTreeMap::new();
-        for text in lines {
-            let (target, name) = parse_line(text, format).ok_or_else(|| invalid_line(text))?;
+        for line in lines {
+            let (target, name) = parse_line(line, format).ok_or_else(|| invalid_line(line))?;
             if name.0 == HEAD || refs.insert(name, target).is_some() {
-                return Err(invalid_line(text));
+                return Err(invalid_line(line));
             }
         }
         Ok(Self { head, refs })
@@ -91,7 +96,8 @@ impl RefListing {
 }
 
 fn invalid_line(line: &[u8]) -> ParseListingError {
-    ParseListingError(format!("invalid line \"{}\"", line[..line.len().min(120)].escape_ascii()))
+    let quoted = &line[..line.len().min(MAX_QUOTED_BYTES)];
+    ParseListingError(format!("invalid line \"{}\"", quoted.escape_ascii()))
 }
 
 /// Parses a line into its target and name.

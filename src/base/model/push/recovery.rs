@@ -79,15 +79,23 @@ pub fn decide_recovery(
     if count(&reached) < needed {
         return RecoveryDecision::Wait;
     }
-    let ahead = reached.iter().filter(|response| response.journal_version > push.base_version + 1);
-    let ahead: Vec<FileserverId> = ahead.map(|response| response.voter).collect();
+
+    // This push can have committed at most `base_version + 1`.
+    let ahead: Vec<FileserverId> = reached
+        .iter()
+        .filter(|response| response.journal_version > push.base_version + 1)
+        .map(|response| response.voter)
+        .collect();
     if !ahead.is_empty() {
         return RecoveryDecision::NeedsOperator(UnrecoverableReason::DatabaseBehind(ahead));
     }
+
     let voters_with = |checksum: &Checksum| -> Vec<FileserverId> {
-        let matches =
-            reached.iter().filter(|response| response.checksum.as_ref() == Some(checksum));
-        matches.map(|response| response.voter).collect()
+        reached
+            .iter()
+            .filter(|response| response.checksum.as_ref() == Some(checksum))
+            .map(|response| response.voter)
+            .collect()
     };
     let new = voters_with(&push.new);
     let base = voters_with(&push.base);
@@ -97,6 +105,7 @@ pub fn decide_recovery(
         .copied()
         .filter(|voter| !new.contains(voter) && !base.contains(voter))
         .collect();
+
     if matching < needed {
         RecoveryDecision::NeedsOperator(UnrecoverableReason::TooFewMatching { matching, needed })
     } else if new.is_empty() {

@@ -64,6 +64,7 @@ pub fn tally(
             Ballot::Cast(_) => diverged.push(*voter),
         }
     }
+
     let valid_votes = u32::try_from(voters.len()).unwrap_or(u32::MAX);
     let needed = quorum(voter_count);
     let outcome = if valid_votes >= needed {

@@ -75,9 +75,11 @@ pub fn plan_undo(
     if !plan.skipped.is_empty() && !order.skip_moved {
         return Err(UndoError::Moved(plan.skipped));
     }
+
     let rules = CommandRules { atomic: true, by_server: true, format };
     let decisions = decide(&plan.updates, current, rules).decisions;
     for (update, decision) in plan.updates.iter().zip(decisions) {
+        // `Atomic` only means that another update was rejected, and that one has the cause.
         if let CommandDecision::Reject(reason) = decision
             && reason != RejectReason::Atomic
         {

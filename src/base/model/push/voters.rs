@@ -70,13 +70,18 @@ pub fn select_voters(
         participants.iter().copied().filter(|replica| replica.intent != Intent::Retire).collect();
     let order = preference_order(&eligible);
     let voters: Vec<FileserverId> = order.into_iter().take(voter_count as usize).collect();
+
     let needed = quorum(voter_count);
     let count = u32::try_from(voters.len()).unwrap_or(u32::MAX);
     if count < needed {
         return Err(QuorumUnavailable { eligible: count, voter_count, needed });
     }
-    let ids = participants.iter().map(|replica| replica.fileserver);
-    let followers = ids.filter(|id| !voters.contains(id)).collect();
+
+    let followers = participants
+        .iter()
+        .map(|replica| replica.fileserver)
+        .filter(|id| !voters.contains(id))
+        .collect();
     Ok(VoterSelection { voters, followers })
 }
 

@@ -14,9 +14,11 @@ const MAX_TARGETS: usize = 256;
 const MAX_WEIGHT: u64 = 1_000_000;
 /// Maximum length of a pattern in bytes. Every read is matched against every pattern.
 const MAX_PATTERN_BYTES: usize = 255;
+/// Maximum number of characters of the input that an error quotes.
+const MAX_QUOTED_CHARS: usize = 80;
 
-const TARGETS: &str = "use /fileserver/NAME, /rack/NAME, /label/KEY[=VALUE], /version/VERSION, \
-                       /any, /fail or the name of a rule";
+const TARGET_HINT: &str = "use /fileserver/NAME, /rack/NAME, /label/KEY[=VALUE], \
+                           /version/VERSION, /any, /fail or the name of a rule";
 
 /// Why a rule set is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -42,6 +44,7 @@ impl RuleSet {
         if text.len() > MAX_RULES_BYTES {
             return Err(RuleError::TooLarge);
         }
+
         let mut rules = Vec::new();
         for (content, line) in text.lines().zip(1..) {
             let invalid = |problem| RuleError::Rule { line, problem };
@@ -57,6 +60,7 @@ impl RuleSet {
             }
             rules.push(parse_rule(content, line).map_err(invalid)?);
         }
+
         let mut walk = Walk { rules: &rules, path: Vec::new(), used: Vec::new(), targets: 0 };
         walk.visit(ROOT)?;
         if let Some(unused) = rules.iter().find(|rule| !walk.used.contains(&rule.line)) {
@@ -108,13 +112,13 @@ impl<'a> Walk<'a> {
         } else if self.rules.iter().any(|rule| rule.name == *next) {
             None
         } else {
-            Some(format!("no rule defines {}; {TARGETS}", quoted(next)))
+            Some(format!("no rule defines {}; {TARGET_HINT}", quoted(next)))
         }
     }
 }
 
 fn quoted(text: &str) -> String {
-    format!("{:?}", truncate(text, 80))
+    format!("{:?}", truncate(text, MAX_QUOTED_CHARS))
 }
 
 fn parse_rule(text: &str, line: usize) -> Result<Rule, String> {
@@ -130,6 +134,7 @@ fn parse_rule(text: &str, line: usize) -> Result<Rule, String> {
             quoted(first)
         ));
     };
+
     let mut repository = None;
     let mut user = None;
     for word in words {
@@ -148,6 +153,7 @@ fn parse_rule(text: &str, line: usize) -> Result<Rule, String> {
             return Err(format!("{} repeats a condition; write two rules", quoted(word)));
         }
     }
+
     let alternatives = right.split('|').map(parse_alternative).collect::<Result<Vec<_>, _>>()?;
     let rule = Rule { line, text: text.to_owned(), name, repository, user, alternatives };
     let from_fail_on = rule.targets().skip_while(|target| !matches!(target, Target::Fail));
@@ -176,10 +182,12 @@ fn parse_branch(text: &str) -> Result<Branch, String> {
         .split_once('*')
         .ok_or_else(|| format!("{} has no weight: write WEIGHT * TARGET", quoted(text.trim())))?;
     let number = number.trim();
-    let weight =
-        number.parse::<u64>().ok().filter(|weight| *weight <= MAX_WEIGHT).ok_or_else(|| {
-            format!("the weight {} is not a whole number from 0 to {MAX_WEIGHT}", quoted(number))
-        })?;
+    let Ok(weight @ 0..=MAX_WEIGHT) = number.parse::<u64>() else {
+        return Err(format!(
+            "the weight {} is not a whole number from 0 to {MAX_WEIGHT}",
+            quoted(number)
+        ));
+    };
     match parse_target(path.trim())? {
         Target::Fail => Err("/fail cannot have a weight".to_owned()),
         target => Ok(Branch { weight, target }),
@@ -187,13 +195,14 @@ fn parse_branch(text: &str) -> Result<Branch, String> {
 }
 
 fn parse_target(path: &str) -> Result<Target, String> {
-    let invalid = || format!("{} is not a target; {TARGETS}", quoted(path));
+    let invalid = || format!("{} is not a target; {TARGET_HINT}", quoted(path));
     let rest = path.strip_prefix('/').filter(|rest| !rest.contains(char::is_whitespace));
     let rest = rest.ok_or_else(invalid)?;
     let is_name = |name: &str| {
         !matches!(name, "" | "fileserver" | "rack" | "label" | "version")
             && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
     };
+
     let property = match rest.split_once('/') {
         None => match rest {
             "any" => Property::Any,
@@ -204,14 +213,19 @@ fn parse_target(path: &str) -> Result<Target, String> {
         Some(("fileserver", name)) if !name.is_empty() => Property::Fileserver(name.to_owned()),
         Some(("rack", name)) if !name.is_empty() => Property::Rack(name.to_owned()),
         Some(("version", name)) if !name.is_empty() => Property::Version(name.to_owned()),
-        Some(("label", label)) => {
-            let (key, value) =
-                label.split_once('=').map_or((label, None), |(key, value)| (key, Some(value)));
-            let labels = Labels([(key.to_owned(), value.unwrap_or_default().to_owned())].into());
-            labels.check().map_err(|error| error.to_string())?;
-            Property::Label(key.to_owned(), value.map(str::to_owned))
-        }
+        Some(("label", label)) => parse_label(label)?,
         Some(_) => return Err(invalid()),
     };
     Ok(Target::Select(Selector { path: path.to_owned(), property }))
+}
+
+/// Parses `KEY` or `KEY=VALUE`, which must be a valid label.
+fn parse_label(text: &str) -> Result<Property, String> {
+    let (key, value) = match text.split_once('=') {
+        Some((key, value)) => (key, Some(value)),
+        None => (text, None),
+    };
+    let labels = Labels([(key.to_owned(), value.unwrap_or_default().to_owned())].into());
+    labels.check().map_err(|error| error.to_string())?;
+    Ok(Property::Label(key.to_owned(), value.map(str::to_owned)))
 }

@@ -9,6 +9,9 @@ use std::time::Duration;
 
 use crate::{ByteSize, MAX_LEASE_DURATION, units};
 
+/// Number of fields in a crontab entry, which has no seconds.
+const CRONTAB_FIELDS: usize = 5;
+
 /// Parses a duration such as `500ms`, `20s`, `1h30m` or `7d`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     units::parse_duration(text).map_err(|error| error.to_string())
@@ -49,7 +52,7 @@ pub fn address(text: &str) -> Result<SocketAddr, String> {
 
 /// Parses a cron expression with seconds.
 pub fn schedule(text: &str) -> Result<cron::Schedule, String> {
-    if text.split_whitespace().count() == 5 {
+    if text.split_whitespace().count() == CRONTAB_FIELDS {
         return Err(format!(
             "{text:?} has five fields: seconds come first here, for example \"0 {}\"",
             text.trim()
@@ -73,8 +76,8 @@ pub(super) fn http_url(text: &str) -> Result<(), String> {
 
 /// Validates the scheme of a database URL. An empty string is valid.
 pub(super) fn database_url(text: &str) -> Result<(), String> {
-    let known = ["sqlite:", "postgres://", "postgresql://"];
-    if text.is_empty() || known.iter().any(|start| text.starts_with(start)) {
+    let schemes = ["sqlite:", "postgres://", "postgresql://"];
+    if text.is_empty() || schemes.iter().any(|scheme| text.starts_with(scheme)) {
         return Ok(());
     }
     Err(format!("{:?} is neither sqlite:PATH nor postgres://…", mask_url(text)))

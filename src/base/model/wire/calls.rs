@@ -27,6 +27,8 @@ use crate::traffic::{QuotaOverride, TrafficMinute};
 
 /// Timeout for calls that measure a replica's size.
 const DISK_SCAN_TIMEOUT: Duration = Duration::from_mins(2);
+/// Fits one [`FailureReport`].
+const MAX_FAILURE_REPORT_BYTES: usize = 1024;
 /// Fits several hundred thousand commands of a push.
 const MAX_COMMANDS_BYTES: usize = 64 * 1024 * 1024;
 /// Fits a million long ref names.
@@ -575,7 +577,7 @@ pub struct ReportReadFailure;
 
 impl Call for ReportReadFailure {
     const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/read-failures", Action::Read)
-        .max_request_bytes(1024);
+        .max_request_bytes(MAX_FAILURE_REPORT_BYTES);
     type Scope = RepositoryId;
     type Request = FailureReport;
     type Response = Empty;

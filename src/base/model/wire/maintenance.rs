@@ -33,6 +33,7 @@ pub struct VerifyResponse {
     /// Bytes on disk.
     pub bytes: ByteSize,
     pub packs: i64,
+    /// Number of loose objects.
     pub loose: i64,
     /// Whether the replica has a bitmap and a commit-graph.
     #[serde(default)]
@@ -51,6 +52,7 @@ pub struct RepackResponse {
     /// Bytes on disk.
     pub bytes: ByteSize,
     pub packs: i64,
+    /// Number of loose objects.
     pub loose: i64,
     /// Whether the replica has a bitmap and a commit-graph.
     pub indexed: bool,

@@ -87,7 +87,9 @@ impl RefSelection {
     /// they create the first one.
     pub fn for_commands<'a>(commands: impl IntoIterator<Item = &'a RefCommand>) -> Self {
         let names = commands.into_iter().map(|command| command.name.clone());
-        Self { names: names.chain([RefName(b"refs/heads".to_vec())]).collect(), visible: None }
+        // This name is not a ref, so it selects one of its descendants.
+        let any_branch = RefName(b"refs/heads".to_vec());
+        Self { names: names.chain([any_branch]).collect(), visible: None }
     }
 
     /// Selects one ref, unless the repository is empty.

@@ -9,6 +9,9 @@ use crate::Timestamp;
 use crate::fleet::ObjectFormat;
 use crate::id::RepositoryId;
 
+/// Entries per page of the inventory or the quarantine, unless the query sets a limit.
+const DEFAULT_PAGE_SIZE: usize = 1_000;
+
 /// Selects the inventory entries that changed after generation `since`, with IDs above `after`.
 #[derive(Debug, Deserialize)]
 #[serde(default)]
@@ -20,7 +23,7 @@ pub struct InventoryQuery {
 
 impl Default for InventoryQuery {
     fn default() -> Self {
-        Self { since: 0, after: RepositoryId(0), limit: 1_000 }
+        Self { since: 0, after: RepositoryId(0), limit: DEFAULT_PAGE_SIZE }
     }
 }
 
@@ -55,7 +58,7 @@ pub struct QuarantineQuery {
 
 impl Default for QuarantineQuery {
     fn default() -> Self {
-        Self { after: String::new(), limit: 1_000 }
+        Self { after: String::new(), limit: DEFAULT_PAGE_SIZE }
     }
 }
 

@@ -100,7 +100,9 @@ impl Frame {
             Self::Data(data) => (b'D', data),
             Self::Exit(result) => (b'X', serde_json::to_vec(&result).unwrap_or_default().into()),
         };
-        [std::iter::once(tag).chain((payload.len() as u64).to_be_bytes()).collect(), payload]
+        let length = (payload.len() as u64).to_be_bytes();
+        let header = std::iter::once(tag).chain(length).collect();
+        [header, payload]
     }
 
     /// Decodes a frame. Returns `None` for an unknown tag or an invalid payload.

@@ -33,17 +33,13 @@ impl Proxies {
     /// # Errors
     /// Fails if a proxy is not an HTTP or HTTPS URL. Ignoring it would bypass the proxy.
     pub fn from_variables(variable: impl Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
-        let read = |name: &str| {
-            [name.to_owned(), name.to_uppercase()].into_iter().find_map(|name| {
-                let value = variable(&name).filter(|value| !value.trim().is_empty())?;
-                Some((name, value))
-            })
-        };
+        let read = |name: &str| read_variable(&variable, name);
         let proxy = |name: &str| {
             let setting = read(name).or_else(|| read("all_proxy"));
-            setting.map(|(name, value)| parse_proxy(&name, value.trim())).transpose()
+            setting.map(|setting| parse_proxy(&setting.name, setting.value.trim())).transpose()
         };
-        let no_proxy = read("no_proxy").map(|(_, value)| value).unwrap_or_default();
+
+        let no_proxy = read("no_proxy").map(|setting| setting.value).unwrap_or_default();
         let exceptions: Vec<_> = no_proxy
             .split([',', ' '])
             .map(|host| host.strip_prefix("*.").unwrap_or(host))
@@ -61,6 +57,20 @@ impl Proxies {
         self.matcher.as_ref()?.intercept(&origin)?;
         if url.scheme() == "https" { self.https.as_ref() } else { self.http.as_ref() }
     }
+}
+
+/// An environment variable, with its name as the environment spells it.
+struct Setting {
+    name: String,
+    value: String,
+}
+
+/// Reads `name`, or else its upper-case form. A blank value counts as unset.
+fn read_variable(variable: &impl Fn(&str) -> Option<String>, name: &str) -> Option<Setting> {
+    [name.to_owned(), name.to_uppercase()].into_iter().find_map(|name| {
+        let value = variable(&name).filter(|value| !value.trim().is_empty())?;
+        Some(Setting { name, value })
+    })
 }
 
 /// The error omits `value`, which may contain a password.

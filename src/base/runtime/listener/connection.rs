@@ -48,6 +48,8 @@ const CONNECTION_MEMORY: usize = 2 * MAX_HEADER_BYTES;
 const TLS_MEMORY: usize = 64 * 1024;
 /// Size in bytes up to which the headers or the body of a response need no memory of their own.
 const SMALL_RESPONSE: usize = 16 * 1024;
+/// The `Retry-After` header of a request whose response does not fit in the memory budget.
+const RETRY_AFTER_SECONDS: &str = "5";
 
 /// Why a connection ended early.
 #[derive(Debug, thiserror::Error)]
@@ -103,6 +105,7 @@ pub(super) async fn serve(
         account,
         requests: AtomicUsize::new(0),
     });
+
     let result = tokio::select! {
         biased;
         () = connection.slot.displaced() => Err(ConnectionError::Displaced),
@@ -110,6 +113,7 @@ pub(super) async fn serve(
     };
     let Err(error) = result else { return };
     tracing::debug!(%peer, %error, "connection closed");
+
     let is_truncated = match error {
         ConnectionError::Http(error) => error.is_user(),
         _ => connection.slot.phase() == Phase::Running,
@@ -117,6 +121,7 @@ pub(super) async fn serve(
     // An HTTP/1.0 client or proxy would take an orderly close for the end of a complete response.
     // Components use HTTP/1.1, and need the buffered data that a reset would discard.
     if is_truncated && !connection.slot.is_trusted() {
+        // A linger time of zero makes the close send a reset.
         let _ = sockopt::set_socket_linger(&stream, Some(Duration::ZERO));
     }
 }
@@ -215,6 +220,7 @@ impl Connection {
         if self.slot.is_trusted() {
             timeout = timeout.max(TRUSTED_IDLE_TIMEOUT);
         }
+
         // HTTP/1.1 only: an HTTP/2 client could stall its response forever while its connection
         // looks alive.
         let mut builder = Builder::new();
@@ -222,12 +228,14 @@ impl Connection {
             .timer(TokioTimer::new())
             .header_read_timeout(timeout)
             .max_buf_size(MAX_HEADER_BYTES);
+
         let connection = Arc::clone(self);
         let service = service_fn(move |request: Request<Incoming>| {
             RequestGuard::new(Arc::clone(&connection)).respond(request, key)
         });
         let stream = TokioIo::new(TrackedStream { stream, connection: Arc::clone(self) });
         let mut served = pin!(builder.serve_connection(stream, service));
+
         let stop = self.server.tasks.token();
         let result = tokio::select! {
             result = served.as_mut() => result,
@@ -241,7 +249,8 @@ impl Connection {
 }
 
 fn peer_key(stream: &TlsStream<&mut TcpStream>) -> io::Result<PublicKey> {
-    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let (_, session) = stream.get_ref();
+    let chain = session.peer_certificates().unwrap_or_default();
     let certificate = chain.first().ok_or_else(|| io::Error::other("no client certificate"))?;
     certificate_key(certificate).map_err(io::Error::other)
 }
@@ -274,9 +283,10 @@ impl RequestGuard {
         if let Some(key) = key {
             request.extensions_mut().insert(key);
         }
+
         let mut response = server.routes.clone().call(request).await?;
         if let Err(error) = self.0.reserve_response(&mut response) {
-            let retry = [(header::RETRY_AFTER, "5")];
+            let retry = [(header::RETRY_AFTER, RETRY_AFTER_SECONDS)];
             response =
                 (StatusCode::SERVICE_UNAVAILABLE, retry, format!("{error}\n")).into_response();
         }

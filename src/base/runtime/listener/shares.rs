@@ -129,6 +129,7 @@ impl Table {
         let own = self.addresses.parties.get(&newcomer);
         let own_count = own.map_or(0, BTreeMap::len);
         let (party, held) = self.largest()?;
+
         if held.len() > own_count
             && let Some(waiting) = oldest_waiting(party, held)
         {
@@ -191,7 +192,10 @@ impl Shares {
     /// Returns the largest party and its number of connections, if the capacity is in use.
     pub(super) fn largest_if_full(&self) -> Option<(Party, usize)> {
         let table = self.0.lock();
-        table.largest().filter(|_| table.is_full()).map(|(party, held)| (party, held.len()))
+        if !table.is_full() {
+            return None;
+        }
+        table.largest().map(|(party, held)| (party, held.len()))
     }
 }
 

@@ -73,14 +73,18 @@ impl HttpBody for LimitedBody {
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let this = self.get_mut();
         let Poll::Ready(next) = Pin::new(&mut this.body).poll_frame(cx) else {
-            if !std::mem::replace(&mut this.waiting, true) {
+            if !this.waiting {
+                this.waiting = true;
                 this.timer.as_mut().reset(Instant::now() + this.allowance);
             }
             ready!(this.timer.as_mut().poll(cx));
+            // End the body, so that a caller that keeps reading cannot resume the upload.
             this.body = Body::empty();
             return Poll::Ready(Some(Err(this.limit.error())));
         };
-        if std::mem::take(&mut this.waiting) {
+
+        if this.waiting {
+            this.waiting = false;
             this.allowance = this.timer.deadline().saturating_duration_since(Instant::now());
         }
         if let Some(Ok(frame)) = &next {

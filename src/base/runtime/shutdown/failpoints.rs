@@ -17,6 +17,7 @@ pub fn failpoint(point: &str) {
 #[cfg(debug_assertions)]
 fn fire_if_armed(point: &str) {
     use rustix::process::{Signal, getpid, kill_process};
+
     let Some(file) = std::env::var_os("TRUED_TEST_POINTS") else { return };
     let text = std::fs::read_to_string(&file).unwrap_or_default();
     let mut words = text.split_whitespace();
@@ -24,6 +25,7 @@ fn fire_if_armed(point: &str) {
     if words.next() != Some(point) || std::fs::remove_file(&file).is_err() {
         return;
     }
+
     let action = words.next();
     assert!(action != Some("panic"), "a fault at {point}");
     if action != Some("stop") {

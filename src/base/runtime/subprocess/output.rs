@@ -6,6 +6,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 pub const MAX_OUTPUT_BYTES: usize = 16 << 20;
 /// Bytes retained from the end of a stream to find the last line.
 const TAIL_BYTES: usize = 8 << 10;
+const READ_BUFFER_BYTES: usize = 4 << 10;
 /// Maximum length of a result message, in characters.
 const MAX_MESSAGE_CHARS: usize = 1_000;
 
@@ -26,10 +27,11 @@ impl OutputTail {
         &mut self,
         stream: &mut (impl AsyncRead + Unpin),
     ) -> Result<(), OutputLimitExceeded> {
-        let mut buffer = vec![0; 4096];
+        let mut buffer = vec![0; READ_BUFFER_BYTES];
         while let Ok(count @ 1..) = stream.read(&mut buffer).await {
             self.total_bytes = self.total_bytes.saturating_add(count);
             self.bytes.extend_from_slice(&buffer[..count]);
+            // Trimming moves the whole tail, so it is not done after every read.
             if self.bytes.len() > 2 * TAIL_BYTES {
                 self.bytes.drain(..self.bytes.len() - TAIL_BYTES);
             }
@@ -54,7 +56,8 @@ impl OutputTail {
         let text = text.trim_end();
         match text.rsplit_once('\n') {
             Some((_, line)) => Some(sanitize(line.trim()).collect()),
-            None => (self.total_bytes == self.bytes.len()).then(|| sanitize(text.trim()).collect()),
+            None if self.total_bytes == self.bytes.len() => Some(sanitize(text.trim()).collect()),
+            None => None,
         }
     }
 }

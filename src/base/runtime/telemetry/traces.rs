@@ -28,13 +28,15 @@ pub struct TraceParent {
 
 impl TraceParent {
     /// Returns the root span of an attempt's trace. The SHA-256 of `attempt NUMBER of FLEET`
-    /// provides 16 bytes of trace ID and 8 of span ID.
+    /// provides 16 bytes of trace ID and 8 of span ID. Different versions run side by side, so this
+    /// derivation must never change.
     pub fn for_attempt(fleet: &str, attempt: AttemptId) -> Self {
         let digest: [u8; 32] = Sha256::digest(format!("attempt {attempt} of {fleet}")).into();
-        let (trace, rest) = digest.split_at(16);
-        let trace = trace.iter().fold(0_u128, |number, byte| (number << 8) | u128::from(*byte));
-        let span = rest.iter().take(8).fold(0_u64, |number, byte| (number << 8) | u64::from(*byte));
-        Self { trace, span, sampled: true }
+        let mut trace = [0; 16];
+        let mut span = [0; 8];
+        trace.copy_from_slice(&digest[..16]);
+        span.copy_from_slice(&digest[16..24]);
+        Self { trace: u128::from_be_bytes(trace), span: u64::from_be_bytes(span), sampled: true }
     }
 
     /// Parses the value of [`HEADER`]. Returns `None` if it is not valid W3C Trace Context.
@@ -44,16 +46,18 @@ impl TraceParent {
         let trace = parts.next()?;
         let span = parts.next()?;
         let flags = parts.next()?;
-        let hex = |text: &str, length| {
-            text.len() == length
-                && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+
+        let is_supported_version = match version {
+            "00" => parts.next().is_none(),
+            // The specification forbids this version.
+            "ff" => false,
+            // Later versions may append more fields.
+            _ => is_hex(version, 2),
         };
-        // Later versions may append more fields.
-        let known =
-            hex(version, 2) && version != "ff" && (version != "00" || parts.next().is_none());
-        if !known || !hex(trace, 32) || !hex(span, 16) || !hex(flags, 2) {
+        if !is_supported_version || !is_hex(trace, 32) || !is_hex(span, 16) || !is_hex(flags, 2) {
             return None;
         }
+
         let parent = Self {
             trace: u128::from_str_radix(trace, 16).ok()?,
             span: u64::from_str_radix(span, 16).ok()?,
@@ -66,6 +70,11 @@ impl TraceParent {
     pub fn trace_id(self) -> String {
         format!("{:032x}", self.trace)
     }
+}
+
+/// Whether `text` consists of exactly `digits` lower-case hexadecimal digits.
+fn is_hex(text: &str, digits: usize) -> bool {
+    text.len() == digits && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// Formats the value of [`HEADER`].

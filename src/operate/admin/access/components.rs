@@ -41,6 +41,7 @@ pub async fn add(
         next_public_key: None,
     };
     check_key(&component)?;
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let write = async {
         let detail = json!({ "role": component.role });
@@ -68,6 +69,7 @@ pub async fn revoke(
         }
         return Err(not_found(&name, &all));
     };
+
     let role = component.role;
     if role == Role::Agent {
         return Err(AdminError::refused(format!(
@@ -82,6 +84,7 @@ pub async fn revoke(
         return Err(AdminError::refused(format!("{name} is the only {role} in the fleet"))
             .hint(format!("join another first: `trued join-token create NAME --role {role}`")));
     }
+
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("{role} {name} would be revoked");
     let write = async {
@@ -123,12 +126,14 @@ pub async fn rotate_in(
         }
         return Err(not_found(name, &all));
     };
+
     let role = component.role;
     check_key(&Component { public_key, ..component.clone() })?;
     let has_key = |other: &&Component| other.id != name && other.keys().contains(&public_key);
     if let Some(other) = all.iter().find(has_key) {
         return Err(AdminError::refused(format!("the key belongs to component {}", other.id)));
     }
+
     let change = Change::new(db, actor, reason, request.dry_run);
     let write = async {
         let detail = json!({ "role": role, "public_key": public_key, "revoke_old": revoke_old });

@@ -71,18 +71,19 @@ pub(crate) async fn revoke_token(
     name: &str,
 ) -> Result<ChangeResponse, AdminError> {
     let noun = kind.noun();
-    let (command, listed) = match kind {
+    let (command, plural) = match kind {
         TokenKind::Api => ("token", "tokens"),
         TokenKind::Git => ("git-token", "tokens"),
         TokenKind::Join => ("join-token", "join tokens"),
     };
     let token = find_token(db, kind, name).await?.ok_or_else(|| {
         AdminError::not_found(format!("{noun} {name:?} not found"))
-            .hint(format!("list {listed} with `trued {command} list`"))
+            .hint(format!("list {plural} with `trued {command} list`"))
     })?;
     if token.revoked_at.is_some() {
         return Ok(unchanged(format!("{noun} {name} is already revoked")));
     }
+
     let preview = format!("{noun} {name} would be revoked");
     let write = async {
         let db = change.audited(&format!("{command}.revoke"), name, token.grant);

@@ -54,6 +54,7 @@ pub async fn create(
     check_name("a Git token", &name)?;
     let permissions = Permissions { read, write };
     let ttl = check_credential(&user, &permissions, ttl_ms)?;
+
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let write = async {
         let secret = NewSecret::generate(git_token::encode)?;
@@ -81,7 +82,7 @@ pub async fn revoke(
     name: String,
     request: RevokeTokenRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    let change =
-        Change::new(&admin.db, &operator.name, Some(reason(&request.reason)?), request.dry_run);
+    let reason = reason(&request.reason)?;
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     credentials::revoke_token(&admin.db, &change, TokenKind::Git, &name).await
 }

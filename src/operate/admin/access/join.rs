@@ -67,12 +67,16 @@ pub async fn create_token(
     let CreateJoinTokenRequest { role, max_uses, ttl_ms, .. } = request;
     let name = &request.name;
     check_name("a join token", name)?;
-    let ttl = duration_within(ttl_ms, MIN_LIFETIME..=MAX_LIFETIME);
-    let Some(ttl) = ttl.filter(|_| max_uses > 0) else {
-        return Err(AdminError::bad_request(
+    let invalid_limits = || {
+        AdminError::bad_request(
             "a join token needs at least one use, and a lifetime between one second and one year",
-        ));
+        )
     };
+    if max_uses == 0 {
+        return Err(invalid_limits());
+    }
+    let ttl = duration_within(ttl_ms, MIN_LIFETIME..=MAX_LIFETIME).ok_or_else(invalid_limits)?;
+
     let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
     let write = async {
         let keys = controller_keys(db).await?;
@@ -119,8 +123,8 @@ pub async fn revoke_token(
     name: String,
     request: RevokeTokenRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    let change =
-        Change::new(&admin.db, &operator.name, Some(reason(&request.reason)?), request.dry_run);
+    let reason = reason(&request.reason)?;
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     credentials::revoke_token(&admin.db, &change, TokenKind::Join, &name).await
 }
 
@@ -149,6 +153,7 @@ pub async fn join(
         return Err(AdminError::refused("the agent's storage root belongs to another fleet")
             .hint("use an empty directory as --root"));
     }
+
     let component = Component { id: name.clone(), name, role, public_key, next_public_key: None };
     let registered = register(&admin.db, &token, &component, fileserver.as_ref()).await;
     let checksum_key = (role == Role::Agent).then(|| admin.checksum_key.clone());
@@ -156,7 +161,9 @@ pub async fn join(
     // An earlier or concurrent request may have registered this same component.
     if !membership.components.contains(&component) {
         registered?;
-    } else if let Some(requested) = fileserver.filter(|_| registered.is_err()) {
+    } else if registered.is_err()
+        && let Some(requested) = fileserver
+    {
         check_same_location(&admin.db, &component.name, &requested).await?;
     }
     Ok(membership)
@@ -197,6 +204,7 @@ async fn register(
     if token.uses >= token.max_uses {
         return Err(token_error(&format!("join token {} has no uses left", token.name), role));
     }
+
     check_name("a component", &component.name)?;
     check_key(component)?;
     if fileserver.is_some() != (role == Role::Agent) {
@@ -208,10 +216,10 @@ async fn register(
         return Err(AdminError::refused(format!("this key has already joined as {}", other.id))
             .hint(format!("use --name {}", other.id)));
     }
+
     let change = Change::unconditional(db, &format!("join-token:{}", token.name), None);
     let detail = json!({ "role": role, "public_key": public_key, "fileserver": fileserver });
     let db = change.audited("component.join", &component.id, detail);
-
     join_tokens::redeem(&db, &token.name, component, location).await?;
     tracing::info!(component = component.id, %role, token = token.name, "component joined");
     Ok(())

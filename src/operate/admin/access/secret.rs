@@ -8,12 +8,14 @@ use trued_runtime::random;
 
 /// Prefix that makes a leaked secret recognizable in a log or repository.
 const PREFIX: &str = "trued_";
+/// Length of the random part of a secret.
+const RANDOM_BYTES: usize = 32;
 
 pub fn generate() -> Result<String, AdminError> {
     Ok(encode(&random_bytes()?))
 }
 
-pub(crate) fn encode(random: &[u8; 32]) -> String {
+pub(crate) fn encode(random: &[u8; RANDOM_BYTES]) -> String {
     format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(random))
 }
 
@@ -24,7 +26,7 @@ pub(crate) fn digest(token: &str) -> [u8; 32] {
 }
 
 /// Returns the random part of a new secret.
-pub(crate) fn random_bytes() -> Result<[u8; 32], AdminError> {
+pub(crate) fn random_bytes() -> Result<[u8; RANDOM_BYTES], AdminError> {
     random::secret().map_err(|error| AdminError::failed(format!("{error:#}")))
 }
 
@@ -32,7 +34,7 @@ pub(crate) fn random_bytes() -> Result<[u8; 32], AdminError> {
 pub fn hash(secret: &str) -> Option<[u8; 32]> {
     let rest = secret.strip_prefix(PREFIX)?;
     let bytes = URL_SAFE_NO_PAD.decode(rest).ok()?;
-    (bytes.len() == 32).then(|| digest(secret))
+    (bytes.len() == RANDOM_BYTES).then(|| digest(secret))
 }
 
 #[cfg(test)]

@@ -54,6 +54,7 @@ pub async fn add(
         return Err(AdminError::refused(message)
             .hint(format!("to change it, first run `trued ssh-key remove {fingerprint}`")));
     }
+
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let preview = format!("SSH key {fingerprint} would be added for user {user}");
     let write = async {
@@ -84,6 +85,7 @@ pub async fn remove(
         AdminError::not_found(format!("SSH key {fingerprint:?} not found"))
             .hint("list fingerprints with `trued ssh-key list`")
     })?;
+
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("SSH key {fingerprint} of user {user} would be removed");
     let write = async {

@@ -51,6 +51,7 @@ pub async fn create(
         return Err(AdminError::bad_request("the name local is reserved for loopback requests"));
     }
     let ttl = check_lifetime(request.ttl_ms)?;
+
     let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
     let write = async {
         let secret = NewSecret::generate(secret::encode)?;
@@ -82,7 +83,7 @@ pub async fn revoke(
     name: String,
     request: RevokeTokenRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    let change =
-        Change::new(&admin.db, &operator.name, Some(reason(&request.reason)?), request.dry_run);
+    let reason = reason(&request.reason)?;
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     credentials::revoke_token(&admin.db, &change, TokenKind::Api, &name).await
 }

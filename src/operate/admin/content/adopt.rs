@@ -22,6 +22,7 @@ pub async fn adopt(
     if request.reason.trim().is_empty() {
         return Err(AdminError::bad_request("a reason is required to adopt a replica"));
     }
+
     let repository = find_active_repository(admin, &name).await?;
     let all = fileservers::all(&admin.db).await?;
     let Some(from) = all.iter().find(|fileserver| fileserver.name == request.from) else {
@@ -38,6 +39,7 @@ pub async fn adopt(
             from.name, repository.name
         )));
     }
+
     let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
     let preview = format!(
         "{}'s replica of {} would become authoritative; the other replicas would be resynced \

@@ -30,13 +30,14 @@ pub async fn request(
     }
 
     let noun = if request.full { "full backup" } else { "backup" };
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("a {noun} of {name} would be requested");
     let write = async {
         let detail = json!({ "id": id, "full": request.full });
         let db = change.audited("repo.backup", &name, detail);
-        let backup = if request.full { BackupKind::Full } else { BackupKind::Incremental };
-        backups::request(&db, id, backup).await?;
+        let kind = if request.full { BackupKind::Full } else { BackupKind::Incremental };
+        backups::request(&db, id, kind).await?;
         admin.trigger.raise(GoalEvent::BackupRequested);
         let message =
             format!("{noun} of {name} requested; `trued repo show {name}` shows the result");
@@ -59,6 +60,7 @@ pub(crate) async fn status(
         due: backups::pending(&admin.db, id).await?.is_some(),
         backed_up_at: newest.map(|chain| chain.backed_up_at),
         version: newest.map(|chain| chain.version),
+        // The database stores 0 if no trial restore has run or the last one failed.
         verified_at: newest.map(|chain| chain.verified_at).filter(|at| *at > Timestamp::EPOCH),
         error: chains.iter().rev().find_map(|chain| chain.error.clone()),
         chains: chains.len(),

@@ -69,7 +69,9 @@ fn add_line(builder: &mut ChecksumBuilder, line: &[u8]) -> Result<(), AdminError
         return Ok(());
     }
     let space = line.iter().position(|byte| *byte == b' ').ok_or_else(malformed)?;
-    builder.add_ref(&line[space + 1..], &parse_target(&line[..space]).ok_or_else(malformed)?);
+    let target = parse_target(&line[..space]).ok_or_else(malformed)?;
+    let name = &line[space + 1..];
+    builder.add_ref(name, &target);
     Ok(())
 }
 

@@ -65,19 +65,21 @@ pub async fn plan(
         None => fleet_settings::default_replication_factor(&admin.db).await?,
     };
     check_replication_factor(replication_factor)?;
-    let request = ImportSpec { name, replication_factor, object_format, bytes, client_key };
-    if repositories::by_name(&admin.db, &request.name).await?.is_some() {
-        return Err(AdminError::refused(format!("repository {:?} already exists", request.name)));
+    let spec = ImportSpec { name, replication_factor, object_format, bytes, client_key };
+    if repositories::by_name(&admin.db, &spec.name).await?.is_some() {
+        return Err(AdminError::refused(format!("repository {:?} already exists", spec.name)));
     }
+
     let all = fileservers::all(&admin.db).await?;
     let repository =
-        NewRepository { name: request.name.clone(), object_format, replication_factor, bytes };
+        NewRepository { name: spec.name.clone(), object_format, replication_factor, bytes };
     let mut creation = Creation::new(repository, &*admin.placement, &all);
     creation.exclude(|fileserver| full.contains(&fileserver.name));
-    let chosen = creation.place(Vec::new()).map_err(|error| cannot_place(&request.name, &error))?;
+    let chosen = creation.place(Vec::new()).map_err(|error| cannot_place(&spec.name, &error))?;
+
     let change = Change::new(&admin.db, &operator.name, None, dry_run);
-    let preview = async { Ok(build_plan(admin, PREVIEW_ID, &request, &all, &chosen)) };
-    let write = store_plan(admin, &change, creation, request.clone(), &all, &chosen);
+    let preview = async { Ok(build_plan(admin, PREVIEW_ID, &spec, &all, &chosen)) };
+    let write = store_plan(admin, &change, creation, spec.clone(), &all, &chosen);
     change.preview_or_apply(preview, write).await
 }
 
@@ -86,28 +88,29 @@ async fn store_plan(
     admin: &Admin,
     change: &Change,
     mut creation: Creation<'_>,
-    request: ImportSpec,
+    spec: ImportSpec,
     all: &[Fileserver],
     chosen: &[FileserverId],
 ) -> Result<ImportPlan, AdminError> {
-    let db = audited_db(change, &request, all, chosen);
+    let db = audited_db(change, &spec, all, chosen);
     let import = creation.begin(&db, chosen).await?;
-    if import.object_format != request.object_format {
+    if import.object_format != spec.object_format {
         return Err(AdminError::refused(format!(
             "an import of {:?} with object format {} is in progress",
-            request.name, import.object_format
+            spec.name, import.object_format
         )));
     }
-    let request = ImportSpec { replication_factor: import.replication_factor, ..request };
+
+    let spec = ImportSpec { replication_factor: import.replication_factor, ..spec };
     let replaced = creation
         .replace_unusable(&import, is_usable)
-        .map_err(|error| cannot_place(&request.name, &error))?;
+        .map_err(|error| cannot_place(&spec.name, &error))?;
     if let Some(placements) = &replaced {
-        let db = audited_db(change, &request, all, placements);
+        let db = audited_db(change, &spec, all, placements);
         repositories::replan_import(&db, import.id, placements).await?;
     }
     let placements = replaced.unwrap_or(import.fileservers);
-    Ok(build_plan(admin, import.id, &request, all, &placements))
+    Ok(build_plan(admin, import.id, &spec, all, &placements))
 }
 
 fn cannot_place(name: &str, error: &NoQuorum) -> AdminError {
@@ -124,14 +127,14 @@ fn cannot_place(name: &str, error: &NoQuorum) -> AdminError {
 /// Returns a database handle that audits the plan with its fileservers.
 fn audited_db(
     change: &Change,
-    request: &ImportSpec,
+    spec: &ImportSpec,
     all: &[Fileserver],
     placements: &[FileserverId],
 ) -> Database {
     let chosen = all.iter().filter(|fileserver| placements.contains(&fileserver.id));
     let names: Vec<_> = chosen.map(|fileserver| fileserver.name.as_str()).collect();
-    let detail = json!({ "replication_factor": request.replication_factor, "fileservers": names });
-    change.audited("repo.plan-import", &request.name, detail)
+    let detail = json!({ "replication_factor": spec.replication_factor, "fileservers": names });
+    change.audited("repo.plan-import", &spec.name, detail)
 }
 
 /// Whether an import can continue on a planned fileserver. Ignores free space, which the import
@@ -143,11 +146,11 @@ fn is_usable(fileserver: &Fileserver) -> bool {
 fn build_plan(
     admin: &Admin,
     id: RepositoryId,
-    request: &ImportSpec,
+    spec: &ImportSpec,
     all: &[Fileserver],
     placements: &[FileserverId],
 ) -> ImportPlan {
-    let expires = clock::now() + grant_ttl(request.bytes);
+    let expires = clock::now() + grant_ttl(spec.bytes);
     let replicas = placements
         .iter()
         .filter_map(|placement_id| all.iter().find(|fileserver| fileserver.id == *placement_id))
@@ -155,15 +158,15 @@ fn build_plan(
             let grant = if id == PREVIEW_ID {
                 String::new()
             } else {
-                sign_grant(admin, id, fileserver, request.client_key, expires)
+                sign_grant(admin, id, fileserver, spec.client_key, expires)
             };
             ImportTarget { to: fileserver.endpoint(), rack: fileserver.rack.clone(), grant }
         });
     ImportPlan {
         id,
-        name: request.name.clone(),
-        replication_factor: request.replication_factor,
-        quorum: quorum(request.replication_factor),
+        name: spec.name.clone(),
+        replication_factor: spec.replication_factor,
+        quorum: quorum(spec.replication_factor),
         replicas: replicas.collect(),
     }
 }
@@ -205,33 +208,34 @@ pub async fn finish(
     request: FinishImportRequest,
 ) -> Result<RepositoryDetails, AdminError> {
     let id = RepositoryId(id);
-    let import = repositories::find_import(&admin.db, id)
-        .await?
-        .ok_or_else(|| AdminError::not_found(format!("no import with ID {id} is in progress")))?;
+    let import =
+        repositories::find_import(&admin.db, id).await?.ok_or_else(|| not_in_progress(id))?;
     let registered = components::list(&admin.db).await?;
     let all = fileservers::all(&admin.db).await?;
+
     let mut holders: BTreeMap<FileserverId, Receipt> = BTreeMap::new();
     let mut drained = BTreeSet::new();
     for signed in &request.receipts {
         let receipt = verify_receipt(admin, signed, id, &registered)?;
-        let holder = all.iter().find(|fileserver| fileserver.name == receipt.fileserver);
-        let holder = holder
-            .filter(|fileserver| import.fileservers.contains(&fileserver.id))
-            .ok_or_else(|| {
-                AdminError::refused(format!(
-                    "{} is not a fileserver of this import",
-                    receipt.fileserver
-                ))
-            })?;
+        let holder = all
+            .iter()
+            .find(|fileserver| fileserver.name == receipt.fileserver)
+            .filter(|fileserver| import.fileservers.contains(&fileserver.id));
+        let Some(holder) = holder else {
+            let message = format!("{} is not a fileserver of this import", receipt.fileserver);
+            return Err(AdminError::refused(message));
+        };
         if holder.intent == Intent::Serve {
             holders.insert(holder.id, receipt);
         } else {
             drained.insert(format!("{} is set to {}", holder.name, holder.intent));
         }
     }
+
     let outcome = find_quorum(&holders, import.replication_factor);
     let Agreement { checksum, replicas: agreeing } =
         outcome.map_err(|problem| with_skipped_fileservers(problem, drained))?;
+
     let detail =
         json!({ "replicas": agreeing.len(), "replication_factor": import.replication_factor });
     let change = Change::unconditional(&admin.db, &operator.name, request.reason.as_deref());
@@ -249,14 +253,17 @@ pub async fn abandon(
     id: i64,
 ) -> Result<ChangeResponse, AdminError> {
     let id = RepositoryId(id);
-    let import = repositories::find_import(&admin.db, id)
-        .await?
-        .ok_or_else(|| AdminError::not_found(format!("no import with ID {id} is in progress")))?;
+    let import =
+        repositories::find_import(&admin.db, id).await?.ok_or_else(|| not_in_progress(id))?;
     let detail = json!({ "id": id });
     let change = Change::unconditional(&admin.db, &operator.name, None);
     let db = change.audited("repo.abandon-import", &import.name, detail);
     repositories::abandon_import(&db, id).await?;
     Ok(changed(format!("import of {} abandoned", import.name)))
+}
+
+fn not_in_progress(id: RepositoryId) -> AdminError {
+    AdminError::not_found(format!("no import with ID {id} is in progress"))
 }
 
 fn verify_receipt(

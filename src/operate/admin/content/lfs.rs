@@ -45,11 +45,13 @@ pub async fn upload(
             return Err(problem);
         }
     };
+
     let needed = store.url().upload_memory(object.size);
     let _buffers = MemoryBudget::process()
         .reserve_within(&Client::default(), needed, MEMORY_TIMEOUT)
         .await
         .map_err(|error| AdminError::unavailable(error.to_string()))?;
+
     let store_failed = |error: StoreError| {
         let message = format!("cannot store LFS object {} in {name}: {error}", object.oid);
         match error {
@@ -70,7 +72,9 @@ pub async fn upload(
             return Ok(skipped);
         }
     }
+
     store.upload(repository, &object, body).await.map_err(store_failed)?;
+    // A purge may have started during the upload. It then deletes the new copy too.
     if !lfs::record_stored(&admin.db, repository, &oid, object.size).await? {
         return Ok(skipped);
     }
@@ -88,11 +92,13 @@ pub async fn missing(
         let message = format!("oids may have at most {} entries", LfsOidList::MAX_LEN);
         return Err(AdminError::bad_request(message));
     }
+
     let name = name.as_str();
     let (store, repository) = find_store(admin, name).await?;
     let records = lfs::find(&admin.db, repository, request.oids.clone()).await?;
     let states: &HashMap<_, _> =
         &records.into_iter().map(|record| (record.oid, record.state)).collect();
+
     let lookups = request.oids.into_iter().map(|oid| async move {
         match states.get(&oid) {
             Some(LfsState::Intact) => {}
@@ -171,7 +177,9 @@ pub async fn purge(
     let id = repository.id;
     let name = &repository.name;
     require_objects(admin, id, name, &oids).await?;
+
     let objects = format_count(oids.len(), "LFS object");
+
     let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
     let preview = format!(
         "{objects} of {name} would be permanently deleted from the LFS store and from all of \
@@ -185,16 +193,8 @@ pub async fn purge(
         lfs::purge(&db, id, &texts).await?;
         admin.trigger.raise(GoalEvent::LfsChanged);
         // A router without the database serves what the store has, so do not wait for a worker.
-        if let Some(directory) = admin.lfs.as_ref().map(|store| store.directory(id)) {
-            let deletions = async {
-                for oid in oids {
-                    directory.purge(oid).await?;
-                }
-                Ok::<(), StoreError>(())
-            };
-            if let Ok(Err(error)) = tokio::time::timeout(PURGE_TIME, deletions).await {
-                tracing::warn!(%error, "cannot delete purged LFS objects; a repair will retry");
-            }
+        if let Some(store) = &admin.lfs {
+            delete_from_store(store, id, oids).await;
         }
         let message = format!(
             "{objects} of {name} purged; a repair deletes all remaining copies, including those in \
@@ -203,6 +203,20 @@ pub async fn purge(
         Ok(changed(message))
     };
     change.apply(preview, write).await
+}
+
+/// Deletes purged objects for up to [`PURGE_TIME`]. The repair deletes any that remain.
+async fn delete_from_store(store: &LfsStore, id: RepositoryId, oids: BTreeSet<LfsOid>) {
+    let directory = store.directory(id);
+    let deletions = async {
+        for oid in oids {
+            directory.purge(oid).await?;
+        }
+        Ok::<(), StoreError>(())
+    };
+    if let Ok(Err(error)) = tokio::time::timeout(PURGE_TIME, deletions).await {
+        tracing::warn!(%error, "cannot delete purged LFS objects; a repair will retry");
+    }
 }
 
 /// Rejects an ID that the repository never had, which is probably a mistake.

@@ -73,6 +73,7 @@ pub async fn add(
     let refs = join_patterns(&request.refs, DEFAULT_REF_PATTERNS)?;
     let interval = check_interval(request.interval_ms.unwrap_or(DEFAULT_INTERVAL.into()))?;
     let credentials = encode_credentials(&url, &request.credentials)?;
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let Some(repository) = repositories::by_name(&admin.db, name).await? else {
         let preview = async {
@@ -86,6 +87,7 @@ pub async fn add(
         return Err(AdminError::refused(format!("{name} is already a mirror of {}", existing.url))
             .hint("use `trued mirror set`; to change the URL, first run `trued mirror remove`"));
     }
+
     let has_refs = Some(!admin.storage.is_empty(repository.id).await?);
     let preview = async {
         let message = format!("{name} would become a mirror of {url}");
@@ -124,6 +126,7 @@ pub async fn set(
     let refs = join_patterns(&request.refs, &mirror.refs)?;
     let interval = check_interval(request.interval_ms.unwrap_or(mirror.interval_ms))?;
     let credentials = request.credentials.map(|new| encode_credentials(&url, &new)).transpose()?;
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("mirror {name} would be changed");
     let write = async {

@@ -40,6 +40,7 @@ pub async fn populate(
             return Err(AdminError::unavailable(error.to_string()));
         }
     };
+
     let mut pack = body;
     let Preamble { repository, listing, rest } =
         match read_preamble(admin, &name, &query, &mut pack).await {
@@ -49,9 +50,13 @@ pub async fn populate(
                 return Err(problem);
             }
         };
+
     let count = listing.refs.len();
-    let pack = futures::stream::iter((!rest.is_empty()).then_some(Ok(rest))).chain(pack).boxed();
+    let first_chunk = if rest.is_empty() { None } else { Some(Ok(rest)) };
+    let pack = futures::stream::iter(first_chunk).chain(pack).boxed();
     let result = admin.storage.populate(repository.id, &operator.name, listing, pack).await;
+
+    // Audit failures too: the update may have been committed despite the error.
     let error = result.as_ref().err().map(ToString::to_string);
     let detail = json!({ "id": repository.id, "refs": count, "error": error });
     let change = Change::unconditional(&admin.db, &operator.name, query.reason.as_deref());
@@ -102,15 +107,16 @@ async fn read_ref_list(body: &mut ByteStream, length: usize) -> Result<(Bytes, B
     }
     let mut text = BytesMut::new();
     while text.len() < length {
-        let chunk = body
-            .next()
-            .await
-            .ok_or_else(|| AdminError::bad_request("the ref list is truncated"))?;
-        text.extend_from_slice(&chunk.map_err(|error| {
+        let Some(chunk) = body.next().await else {
+            return Err(AdminError::bad_request("the ref list is truncated"));
+        };
+        let chunk = chunk.map_err(|error| {
             AdminError::bad_request(format!("cannot read the ref list: {error}"))
-        })?);
+        })?;
+        text.extend_from_slice(&chunk);
     }
-    let mut text = text.freeze();
-    let ref_list = text.split_to(length);
-    Ok((ref_list, text))
+
+    let mut rest = text.freeze();
+    let ref_list = rest.split_to(length);
+    Ok((ref_list, rest))
 }

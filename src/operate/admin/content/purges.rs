@@ -7,8 +7,8 @@ use crate::reconciliation::loaded_goals::goals_with_step;
 use crate::state::Admin;
 use serde_json::json;
 use trued_api_types::{ChangeResponse, PendingFileserver, PurgeProgress, PurgeUnreachableRequest};
-use trued_db::prunes::{Before, PendingPrune};
-use trued_db::{prunes, quarantine, repositories};
+use trued_db::prunes::{self, Before, PendingPrune};
+use trued_db::{quarantine, repositories};
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::{format_count, format_duration};
 use trued_model::id::RepositoryId;
@@ -37,6 +37,7 @@ pub async fn request(
         return Err(AdminError::refused(format!("cannot purge {name}: no goal runs the purge"))
             .hint("install a goal whose repair has the step `purge-unreachable`"));
     }
+
     let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
     let preview = async {
         let replicas = repositories::replicas_of(&admin.db, &[id]).await?.len();
@@ -69,8 +70,9 @@ pub async fn progress(admin: &Admin, name: String) -> Result<PurgeProgress, Admi
     let Some(last) = prunes::last(&admin.db, id).await? else {
         return Err(AdminError::not_found(format!("no purge was requested for {name}")));
     };
-    let remaining = prunes::pending(&admin.db, id).await?.into_iter();
-    let remaining = remaining
+    let remaining = prunes::pending(&admin.db, id)
+        .await?
+        .into_iter()
         .map(|PendingPrune { fileserver, state, has_copy }| PendingFileserver {
             fileserver,
             state,

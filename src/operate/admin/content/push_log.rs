@@ -88,17 +88,20 @@ async fn checked_page(
     mark_forced(admin, &mut list.pushes).await;
     if forced_only {
         for push in &mut list.pushes {
-            push.refs.retain(|change| {
-                change.new.is_none() || change.forced == Some(true) || unchecked(change).is_some()
-            });
+            push.refs.retain(may_discard_history);
         }
         list.pushes.retain(|push| !push.refs.is_empty());
     }
     Ok(list)
 }
 
+/// Whether a change deletes a ref, was forced, or could not be checked.
+fn may_discard_history(change: &LoggedRefChange) -> bool {
+    change.new.is_none() || change.forced == Some(true) || unchecked_objects(change).is_some()
+}
+
 /// Returns the old and new object of an update that only a replica can classify.
-fn unchecked(change: &LoggedRefChange) -> Option<(&str, &str)> {
+fn unchecked_objects(change: &LoggedRefChange) -> Option<(&str, &str)> {
     let is_object = |value: &&str| !value.starts_with("refs/");
     let old = change.old.as_deref().filter(is_object)?;
     let new = change.new.as_deref().filter(is_object)?;
@@ -109,9 +112,10 @@ fn unchecked(change: &LoggedRefChange) -> Option<(&str, &str)> {
 fn end_page_at_check_limit(list: &mut PushList) {
     let mut checks = 0;
     let fitting = list.pushes.iter().take_while(|push| {
-        checks += push.refs.iter().filter_map(unchecked).count();
+        checks += push.refs.iter().filter_map(unchecked_objects).count();
         checks <= MAX_ANCESTRY_CHECKS
     });
+    // Keep at least one push, so that paging always advances.
     let kept = fitting.count().max(1);
     if kept < list.pushes.len() {
         list.pushes.truncate(kept);
@@ -124,15 +128,16 @@ async fn mark_forced(admin: &Admin, pushes: &mut [PushDetails]) {
     let mut by_repository: BTreeMap<RepositoryId, Vec<&mut LoggedRefChange>> = BTreeMap::new();
     let mut remaining = MAX_ANCESTRY_CHECKS;
     for push in pushes {
-        let changes = push.refs.iter_mut().filter(|change| unchecked(change).is_some());
+        let changes = push.refs.iter_mut().filter(|change| unchecked_objects(change).is_some());
         for change in changes.take(remaining) {
             by_repository.entry(push.repository_id).or_default().push(change);
             remaining -= 1;
         }
     }
+
     let mut checks = Vec::new();
     for (id, changes) in &by_repository {
-        let updates = changes.iter().filter_map(|change| unchecked(change));
+        let updates = changes.iter().filter_map(|change| unchecked_objects(change));
         let updates = updates.map(|(old, new)| (old.to_owned(), new.to_owned())).collect();
         checks.push(admin.storage.find_forced(*id, updates));
     }
@@ -155,6 +160,7 @@ pub async fn page(
     if since >= until {
         return Err(AdminError::bad_request("the period is empty: since must be before until"));
     }
+
     let paging = HistoryQuery { before: query.before, limit: query.limit };
     let searched = if query.forced {
         MAX_CHECKED_PUSHES
@@ -163,6 +169,8 @@ pub async fn page(
     } else {
         paging.limit()
     };
+
+    // The extra ID shows whether the log continues after the searched pushes.
     let ids = match (repository, query.push) {
         (Some(id), Some(push)) => pushes::search_log(&admin.db, id, &LogFilter::one(push)).await?,
         (Some(id), None) => {
@@ -181,13 +189,21 @@ pub async fn page(
             pushes::search_fleet_log(&admin.db, &filter).await?
         }
     };
-    let (ids, more) = truncate_page(ids, searched);
+    let (ids, log_continues) = truncate_page(ids, searched);
+
     let mut rows = pushes::read(&admin.db, &ids, &command_filter(&query)).await?;
     let passed_since = rows.last().and_then(|row| row.closed_at).is_some_and(|at| at < since);
-    let unsearched = ids.last().copied().filter(|_| more && !passed_since);
     rows.retain(|row| is_selected(&query, row));
-    let (rows, more) = truncate_page(rows, paging.limit());
-    let next = rows.last().filter(|_| more).map(|row| row.id).or(unsearched);
+    let (rows, has_more_matches) = truncate_page(rows, paging.limit());
+    let next = if has_more_matches {
+        rows.last().map(|row| row.id)
+    } else if log_continues && !passed_since {
+        // Pushes that were not searched may still match, even if this page is empty.
+        ids.last().copied()
+    } else {
+        None
+    };
+
     let names = repository_names(admin, &rows).await?;
     let pushes = rows.into_iter().map(|row| push_details(row, &names)).collect();
     Ok(PushList { now: admin.db.now().await?, pushes, next })
@@ -203,14 +219,6 @@ async fn repository_names(
 }
 
 fn push_details(row: PushRecord, names: &BTreeMap<RepositoryId, String>) -> PushDetails {
-    let logged = |command| {
-        let RefChange { name, old, new } = ref_change(command);
-        // As in git, any change of an existing tag is forced.
-        let is_update = old.is_some() && new.is_some();
-        let forced =
-            if is_update { name.starts_with("refs/tags/").then_some(true) } else { Some(false) };
-        LoggedRefChange { name, old, new, forced }
-    };
     PushDetails {
         id: row.id,
         repository_id: row.repository_id,
@@ -221,11 +229,24 @@ fn push_details(row: PushRecord, names: &BTreeMap<RepositoryId, String>) -> Push
         pusher: row.pusher,
         recovered_by: row.recovered_by,
         undecided: row.undecided,
-        refs: row.commands.into_iter().map(logged).collect(),
+        refs: row.commands.into_iter().map(logged_change).collect(),
         changes: row.changes,
         opened_at: row.opened_at,
         closed_at: row.closed_at,
     }
+}
+
+fn logged_change(command: RefCommand) -> LoggedRefChange {
+    let RefChange { name, old, new } = ref_change(command);
+    let forced = if old.is_none() || new.is_none() {
+        Some(false)
+    } else if name.starts_with("refs/tags/") {
+        // As in git, any change of an existing tag is forced.
+        Some(true)
+    } else {
+        None
+    };
+    LoggedRefChange { name, old, new, forced }
 }
 
 fn ref_change(command: RefCommand) -> RefChange {

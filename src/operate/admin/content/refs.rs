@@ -37,6 +37,7 @@ pub async fn set_head(
         }
         short => format!("refs/heads/{short}"),
     };
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("HEAD of {} would point at {branch}", repository.name);
     let write = async {
@@ -66,11 +67,13 @@ pub async fn change(
             "a request must update 1 to {MAX_REF_UPDATES} refs, not {count}"
         )));
     }
+
     let commands: Vec<RefCommand> =
         request.changes.iter().map(to_command).collect::<Result<_, AdminError>>()?;
     let result =
         admin.storage.update_refs(repository.id, &operator.name, commands, request.atomic).await;
     let result = result.map(|outcomes| outcomes.into_iter().map(to_result).collect::<Vec<_>>());
+
     // Audit failures too: the update may have been committed despite the error.
     let done = result.as_ref().ok();
     let error = result.as_ref().err().map(ToString::to_string);

@@ -33,6 +33,7 @@ pub async fn remove(
         )));
     }
     let replica_count = repositories::replicas_of(&admin.db, &[repository.id]).await?.len();
+
     let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
     let preview = format!(
         "repository {} ({}) would be removed: its {} would stop serving and be deleted after \
@@ -73,26 +74,26 @@ pub async fn undelete(
         check_role(&operator, OperatorRole::Admin)?;
     }
     let repository = find_removed(admin, &name).await?;
-    let new = request.name.as_deref().unwrap_or(&repository.name);
-    check_repository_name(new)?;
+    let new_name = request.name.as_deref().unwrap_or(&repository.name);
+    check_repository_name(new_name)?;
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = format!("repository {} would be restored as {new}", repository.id);
+    let preview = format!("repository {} would be restored as {new_name}", repository.id);
     let write = async {
-        let taken = repositories::by_name(&admin.db, new).await?.is_some();
+        let taken = repositories::by_name(&admin.db, new_name).await?.is_some();
         let detail = json!({ "id": repository.id, "was": repository.name });
-        let db = change.audited("repo.undelete", new, detail);
-        repositories::undelete(&db, repository.id, new).await.map_err(|error| {
-            let problem = AdminError::from(error);
+        let db = change.audited("repo.undelete", new_name, detail);
+        if let Err(error) = repositories::undelete(&db, repository.id, new_name).await {
+            let mut problem = AdminError::from(error);
             if taken {
-                problem.hint("use --name to restore it under another name")
-            } else {
-                problem
+                problem = problem.hint("use --name to restore it under another name");
             }
-        })?;
+            return Err(problem);
+        }
         admin.storage.deliver_removal_markers(repository.id).await;
         route_leases::wait_for_outdated(&admin.db, repository.id).await;
         let message = format!(
-            "repository {} is restored as {new}; its replicas will be verified",
+            "repository {} is restored as {new_name}; its replicas will be verified",
             repository.id
         );
         Ok(changed(message))
@@ -136,6 +137,7 @@ pub async fn rename(
         let message = format!("repository {} already has that name", repository.id);
         return Ok(unchanged(message));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("{} would be renamed to {}", repository.name, request.name);
     let write = async {

@@ -39,35 +39,47 @@ const URL_ESCAPE_SET: &AsciiSet =
 /// Lists repositories. Removed and under-replicated repositories are paginated by ID, others by
 /// name.
 pub async fn list(admin: &Admin, query: RepositoryQuery) -> Result<RepositoryList, AdminError> {
-    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
-    let after_id = RepositoryId(query.after.parse().unwrap_or(0));
-    let size = usize::try_from(limit).unwrap_or(usize::MAX);
-    let (page, next) = if query.removed {
-        let page = repositories::removed_page(&admin.db, after_id, limit).await?;
-        let next = page.get(size - 1).map(|last| last.id.to_string());
-        (page, next)
-    } else if query.under_replicated {
-        let (mut ids, window_end) =
-            availability::impaired_after(&admin.db, after_id, CANDIDATES_PER_PAGE).await?;
-        ids.truncate(size);
-        let mut page = repositories::by_ids(&admin.db, &ids).await?;
-        page.sort_by_key(|repository| repository.id);
-        (page, ids.get(size - 1).copied().or(window_end).map(|id| id.to_string()))
-    } else {
-        let page = repositories::page(&admin.db, &query.after, limit).await?;
-        let next = page.get(size - 1).map(|last| last.name.clone());
-        (page, next)
-    };
+    let (page, next) = read_page(admin, &query).await?;
     let ids: Vec<_> = page.iter().map(|repository| repository.id).collect();
     let replicas = repositories::replicas_of(&admin.db, &ids).await?;
     let fleet = fileservers_by_id(admin).await?;
     let availabilities = availability::of(&admin.db, &ids).await?;
+
     let repositories = page.into_iter().map(|repository| {
         let id = repository.id;
         let own = replicas.iter().filter(|replica| replica.repository_id == id);
         repository_summary(repository, availabilities.get(&id).copied(), own, &fleet)
     });
     Ok(RepositoryList { repositories: repositories.collect(), next })
+}
+
+/// Returns a page of repositories, and the cursor of the next page if there may be one.
+async fn read_page(
+    admin: &Admin,
+    query: &RepositoryQuery,
+) -> Result<(Vec<Repository>, Option<String>), AdminError> {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let after_id = RepositoryId(query.after.parse().unwrap_or(0));
+    let size = usize::try_from(limit).unwrap_or(usize::MAX);
+
+    if query.removed {
+        let page = repositories::removed_page(&admin.db, after_id, limit).await?;
+        let next = page.get(size - 1).map(|last| last.id.to_string());
+        Ok((page, next))
+    } else if query.under_replicated {
+        let (mut ids, window_end) =
+            availability::impaired_after(&admin.db, after_id, CANDIDATES_PER_PAGE).await?;
+        ids.truncate(size);
+        let mut page = repositories::by_ids(&admin.db, &ids).await?;
+        page.sort_by_key(|repository| repository.id);
+        // A short page is not the last one while candidates remain to be examined.
+        let next = ids.get(size - 1).copied().or(window_end);
+        Ok((page, next.map(|id| id.to_string())))
+    } else {
+        let page = repositories::page(&admin.db, &query.after, limit).await?;
+        let next = page.get(size - 1).map(|last| last.name.clone());
+        Ok((page, next))
+    }
 }
 
 /// Lists the replicas that are out of sync, whether or not they have a finding.
@@ -127,7 +139,6 @@ fn repository_summary<'a>(
     }
 }
 
-/// Returns one repository with its replicas.
 pub async fn show(admin: &Admin, name: String) -> Result<RepositoryDetails, AdminError> {
     let repository = find_repository(admin, &name).await?;
     details(admin, repository).await
@@ -138,35 +149,14 @@ pub async fn details(
     admin: &Admin,
     mut repository: Repository,
 ) -> Result<RepositoryDetails, AdminError> {
+    // A removed repository is shown under its former name.
     if repository.removed_at.is_some()
         && let Some(removed) = removed_repository(admin, repository.id).await?
     {
         repository = removed;
     }
-    let fleet = fileservers_by_id(admin).await?;
-    let scrub_times = scrubs::last_scrub_times(&admin.db, repository.id).await?;
-    let mut replicas: Vec<_> = repositories::replicas_of(&admin.db, &[repository.id])
-        .await?
-        .into_iter()
-        .filter_map(|replica| {
-            let server = fleet.get(&replica.fileserver_id)?;
-            let scrubbed_at = scrub_times.get(&server.id).copied();
-            Some(ReplicaDetails {
-                fileserver: server.name.clone(),
-                rack: server.rack.clone(),
-                excluded_reason: exclusion_reason(server),
-                path: admin.storage.replica_path(server, repository.id),
-                state: replica.state,
-                in_sync: replica.in_sync,
-                checksum: replica.checksum.map(|checksum| checksum.display_hash()),
-                verified_at: replica.verified_at,
-                scrubbed_at: scrubbed_at.filter(|at| *at != scrubs::REQUESTED),
-                scrub_pending: scrubbed_at == Some(scrubs::REQUESTED),
-                corruption: replica.corruption,
-            })
-        })
-        .collect();
-    replicas.sort_by(|left, right| left.fileserver.cmp(&right.fileserver));
+
+    let replicas = replica_details(admin, repository.id).await?;
     let mut labels = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
     Ok(RepositoryDetails {
         id: repository.id,
@@ -188,6 +178,38 @@ pub async fn details(
         replicas,
         quarantined: quarantined(admin, repository.id).await?,
     })
+}
+
+/// Returns the replicas of a repository, ordered by the name of their fileserver.
+async fn replica_details(
+    admin: &Admin,
+    id: RepositoryId,
+) -> Result<Vec<ReplicaDetails>, AdminError> {
+    let fleet = fileservers_by_id(admin).await?;
+    let scrub_times = scrubs::last_scrub_times(&admin.db, id).await?;
+    let mut replicas: Vec<_> = repositories::replicas_of(&admin.db, &[id])
+        .await?
+        .into_iter()
+        .filter_map(|replica| {
+            let server = fleet.get(&replica.fileserver_id)?;
+            let scrubbed_at = scrub_times.get(&server.id).copied();
+            Some(ReplicaDetails {
+                fileserver: server.name.clone(),
+                rack: server.rack.clone(),
+                excluded_reason: exclusion_reason(server),
+                path: admin.storage.replica_path(server, id),
+                state: replica.state,
+                in_sync: replica.in_sync,
+                checksum: replica.checksum.map(|checksum| checksum.display_hash()),
+                verified_at: replica.verified_at,
+                scrubbed_at: scrubbed_at.filter(|at| *at != scrubs::REQUESTED),
+                scrub_pending: scrubbed_at == Some(scrubs::REQUESTED),
+                corruption: replica.corruption,
+            })
+        })
+        .collect();
+    replicas.sort_by(|left, right| left.fileserver.cmp(&right.fileserver));
+    Ok(replicas)
 }
 
 /// Describes what blocks pushes, other than an ordinary push in progress.
@@ -238,6 +260,7 @@ pub async fn set_replication_factor(
         );
         return Ok(unchanged(message));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!(
         "{}: {} would be configured instead of {}",
@@ -252,20 +275,18 @@ pub async fn set_replication_factor(
         let after =
             repositories::set_replication_factor(&db, repository.id, request.replication_factor)
                 .await?;
-        let tolerated_failures = after.voter_count.saturating_sub(quorum(after.voter_count));
+        let tolerated_failures = match after.voter_count.saturating_sub(quorum(after.voter_count)) {
+            0 => "none of them is".to_owned(),
+            count => format!("{count} of them {}", is_or_are(count)),
+        };
         let message = format!(
-            "{}: {} {} configured instead of {}; with {}, pushes succeed while {} of them {} down",
+            "{}: {} {} configured instead of {}; with {}, pushes succeed while {} down",
             repository.name,
             format_count(after.replication_factor, "replica"),
             is_or_are(after.replication_factor),
             repository.replication_factor,
             format_count(after.voter_count, "voter"),
-            if tolerated_failures == 0 {
-                "none".to_owned()
-            } else {
-                tolerated_failures.to_string()
-            },
-            if tolerated_failures <= 1 { "is" } else { "are" },
+            tolerated_failures,
         );
         Ok(changed(message))
     };
@@ -295,6 +316,7 @@ pub async fn set_default_replication_factor(
     if old_value == new_value {
         return Ok(unchanged(describe(&format!("is {new_value} already"))));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = describe(&format!("would be {new_value} instead of {old_value}"));
     let write = async {
@@ -343,6 +365,7 @@ pub async fn scrub(
         return Err(AdminError::refused(format!("cannot scrub {name}: no goal runs scrubs"))
             .hint("install a goal whose repair has the step `scrub`"));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("all replicas of {name} would be scrubbed");
     let write = async {

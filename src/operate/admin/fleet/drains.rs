@@ -50,16 +50,19 @@ pub async fn evacuate(
         let message = format!("{} is being evacuated already", request.fileservers.join(", "));
         return Ok(unchanged(message));
     }
-    let names: Vec<&str> = targets.iter().map(|fileserver| fileserver.name.as_str()).collect();
+
+    let names =
+        targets.iter().map(|fileserver| fileserver.name.as_str()).collect::<Vec<_>>().join(", ");
     let ids: Vec<FileserverId> = targets.iter().map(|fileserver| fileserver.id).collect();
-    let names = names.join(", ");
     let view = load_fleet_view(admin).await?;
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let entries = targets.iter().map(|fileserver| {
         let detail = json!({ "was": fileserver.intent, "is": Intent::Evacuate });
         (fileserver.name.as_str(), detail)
     });
     let db = change.audited_each("fileserver.evacuate", entries);
+
     // A dry run makes the same check in a transaction that writes nothing.
     let evacuation = Evacuation { fileservers: &ids, lost: false, dry_run: request.dry_run };
     let decided = drains::evacuate(&db, evacuation, |leaving, totals| {
@@ -70,6 +73,7 @@ pub async fn evacuate(
         AdminError::unsafe_now(format!("{names} cannot be evacuated: {cause}"))
             .hint("add fileservers or disks, or return others to service; nothing was changed")
     })?;
+
     // Omit the placeable total: it assumes one replica per rack and would suggest that the disks
     // are full.
     let totals =
@@ -96,6 +100,7 @@ pub async fn list(admin: &Admin, query: DrainQuery) -> Result<DrainList, AdminEr
     for name in query.fileservers.split_terminator(',') {
         ids.push(find_fileserver(admin, name).await?.id);
     }
+
     let mut rows = Vec::new();
     let now = admin.db.now().await?;
     let outlooks = forecasts::outlooks(admin, now).await?;
@@ -113,13 +118,10 @@ pub(crate) async fn of_fileserver(
     id: FileserverId,
     now: Timestamp,
 ) -> Result<Option<DrainDetails>, AdminError> {
-    match drains::all(&admin.db).await?.into_iter().find(|drain| drain.id == id) {
-        Some(drain) => {
-            let outlooks = forecasts::outlooks(admin, now).await?;
-            drain_details(admin, drain, &outlooks, now).await.map(Some)
-        }
-        None => Ok(None),
-    }
+    let all = drains::all(&admin.db).await?;
+    let Some(drain) = all.into_iter().find(|drain| drain.id == id) else { return Ok(None) };
+    let outlooks = forecasts::outlooks(admin, now).await?;
+    drain_details(admin, drain, &outlooks, now).await.map(Some)
 }
 
 async fn drain_details(
@@ -131,6 +133,7 @@ async fn drain_details(
     let ReplicaUsage { replicas: left, bytes } = admin.snapshot.usage(&admin.db, drain.id).await?;
     let samples = admin.drain_history.samples(&drain, now);
     let estimate = progress(&drain, &samples, outlooks, now).forecast;
+
     let mut blockers = Vec::new();
     if drain.lost_at.is_none() {
         blockers.extend(unreachable_blocker(&drain.name, drain.health));
@@ -141,14 +144,17 @@ async fn drain_details(
         RepairObstacles::default()
     };
     blockers.extend(repairs.blockers);
-    let serving = || outlooks.iter().filter(|outlook| outlook.serves_drains && left > 0);
+    let drain_goals = || outlooks.iter().filter(|outlook| outlook.serves_drains && left > 0);
     // The findings of an observed goal have no repair, so the search for blockers skips them.
-    blockers.extend(serving().filter(|outlook| outlook.is_observed).map(|outlook| DrainBlocker {
-        subject: format!("goal {}", outlook.forecast.goal),
-        reason: "it is in observe mode, so its findings are not repaired".to_owned(),
+    blockers.extend(drain_goals().filter(|outlook| outlook.is_observed).map(|outlook| {
+        DrainBlocker {
+            subject: format!("goal {}", outlook.forecast.goal),
+            reason: "it is in observe mode, so its findings are not repaired".to_owned(),
+        }
     }));
+
     let bottleneck =
-        serving().find_map(|outlook| outlook.throughput_limit.clone()).or(repairs.bottleneck);
+        drain_goals().find_map(|outlook| outlook.throughput_limit.clone()).or(repairs.bottleneck);
     let seconds_left = estimate.filter(|_| left > 0 && blockers.is_empty()).map(Forecast::seconds);
     Ok(DrainDetails {
         bottleneck,
@@ -181,6 +187,7 @@ pub async fn lost(
         ))
         .hint("use `trued fileserver evacuate` for an online fileserver"));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = async {
         let replica_count = drains::replica_usage(&admin.db, fileserver.id).await?.replicas;
@@ -195,7 +202,6 @@ pub async fn lost(
         let detail = json!({ "was": fileserver.intent });
         let db = change.audited("fileserver.lost", &fileserver.name, detail);
         // Skip the feasibility check: the fileserver is gone whether or not the others have space.
-
         let evacuation = Evacuation { fileservers: &[fileserver.id], lost: true, dry_run: false };
         let done: Result<(), InfeasibleEvacuation> =
             drains::evacuate(&db, evacuation, |_, _| Ok(())).await?;
@@ -226,6 +232,7 @@ pub async fn accept_empty(
     }
     let ReplicaUsage { replicas: replica_count, bytes } =
         drains::replica_usage(&admin.db, fileserver.id).await?;
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!(
         "{replica_count} replicas on {} would be rebuilt ({})",

@@ -43,7 +43,6 @@ pub async fn show(admin: &Admin, name: String) -> Result<FileserverDetails, Admi
     details(admin, fileserver).await
 }
 
-/// Returns the details of one fileserver.
 pub async fn details(
     admin: &Admin,
     fileserver: Fileserver,
@@ -137,6 +136,7 @@ pub async fn add(
         next_public_key: None,
     };
     check_key(&component)?;
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let write = async {
         let detail = json!({ "rack": request.rack, "url": url });
@@ -163,6 +163,7 @@ pub async fn set_url(
         let message = format!("the agent URL of {name} is {new_value} already");
         return Ok(unchanged(message));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview =
         format!("the agent URL of {name} would be set to {new_value} instead of {old_value}");
@@ -194,6 +195,7 @@ pub async fn set_weight(
         let message = format!("the weight of {name} is {new_value} already");
         return Ok(unchanged(message));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("the weight of {name} would be {new_value} instead of {old_value}");
     let write = async {
@@ -207,7 +209,8 @@ pub async fn set_weight(
     change.apply(preview, write).await
 }
 
-/// Sets a fileserver's intent.
+/// Sets a fileserver's intent. An evacuation must be feasible, and only a fileserver without
+/// replicas can retire.
 pub async fn set_intent(
     admin: &Admin,
     operator: Operator,
@@ -226,6 +229,7 @@ pub async fn set_intent(
     if request.intent == Intent::Retire {
         drains::ensure_retirable(admin, &fileserver).await?;
     }
+
     let name = fileserver.name;
     let old_value = fileserver.intent;
     let new_value = request.intent;
@@ -233,6 +237,7 @@ pub async fn set_intent(
         let message = format!("fileserver {name} is set to {new_value} already");
         return Ok(unchanged(message));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("fileserver {name} would change from {old_value} to {new_value}");
     let write = async {

@@ -43,6 +43,7 @@ async fn change(
     let edit = LabelChange { set: request.set, remove: request.remove };
     edit.check().map_err(|error| AdminError::bad_request(error.to_string()))?;
     let objects = resolve(admin, owner, &request.names).await?;
+
     let reason = request.reason.map(|reason| truncate(&reason, MAX_REASON_BYTES));
     let update = LabelUpdate {
         owner,
@@ -51,6 +52,7 @@ async fn change(
         actor: &operator.name,
         reason: reason.as_deref(),
     };
+
     let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
     let preview = async {
         let relabelled = labels::preview(&admin.db, &update).await?;
@@ -71,7 +73,7 @@ async fn change(
     change.preview_or_apply(preview, write).await
 }
 
-/// Maps names or IDs to names by ID.
+/// Looks up objects by name or ID. Returns the name of each, keyed by its ID.
 async fn resolve(
     admin: &Admin,
     owner: LabelOwner,
@@ -83,6 +85,7 @@ async fn resolve(
             names.len()
         )));
     }
+
     let mut objects = BTreeMap::new();
     match owner {
         LabelOwner::Fileserver => {

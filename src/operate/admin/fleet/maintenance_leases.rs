@@ -1,7 +1,7 @@
 //! Operations that check whether fileservers can be stopped safely. Approval takes a maintenance
 //! lease that later checks take into account.
 
-use crate::change::Change;
+use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
 use crate::lookup::find_fileserver;
 use crate::state::Admin;
@@ -29,6 +29,7 @@ pub async fn request(
             "specify at least one fileserver and a duration between one second and one day",
         ));
     };
+
     let mut ids = Vec::new();
     let mut names = Vec::new();
     for name in &request.fileservers {
@@ -36,6 +37,7 @@ pub async fn request(
         ids.push(fileserver.id);
         names.push(fileserver.name);
     }
+
     // A lease of zero only runs the check.
     let lease = if request.dry_run { Duration::ZERO } else { lease };
     let outcome = maintenance_leases::request(
@@ -46,12 +48,14 @@ pub async fn request(
         request.reason.as_deref(),
     )
     .await?;
-    let names = names.join(", ");
+
     if let Some(until) = outcome.until {
+        let subject = names.join(", ");
         let detail = json!({ "until": until, "repositories": outcome.repositories });
         let change = Change::unconditional(&admin.db, &operator.name, request.reason.as_deref());
-        change.record("fileserver.ok-to-stop", &names, detail).await?;
+        change.record("fileserver.ok-to-stop", &subject, detail).await?;
     }
+
     let all = fileservers::all(&admin.db).await?;
     let name_of = |id| {
         all.iter().find(|fileserver| fileserver.id == id).map(|fileserver| fileserver.name.clone())
@@ -66,7 +70,6 @@ pub async fn request(
     })
 }
 
-/// Releases maintenance leases.
 pub async fn release(
     admin: &Admin,
     operator: Operator,
@@ -78,14 +81,11 @@ pub async fn release(
     }
     let released = maintenance_leases::release(&admin.db, &ids).await?;
     let names = request.fileservers.join(", ");
-    if released > 0 {
-        let change = Change::unconditional(&admin.db, &operator.name, None);
-        change.record("fileserver.release", &names, json!({})).await?;
+    if released == 0 {
+        return Ok(unchanged(format!("{names}: no maintenance lease to release")));
     }
-    let message = if released > 0 {
-        format!("{names}: maintenance lease released")
-    } else {
-        format!("{names}: no maintenance lease to release")
-    };
-    Ok(ChangeResponse { message, changed: released > 0 })
+
+    let change = Change::unconditional(&admin.db, &operator.name, None);
+    change.record("fileserver.release", &names, json!({})).await?;
+    Ok(changed(format!("{names}: maintenance lease released")))
 }

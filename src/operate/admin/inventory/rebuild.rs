@@ -100,6 +100,7 @@ pub async fn run(
     ensure_same_fleet(context, checksum_key).await?;
     let targets = resolve_targets(context, options).await?;
     let (targets, unscanned) = probe(context, targets, options.gone).await?;
+
     let cursor = |target| DiskCursor { through: options.after, ..DiskCursor::new(target) };
     let mut disks: Vec<DiskCursor> = targets.into_iter().map(cursor).collect();
     try_join_all(disks.iter_mut().map(|disk| disk.fill(&context.agents))).await?;
@@ -109,6 +110,7 @@ pub async fn run(
     if !options.dry_run {
         rebuild::reserve_ids_through(&context.db, highest).await?;
     }
+
     let report = RebuildReport {
         dry_run: options.dry_run,
         fileservers: disks.iter().map(|disk| disk.target.endpoint.name.clone()).collect(),
@@ -117,6 +119,7 @@ pub async fn run(
         ..RebuildReport::default()
     };
     let mut rebuilder = Rebuilder::new(&context.db, unscanned, options.after, report);
+
     let mut batch = Vec::new();
     let mut batches = 0_u64;
     while let Some(replicas) = next_repository(&context.agents, &mut disks).await? {
@@ -130,13 +133,18 @@ pub async fn run(
             }
         }
     }
+    // The last batch extends to the highest ID, to also list trailing rows that are on no disk.
     rebuilder.apply(&batch, highest).await?;
     let report = rebuilder.finish().await?;
+
     if !options.dry_run {
         let detail = json!({
-            "repositories": report.repositories, "replicas": report.replicas,
-            "rolled_forward": report.rolled_forward, "unresolved": report.unresolved,
-            "unscanned": report.unscanned, "gone": options.gone,
+            "repositories": report.repositories,
+            "replicas": report.replicas,
+            "rolled_forward": report.rolled_forward,
+            "unresolved": report.unresolved,
+            "unscanned": report.unscanned,
+            "gone": options.gone,
         });
         let action = "inventory.import";
         let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
@@ -157,6 +165,7 @@ async fn probe(
         context.agents.call(calls::GetTrustedKeys, &target.endpoint, scope::Fileserver, &Empty)
     });
     let responses = join_all(probes).await;
+
     let mut reachable = Vec::new();
     let mut trusted = BTreeSet::new();
     let mut failure = None;
@@ -176,11 +185,13 @@ async fn probe(
         let message = failure.unwrap_or_else(|| "no fileserver is left to scan".to_owned());
         return Err(AdminError::unavailable(message).hint("start the agents").into());
     }
+
     let registered = fileservers::all(&context.db).await?;
     let is_registered = |name: &str| registered.iter().any(|fileserver| fileserver.name == name);
     if let Some(name) = gone.iter().find(|name| !is_registered(name) && !trusted.contains(*name)) {
         return Err(AdminError::bad_request(format!("fileserver {name} not found")).into());
     }
+
     trusted.retain(|name| !is_registered(name) && !gone.contains(name));
     let mut unscanned = Unscanned { names: trusted, ids: BTreeSet::new() };
     for ScanTarget { id, endpoint } in context.fileservers(&[]).await? {
@@ -216,6 +227,7 @@ async fn ensure_same_fleet(
             .into());
         }
     };
+
     if found.fleet_id != credentials.fleet {
         return Err(AdminError::unsafe_now(format!(
             "the database belongs to fleet {}, but the controller to fleet {}",
@@ -255,6 +267,7 @@ async fn resolve_targets(
         };
         pending.push(NewFileserver { name, rack, url: normalize_url(url)? });
     }
+
     // Agents are authenticated by key. The files contain at least one key, and each authenticated
     // agent returns the others. Later sources are more recent and replace earlier ones.
     let mut keys = agent_keys(&context.controller.components);
@@ -264,6 +277,7 @@ async fn resolve_targets(
             keys.entry(name).or_default().extend(listed);
         }
         keys.extend(agent_keys(std::slice::from_ref(&credentials.component)));
+        // Start with the agent whose own credentials were given, because its key is known.
         pending.sort_by_key(|fileserver| fileserver.name != credentials.component.name);
     }
     if pending.iter().any(|fileserver| !keys.contains_key(fileserver.name)) {
@@ -271,6 +285,7 @@ async fn resolve_targets(
             keys.entry(name).or_insert(trusted);
         }
     }
+
     while let Some(next) = pending.iter().position(|fileserver| keys.contains_key(fileserver.name))
     {
         let NewFileserver { name, rack, url } = pending.remove(next);
@@ -283,6 +298,7 @@ async fn resolve_targets(
             .hint("check the name, start a registered agent, or pass --key-from")
             .into());
     }
+
     let targets = context.fileservers(&selected).await?;
     if targets.is_empty() {
         return Err(AdminError::bad_request("the database has no fileservers")
@@ -303,6 +319,7 @@ async fn keys_from_registered_agents(
     let requests = targets.iter().map(|target| {
         context.agents.call(calls::GetTrustedKeys, &target.endpoint, scope::Fileserver, &Empty)
     });
+
     let mut keys: HashMap<String, Vec<PublicKey>> = HashMap::new();
     for list in join_all(requests).await.into_iter().flatten() {
         for (name, listed) in agent_keys(&list.components) {
@@ -327,32 +344,24 @@ async fn register(
     rack: &str,
 ) -> anyhow::Result<Vec<Component>> {
     let Endpoint { name, url, .. } = endpoint;
-    let trusted =
+    let response =
         context.agents.call(calls::GetTrustedKeys, endpoint, scope::Fileserver, &Empty).await;
-    let trusted = trusted.map_err(|error| AdminError::unavailable(error.to_string()))?.components;
+    let trusted = response.map_err(|error| AdminError::unavailable(error.to_string()))?.components;
     let agent =
         trusted.iter().find(|component| component.role == Role::Agent && component.name == *name);
     let agent = agent.ok_or_else(|| {
         AdminError::bad_request(format!("the agent at {url} does not know fileserver {name}"))
     })?;
+
     let id = fileservers::add(&context.db, name, rack, url, agent).await?;
     // The whole disk is about to be scanned, so count its replicas now. Otherwise they would appear
     // missing and be re-replicated before a controller checks it.
     fileservers::mark_countable(&context.db, id).await?;
     for component in &trusted {
-        restore_component(context, component).await?;
+        // Agents are added with their fileserver.
+        if component.role != Role::Agent {
+            components::add(&context.db, component).await?;
+        }
     }
     Ok(trusted)
-}
-
-/// Restores a component and its key. Agents are skipped, because they are added with their
-/// fileserver.
-async fn restore_component(
-    context: &InventoryContext,
-    component: &Component,
-) -> anyhow::Result<()> {
-    if component.role != Role::Agent {
-        components::add(&context.db, component).await?;
-    }
-    Ok(())
 }

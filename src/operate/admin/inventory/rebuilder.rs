@@ -14,7 +14,7 @@ use trued_model::id::RepositoryId;
 /// The actor in the audit log.
 pub(super) const ACTOR: &str = "local";
 /// The command for a repository that only needs another attempt.
-const REPEAT: &str = "trued inventory import";
+const RETRY_COMMAND: &str = "trued inventory import";
 
 /// A repository and its replicas on disk.
 type Scanned = (RepositoryId, Vec<DiskReplica>);
@@ -59,6 +59,7 @@ impl<'a> Rebuilder<'a> {
         let ids: Vec<_> = batch.iter().map(|(id, _)| *id).collect();
         let rows = repositories::by_ids(self.db, &ids).await?;
         let replicas = repositories::replicas_of(self.db, &ids).await?;
+
         let mut unknown = Vec::new();
         let mut contents = Vec::new();
         let mut removals = Vec::new();
@@ -73,6 +74,7 @@ impl<'a> Rebuilder<'a> {
                 continue;
             };
             self.report.known += 1;
+
             let Some(found) = decision.restored else { continue };
             let recorded = replicas.iter().filter(|replica| replica.repository_id == *id);
             let recorded: Vec<_> = recorded.cloned().collect();
@@ -87,18 +89,26 @@ impl<'a> Rebuilder<'a> {
                 removals.push((*id, name));
             }
         }
-        let mut skipped = Vec::new();
-        if !self.report.dry_run {
-            skipped = rebuild::roll_forward(self.db, &contents, ACTOR).await?;
-        }
+
+        let skipped = if self.report.dry_run {
+            Vec::new()
+        } else {
+            rebuild::roll_forward(self.db, &contents, ACTOR).await?
+        };
         for change in &contents {
             let RestoredRepository { id, name, .. } = &change.found;
             if skipped.contains(id) {
-                self.add(*id, name, "changed during the import", Some(REPEAT.to_owned()));
+                self.add_conflict(
+                    *id,
+                    name,
+                    "changed during the import",
+                    Some(RETRY_COMMAND.to_owned()),
+                );
             } else if change.agreed {
                 self.report.rolled_forward += 1;
             }
         }
+
         for (id, name) in removals.iter().filter(|(id, _)| !skipped.contains(id)) {
             self.report.removed += 1;
             self.displaced.retain(|(displaced, _)| displaced != id);
@@ -106,6 +116,7 @@ impl<'a> Rebuilder<'a> {
                 repositories::remove(&self.audited("repo.remove", *id, name), *id).await?;
             }
         }
+
         // Last, because a new repository may have the name of a renamed or removed one.
         self.restore(unknown).await?;
         self.list_absent(&ids, through).await
@@ -133,6 +144,7 @@ impl<'a> Rebuilder<'a> {
         if names.len() < 2 {
             return Ok(false);
         }
+
         let mut unexplained = None;
         for name in names.keys() {
             let is_current = row.is_some_and(|row| row.name == *name);
@@ -141,13 +153,14 @@ impl<'a> Rebuilder<'a> {
             }
         }
         let Some(other) = unexplained else { return Ok(false) };
+
         let places: Vec<_> = names
             .iter()
             .map(|(name, holders)| format!("{name} on {}", holders.join(", ")))
             .collect();
         let message = format!("different repositories may share this ID: {}", places.join("; "));
         let command = format!("trued repo import DIRECTORY --name {other}");
-        self.add(id, other, &message, Some(command));
+        self.add_conflict(id, other, &message, Some(command));
         Ok(true)
     }
 
@@ -178,22 +191,25 @@ impl<'a> Rebuilder<'a> {
     ) -> Result<Option<String>> {
         let id = row.id;
         if changes.incomplete {
-            if *changes != (Changes { incomplete: true, ..Changes::default() }) {
+            let no_changes = Changes { incomplete: true, ..Changes::default() };
+            if *changes != no_changes {
                 self.add_incomplete(id, &found.name);
             }
             return Ok(None);
         }
+
         let name = match &changes.name {
             _ if changes.undelete => &found.name,
             Some(stored) if stored.unanimous => &stored.name,
             Some(stored) => {
                 let message = format!("only some replicas have the name {}", stored.name);
                 let command = format!("trued repo rename {} {}", row.name, stored.name);
-                self.add(id, &row.name, &message, Some(command));
+                self.add_conflict(id, &row.name, &message, Some(command));
                 return Ok(Some(row.name.clone()));
             }
             None => return Ok(Some(row.name.clone())),
         };
+
         let change = if changes.undelete { NameChange::Undelete } else { NameChange::Rename };
         let mut assigned = name.clone();
         if self.set_name(id, name, change).await?.is_some() {
@@ -202,13 +218,17 @@ impl<'a> Rebuilder<'a> {
             if assigned != row.name
                 && let Some(cause) = self.set_name(id, &assigned, change).await?
             {
-                self.add(id, name, &cause, Some(REPEAT.to_owned()));
+                self.add_conflict(id, name, &cause, Some(RETRY_COMMAND.to_owned()));
                 return Ok(None);
             }
             self.displace(id, name);
         }
-        self.report.undeleted += u64::from(changes.undelete);
-        self.report.renamed += u64::from(!changes.undelete && assigned != row.name);
+
+        if changes.undelete {
+            self.report.undeleted += 1;
+        } else if assigned != row.name {
+            self.report.renamed += 1;
+        }
         Ok(Some(assigned))
     }
 
@@ -229,7 +249,8 @@ impl<'a> Rebuilder<'a> {
         };
         match result {
             Err(DatabaseError::Rejected(cause)) => Ok(Some(cause)),
-            other => other.map(|()| None),
+            Err(error) => Err(error),
+            Ok(()) => Ok(None),
         }
     }
 
@@ -248,31 +269,34 @@ impl<'a> Rebuilder<'a> {
                     batch.push(found);
                     details.push((disks, decision.conflicts));
                 }
-                None => self.add(id, "", "no replica has a readable identity", None),
+                None => self.add_conflict(id, "", "no replica has a readable identity", None),
             }
         }
+
         let ids: Vec<_> = batch.iter().map(|found| found.id).collect();
         let action = "inventory.restore";
         let detail = json!({ "ids": ids });
         let event = AuditEvent { actor: ACTOR, action, subject: "fleet", reason: None, detail };
         let db = self.db.with_audit(&event);
         let outcome = rebuild::restore(&db, &batch, self.report.dry_run).await?;
+
         for (found, (disks, notes)) in batch.iter().zip(details) {
             let id = found.id;
             if !outcome.created.contains(&id) {
                 self.report.known += 1;
                 if repositories::find_import(self.db, id).await?.is_some() {
                     let command = format!("trued repo import SOURCE --name {}", found.name);
-                    self.add(id, &found.name, "has an unfinished import", Some(command));
+                    self.add_conflict(id, &found.name, "has an unfinished import", Some(command));
                 }
                 continue;
             }
+
             self.report.repositories += 1;
             self.report.replicas += found.replicas.len() as u64;
             self.report.in_sync +=
                 found.replicas.iter().filter(|replica| replica.in_sync).count() as u64;
             for note in notes {
-                self.add(id, &found.name, &note, None);
+                self.add_conflict(id, &found.name, &note, None);
             }
             if found.checksum.is_none() && !found.removed {
                 self.add_dispute(&found.name, "no replica is authoritative", disks, found);
@@ -294,7 +318,7 @@ impl<'a> Rebuilder<'a> {
             for (id, name) in page.iter().filter(|(id, _)| on_disk.binary_search(id).is_err()) {
                 let message = "is on no disk; if it was not purged, mount its disks instead";
                 let command = format!("trued repo remove {name} --reason purged");
-                self.add(*id, name, message, Some(command));
+                self.add_conflict(*id, name, message, Some(command));
             }
         }
         self.through = through;
@@ -309,7 +333,7 @@ impl<'a> Rebuilder<'a> {
 
     fn displace(&mut self, id: RepositoryId, name: &str) {
         if self.report.dry_run {
-            self.add(id, name, "its name is taken, unless the import releases it", None);
+            self.add_conflict(id, name, "its name is taken, unless the import releases it", None);
         } else if self.displaced.len() < MAX_LISTED_CONFLICTS {
             self.displaced.push((id, name.to_owned()));
         } else {
@@ -320,12 +344,17 @@ impl<'a> Rebuilder<'a> {
     fn add_displaced(&mut self, id: RepositoryId, name: &str) {
         let temporary = temporary_name(id, name);
         let command = format!("trued repo rename {temporary} NAME");
-        self.add(id, &temporary, &format!("another repository has its name {name}"), Some(command));
+        self.add_conflict(
+            id,
+            &temporary,
+            &format!("another repository has its name {name}"),
+            Some(command),
+        );
     }
 
     fn add_incomplete(&mut self, id: RepositoryId, name: &str) {
         let message = "may have a replica on a fileserver that was not scanned";
-        self.add(id, name, message, Some(REPEAT.to_owned()));
+        self.add_conflict(id, name, message, Some(RETRY_COMMAND.to_owned()));
     }
 
     /// Suggests adopting a replica with the highest version, unless those are tied or corrupt.
@@ -349,12 +378,25 @@ impl<'a> Rebuilder<'a> {
             });
         }
         let command = format!("trued repo adopt {name} --fileserver {choice} --reason restore");
-        self.add(found.id, name, &format!("{dispute}: {}", versions.join(", ")), Some(command));
+        self.add_conflict(
+            found.id,
+            name,
+            &format!("{dispute}: {}", versions.join(", ")),
+            Some(command),
+        );
     }
 
     /// Adds a conflict. Those without a command get at most half of the list.
-    fn add(&mut self, id: RepositoryId, name: &str, message: &str, command: Option<String>) {
-        self.report.unresolved += u64::from(command.is_some());
+    fn add_conflict(
+        &mut self,
+        id: RepositoryId,
+        name: &str,
+        message: &str,
+        command: Option<String>,
+    ) {
+        if command.is_some() {
+            self.report.unresolved += 1;
+        }
         let limit = if command.is_some() { MAX_LISTED_CONFLICTS } else { MAX_LISTED_CONFLICTS / 2 };
         if self.report.conflicts.len() >= limit {
             self.report.more_conflicts = true;

@@ -38,6 +38,7 @@ pub(super) fn decide(id: RepositoryId, replicas: &[DiskReplica]) -> RestoreDecis
             None => conflicts.push(format!("the replica on {} has no identity", disk.fileserver)),
         }
     }
+
     let Some(version) = identified.iter().map(|replica| replica.identity.version).max() else {
         return RestoreDecision { restored: None, conflicts };
     };
@@ -46,10 +47,12 @@ pub(super) fn decide(id: RepositoryId, replicas: &[DiskReplica]) -> RestoreDecis
     let Some(identity) = identity_with_most_common_name(&newest).cloned() else {
         return RestoreDecision { restored: None, conflicts };
     };
+
     conflicts.extend(identity_conflicts(&identified, &identity));
-    let is_removed = is_removed(replicas, version, &mut conflicts);
+    let removed = is_removed(replicas, version, &mut conflicts);
     let checksum = authoritative_checksum(&newest, &mut conflicts);
-    let replicas = identified
+
+    let restored_replicas = identified
         .iter()
         .map(|replica| restored_replica(*replica, version, checksum.as_ref()))
         .collect();
@@ -61,11 +64,11 @@ pub(super) fn decide(id: RepositoryId, replicas: &[DiskReplica]) -> RestoreDecis
         replication_factor: identity.replication_factor,
         version,
         checksum,
-        bytes: on_disk().map(|on_disk| on_disk.bytes).max().unwrap_or_default(),
-        repair_epoch: on_disk().map(|on_disk| on_disk.epochs.repair).max().unwrap_or(0),
-        push_epoch: on_disk().map(|on_disk| on_disk.epochs.push).max().unwrap_or(0),
-        removed: is_removed,
-        replicas,
+        bytes: on_disk().map(|stored| stored.bytes).max().unwrap_or_default(),
+        repair_epoch: on_disk().map(|stored| stored.epochs.repair).max().unwrap_or(0),
+        push_epoch: on_disk().map(|stored| stored.epochs.push).max().unwrap_or(0),
+        removed,
+        replicas: restored_replicas,
     };
     RestoreDecision { restored: Some(restored), conflicts }
 }
@@ -146,6 +149,7 @@ fn authoritative_checksum(
             conflicts.push(format!("{} is corrupt: {cause}", disk.fileserver));
         }
     }
+
     let ranked = rank_by_frequency(sums.iter().copied());
     let count = |wanted: &(i64, [u8; 32])| sums.iter().filter(|sum| *sum == wanted).count();
     match ranked.as_slice() {
@@ -157,7 +161,7 @@ fn authoritative_checksum(
             if !rest.is_empty() {
                 conflicts.push(
                     "replicas of the same version differ; the most common checksum is \
-                         authoritative"
+                     authoritative"
                         .to_owned(),
                 );
             }

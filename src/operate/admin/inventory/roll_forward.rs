@@ -22,9 +22,9 @@ pub(super) struct Unscanned {
 
 impl Unscanned {
     /// Whether they may store a replica of a repository, or a whole write quorum to which it moved.
-    pub(super) fn may_store(&self, recorded: &[Replica], found: usize, voters: u32) -> bool {
+    pub(super) fn may_store(&self, recorded: &[Replica], on_disk: usize, voters: u32) -> bool {
         !self.names.is_empty()
-            && (found < voters as usize
+            && (on_disk < voters as usize
                 || self.names.len() >= quorum(voters) as usize
                 || recorded.iter().any(|replica| self.ids.contains(&replica.fileserver_id)))
     }
@@ -70,7 +70,9 @@ pub(super) fn compare(
     // A replica without a checksum may report its fileserver's highest epoch instead of its own.
     let repaired =
         stored().any(|stored| stored.checksum.is_some() && stored.epochs.repair > row.repair_epoch);
-    let marker = stored().filter_map(|stored| stored.removal).max_by_key(|found| found.changed_at);
+
+    let marker =
+        stored().filter_map(|stored| stored.removal).max_by_key(|marker| marker.changed_at);
     let undelete = row.removed_at.is_some_and(|removed_at| {
         pushed || marker.is_some_and(|marker| !marker.removed && marker.changed_at > removed_at)
     });
@@ -106,12 +108,14 @@ pub(super) fn compare(
     });
 
     let names = || identities().map(|identity| &identity.name);
-    let name = std::iter::once(&found.name).chain(names()).find(|name| **name != row.name);
-    let name = name.filter(|_| !undelete).map(|name| StoredName {
+    let differing_name =
+        std::iter::once(&found.name).chain(names()).find(|name| **name != row.name);
+    let name = differing_name.filter(|_| !undelete).map(|name| StoredName {
         name: name.clone(),
         unanimous: names().all(|other| other == name),
         after_repair: repaired,
     });
+
     let dispute = objection.filter(|_| new_refs);
     let removal = marker.filter(|marker| found.removed && marker.version >= row.version);
     Changes {

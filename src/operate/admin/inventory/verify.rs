@@ -1,6 +1,6 @@
 //! Compares disks with the database without changing either.
 
-use super::{DiskCursor, InventoryContext};
+use super::{DiskCursor, InventoryContext, ScanTarget};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use trued_db::{inventory, repositories};
@@ -68,8 +68,7 @@ async fn compare(
         // After the disk's last page, compare all remaining database rows.
         let through = if disk.is_exhausted() { RepositoryId(i64::MAX) } else { disk.through };
         let expected = expected_repositories(context, disk.target.id, after, through).await?;
-        let location = FileserverRef { fileserver: &disk.target.endpoint.name, id: disk.target.id };
-        compare_page(context, &location, &on_disk, &expected, report).await?;
+        compare_page(context, &disk.target, &on_disk, &expected, report).await?;
         if disk.is_exhausted() {
             return Ok(());
         }
@@ -89,24 +88,18 @@ async fn expected_repositories(
     loop {
         let page =
             inventory::expected_repositories(&context.db, fileserver, after, PAGE_SIZE).await?;
-        let full = i64::try_from(page.len()).unwrap_or(0) >= PAGE_SIZE;
+        let is_full_page = i64::try_from(page.len()).unwrap_or(0) >= PAGE_SIZE;
         all.extend(page.iter().copied().filter(|id| *id <= through));
         match page.last() {
-            Some(last) if full && *last < through => after = *last,
+            Some(last) if is_full_page && *last < through => after = *last,
             _ => return Ok(all),
         }
     }
 }
 
-/// Name and ID of the fileserver being compared.
-struct FileserverRef<'a> {
-    fileserver: &'a str,
-    id: FileserverId,
-}
-
 async fn compare_page(
     context: &InventoryContext,
-    location: &FileserverRef<'_>,
+    target: &ScanTarget,
     on_disk: &[StoredReplica],
     expected: &BTreeSet<RepositoryId>,
     report: &mut InventoryVerifyReport,
@@ -114,6 +107,7 @@ async fn compare_page(
     let ids: BTreeSet<RepositoryId> =
         on_disk.iter().map(|entry| entry.repository).chain(expected.iter().copied()).collect();
     let ids: Vec<_> = ids.into_iter().collect();
+
     for batch in ids.chunks(LOOKUP_BATCH_SIZE) {
         let rows = repositories::by_ids(&context.db, batch).await?;
         let rows: BTreeMap<_, _> = rows.into_iter().map(|row| (row.id, row)).collect();
@@ -121,34 +115,40 @@ async fn compare_page(
         for id in batch {
             let replica = replicas
                 .iter()
-                .find(|entry| entry.repository_id == *id && entry.fileserver_id == location.id);
-            let on_disk = on_disk.iter().find(|entry| entry.repository == *id);
+                .find(|entry| entry.repository_id == *id && entry.fileserver_id == target.id);
+            let stored = on_disk.iter().find(|entry| entry.repository == *id);
             report.compared += 1;
-            if let Some(Mismatch { kind, mut detail }) =
-                find_difference(rows.get(id), replica, on_disk)
+            let row = rows.get(id);
+            let Some(Mismatch { kind, mut detail }) = find_difference(row, replica, stored) else {
+                continue;
+            };
+
+            // The lookup costs a query, so skip it for a difference that is only counted.
+            let is_listed = report.differences.len() < MAX_LISTED_DIFFERENCES;
+            if is_listed
+                && row.is_none()
+                && repositories::find_import(&context.db, *id).await?.is_some()
             {
-                let is_listed = report.differences.len() < MAX_LISTED_DIFFERENCES;
-                if is_listed
-                    && !rows.contains_key(id)
-                    && repositories::find_import(&context.db, *id).await?.is_some()
-                {
-                    detail = String::from("database: unfinished import; disk: a replica of it");
-                }
-                let name = rows.get(id).map(|row| row.name.clone());
-                let name = name
-                    .or_else(|| Some(on_disk?.identity.as_ref()?.name.clone()))
-                    .unwrap_or_default();
-                report.add(Difference {
-                    fileserver: location.fileserver.to_owned(),
-                    repository: id.0,
-                    name,
-                    kind,
-                    detail,
-                });
+                detail = String::from("database: unfinished import; disk: a replica of it");
             }
+            report.add(Difference {
+                fileserver: target.endpoint.name.clone(),
+                repository: id.0,
+                name: repository_name(row, stored).unwrap_or_default(),
+                kind,
+                detail,
+            });
         }
     }
     Ok(())
+}
+
+/// Returns the name in the database, or the name on disk if the repository has no row.
+fn repository_name(row: Option<&Repository>, on_disk: Option<&StoredReplica>) -> Option<String> {
+    match row {
+        Some(row) => Some(row.name.clone()),
+        None => Some(on_disk?.identity.as_ref()?.name.clone()),
+    }
 }
 
 impl InventoryVerifyReport {
@@ -203,10 +203,12 @@ fn content_difference(
             format!("database: version {}; disk: version {version}", row.version),
         ));
     }
+
     // A replica that is being created or removed has no expected content.
     if !matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving) {
         return None;
     }
+
     if on_disk.checksum.is_none() {
         let cause = on_disk.problem.as_deref().unwrap_or("its refs cannot be read");
         return replica
@@ -214,6 +216,7 @@ fn content_difference(
             .is_some()
             .then(|| Mismatch::new("corrupt", format!("disk: {cause}")));
     }
+
     if on_disk.checksum != replica.checksum {
         let recorded = if replica.in_sync { "in sync" } else { "not in sync" };
         let actual = if on_disk.checksum == row.checksum {
@@ -223,15 +226,17 @@ fn content_difference(
         };
         return Some(Mismatch::new("checksum", format!("database: {recorded}; disk: {actual}")));
     }
-    let disk_identity = on_disk.identity.as_ref();
-    let same = disk_identity.is_some_and(|disk_identity| {
-        disk_identity.name == row.name && disk_identity.object_format == row.object_format
-    });
-    (!same).then(|| {
-        let name = disk_identity
-            .map_or("no readable identity", |disk_identity| disk_identity.name.as_str());
-        Mismatch::new("identity", format!("database: {}; disk: {name}", row.name))
-    })
+
+    let stored_name = match &on_disk.identity {
+        Some(identity)
+            if identity.name == row.name && identity.object_format == row.object_format =>
+        {
+            return None;
+        }
+        Some(identity) => identity.name.as_str(),
+        None => "no readable identity",
+    };
+    Some(Mismatch::new("identity", format!("database: {}; disk: {stored_name}", row.name)))
 }
 
 #[cfg(test)]

@@ -57,6 +57,7 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
     if goals.is_empty() {
         return Ok(Vec::new());
     }
+
     let entries = admin.goal_files.entries();
     let overrides = load_overrides(db, &admin.config_overrides).await?;
     let repairs = admin.limits.repairs.snapshot();
@@ -69,11 +70,12 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
     let mut outlooks = Vec::new();
     for (name, samples) in goals {
         let entry = entries.iter().find(|entry| entry.name == name);
-        let goal = entry.and_then(|entry| entry.with_overrides(&overrides).running);
-        let goal = goal.as_deref();
+        let running = entry.and_then(|entry| entry.with_overrides(&overrides).running);
+        let goal = running.as_deref();
         if entry.is_some() && goal.is_none_or(|goal| goal.repair.is_none()) {
             continue;
         }
+
         let is_observed = goal.is_some_and(|goal| goal.mode != GoalMode::Repair);
         let repair = goal.and_then(|goal| repairs.get(goal.repair.as_deref()?));
         let blocked = if is_observed {
@@ -91,8 +93,10 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
         let start_limit = limited_repair.and_then(|repair| starts_per_minute(repair, &limits));
         let measured = measure(&samples, now).filter(|_| blocked.is_none());
         let left = samples.last().map_or(0, |last| last.left);
-        let estimate =
-            measured.map(|found| start_limit.map_or(found, |limit| found.limited(left, limit)));
+        let estimate = match (measured, start_limit) {
+            (Some(measured), Some(limit)) => Some(measured.limited(left, limit)),
+            _ => measured,
+        };
 
         let deferral = trend::top_deferral(db, &name).await?;
         // Faster attempts would not help findings that wait for the next minute's starts.
@@ -131,12 +135,15 @@ fn starts_per_minute(repair: &Repair, limits: &[LimitDetails]) -> Option<i64> {
 /// Forecasts from the past rate. Returns `None` if no finding has closed for longer than the rest
 /// should take.
 fn measure(samples: &[BacklogSample], now: Timestamp) -> Option<Forecast> {
-    let interval =
-        if let [.., before, last] = samples { last.at.since(before.at) } else { Duration::ZERO };
-    let idle = now.since(samples.iter().rfind(|sample| sample.completed > 0)?.at);
-    forecast(samples, now, interval).filter(|estimate| {
-        idle <= estimate.remaining.clamp(MIN_IDLE_TIME, STALLED_AFTER) + interval
-    })
+    let interval = match samples {
+        [.., before, last] => last.at.since(before.at),
+        _ => Duration::ZERO,
+    };
+    let last_progress = samples.iter().rfind(|sample| sample.completed > 0)?;
+    let estimate = forecast(samples, now, interval)?;
+    // Progress shows only in the next sample, so allow for one more interval.
+    let max_idle = estimate.remaining.clamp(MIN_IDLE_TIME, STALLED_AFTER) + interval;
+    (now.since(last_progress.at) <= max_idle).then_some(estimate)
 }
 
 /// Returns why a goal will not be met at its past rate, given some of its findings.
@@ -148,6 +155,7 @@ fn blocker(goal: &str, findings: &[FindingSample], breakers: &[CircuitBreaker]) 
     if let Some(breaker) = tripped.find(blocks_goal) {
         return Some(format!("circuit breaker {} is tripped", breaker.name));
     }
+
     let blocks = |deferral: &&Deferral| match deferral {
         // An approved breaker releases its findings gradually.
         Deferral::BreakerTripped { name } => {

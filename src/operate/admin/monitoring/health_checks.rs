@@ -162,20 +162,22 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
         }
     }
     muted.extend(muted::muted_goal_warnings(inputs));
+
     let warns = |status: &GoalStatus| match status.state {
         GoalState::Met => false,
         GoalState::Unmet => !muted::is_goal_muted(&status.goal, inputs.pauses, inputs.goal_codes),
         GoalState::Unknown => true,
     };
-    let unmet = inputs.goals.iter().any(warns) || inputs.repositories.is_none();
+    let has_warning = inputs.goals.iter().any(warns) || inputs.repositories.is_none();
     let has_error = details.iter().any(|raised| raised.is_error);
     let level = if has_error {
         "HEALTH_ERR"
-    } else if details.is_empty() && !unmet {
+    } else if details.is_empty() && !has_warning {
         "HEALTH_OK"
     } else {
         "HEALTH_WARN"
     };
+
     let codes = details.iter().map(|raised| raised.code.clone()).collect();
     HealthReport { level: level.to_owned(), codes, details, muted }
 }
@@ -237,6 +239,7 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "FILESERVER_DOWN" => fileservers::fileserver_down(inputs),
         _ => None,
     }?;
+
     let impact = service::impact(code, inputs);
     let action = service::action(code, inputs);
     let is_error = is_error(code);

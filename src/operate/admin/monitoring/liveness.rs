@@ -29,7 +29,11 @@ fn component_statuses(
 ) -> Vec<ComponentStatus> {
     // While this controller cannot record its own heartbeat, the others cannot either.
     let own = heartbeats.iter().find(|heartbeat| heartbeat.id == own_id);
-    let now = own.and_then(|own| own.seen_at).map_or(now, |at| now.min(at + HEARTBEAT_INTERVAL));
+    let now = match own.and_then(|own| own.seen_at) {
+        Some(seen_at) => now.min(seen_at + HEARTBEAT_INTERVAL),
+        None => now,
+    };
+
     let status = |heartbeat: ComponentHeartbeat| {
         let is_self = heartbeat.id == own_id;
         ComponentStatus {

@@ -29,8 +29,10 @@ pub async fn mute(
         ))
         .hint(format!("see docs/runbook/{page}.md")));
     }
+
     let until = resolve_expiry("a mute", admin.db.now().await?, request.until, request.for_ms)?;
     let end = format_timestamp(until);
+
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("{code} would be muted until {end}");
     let write = async {
@@ -50,7 +52,6 @@ fn unmutable_code(admin: &Admin, name: &str) -> Option<&'static str> {
     }
 }
 
-/// Ends a mute.
 pub async fn unmute(
     admin: &Admin,
     operator: Operator,
@@ -68,6 +69,7 @@ pub async fn unmute(
     if existing.is_none() {
         return Ok(unchanged(format!("{code} is not muted")));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("{code} would be unmuted");
     let write = async {
@@ -92,11 +94,13 @@ async fn resolve_code(
     if let Some(goal) = muted::goal(name) {
         return Ok(muted::goal_mute_name(&find_goal_status(admin, goal).await?.goal));
     }
+
     let problem = AdminError::not_found(format!("unknown health code {name:?}"));
     let goal = strip_unmet_prefix(name);
     if goal.is_empty() {
         return Err(problem.hint(format!("specify the unmet goal: {}", format_command("NAME"))));
     }
+
     let states = goals::states(&admin.db).await?;
     let names = || states.iter().map(|status| status.goal.as_str());
     let exact = names().find(|known| *known == goal);
@@ -107,6 +111,7 @@ async fn resolve_code(
     {
         return Err(problem.hint(suggestion));
     }
+
     Err(problem.hint(match exact.or_else(|| nearest(goal, names())) {
         Some(closest) => {
             format!("for the warning that goal {closest} is unmet, use {}", format_command(closest))

@@ -146,6 +146,7 @@ impl MetricsSampler {
         };
         self.last_locked_at.store(clock::now().as_millis(), Ordering::Relaxed);
         self.export_process_metrics(admin, &mut sample_state);
+
         // Database metrics are as old as the last successful sample. A negative age (clock set
         // back) counts as stale.
         let sampled_at = sample_state.sampled_at;
@@ -180,20 +181,24 @@ impl MetricsSampler {
         let now = db.now().await?;
         self.sample_goals(admin, sample_state).await?;
         let all = self.sample_fileservers(db).await?;
+
         let backlog = admin.snapshot.count_backlog(db).await?;
         for state in FindingState::ALL {
             self.metrics.set_backlog_size(*state, backlog.of(*state));
         }
-        self.metrics
-            .set_backlog_age(backlog.oldest.map_or(Duration::ZERO, |oldest| now.since(oldest)));
+        let backlog_age = backlog.oldest.map_or(Duration::ZERO, |oldest| now.since(oldest));
+        self.metrics.set_backlog_age(backlog_age);
+
         let db_error = db.health().problem();
         let assessed = Box::pin(status::assess(admin, &backlog, &all, db_error.as_deref())).await?;
         self.export_status(&assessed);
+
         let drift = candidates::background_scan::total_drift(db).await?;
-        self.metrics.count_scan_drift(
-            u64::try_from(drift - sample_state.drift.unwrap_or(drift)).unwrap_or_default(),
-        );
+        // The first sample only sets the baseline.
+        let new_drift = drift - sample_state.drift.unwrap_or(drift);
+        self.metrics.count_scan_drift(u64::try_from(new_drift).unwrap_or_default());
         sample_state.drift = Some(drift);
+
         self.count_evaluations(db, sample_state).await?;
         self.count_attempts(db, sample_state, now - COMMIT_DELAY).await
     }
@@ -205,6 +210,7 @@ impl MetricsSampler {
         let paused_goals = pauses.iter().filter(|pause| pause.goal().is_some()).count();
         self.metrics.set_goal_counts(file_errors, paused_goals);
         self.export_goals(&states, sample_state);
+
         let codes = goal_codes(admin);
         for status in &states {
             let is_muted = health_checks::muted::is_goal_muted(&status.goal, &pauses, &codes);
@@ -221,12 +227,14 @@ impl MetricsSampler {
         for retired in all.extract_if(.., |server| server.intent == Intent::Retire) {
             self.metrics.remove_fileserver(&retired.name, &retired.rack);
         }
+
         for health in Health::ALL {
             let expected =
                 all.iter().filter(|server| !health_checks::is_retired_or_lost(server, &drains));
             let count = expected.filter(|server| server.health == *health).count();
             self.metrics.set_fileserver_count(*health, i64::try_from(count).unwrap_or(i64::MAX));
         }
+
         for server in &all {
             self.metrics.set_disk_usage(
                 &server.name,
@@ -244,8 +252,8 @@ impl MetricsSampler {
     /// Exports the values that `trued status` shows.
     fn export_status(&self, status: &FleetStatus) {
         for code in health_checks::ALL {
-            self.metrics
-                .set_health_code(code, status.health.codes.iter().any(|raised| raised == code));
+            let is_raised = status.health.codes.iter().any(|raised| raised == code);
+            self.metrics.set_health_code(code, is_raised);
         }
         for count in &status.roles {
             self.metrics.set_component_counts(count.role, count.up, count.total() - count.up);

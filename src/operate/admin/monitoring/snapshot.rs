@@ -189,6 +189,7 @@ impl StatusSnapshot {
         };
         let stored = self.0.lock().usage.get(&id).and_then(Reading::current);
         if let Some(earlier) = stored {
+            // The product of bytes and replicas can overflow 64 bits.
             let bytes = i128::from(earlier.bytes.as_u64()) * i128::from(replicas)
                 / i128::from(earlier.replicas.max(1));
             return Ok(ReplicaUsage {
@@ -215,6 +216,7 @@ impl StatusSnapshot {
         if let Some(found) = stored {
             return Ok(found);
         }
+
         let started = clock::now();
         let found = drains::blockers(db, id, ignored_repairs, BLOCKER_WINDOW, limit).await?;
         let finished = clock::now();

@@ -9,8 +9,7 @@ use crate::fleet::fileservers::summaries;
 use crate::monitoring::health_checks::{self, HealthInputs, gather};
 use crate::monitoring::{forecasts, liveness};
 use crate::reconciliation::goal_status::goal_summary;
-use crate::reconciliation::loaded_goals::find_running;
-use crate::reconciliation::loaded_goals::goal_codes;
+use crate::reconciliation::loaded_goals::{find_running, goal_codes};
 use crate::state::Admin;
 use crate::traffic::debug_rules;
 use facts::{ControlFacts, GoalFacts, RepositoryFacts};
@@ -28,7 +27,7 @@ use trued_model::Timestamp;
 use trued_model::fleet::Fileserver;
 use trued_model::goal::GoalStatus;
 
-/// Timeout for reading the status.
+/// After this long, the status reports the database as down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of retries after a broken connection. Every connection in the pool may be broken.
 const MAX_RETRIES: usize = 20;
@@ -40,20 +39,8 @@ pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
     if admin.db.health().is_down() {
         return Ok(status_without_database(admin, &db_error.unwrap_or_default()));
     }
-    let reading = async {
-        // Retry if the connection broke mid-query. The next connection may work or may be broken
-        // too.
-        for _ in 0..MAX_RETRIES {
-            match read_all(admin, admin.db.health().problem().as_deref()).await {
-                Err(_) if admin.db.health().problem().is_none() => {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                read => return read,
-            }
-        }
-        read_all(admin, None).await
-    };
-    match tokio::time::timeout(STATUS_TIMEOUT, reading).await {
+
+    match tokio::time::timeout(STATUS_TIMEOUT, read_with_retries(admin)).await {
         Ok(Ok(status)) => Ok(status),
         Ok(Err(problem)) => match admin.db.health().problem() {
             Some(db_error) => Ok(status_without_database(admin, &db_error)),
@@ -69,11 +56,25 @@ pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
     }
 }
 
+/// Retries if a connection broke during a query. The next connection may be broken too.
+async fn read_with_retries(admin: &Admin) -> Result<FleetStatus, AdminError> {
+    for _ in 0..MAX_RETRIES {
+        match read_all(admin, admin.db.health().problem().as_deref()).await {
+            Err(_) if admin.db.health().problem().is_none() => {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            read => return read,
+        }
+    }
+    read_all(admin, None).await
+}
+
 /// Builds the status reported while the database is unavailable.
 fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
-    let redis = admin.redis_error();
-    let repairs = admin.limits.repairs.load_error();
+    let redis_error = admin.redis_error();
+    let repair_file_error = admin.limits.repairs.load_error();
     let missing_files = gather::missing_repair_files(admin);
+
     let inputs = HealthInputs {
         goals: &[],
         goal_codes: &BTreeMap::new(),
@@ -95,10 +96,10 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         stalled: &[],
         overdue_goals: &[],
         invalid_overrides: &[],
-        repair_file_error: repairs.as_deref(),
+        repair_file_error: repair_file_error.as_deref(),
         missing_repair_files: &missing_files,
         database_error: Some(db_error),
-        redis_error: redis.as_deref(),
+        redis_error: redis_error.as_deref(),
         dependency_errors: &[],
         pauses: &[],
         now: Timestamp::EPOCH,
@@ -181,9 +182,10 @@ pub(crate) async fn assess(
     let goal_codes = goal_codes(admin);
     let lost_lfs = gather::lost_lfs_examples(db, &states, &goal_codes).await?;
     let goal_examples = gather::goal_examples(db, &states, &goal_codes).await?;
-    let redis = admin.redis_error();
-    let repairs = admin.limits.repairs.load_error();
+    let redis_error = admin.redis_error();
+    let repair_file_error = admin.limits.repairs.load_error();
     let missing_files = gather::missing_repair_files(admin);
+
     let inputs = HealthInputs {
         goals: &states,
         goal_codes: &goal_codes,
@@ -205,15 +207,16 @@ pub(crate) async fn assess(
         stalled: &stalled,
         overdue_goals: &overdue,
         invalid_overrides: &invalid_overrides,
-        repair_file_error: repairs.as_deref(),
+        repair_file_error: repair_file_error.as_deref(),
         missing_repair_files: &missing_files,
         database_error: db_error,
-        redis_error: redis.as_deref(),
+        redis_error: redis_error.as_deref(),
         dependency_errors: &dependency_errors,
         pauses: &pauses,
         now,
     };
     let health = health_checks::report(&inputs);
+
     let summary = |status: GoalStatus| {
         let running_goal = find_running(&entries, &status.goal);
         goal_summary(status, &pauses, running_goal)

@@ -72,14 +72,19 @@ pub async fn read(admin: &Admin) -> Result<Trends, AdminError> {
     let minutes: BTreeMap<_, _> =
         traffic::by_minute(&admin.db, earliest).await?.into_iter().collect();
     let samples = trend::goal_samples(&admin.db, earliest, now, BACKLOG_STEP).await?;
-    let first = minutes.keys().copied().chain(samples.iter().map(|sample| sample.at));
-    let since = first.fold(now - MIN_PERIOD, Timestamp::min).floor(MINUTE);
+    let recorded_times = minutes.keys().copied().chain(samples.iter().map(|sample| sample.at));
+    let since = recorded_times.fold(now - MIN_PERIOD, Timestamp::min).floor(MINUTE);
+
     let entries = admin.goal_files.entries();
     let has_repair =
         |name: &str| find_running(&entries, name).is_some_and(|goal| goal.repair.is_some());
-    let states = goals::states(&admin.db).await?.into_iter();
-    let counts = states.filter(|state| has_repair(&state.goal));
-    let counts = counts.map(|state| (state.goal, state.findings)).collect();
+    let counts = goals::states(&admin.db)
+        .await?
+        .into_iter()
+        .filter(|state| has_repair(&state.goal))
+        .map(|state| (state.goal, state.findings))
+        .collect();
+
     Ok(Trends {
         now,
         traffic: steps(since, now, MINUTE)
@@ -110,6 +115,7 @@ fn backlog_series(
             *count = (sample.findings - sample.opened + sample.closed).max(0);
         }
     }
+
     let mut pending = samples.iter().peekable();
     let point = |at: Timestamp| {
         while let Some(sample) = pending.next_if(|sample| sample.at <= at) {

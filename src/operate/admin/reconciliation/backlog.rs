@@ -4,8 +4,7 @@ use crate::error::AdminError;
 use crate::lookup::find_fileserver;
 use crate::monitoring::forecasts::throughput;
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::find_running;
-use crate::reconciliation::loaded_goals::{find_goal_status, goal_entries};
+use crate::reconciliation::loaded_goals::{find_goal_status, find_running, goal_entries};
 use crate::state::Admin;
 use std::str::FromStr;
 use trued_api_types::{BacklogList, BacklogQuery};
@@ -32,9 +31,12 @@ pub async fn database_filter(
     admin: &Admin,
     query: &BacklogQuery,
 ) -> Result<BacklogFilter, AdminError> {
-    let state = query.state.as_deref().map(str::parse).transpose();
-    let state =
-        state.map_err(|error: UnknownKeyword| AdminError::bad_request(error.to_string()))?;
+    let state = query
+        .state
+        .as_deref()
+        .map(str::parse)
+        .transpose()
+        .map_err(|error: UnknownKeyword| AdminError::bad_request(error.to_string()))?;
     let fileserver = match query.fileserver.as_deref() {
         Some(name) => Some(find_fileserver(admin, name).await?.name),
         None => None,
@@ -97,7 +99,7 @@ fn report_only_note(states: &[GoalStatus], entries: &[GoalEntry]) -> Option<Stri
             && goal.is_some_and(|goal| goal.repair.is_none() || goal.mode == GoalMode::Observe)
     };
     let found: Vec<_> = states.iter().filter(is_report_only).collect();
-    let run = match found.as_slice() {
+    let command = match found.as_slice() {
         [] => return None,
         [goal_status] => format!("`trued goal run {}`", goal_status.goal),
         many => {
@@ -105,13 +107,14 @@ fn report_only_note(states: &[GoalStatus], entries: &[GoalEntry]) -> Option<Stri
             format!("`trued goal run NAME` for {}", format_list(&names, MAX_NAMES))
         }
     };
-    let all: i64 = found.iter().map(|goal_status| goal_status.findings).sum();
+
+    let total: i64 = found.iter().map(|goal_status| goal_status.findings).sum();
     let qualifier =
         if found.iter().any(|goal_status| goal_status.is_lower_bound) { "at least " } else { "" };
-    let are = if all == 1 { "is" } else { "are" };
+    let verb = if total == 1 { "is" } else { "are" };
     Some(format!(
-        "no repairs pending; {qualifier}{} {are} report-only: {run}",
-        format_count(all, "finding")
+        "no repairs pending; {qualifier}{} {verb} report-only: {command}",
+        format_count(total, "finding")
     ))
 }
 
@@ -131,6 +134,7 @@ pub async fn list(admin: &Admin, query: BacklogQuery) -> Result<BacklogList, Adm
     let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
     let rows = report::backlog::list(&admin.db, &filter, parse_cursor(&query)?, limit + 1).await?;
     let (findings, more) = truncate_page(rows, limit);
+
     let is_empty = findings.is_empty() && query.after.is_none();
     let note = if !is_empty {
         throughput_note(admin, &findings).await?
@@ -139,6 +143,7 @@ pub async fn list(admin: &Admin, query: BacklogQuery) -> Result<BacklogList, Adm
     } else {
         explain_empty(admin, &query).await?
     };
+
     let next = findings
         .last()
         .filter(|_| more)

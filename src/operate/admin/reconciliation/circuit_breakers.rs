@@ -27,6 +27,7 @@ pub async fn approve(
             return Err(AdminError::bad_request("specify either a goal or a circuit breaker"));
         }
     };
+
     let all = circuit_breakers::all(&admin.db).await?;
     let tripped: Vec<String> =
         all.into_iter().filter(|breaker| breaker.tripped).map(|breaker| breaker.name).collect();
@@ -37,18 +38,20 @@ pub async fn approve(
     if no_data_goal.is_none() && !names.iter().any(|name| tripped.contains(name)) {
         return Err(not_tripped_error(&target, &tripped));
     }
-    let would = if no_data_goal.is_some() {
+
+    let effect = if no_data_goal.is_some() {
         "would be re-evaluated with an empty population allowed"
     } else {
         "would be approved: its held repairs could start"
     };
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
-    let preview = format!("{target} {would}");
+    let preview = format!("{target} {effect}");
     let write = async {
         let released = circuit_breakers::approve(&admin.db, &names, &operator.name, reason).await?;
         if released.is_empty() && no_data_goal.is_none() {
             return Err(not_tripped_error(&target, &[]));
         }
+
         let mut messages = Vec::new();
         if !released.is_empty() {
             messages.push(format!(

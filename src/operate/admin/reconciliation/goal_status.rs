@@ -52,7 +52,8 @@ pub(crate) fn with_file_errors(
     mut states: Vec<GoalStatus>,
     entries: &[GoalEntry],
 ) -> Vec<GoalStatus> {
-    for (entry, error) in entries.iter().filter_map(|entry| Some((entry, entry.error.as_ref()?))) {
+    for entry in entries {
+        let Some(error) = &entry.error else { continue };
         match states.iter_mut().find(|status| status.goal == entry.name) {
             Some(known) => known.file_error = Some(latest_file_error(known, error)),
             // For a goal that ran and was then removed, the database is authoritative.
@@ -68,18 +69,18 @@ pub(crate) fn with_file_errors(
 
 /// Returns the running version if it differs from the file on disk.
 pub(crate) fn other_version(status: &GoalStatus, entry: &GoalEntry) -> Option<RunningVersion> {
-    let shown = &entry.running.as_ref()?.digest;
+    let loaded_digest = &entry.running.as_ref()?.digest;
     let other = |digest: &str, cause| RunningVersion {
         digest: digest.to_owned(),
         since: status.rolled_back_at,
         reason: cause,
-        shown: digest == shown,
+        shown: digest == loaded_digest,
         without_file: entry.file_missing,
     };
     let has_reported_error =
-        entry.error.is_some() || status.rolled_back_digest.as_ref() == Some(shown);
+        entry.error.is_some() || status.rolled_back_digest.as_ref() == Some(loaded_digest);
     match (&status.digest, &entry.error) {
-        (Some(running_digest), _) if running_digest != shown => {
+        (Some(running_digest), _) if running_digest != loaded_digest => {
             let cause = match &status.file_error {
                 Some(error) if has_reported_error => {
                     latest_file_error(status, entry.error.as_ref().unwrap_or(error))
@@ -89,7 +90,7 @@ pub(crate) fn other_version(status: &GoalStatus, entry: &GoalEntry) -> Option<Ru
             Some(other(running_digest, cause))
         }
         // The controller polls the files more often than the API does.
-        (_, Some(cause)) => Some(other(shown, latest_file_error(status, cause))),
+        (_, Some(cause)) => Some(other(loaded_digest, latest_file_error(status, cause))),
         _ => None,
     }
 }
@@ -109,12 +110,10 @@ pub(crate) async fn other_version_of(
 /// Picks the file error to report. This process's error is usually the newer one, but only
 /// controllers know about an edit that never finished an evaluation.
 fn latest_file_error(status: &GoalStatus, error: &str) -> String {
-    status
-        .file_error
-        .as_deref()
-        .filter(|_| status.rolled_back_digest.is_some())
-        .unwrap_or(error)
-        .to_owned()
+    match &status.file_error {
+        Some(stored) if status.rolled_back_digest.is_some() => stored.clone(),
+        _ => error.to_owned(),
+    }
 }
 
 /// Whether the last evaluation failed because the goal's population was empty.

@@ -5,8 +5,7 @@ use crate::error::AdminError;
 use crate::names;
 use crate::pagination::truncate_page;
 use crate::reconciliation::goal_status::{find_pause, other_version_of};
-use crate::reconciliation::goals::check_response;
-use crate::reconciliation::goals::checked_goal;
+use crate::reconciliation::goals::{check_response, checked_goal};
 use crate::reconciliation::loaded_goals::{
     evaluator, find_goal, goal_not_found, load_overrides, running, running_version,
 };
@@ -48,10 +47,12 @@ pub async fn diff(admin: &Admin, request: DiffGoalRequest) -> Result<GoalDiff, A
             return Ok(empty_diff(name, check_response(&admin.source, Err(problem))));
         }
     };
+
     let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
     let edited = trued_goals::overrides::apply_overrides(&checked.goal, &overrides).goal;
     let running = running_version(admin, &edited.name).await?;
     let same_text = running.as_ref().is_some_and(|running| running.digest == edited.digest);
+
     let limit = request.limit.unwrap_or(DEFAULT_ROW_LIMIT).min(MAX_ROW_LIMIT);
     let evaluator = evaluator(admin).await?;
     let difference = dry_run::compare(&evaluator, running.as_deref(), &edited, limit).await;
@@ -59,9 +60,10 @@ pub async fn diff(admin: &Admin, request: DiffGoalRequest) -> Result<GoalDiff, A
     if let Some(subject) = &difference.duplicate {
         return Err(duplicate_subject_error(admin, &edited, subject).await?);
     }
-    let checked = check_response(&admin.source, Ok(checked));
+
+    let check = check_response(&admin.source, Ok(checked));
     let names = names::resolve(admin, difference.rows.iter().map(|row| &row.subject)).await?;
-    let response = build_diff(admin, &edited, difference, checked).await?;
+    let response = build_diff(admin, &edited, difference, check).await?;
     Ok(GoalDiff { same_text, names, ..response })
 }
 
@@ -120,7 +122,7 @@ async fn build_diff(
             bytes = bytes_to_transfer(admin, &difference).await?;
         }
     }
-    let hold_reasons =
+    let held =
         if repair.is_some() { hold_reasons(admin, edited, &difference).await? } else { Vec::new() };
     Ok(GoalDiff {
         now: difference.now,
@@ -135,7 +137,7 @@ async fn build_diff(
         repair,
         attempts,
         bytes,
-        held: hold_reasons,
+        held,
         ..empty_diff(edited.name.clone(), checked)
     })
 }
@@ -159,20 +161,20 @@ async fn hold_reasons(
     edited: &Goal,
     difference: &ResultDiff,
 ) -> Result<Vec<String>, AdminError> {
-    let mut hold_reasons = Vec::new();
+    let mut reasons = Vec::new();
     let pause = find_pause(&pauses::all(&admin.db).await?, &edited.name, Some(edited));
     if let Some(pause) = pause.filter(|pause| !pause.no_effect) {
         let paused = Deferral::Paused { by: pause.by, until: pause.until, reason: pause.reason };
-        hold_reasons.push(paused.to_string());
+        reasons.push(paused.to_string());
     }
-    hold_reasons.extend(tripped_breakers(admin, edited, difference).await?);
+    reasons.extend(tripped_breakers(admin, edited, difference).await?);
     if edited.min_consecutive > 1 {
-        hold_reasons.push(format!(
+        reasons.push(format!(
             "a subject must first be returned by {} consecutive evaluations",
             edited.min_consecutive
         ));
     }
-    Ok(hold_reasons)
+    Ok(reasons)
 }
 
 /// Describes the circuit breakers that would block the edit. Only a real evaluation determines
@@ -185,6 +187,7 @@ async fn tripped_breakers(
     if edited.last_replicas {
         return Ok(Vec::new()); // exempt from circuit breakers
     }
+
     let thresholds = breaker_thresholds(admin, edited, difference).await?;
     let breakers = circuit_breakers::all(&admin.db).await?;
     // An approval applies only to the goal text it was given for.
@@ -239,6 +242,7 @@ async fn breaker_thresholds(
     let repairs = admin.limits.repairs.snapshot();
     let step = edited.repair.as_ref().and_then(|name| repairs.get(name)).map(|repair| repair.step);
     let findings = i64::try_from(difference.after).unwrap_or(i64::MAX);
+
     let mut thresholds = Vec::new();
     if let Some(limit) = edited.circuit_breaker.limit_for(step) {
         let population =
@@ -281,10 +285,12 @@ async fn count_lowered(
     desired: &BTreeMap<RepositoryId, u32>,
 ) -> Result<i64, AdminError> {
     let mut lowered = 0;
-    for ids in desired.keys().copied().collect::<Vec<_>>().chunks(LOOKUP_BATCH_SIZE) {
-        for row in repositories::by_ids(&admin.db, ids).await? {
-            lowered +=
-                i64::from(desired.get(&row.id).is_some_and(|to| *to < row.replication_factor));
+    let ids: Vec<RepositoryId> = desired.keys().copied().collect();
+    for batch in ids.chunks(LOOKUP_BATCH_SIZE) {
+        for row in repositories::by_ids(&admin.db, batch).await? {
+            if desired.get(&row.id).is_some_and(|factor| *factor < row.replication_factor) {
+                lowered += 1;
+            }
         }
     }
     Ok(lowered)
@@ -311,11 +317,10 @@ pub async fn history(
     query: HistoryQuery,
 ) -> Result<GoalHistory, AdminError> {
     let limit = query.limit();
-    let (evaluations, more) = truncate_page(
-        goals::evaluation_history(&admin.db, &name, query.before(), limit + 1).await?,
-        limit,
-    );
+    let rows = goals::evaluation_history(&admin.db, &name, query.before(), limit + 1).await?;
+    let (evaluations, more) = truncate_page(rows, limit);
     let next = evaluations.last().filter(|_| more).map(|row| row.id);
+
     let mut note = None;
     if evaluations.is_empty() {
         let states = goals::states(&admin.db).await?;

@@ -7,9 +7,8 @@ use crate::names;
 use crate::reconciliation::goal_status::{
     goal_summary, other_version, other_version_of, with_file_errors,
 };
-use crate::reconciliation::loaded_goals::find_running;
 use crate::reconciliation::loaded_goals::{
-    evaluator, find_goal, goal_entries, goal_not_found, header_values, running,
+    evaluator, find_goal, find_running, goal_entries, goal_not_found, header_values, running,
 };
 use crate::reconciliation::overrides;
 use crate::state::Admin;
@@ -34,6 +33,9 @@ const DEFAULT_ROW_LIMIT: usize = 100;
 
 /// Maximum number of rows returned by a goal run.
 const MAX_ROW_LIMIT: usize = 10_000;
+
+/// Batches of violations that a goal run buffers.
+const BUFFERED_BATCHES: usize = 4;
 
 /// Maximum time an evaluation request waits for controllers to load a goal file.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(8);
@@ -143,7 +145,9 @@ pub async fn evaluate(
     if let Some(unknown) = request.goals.iter().find(|name| !known.contains(name)) {
         return Err(goal_not_found(admin, unknown, &known).await);
     }
+
     let goals = if request.goals.is_empty() { known } else { request.goals };
+    // Read the time first, so that the triggered evaluations start after it.
     let at = admin.db.now().await?;
     for goal in &goals {
         admin.trigger.evaluate(Some(goal));
@@ -159,6 +163,7 @@ async fn wait_for_reload(admin: &Admin, names: &[String]) -> Result<(), AdminErr
     let mut entries = admin.goal_files.entries();
     entries
         .retain(|entry| entry.error.is_none() && (names.is_empty() || names.contains(&entry.name)));
+
     let started = Instant::now();
     while started.elapsed() < RELOAD_TIMEOUT {
         let states = goals::states(&admin.db).await?;
@@ -182,19 +187,28 @@ pub async fn run(admin: &Admin, name: String, query: GoalRunQuery) -> Result<Goa
     let entry = find_goal(admin, &name).await?;
     let goal = running(&entry)?;
     let limit = query.limit.unwrap_or(DEFAULT_ROW_LIMIT).min(MAX_ROW_LIMIT);
-    let (sender, receiver) = mpsc::channel(4);
+
+    let (sender, receiver) = mpsc::channel(BUFFERED_BATCHES);
     let evaluator = evaluator(admin).await?;
     let (evaluated, rows) =
         tokio::join!(evaluator.evaluate(goal, sender), collect_first(receiver, limit));
     let evaluated = evaluated.map_err(|problem| AdminError::failed(problem.message))?;
+
     let names = names::resolve(admin, rows.iter().map(|row| &row.subject)).await?;
-    let total = evaluated.rows;
-    let more = evaluated.truncated;
     let other_version = other_version_of(admin, &entry).await?;
     let warnings = lint::correctness_warnings(goal, admin.source.engine());
     let settings = overrides::override_details(admin, Some(goal), &name).await?;
-    let now = evaluated.now;
-    Ok(GoalRun { goal: name, now, rows, names, total, more, warnings, settings, other_version })
+    Ok(GoalRun {
+        goal: name,
+        now: evaluated.now,
+        rows,
+        names,
+        total: evaluated.rows,
+        more: evaluated.truncated,
+        warnings,
+        settings,
+        other_version,
+    })
 }
 
 /// Keeps the first `limit` rows and drains the rest so that all rows are counted.
@@ -218,16 +232,14 @@ async fn deleted_goals(
     entries: &[GoalEntry],
 ) -> Result<Vec<GoalEntry>, AdminError> {
     let running = states.iter().filter(|status| status.digest.is_some());
-    let deleted_goals: Vec<_> =
+    let deleted: Vec<_> =
         running.filter(|status| entries.iter().all(|entry| entry.name != status.goal)).collect();
-    if deleted_goals.is_empty() {
+    if deleted.is_empty() {
         return Ok(Vec::new());
     }
-    let texts = goals::definitions(
-        &admin.db,
-        deleted_goals.iter().map(|status| status.goal.clone()).collect(),
-    )
-    .await?;
+
+    let names = deleted.iter().map(|status| status.goal.clone()).collect();
+    let texts = goals::definitions(&admin.db, names).await?;
     let entry = |status: &GoalStatus| {
         let file = status.file_error.as_deref().and_then(path_from_error).map(str::to_owned);
         let file = file.unwrap_or_else(|| format!("{}.sql", status.goal));
@@ -239,7 +251,7 @@ async fn deleted_goals(
             ..GoalEntry::default()
         })
     };
-    Ok(deleted_goals.into_iter().filter_map(entry).collect())
+    Ok(deleted.into_iter().filter_map(entry).collect())
 }
 
 /// Extracts the file path at the start of an error message.

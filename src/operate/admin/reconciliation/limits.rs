@@ -17,12 +17,12 @@ pub async fn list(admin: &Admin) -> Result<LimitList, AdminError> {
 /// Returns all limits with their effective values.
 pub(crate) async fn rows(admin: &Admin) -> trued_db::Result<Vec<LimitDetails>> {
     let rows = limits::all(&admin.db).await?;
-    let set = override_values(&rows);
+    let overrides = override_values(&rows);
     let definitions = admin.limits.repairs.snapshot();
     let known = LimitOverrides {
         repairs: &definitions,
         in_flight: admin.limits.in_flight,
-        overrides: &set,
+        overrides: &overrides,
     };
     Ok(known.all().into_iter().map(|effective| limit_details(effective, &rows)).collect())
 }
@@ -36,16 +36,16 @@ pub async fn set(
 ) -> Result<ChangeResponse, AdminError> {
     let reason = reason(&request.reason)?;
     let rows = limits::all(&admin.db).await?;
-    let set = override_values(&rows);
+    let overrides = override_values(&rows);
     let definitions = admin.limits.repairs.snapshot();
     let known = LimitOverrides {
         repairs: &definitions,
         in_flight: admin.limits.in_flight,
-        overrides: &set,
+        overrides: &overrides,
     };
-    let to_admin_error = |error: LimitError| to_admin_error(&error, &known);
+
     let effective = known.effective(&name).ok_or_else(|| {
-        let problem = to_admin_error(LimitError::Unknown { name: name.clone() });
+        let problem = to_admin_error(&LimitError::Unknown { name: name.clone() }, &known);
         if admin.goal_files.entries().iter().all(|goal| goal.name != name) {
             return problem;
         }
@@ -58,7 +58,8 @@ pub async fn set(
         .value
         .map(|text| known.parse_value(&name, &text))
         .transpose()
-        .map_err(to_admin_error)?;
+        .map_err(|error| to_admin_error(&error, &known))?;
+
     let owner = limit_source(&name, value.is_some());
     let message = format!(
         "{name} is {} ({owner}); it was {}",
@@ -89,12 +90,12 @@ fn limit_source(name: &str, overridden: bool) -> LimitSource {
 }
 
 fn limit_details(effective: EffectiveLimit, rows: &[limits::LimitOverride]) -> LimitDetails {
-    let set = rows.iter().find(|row| effective.overridden && row.name == effective.name);
+    let stored = rows.iter().find(|row| effective.overridden && row.name == effective.name);
     LimitDetails {
         owner: limit_source(&effective.name, effective.overridden),
-        actor: set.map(|row| row.actor.clone()),
-        at: set.map(|row| row.at),
-        reason: set.and_then(|row| row.reason.clone()),
+        actor: stored.map(|row| row.actor.clone()),
+        at: stored.map(|row| row.at),
+        reason: stored.and_then(|row| row.reason.clone()),
         name: effective.name,
         value: effective.value,
         configured: effective.configured,

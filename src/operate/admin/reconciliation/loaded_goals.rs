@@ -60,6 +60,7 @@ async fn switch_to_running_versions(
     if entries.is_empty() {
         return Ok(());
     }
+
     let names = entries.iter().map(|entry| entry.name.clone()).collect();
     let texts = goals::definitions(&admin.db, names).await?;
     for entry in entries {
@@ -94,8 +95,10 @@ pub(crate) fn find_running<'a>(entries: &'a [GoalEntry], name: &str) -> Option<&
 
 /// Returns the running version of a goal, or an error that says why there is none.
 pub(crate) fn running(entry: &GoalEntry) -> Result<&Arc<Goal>, AdminError> {
-    let none = || no_running_version_error(&entry.name, entry.error.as_deref());
-    entry.running.as_ref().ok_or_else(none)
+    entry
+        .running
+        .as_ref()
+        .ok_or_else(|| no_running_version_error(&entry.name, entry.error.as_deref()))
 }
 
 /// Returns an evaluator that, like a controller's, proposes no move that a placement rule forbids.
@@ -129,8 +132,8 @@ pub async fn load_overrides(
 /// Returns the status of a goal.
 pub(crate) async fn find_goal_status(admin: &Admin, name: &str) -> Result<GoalStatus, AdminError> {
     let mut states = goals::states(&admin.db).await?;
-    if let Some(at) = states.iter().position(|status| status.goal == name) {
-        return Ok(states.swap_remove(at));
+    if let Some(index) = states.iter().position(|status| status.goal == name) {
+        return Ok(states.swap_remove(index));
     }
     let known: Vec<_> = states.into_iter().map(|status| status.goal).collect();
     Err(goal_not_found(admin, name, &known).await)
@@ -142,13 +145,15 @@ pub(crate) async fn goal_not_found(admin: &Admin, name: &str, known: &[String]) 
     if let Some(error) = entry.and_then(|entry| entry.error) {
         return AdminError::not_found(format!("no version of goal {name:?} is running: {error}"));
     }
+
     let directory = goals_directory(admin);
     let goal = name.to_owned();
     let find_hint = move || directory.and_then(|directory| unloaded_file_hint(&directory, &goal));
-    let unloaded_file_hint = tokio::task::spawn_blocking(find_hint).await.ok().flatten();
+    let file_hint = tokio::task::spawn_blocking(find_hint).await.ok().flatten();
+
     let problem = AdminError::not_found(format!("goal {name:?} not found"));
-    if let Some(unloaded_file_hint) = unloaded_file_hint {
-        return problem.hint(unloaded_file_hint);
+    if let Some(hint) = file_hint {
+        return problem.hint(hint);
     }
     match did_you_mean(name, known.iter().map(String::as_str)) {
         Some(hint) => problem.hint(hint),

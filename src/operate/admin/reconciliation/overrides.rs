@@ -7,12 +7,12 @@ use crate::expiry::{format_timestamp, resolve_expiry};
 use crate::monitoring::health_checks::muted;
 use crate::monitoring::mutes;
 use crate::reconciliation::goal_status::find_pause;
-use crate::reconciliation::loaded_goals::find_running;
 use crate::reconciliation::loaded_goals::{
-    find_goal, find_goal_status, header_values, load_overrides, running,
+    find_goal, find_goal_status, find_running, header_values, load_overrides, running,
 };
 use crate::state::Admin;
 use serde_json::json;
+use std::sync::Arc;
 use trued_api_types::{
     ChangeResponse, OverrideDetails, PauseGoalRequest, ResumeGoalRequest, SetOverridesRequest,
 };
@@ -36,6 +36,7 @@ pub async fn pause(
     let reason = validate_text("reason", &request.reason)?;
     let until = resolve_expiry("a pause", admin.db.now().await?, request.until, request.for_ms)?;
     let end = format_timestamp(until);
+
     let entries = admin.goal_files.entries();
     let goal = find_running(&entries, &name);
     let note = no_repair_note(goal);
@@ -66,7 +67,6 @@ fn no_repair_note(goal: Option<&Goal>) -> String {
     format!("{note}; mute it with {}", mutes::mute_command(&goal.name))
 }
 
-/// Resumes a paused goal.
 pub async fn resume(
     admin: &Admin,
     operator: Operator,
@@ -78,6 +78,7 @@ pub async fn resume(
     if paused.is_none() {
         return Ok(unchanged(format!("goal {name} is not paused")));
     }
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!("goal {name} would be resumed");
     let write = async {
@@ -99,25 +100,19 @@ pub async fn set(
     request: SetOverridesRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let before = goal_overrides::all(&admin.db).await?;
-    let found = match find_goal(admin, &name).await {
-        // This process lists a deleted goal slightly longer than the database does. An override set
-        // then would apply to a future goal of the same name.
-        Ok(entry) if entry.file_missing => find_goal_status(admin, &name).await.map(|_| entry),
-        found => found,
+    let goal = match find_running_goal(admin, &name).await {
+        Ok(goal) => Some(goal),
+        Err(_) if request.set.is_empty() && before.iter().any(|row| row.goal == name) => None,
+        Err(error) => return Err(error),
     };
-    let running = found.and_then(|entry| running(&entry).cloned());
-    let goal = match running {
-        Err(_) if request.set.is_empty() && before.iter().any(|setting| setting.goal == name) => {
-            None
-        }
-        running => Some(running?),
-    };
+
     let reason = validate_text("reason", &request.reason)?;
     if request.set.is_empty() && request.unset.is_empty() {
         return Err(AdminError::bad_request("no overrides were given")
             .hint("use --mode, --schedule, --breaker-threshold, --param or --unset"));
     }
     check_values(goal.as_deref(), &request.set)?;
+
     let previous_value = |key: &str| {
         let row = before.iter().find(|row| row.goal == name && row.name == key)?;
         Some(row.value.clone())
@@ -129,6 +124,7 @@ pub async fn set(
         }
         return Err(not_overridden_error(&name, key, &before));
     }
+
     let summary = describe_request(goal.as_deref(), &admin.config_overrides, &request);
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("goal {name} would have {summary}");
@@ -143,6 +139,7 @@ pub async fn set(
             let db = change.audited("goal.unset", &name, detail);
             goal_overrides::remove(&db, &name, key).await?;
         }
+
         // Evaluate now. Otherwise findings from the old value would look current until the next
         // scheduled run.
         admin.trigger.evaluate(Some(&name));
@@ -156,6 +153,16 @@ pub async fn set(
         Ok(changed(message))
     };
     change.apply(preview, write).await
+}
+
+async fn find_running_goal(admin: &Admin, name: &str) -> Result<Arc<Goal>, AdminError> {
+    let entry = find_goal(admin, name).await?;
+    // This process lists a deleted goal slightly longer than the database does. An override set
+    // then would apply to a future goal of the same name.
+    if entry.file_missing {
+        find_goal_status(admin, name).await?;
+    }
+    running(&entry).cloned()
 }
 
 /// Validates new values by applying them in order to a copy of the goal.
@@ -224,14 +231,15 @@ fn describe_fallback(goal: Option<&Goal>, configured: &[GoalOverride], key: &str
     if let Some(setting) = configured.iter().rfind(is_applicable) {
         return format!("{key} = {} again, from {}", setting.value, setting.origin);
     }
+
     let file_value = match key.strip_prefix("param.") {
         Some(param) => header::param(&goal.text, param).map(str::to_owned),
         None => header_values(goal, key).pop(),
     };
-    file_value.map_or_else(
-        || format!("the default {key} again"),
-        |value| format!("{key} = {value} again, from its file"),
-    )
+    match file_value {
+        Some(value) => format!("{key} = {value} again, from its file"),
+        None => format!("the default {key} again"),
+    }
 }
 
 /// Returns a note if repair settings are applied to a goal that has no repair.
@@ -267,9 +275,9 @@ pub async fn invalid_overrides(admin: &Admin) -> Result<Vec<String>, DatabaseErr
     let names: Vec<_> = entries.iter().map(|entry| entry.name.as_str()).collect();
     let goal = |name: &str| find_running(&entries, name);
     let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
-    let mut invalid_overrides = overrides::unknown_goal_errors(&overrides, &names);
-    invalid_overrides.extend(overrides::invalid_override_errors(&overrides, goal));
-    Ok(invalid_overrides)
+    let mut errors = overrides::unknown_goal_errors(&overrides, &names);
+    errors.extend(overrides::invalid_override_errors(&overrides, goal));
+    Ok(errors)
 }
 
 /// Returns one goal's overrides as listed by `show`.
@@ -279,10 +287,9 @@ pub async fn override_details(
     name: &str,
 ) -> Result<Vec<OverrideDetails>, AdminError> {
     let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
-    let goal_overrides: Vec<_> =
-        overrides.into_iter().filter(|setting| setting.goal == name).collect();
-    let override_details = goal_overrides.iter().enumerate().map(|(index, setting)| {
-        let later = goal_overrides[index + 1..].iter().find(|other| other.name == setting.name);
+    let settings: Vec<_> = overrides.into_iter().filter(|setting| setting.goal == name).collect();
+    let details = settings.iter().enumerate().map(|(index, setting)| {
+        let later = settings[index + 1..].iter().find(|other| other.name == setting.name);
         let validation_error = goal.and_then(|goal| {
             overrides::apply_override(&mut goal.clone(), &setting.name, &setting.value).err()
         });
@@ -296,7 +303,7 @@ pub async fn override_details(
             error,
         }
     });
-    Ok(override_details.collect())
+    Ok(details.collect())
 }
 
 /// Trims `text` and checks its length. `label` names it in the error.

@@ -6,8 +6,7 @@ use crate::fleet::{drains, fileservers};
 use crate::lookup::{find_fileserver, find_fileserver_by_id, find_repository, look_up_repository};
 use crate::pagination::truncate_page;
 use crate::reconciliation::goal_status::find_pause;
-use crate::reconciliation::loaded_goals::find_running;
-use crate::reconciliation::loaded_goals::goal_entries;
+use crate::reconciliation::loaded_goals::{find_running, goal_entries};
 use crate::state::Admin;
 use trued_api_types::{SubjectGoalResult, SubjectQuery, SubjectReport};
 use trued_db::goals;
@@ -43,6 +42,7 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
     {
         return key_report(admin, &key.to_string()).await;
     }
+
     let resolved = resolve(admin, &query.subject).await?;
     let timeline_subject = resolved.timeline_subject();
     let open = timeline::open(&admin.db, timeline_subject, MAX_OPEN_ITEMS + 1).await?;
@@ -61,10 +61,11 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
         None => None,
     };
     let now = admin.db.now().await?;
-    let result = states.into_iter().map(|status| {
-        let predates_repository = predates_repository(&status, created_at);
+
+    let results = states.into_iter().map(|status| {
+        let is_outdated = predates_repository(&status, created_at);
         let result = goal_result(status, &open, more, &entries, &pauses);
-        if predates_repository && result.findings.is_empty() {
+        if is_outdated && result.findings.is_empty() {
             mark_unevaluated(admin, result, &entries, now)
         } else {
             result
@@ -74,7 +75,7 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
         subject: resolved.to_string(),
         id: resolved.subject().to_string(),
         now,
-        goals: result.collect(),
+        goals: results.collect(),
         flags,
         attempts,
         closed: timeline::closed(&admin.db, timeline_subject, MAX_FINISHED_ITEMS).await?,
@@ -180,9 +181,9 @@ fn mark_unevaluated(
     let running_goal = find_running(entries, &result.goal);
     let default_schedule = admin.default_schedule.as_ref();
     let repairs = admin.limits.repairs.snapshot();
-    let times = running_goal
+    let timetable = running_goal
         .and_then(|goal| Timetable::for_goal(goal, default_schedule, &repairs.preemptible_names()));
-    let due_at = times.and_then(|times| times.after(now).next());
+    let due_at = timetable.and_then(|timetable| timetable.after(now).next());
     SubjectGoalResult { not_evaluated: true, due_at, unknown_reason: None, ..result }
 }
 
@@ -252,6 +253,7 @@ async fn resolve(admin: &Admin, text: &str) -> Result<ResolvedSubject, AdminErro
         }
         Some(Subject::Key(_)) | None => {}
     }
+
     if let Some(repository) = look_up_repository(admin, text).await? {
         return Ok(ResolvedSubject::Repository(repository));
     }

@@ -39,13 +39,8 @@ const ATTEMPT_CANCEL_DELAY: Duration = Duration::from_mins(1);
 /// Lists the IDs of matching findings, paginated with `after`.
 pub async fn ids(admin: &Admin, query: BacklogQuery) -> Result<BacklogIds, AdminError> {
     let after = parse_cursor(&query)?.unwrap_or(0);
-    let ids = report::backlog::ids(
-        &admin.db,
-        &database_filter(admin, &query).await?,
-        after,
-        ID_PAGE_SIZE,
-    )
-    .await?;
+    let filter = database_filter(admin, &query).await?;
+    let ids = report::backlog::ids(&admin.db, &filter, after, ID_PAGE_SIZE).await?;
     let is_last_page = i64::try_from(ids.len()).is_ok_and(|count| count < ID_PAGE_SIZE);
     if ids.is_empty() && after == 0 {
         ensure_goal_exists(admin, &query).await?;
@@ -151,10 +146,8 @@ pub async fn attempts(admin: &Admin, query: AttemptQuery) -> Result<AttemptList,
 /// Lists finished attempts by descending ID.
 pub async fn ended(admin: &Admin, query: HistoryQuery) -> Result<FinishedAttemptList, AdminError> {
     let limit = query.limit();
-    let (attempts, more) = truncate_page(
-        report::activity::finished(&admin.db, query.before(), limit + 1).await?,
-        limit,
-    );
+    let rows = report::activity::finished(&admin.db, query.before(), limit + 1).await?;
+    let (attempts, more) = truncate_page(rows, limit);
     let next = attempts.last().filter(|_| more).map(|row| row.id);
     Ok(FinishedAttemptList { now: admin.db.now().await?, attempts, next })
 }
@@ -185,7 +178,7 @@ pub async fn cancel_attempt(
 pub async fn repairs(admin: &Admin) -> Result<RepairList, AdminError> {
     let in_flight = report::activity::in_flight(&admin.db).await?;
     let limits = limits::rows(admin).await?;
-    let row = |repair: &Repair| {
+    let details = |repair: &Repair| {
         let prefix = format!("{}.", repair.name);
         RepairDetails {
             name: repair.name.clone(),
@@ -212,7 +205,7 @@ pub async fn repairs(admin: &Admin) -> Result<RepairList, AdminError> {
     };
     let definitions = admin.limits.repairs.snapshot();
     Ok(RepairList {
-        repairs: definitions.by_name.values().map(|definition| row(definition)).collect(),
+        repairs: definitions.by_name.values().map(|definition| details(definition)).collect(),
     })
 }
 

@@ -45,6 +45,7 @@ pub async fn add(
     let definition = validate(admin, request.definition).await?;
     let expires_at = admin.db.now().await? + lifetime;
     let end = format_timestamp(expires_at);
+
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("routers would {definition} until {end}");
     let write = async {
@@ -71,6 +72,7 @@ pub async fn remove(
         return Ok(unchanged(message));
     };
     let subject = rule.definition.to_string();
+
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let preview = format!("would remove debug rule {id}: {subject}");
     let write = async {
@@ -92,6 +94,7 @@ async fn validate(
             "a debug rule selects 1 to 100% of reads, not {percent}%"
         )));
     }
+
     match (definition.action, definition.delay_ms) {
         (DebugAction::Delay, Some(delay)) if positive_duration(delay, MAX_DELAY).is_some() => {}
         (DebugAction::Log | DebugAction::Fail, None) => {}
@@ -102,6 +105,7 @@ async fn validate(
             return Err(AdminError::bad_request(format!("the action {action} takes no delay")));
         }
     }
+
     if let Some(user) = &mut definition.user {
         // Routers truncate user names, so the full name would never match.
         *user = Client::new(user, Client::default().address).user;

@@ -31,6 +31,7 @@ pub async fn list(admin: &Admin) -> Result<QuotaList, AdminError> {
     let found = trued_db::repositories::by_ids(&admin.db, &ids).await?;
     let mut names: BTreeMap<_, _> =
         found.into_iter().map(|row| (Account::Repository(row.id), row.name)).collect();
+
     let details = |QuotaOverrideRow { quota, set_by, reason }| QuotaOverrideDetails {
         dimension: quota.account.dimension(),
         name: names.remove(&quota.account).unwrap_or_else(|| quota.account.name()),
@@ -59,9 +60,11 @@ pub async fn set(
             "a quota override must last more than 0s and at most 30 days",
         ));
     };
+
     let (account, name) = resolve(admin, dimension, &request.name).await?;
     let expires_at = admin.db.now().await? + lifetime;
     let end = format_timestamp(expires_at);
+
     let describe = |verb| format!("the quota of {dimension} {name} {verb} {percent}% until {end}");
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = describe("would be");
@@ -88,6 +91,7 @@ pub async fn unset(
         let message = format!("{dimension} {name} has no quota override");
         return Ok(unchanged(message));
     };
+
     let percent = QuotaShares::DEFAULT.of(&account);
     let describe =
         |verb| format!("the quota of {dimension} {name} {verb} the default of {percent}% again");

@@ -37,15 +37,18 @@ impl RankingCache {
         compute: impl Future<Output = Result<TrafficReport, AdminError>> + Send + 'static,
     ) -> Result<Option<TrafficReport>, AdminError> {
         let mut state = self.0.lock();
+        // A task that panicked leaves its report due, so the next task computes it again.
         if let Some(Ok(finished)) = state.running.try_join_next() {
             let finished = finished?;
             state.reports.retain(|cached| cached.query != finished.query);
             state.reports.push(finished);
         }
+
         // A report from the future, after the clock was set back, expires too.
         state.reports.retain(|cached| {
             cached.report.now > now - MAX_AGE && cached.report.now < now + MAX_AGE
         });
+
         let found = state.reports.iter().find(|cached| cached.query == query);
         let found = found.map(|cached| cached.report.clone());
         let is_due = found.as_ref().is_none_or(|cached| now.since(cached.now) >= REFRESH_AGE);

@@ -49,6 +49,7 @@ pub async fn set(
         AdminError::bad_request(format!("invalid routing rules: {error}"))
             .hint("the previous rules stay in effect; see docs/reference/routing-rules.md")
     })?;
+
     let fleet = trued_db::fileservers::all(&admin.db).await?;
     let attributes = routing_rules::attributes(&admin.db).await?;
     let sources: Vec<_> = fleet
@@ -59,6 +60,7 @@ pub async fn set(
             attributes: attributes.get(&fileserver.id),
         })
         .collect();
+
     let previous = show(admin).await?.rules;
     let warning = match rules.unmatched(&sources).as_slice() {
         [] => String::new(),
@@ -68,6 +70,7 @@ pub async fn set(
     if previous == request.rules {
         return Ok(unchanged(describe("are unchanged")));
     }
+
     let (would, done) = if rules.is_empty() {
         ("would be removed", "are removed")
     } else {
@@ -96,14 +99,18 @@ pub async fn explain(
     })?;
     let attributes = routing_rules::attributes(&admin.db).await?;
     let sources = routing_rules::sources(&route.replicas, &attributes);
+
     let user = query.user.as_deref().unwrap_or(ANONYMOUS_USER);
     // Routers truncate user names.
     let user = Client::new(user, Client::default().address).user;
     let reader = Reader { repository: &route.name, user: &user };
     let Resolution { tiers, steps } = rules.explain(reader, &sources);
+
     let replicas: Vec<_> = sources.iter().map(|fileserver| fileserver.name.to_owned()).collect();
-    let order =
-        tiers.iter().map(|tier| tier.iter().map(|at| replicas[*at].clone()).collect()).collect();
+    let order = tiers
+        .iter()
+        .map(|tier| tier.iter().map(|index| replicas[*index].clone()).collect())
+        .collect();
     Ok(RouteExplanation { repository: route.name, user, replicas, steps, order })
 }
 
@@ -125,6 +132,7 @@ pub async fn issue_override(
         return Err(AdminError::refused(format!("{fileserver} has no in-sync replica of {name}"))
             .hint(format!("`trued route explain {name}` lists the replicas")));
     }
+
     let expires_at = admin.db.now().await? + lifetime;
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let sign = async {
@@ -135,6 +143,7 @@ pub async fn issue_override(
         Ok(RouteOverride { repository: id, fileserver: fileserver.clone(), expires_at }.sign(&key))
     };
     let token = change.unless_dry_run(sign).await?;
+
     let verb = if token.is_some() { "sends" } else { "would send" };
     let end = format_timestamp(expires_at);
     let message = format!("the override {verb} reads of {name} to {fileserver} until {end}");

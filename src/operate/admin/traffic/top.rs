@@ -37,6 +37,7 @@ pub async fn report(admin: &Admin, query: TopQuery) -> Result<TrafficReport, Adm
         Some(name) => Some(find_fileserver(admin, name).await?.id),
         None => None,
     };
+
     let now = admin.db.now().await?;
     let since = (now - window).floor(MINUTE);
     let filter = TrafficFilter { since, fileserver, sort: query.sort.unwrap_or(TrafficSort::Cpu) };
@@ -45,6 +46,7 @@ pub async fn report(admin: &Admin, query: TopQuery) -> Result<TrafficReport, Adm
         None => (DEFAULT_DIMENSIONS, DEFAULT_OVERVIEW_LIMIT),
     };
     let limit = query.limit.unwrap_or(default_limit).clamp(1, MAX_LIMIT);
+
     let mut top = Vec::new();
     for &dimension in dimensions {
         let mut entries = traffic::heaviest(&admin.db, dimension, filter, limit).await?;
@@ -53,6 +55,7 @@ pub async fn report(admin: &Admin, query: TopQuery) -> Result<TrafficReport, Adm
         }
         top.append(&mut entries);
     }
+
     // Only operations are stored completely. They are read last, so that the growing current minute
     // cannot make an entry exceed the total.
     let operations =
@@ -63,8 +66,7 @@ pub async fn report(admin: &Admin, query: TopQuery) -> Result<TrafficReport, Adm
 /// Like [`report`], but a period with much traffic is ranked in the background. Returns the latest
 /// result, or `None` if there is none yet.
 ///
-/// # Errors
-/// As [`report`]. An error in the background is returned by the next call.
+/// An error in the background is returned by the next call.
 pub async fn report_without_waiting(
     admin: &Admin,
     query: TopQuery,
@@ -75,9 +77,10 @@ pub async fn report_without_waiting(
     if traffic::is_cheap_to_rank(&admin.db, since, MAX_INLINE_ROWS).await? {
         return report(admin, query).await.map(Some);
     }
-    let owner = admin.clone();
-    let ranked = query.clone();
-    admin.rankings.latest(query, now, async move { report(&owner, ranked).await })
+
+    let task_admin = admin.clone();
+    let task_query = query.clone();
+    admin.rankings.latest(query, now, async move { report(&task_admin, task_query).await })
 }
 
 /// Replaces repository IDs with names. A purged repository is `@ID`, like a removed one.

@@ -28,6 +28,7 @@ pub async fn unsubscribe(
         return Err(AdminError::refused(format!("a controller still delivers pushes to {name}"))
             .hint("remove the webhook from every controller's configuration and restart them"));
     }
+
     let describe =
         |verb| format!("webhook {name} {verb} unsubscribed; events discarded: {undelivered}");
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);

@@ -75,6 +75,8 @@ pub fn search(paths: &[PathBuf]) -> anyhow::Result<FoundRepositories> {
             .into());
         }
     }
+
+    // Search paths may overlap.
     let mut seen = BTreeSet::new();
     found.repositories.retain(|source| seen.insert(canonical_directory(&source.path)));
     Ok(found)
@@ -119,6 +121,7 @@ fn walk(
             return;
         }
     };
+
     // A symlink target inside a search path is found anyway.
     let is_found = |link: &PathBuf| {
         std::fs::canonicalize(link)
@@ -127,6 +130,7 @@ fn walk(
     for link in links.into_iter().filter(|link| !is_found(link)) {
         found.skip(link, "symlinks are followed only when passed as arguments");
     }
+
     if depth_left == 0 {
         if !subdirectories.is_empty() {
             let cause = format!(
@@ -137,8 +141,8 @@ fn walk(
         }
         return;
     }
-    for path in subdirectories {
-        walk(start, &path, depth_left - 1, roots, found);
+    for subdirectory in subdirectories {
+        walk(start, &subdirectory, depth_left - 1, roots, found);
     }
 }
 

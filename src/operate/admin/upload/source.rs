@@ -17,8 +17,9 @@ use trued_model::push::INITIAL_HEAD;
 
 /// Levels below `objects` that count towards the size of a source.
 const MAX_OBJECTS_DEPTH: usize = 4;
-/// Timeout for short git commands.
+/// Timeout and maximum output for short git commands.
 const GIT_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_OUTPUT_BYTES: usize = 1 << 10;
 /// Timeout and maximum output for listing refs. They allow several million refs.
 const REF_LISTING_TIMEOUT: Duration = Duration::from_mins(5);
 const MAX_REF_LISTING_BYTES: usize = 512 << 20;
@@ -132,8 +133,8 @@ impl ImportSource {
                     .await?;
             read.map_err(|rpc_error| rpc_error.message)
         };
-        let snapshot =
-            read.map_err(|reason| source_error(format!("the repository is corrupt: {reason}")))?;
+        let snapshot = read
+            .map_err(|reason| AdminError::failed(format!("the repository is corrupt: {reason}")))?;
         Ok(RefSnapshot {
             format: self.format,
             text: snapshot.to_text(),
@@ -144,20 +145,21 @@ impl ImportSource {
 
     /// Lists HEAD and all refs with git, which omits dangling symbolic refs.
     async fn list_refs(&self) -> anyhow::Result<Vec<u8>> {
+        // `symbolic-ref` fails if HEAD is detached.
         let head = match self.git_stdout(&["symbolic-ref", "-q", "HEAD"]).await? {
             Some(branch) => [b"ref:", branch.trim_ascii()].concat(),
             None => self.git_stdout(&["rev-parse", "--verify", "HEAD"]).await?.unwrap_or_default(),
         };
         let all = self.git_stdout(&["for-each-ref", REF_FORMAT]).await?;
-        let all =
-            all.ok_or_else(|| source_error("the repository is corrupt: git cannot list its refs"))?;
+        let all = all.ok_or_else(|| {
+            AdminError::failed("the repository is corrupt: git cannot list its refs")
+        })?;
         Ok([b"HEAD ", head.trim_ascii(), b"\n", &all].concat())
     }
 
     /// Runs git and returns its stdout, or `None` if git fails.
     async fn git_stdout(&self, git_args: &[&str]) -> anyhow::Result<Option<Vec<u8>>> {
         let never = CancellationToken::new();
-
         let arguments = git_args.iter().map(OsString::from).collect();
         let output = self
             .git
@@ -179,10 +181,6 @@ impl ImportSource {
     }
 }
 
-fn source_error(reason: impl Into<String>) -> AdminError {
-    AdminError::failed(reason)
-}
-
 /// Resolves a repository's Git directory.
 fn git_directory(path: &Path) -> anyhow::Result<PathBuf> {
     let dot_git = path.join(".git");
@@ -194,16 +192,18 @@ fn git_directory(path: &Path) -> anyhow::Result<PathBuf> {
         let target = text
             .trim()
             .strip_prefix("gitdir: ")
-            .ok_or_else(|| source_error("the .git file does not point to a directory"))?;
+            .ok_or_else(|| AdminError::failed("the .git file does not point to a directory"))?;
         path.join(target)
     } else {
         path.to_owned()
     };
     if directory.join("commondir").exists() {
-        return Err(source_error("this is a linked worktree; import its main repository").into());
+        return Err(
+            AdminError::failed("this is a linked worktree; import its main repository").into()
+        );
     }
     if !super::find::is_git_directory(&directory) {
-        return Err(source_error("not a Git repository").into());
+        return Err(AdminError::failed("not a Git repository").into());
     }
     fs::canonicalize(&directory).with_context(|| format!("resolving {}", directory.display()))
 }
@@ -211,33 +211,39 @@ fn git_directory(path: &Path) -> anyhow::Result<PathBuf> {
 /// Rejects shallow and partial clones.
 fn check_full_history(directory: &Path) -> Result<(), AdminError> {
     if fs::metadata(directory.join("shallow")).is_ok_and(|file| file.len() > 0) {
-        return Err(source_error(
+        return Err(AdminError::failed(
             "the repository is shallow; run `git fetch --unshallow` to fetch its full history",
         ));
     }
-    let packs = fs::read_dir(directory.join("objects/pack"));
-    let promised = packs.is_ok_and(|mut entries| {
-        entries.any(|entry| {
-            entry.is_ok_and(|entry| {
-                entry.path().extension().is_some_and(|extension| extension == "promisor")
-            })
-        })
-    });
+
     let config = fs::read_to_string(directory.join("config")).unwrap_or_default().to_lowercase();
-    if promised || config.contains("partialclone") || config.contains("promisor") {
-        return Err(source_error("the repository is a partial clone and lacks some objects"));
+    if has_promisor_pack(directory)
+        || config.contains("partialclone")
+        || config.contains("promisor")
+    {
+        return Err(AdminError::failed("the repository is a partial clone and lacks some objects"));
     }
     Ok(())
+}
+
+/// Git marks each pack that it fetched for a partial clone with a `.promisor` file.
+fn has_promisor_pack(directory: &Path) -> bool {
+    let Ok(entries) = fs::read_dir(directory.join("objects/pack")) else { return false };
+    entries
+        .filter_map(Result::ok)
+        .any(|entry| entry.path().extension().is_some_and(|extension| extension == "promisor"))
 }
 
 async fn object_format(git: &Git, directory: &Path) -> anyhow::Result<ObjectFormat> {
     let arguments = ["rev-parse", "--show-object-format"].map(OsString::from).to_vec();
     let never = CancellationToken::new();
-    let output =
-        git.command(Some(directory), arguments).run(b"", 1 << 10, GIT_TIMEOUT, &never).await?;
+    let output = git
+        .command(Some(directory), arguments)
+        .run(b"", MAX_OUTPUT_BYTES, GIT_TIMEOUT, &never)
+        .await?;
     let format_name = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     if output.code != Some(0) {
-        return Err(source_error(format!(
+        return Err(AdminError::failed(format!(
             "git does not recognize the repository: {}",
             output.stderr.trim()
         ))
@@ -245,7 +251,7 @@ async fn object_format(git: &Git, directory: &Path) -> anyhow::Result<ObjectForm
     }
     format_name
         .parse()
-        .map_err(|_| source_error(format!("unknown object format {format_name:?}")).into())
+        .map_err(|_| AdminError::failed(format!("unknown object format {format_name:?}")).into())
 }
 
 /// Estimates the size of a directory, to a limited depth. Unreadable entries count as zero.
@@ -253,11 +259,11 @@ fn tree_size(directory: &Path, depth_left: usize) -> ByteSize {
     let Ok(entries) = fs::read_dir(directory) else { return ByteSize::ZERO };
     let mut bytes = ByteSize::ZERO;
     for entry in entries.filter_map(Result::ok) {
-        let Ok(data) = entry.metadata() else { continue };
-        bytes += if data.is_dir() && depth_left > 0 {
+        let Ok(metadata) = entry.metadata() else { continue };
+        bytes += if metadata.is_dir() && depth_left > 0 {
             tree_size(&entry.path(), depth_left - 1)
         } else {
-            ByteSize::new(data.len())
+            ByteSize::new(metadata.len())
         };
     }
     bytes

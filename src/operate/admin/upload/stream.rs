@@ -49,6 +49,7 @@ pub async fn to_all<'a>(
         return Ok(plan.replicas.iter().collect());
     }
     progress.phase("copying");
+
     let mut senders = Vec::new();
     let mut calls = Vec::new();
     for replica in &plan.replicas {
@@ -60,10 +61,12 @@ pub async fn to_all<'a>(
         };
         calls.push(call_after_first_chunk(receiver, call));
     }
+
     let feeding = feed(source, content, &mut senders, progress);
     // The feeder drops the senders when it finishes, which lets the uploads complete.
-    let (feeding, responses) = tokio::join!(feeding, join_all(calls));
-    feeding?;
+    let (fed, responses) = tokio::join!(feeding, join_all(calls));
+    fed?;
+
     let mut accepted = Vec::new();
     let mut failed = Vec::new();
     for (replica, response) in plan.replicas.iter().zip(responses) {
@@ -154,6 +157,7 @@ async fn pump(
     let mut git = source.pack()?;
     let stdin = git.stdin.take();
     let stdout = git.stdout.take();
+
     let tips = async {
         let Some(mut stdin) = stdin else { return };
         for tip in &content.tips {
@@ -166,6 +170,7 @@ async fn pump(
         }
         let _ = stdin.shutdown().await;
     };
+
     let copying = async {
         let Some(mut stdout) = stdout else { return anyhow::Ok(true) };
         let mut sent = 0_u64;
@@ -184,6 +189,7 @@ async fn pump(
             progress.set_sent(sent);
         }
     };
+
     // Write the tips while reading the pack, and stop when the pack ends.
     let mut copying = std::pin::pin!(copying);
     let is_complete = tokio::select! {
@@ -194,6 +200,7 @@ async fn pump(
     if !is_complete {
         return Ok(());
     }
+
     let result = git.finish(GIT_EXIT_TIMEOUT, &CancellationToken::new()).await?;
     if result.code == Some(0) {
         return Ok(());
@@ -216,6 +223,7 @@ async fn broadcast(
             Ok(Err(_)) => *slot = None,
             Err(_) => {
                 progress.warn(&format!("{name} stalled and was dropped from the import"));
+                // The channel is probably still full, and waiting would block the others.
                 let _ = sender.try_send(Err(std::io::Error::other("stalled")));
                 *slot = None;
             }

@@ -50,12 +50,13 @@ async fn read_body(
         let chunk = chunk.map_err(|error| {
             ApiError::bad_request(format!("cannot read the request body: {error}"))
         })?;
-        if buffer.len() + chunk.len() > MAX_BODY_BYTES {
+        let length = buffer.len() + chunk.len();
+        if length > MAX_BODY_BYTES {
             return Err(ApiError::bad_request(format!(
                 "the request body exceeds {MAX_BODY_BYTES} bytes"
             )));
         }
-        memory.grow_to((buffer.len() + chunk.len()) * BODY_OVERHEAD)?;
+        memory.grow_to(length * BODY_OVERHEAD)?;
         buffer.extend_from_slice(&chunk);
     }
     Ok(buffer.freeze())
@@ -77,7 +78,7 @@ fn escapes_nul(json: &[u8]) -> bool {
 
 /// Whether a URL-encoded form contains a NUL.
 fn encodes_nul(form: &[u8]) -> bool {
-    form.contains(&0) || form.windows(3).any(|three| three == b"%00")
+    form.contains(&0) || form.windows(3).any(|window| window == b"%00")
 }
 
 #[cfg(test)]

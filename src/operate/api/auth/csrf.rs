@@ -70,17 +70,24 @@ async fn verify_form_token(request: Request, token: &str) -> Result<Request, Api
     let (parts, body) = request.into_parts();
     let too_long = |_| ApiError::bad_request(format!("the form exceeds {MAX_FORM_BYTES} bytes"));
     let bytes = to_bytes(body, MAX_FORM_BYTES).await.map_err(too_long)?;
+
     let text = std::str::from_utf8(&bytes).unwrap_or_default();
     let field = text.split('&').find_map(|pair| pair.strip_prefix(FIELD)?.strip_prefix('='));
-    // Hashes are compared in constant time.
-    let parse_hash = |text: &str| blake3::Hash::from_hex(text).ok();
-    if field.and_then(parse_hash).is_none_or(|found| Some(found) != parse_hash(token)) {
+    if !field.is_some_and(|submitted| tokens_match(submitted, token)) {
         return Err(ApiError::forbidden(
             "the form's CSRF token is missing or invalid; nothing was changed",
         )
         .hint("reload the page and submit the form again"));
     }
     Ok(Request::from_parts(parts, Body::from(bytes)))
+}
+
+fn tokens_match(submitted: &str, expected: &str) -> bool {
+    // Unlike strings, hashes are compared in constant time.
+    match (blake3::Hash::from_hex(submitted), blake3::Hash::from_hex(expected)) {
+        (Ok(submitted), Ok(expected)) => submitted == expected,
+        _ => false,
+    }
 }
 
 #[cfg(test)]

@@ -31,8 +31,11 @@ pub struct LoginForm {
 
 /// Returns the value of the session cookie, if present.
 pub(super) fn session_cookie(headers: &HeaderMap) -> Option<&str> {
-    let all = headers.get_all(header::COOKIE).iter().filter_map(|value| value.to_str().ok());
-    all.flat_map(|line| line.split(';'))
+    headers
+        .get_all(header::COOKIE)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|line| line.split(';'))
         .find_map(|pair| pair.trim().strip_prefix(COOKIE)?.strip_prefix('='))
 }
 
@@ -51,6 +54,7 @@ fn set_cookie_header(
 
 /// Returns `next` if it is a local path, otherwise `/`. Prevents open redirects.
 fn safe_redirect_target(next: &str) -> &str {
+    // Browsers read `//host` and `/\host` as another site, and remove tabs and line breaks first.
     let is_local = next.starts_with('/')
         && !next.starts_with("//")
         && !next.contains(['\\', '\r', '\n', '\t']);
@@ -73,6 +77,7 @@ pub async fn log_in(
         let retry = Redirect::to(&format!("/login?failed=1&next={next}"));
         return Ok((Extension(LoginFailed), retry).into_response());
     };
+
     let cookie = secret::generate()?;
     let hash = secret::hash(&cookie)
         .ok_or_else(|| ApiError::failed("generated session cookie is malformed"))?;

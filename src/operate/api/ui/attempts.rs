@@ -34,6 +34,7 @@ pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
     let live = work::attempts(&admin, AttemptQuery::default()).await?;
     let ended =
         work::ended(&admin, HistoryQuery { before: None, limit: Some(MAX_FINISHED_ROWS) }).await?;
+
     let mut shown: Vec<&LiveAttemptRow> = live.attempts.iter().collect();
     shown.sort_by_key(|attempt| {
         (attempt.state != "running", std::cmp::Reverse(attempt.priority), attempt.id)

@@ -44,13 +44,16 @@ pub async fn list(
         limit: Some(PAGE_SIZE),
     };
     let list = audit_log::list(&admin, query).await?;
-    let pairs = [
-        ("actor", params.actor.as_str()),
-        ("action", &params.action),
-        ("subject", &params.subject),
-    ];
+
     let next_url = |before: i64| {
-        url_with_query("/audit", &[&pairs[..], &[("before", &before.to_string())]].concat())
+        let before = before.to_string();
+        let pairs = [
+            ("actor", params.actor.as_str()),
+            ("action", params.action.as_str()),
+            ("subject", params.subject.as_str()),
+            ("before", before.as_str()),
+        ];
+        url_with_query("/audit", &pairs)
     };
     page(&AuditPage {
         layout: PageLayout::new("/audit", &user),

@@ -15,6 +15,15 @@ use trued_model::humanize::format_count;
 
 const PAGE_SIZE: i64 = 100;
 
+/// Finding states, ordered by how much operator attention they need.
+const STATES: &[&str] = &[
+    FindingState::Stuck.as_str(),
+    FindingState::Blocked.as_str(),
+    FindingState::Running.as_str(),
+    FindingState::Ready.as_str(),
+    FindingState::Waiting.as_str(),
+];
+
 /// Backlog filter. Empty fields match everything.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
@@ -28,8 +37,7 @@ pub struct BacklogParams {
 }
 
 impl BacklogParams {
-    /// Whether any filter is set.
-    pub fn is_any(&self) -> bool {
+    pub fn has_filter(&self) -> bool {
         !(self.goal.is_empty() && self.state.is_empty() && self.fileserver.is_empty())
     }
 
@@ -72,35 +80,25 @@ pub async fn list(
     let goals = goals::list(&admin).await?.goals;
     let query = BacklogQuery { limit: Some(PAGE_SIZE), ..params.to_query() };
     let list = backlog::list(&admin, query).await?;
+
+    let more = if list.more { ", more on the next page" } else { "" };
+    let caption = format!("{}{more}", format_count(list.findings.len(), "finding"));
+    // The backlog lists only findings that need a repair.
+    let goals_with_repair = goals.into_iter().filter(|details| details.repair.is_some());
     let [goal, state, fileserver] = params.pairs();
+    let next = list
+        .next
+        .as_ref()
+        .map(|after| url_with_query("/backlog", &[goal, state, fileserver, ("after", after)]));
+
     page(&BacklogPage {
         layout: PageLayout::new("/backlog", &user),
         now,
-        caption: format!(
-            "{}{}",
-            format_count(list.findings.len(), "finding"),
-            if list.more { ", more on the next page" } else { "" }
-        ),
-        goals: goals
-            .into_iter()
-            .filter(|details| details.repair.is_some())
-            .map(|details| details.row.name)
-            .collect(),
+        caption,
+        goals: goals_with_repair.map(|details| details.row.name).collect(),
         states: STATES,
-        next: list
-            .next
-            .as_ref()
-            .map(|after| url_with_query("/backlog", &[goal, state, fileserver, ("after", after)])),
+        next,
         query: params,
         list,
     })
 }
-
-/// Finding states, ordered by how much operator attention they need.
-const STATES: &[&str] = &[
-    FindingState::Stuck.as_str(),
-    FindingState::Blocked.as_str(),
-    FindingState::Running.as_str(),
-    FindingState::Ready.as_str(),
-    FindingState::Waiting.as_str(),
-];

@@ -86,63 +86,95 @@ pub async fn submit(
     Form(form): Form<BulkForm>,
 ) -> PageResult {
     let action = BulkAction::parse(&form.verb)?;
-    if let Some(id) = form.id {
-        let affected = apply_in_batches(&admin, &user, action, &form.reason, &[id], "").await?;
-        let message = if affected == 1 {
-            format!("finding {id}: {}", action.result_text())
-        } else {
-            action.no_change_text().to_owned()
-        };
-        return done(
-            &user,
-            ChangeResponse { message, changed: affected > 0 },
-            BackLink::new(format!("/backlog/{id}"), "the finding"),
-        );
+    match form.id {
+        Some(id) => submit_for_finding(&admin, &user, action, &form.reason, id).await,
+        None => submit_for_filter(&admin, &user, action, form).await,
     }
+}
+
+/// Applies the action to one finding, without a confirmation.
+async fn submit_for_finding(
+    admin: &Admin,
+    user: &UiUser,
+    action: BulkAction,
+    reason: &str,
+    id: i64,
+) -> PageResult {
+    let affected = apply_in_batches(admin, user, action, reason, &[id], "").await?;
+    let message = if affected == 1 {
+        format!("finding {id}: {}", action.result_text())
+    } else {
+        action.no_change_text().to_owned()
+    };
+    let back = BackLink::new(format!("/backlog/{id}"), "the finding");
+    done(user, ChangeResponse { message, changed: affected > 0 }, back)
+}
+
+/// Applies the action to the matching findings if the user confirmed them, or else previews it.
+async fn submit_for_filter(
+    admin: &Admin,
+    user: &UiUser,
+    action: BulkAction,
+    form: BulkForm,
+) -> PageResult {
     let filter = BacklogParams {
         goal: form.goal.clone(),
         state: form.state.clone(),
         fileserver: form.fileserver.clone(),
         after: String::new(),
     };
-    let ids = matching_ids(&admin, &filter).await?;
+    let ids = matching_ids(admin, &filter).await?;
     let digest = digest(&ids);
     let back = BackLink::new(url_with_query("/backlog", &filter.pairs()), "the backlog");
+
+    // The preview shows the count with thousands separators, which the user may copy.
     let typed: String = form.confirm.chars().filter(char::is_ascii_digit).collect();
-    if ids.is_empty() || (form.counted == digest && typed == ids.len().to_string()) {
-        let filter_text = filter.pairs().map(|(name, value)| format!("{name}={value}")).join(" ");
-        let affected =
-            apply_in_batches(&admin, &user, action, &form.reason, &ids, &filter_text).await?;
-        let total = format_count(ids.len(), "finding");
-        let message = if affected == 0 {
-            action.no_change_text().to_owned()
-        } else {
-            format!("{} of {total}: {}", format_number(as_i64(affected)), action.result_text())
-        };
-        return done(&user, ChangeResponse { message, changed: affected > 0 }, back);
+    let is_confirmed = form.counted == digest && typed == ids.len().to_string();
+    if !is_confirmed && !ids.is_empty() {
+        return preview(user, action, form, ids.len(), digest, back);
     }
-    let changed = if form.counted.is_empty() || form.counted == digest {
+
+    let filter_text = filter.pairs().map(|(name, value)| format!("{name}={value}")).join(" ");
+    let affected = apply_in_batches(admin, user, action, &form.reason, &ids, &filter_text).await?;
+    let message = if affected == 0 {
+        action.no_change_text().to_owned()
+    } else {
+        let total = format_count(ids.len(), "finding");
+        format!("{} of {total}: {}", format_number(as_i64(affected)), action.result_text())
+    };
+    done(user, ChangeResponse { message, changed: affected > 0 }, back)
+}
+
+/// Asks the user to confirm the action for `count` findings, whose IDs have this `digest`.
+fn preview(
+    user: &UiUser,
+    action: BulkAction,
+    form: BulkForm,
+    count: usize,
+    digest: String,
+    back: BackLink,
+) -> PageResult {
+    let notice = if form.counted.is_empty() || form.counted == digest {
         ""
     } else {
         "The matching findings have changed; nothing was applied. "
     };
     let message =
-        format!("{changed}{} {}.", format_number(as_i64(ids.len() as u64)), action.preview_text());
-    let fields = vec![
-        ("verb", form.verb),
-        ("reason", form.reason),
-        ("goal", form.goal),
-        ("state", form.state),
-        ("fileserver", form.fileserver),
-        ("counted", digest),
-    ];
-    let confirm = ids.len().to_string();
-    render_confirmation(
-        &user,
-        message,
-        ConfirmationForm { action: "/backlog/bulk".into(), verb: "Apply", confirm, fields },
-        back,
-    )
+        format!("{notice}{} {}.", format_number(as_i64(count as u64)), action.preview_text());
+    let confirmation = ConfirmationForm {
+        action: "/backlog/bulk".into(),
+        verb: "Apply",
+        confirm: count.to_string(),
+        fields: vec![
+            ("verb", form.verb),
+            ("reason", form.reason),
+            ("goal", form.goal),
+            ("state", form.state),
+            ("fileserver", form.fileserver),
+            ("counted", digest),
+        ],
+    };
+    render_confirmation(user, message, confirmation, back)
 }
 
 /// Returns the IDs of all findings that match the filter.
@@ -168,9 +200,9 @@ async fn apply_in_batches(
     filter: &str,
 ) -> Result<u64, ApiError> {
     let mut affected = 0;
-    for ids in ids.chunks(BATCH_SIZE) {
+    for batch in ids.chunks(BATCH_SIZE) {
         let request = BulkActionRequest {
-            ids: ids.to_vec(),
+            ids: batch.to_vec(),
             reason: reason.to_owned(),
             filter: filter.into(),
             ..BulkActionRequest::default()

@@ -109,9 +109,13 @@ impl Chart {
     /// The share of requests that the fetch cache served.
     pub fn cache_hits(trends: &Trends) -> Self {
         let rate = |hits, requests| (requests > 0).then(|| percent(hits, requests));
-        let overall =
-            rate(sum(trends, |totals| totals.cache_hits), sum(trends, |totals| totals.requests));
-        let overall = overall.map_or_else(|| "No requests".to_owned(), |rate| format!("{rate} %"));
+        let hits = sum(trends, |totals| totals.cache_hits);
+        let requests = sum(trends, |totals| totals.requests);
+        let overall = match rate(hits, requests) {
+            Some(overall) => format!("{overall} %"),
+            None => "No requests".to_owned(),
+        };
+
         let (times, values) = trends
             .traffic
             .iter()

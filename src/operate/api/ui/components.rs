@@ -24,10 +24,12 @@ struct ComponentsPage {
 
 /// `GET /components`
 pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
+    // Both lists start with the processes that do not respond, because `false` sorts first.
     let mut status = status::read(&admin).await?;
     status.components.sort_by_key(|component| !component.down);
     let mut agents = fileservers::all(&admin).await?;
     agents.sort_by_key(|agent| agent.row.health == Health::Online);
+
     let now = admin.db.now().await?;
     page(&ComponentsPage { layout: PageLayout::new("/components", &user), now, status, agents })
 }

@@ -63,6 +63,7 @@ pub async fn show(
     let server = lookup::find_fileserver(&admin, &name).await?;
     let stored =
         fileservers::replica_page(&admin, &server, RepositoryId(params.after), PAGE_SIZE).await?;
+
     let subject = format!("fileserver:{}", server.id);
     let mut report = why::show(&admin, SubjectQuery { subject }).await?;
     let fileserver = report
@@ -70,7 +71,7 @@ pub async fn show(
         .take()
         .ok_or_else(|| ApiError::not_found("the fileserver was removed during the request"))?;
     let drain = report.evacuation.take();
-    let moved = drain.as_ref().map_or(0, |drain| drain.replicas - drain.left);
+
     let mut open = open_findings(&report);
     let more = open.len() > MAX_FINDINGS_SHOWN;
     open.truncate(MAX_FINDINGS_SHOWN);
@@ -80,14 +81,16 @@ pub async fn show(
         more,
         unknown: unknown_goals(&report),
         names: SubjectNames::load(&admin, &report.attempts).await?,
-        percent: drain
-            .as_ref()
-            .map_or(0, |drain| if drain.left == 0 { 100 } else { percent(moved, drain.replicas) }),
+        percent: drain.as_ref().map_or(0, percent_evacuated),
         drain,
         stored,
         fileserver,
         report,
     })
+}
+
+fn percent_evacuated(drain: &DrainDetails) -> i64 {
+    if drain.left == 0 { 100 } else { percent(drain.replicas - drain.left, drain.replicas) }
 }
 
 /// Returns a subject's open findings, most urgent first.
@@ -128,8 +131,9 @@ pub async fn set_intent(
         .intent
         .parse()
         .map_err(|error: UnknownKeyword| ApiError::bad_request(error.to_string()))?;
-    let action = format!("/fileservers/{}", url_encode(&name));
-    let back = BackLink::new(action.clone(), &name);
+    let page_url = format!("/fileservers/{}", url_encode(&name));
+    let back = BackLink::new(page_url.clone(), &name);
+
     let confirmed = form.confirm.as_deref().map(str::trim) == Some(name.as_str());
     let is_unchanged = lookup::find_fileserver(&admin, &name).await?.intent == intent;
     let request =
@@ -139,9 +143,10 @@ pub async fn set_intent(
     if confirmed || is_unchanged {
         return done(&user, changed, back);
     }
+
     let fields = vec![("intent", form.intent), ("reason", form.reason)];
     let next = ConfirmationForm {
-        action: format!("{action}/intent"),
+        action: format!("{page_url}/intent"),
         verb: "Apply",
         confirm: name.clone(),
         fields,

@@ -21,6 +21,12 @@ const MAX_LINE_CHARS: usize = 300;
 const MAX_EXCERPT_CHARS: usize = 140;
 /// Maximum characters of program output.
 const MAX_OUTPUT_CHARS: usize = 8_000;
+/// Maximum characters of the word in a state badge.
+const MAX_STATE_CHARS: usize = 40;
+/// Hexadecimal digits of an abbreviated object ID.
+const ABBREVIATED_ID_CHARS: usize = 10;
+/// Maximum length of a character in UTF-8.
+const MAX_CHAR_BYTES: usize = 4;
 
 /// The control characters that multi-line text keeps.
 const LAYOUT_CHARS: &[char] = &['\n', '\t'];
@@ -89,7 +95,7 @@ pub fn path_segment(text: impl Display, _: &dyn Values) -> Result<String> {
 #[askama::filter_fn]
 pub fn ref_target(target: impl Display, _: &dyn Values) -> Result<String> {
     let text = format_prefix(&target, MAX_EXCERPT_CHARS);
-    let length = if text.starts_with("refs/") { MAX_EXCERPT_CHARS } else { 10 };
+    let length = if text.starts_with("refs/") { MAX_EXCERPT_CHARS } else { ABBREVIATED_ID_CHARS };
     Ok(replace_invisible(&text, &[]).chars().take(length).collect())
 }
 
@@ -119,7 +125,7 @@ pub fn duration_secs(seconds: impl Argument<i64>, _: &dyn Values) -> Result<Stri
     Ok(humanize::format_duration(Duration::from_secs(seconds)))
 }
 
-/// Formats the time that has passed since `start`.
+/// Formats the time from `start` to `at`.
 #[askama::filter_fn]
 pub fn since(at: impl Argument<Timestamp>, _: &dyn Values, start: &Timestamp) -> Result<String> {
     Ok(humanize::format_duration(at.value().since(*start)))
@@ -148,7 +154,8 @@ pub fn timestamp(at: impl Argument<Timestamp>, _: &dyn Values) -> Result<Safe<St
 /// Formats a state as a badge with a symbol and a colour.
 #[askama::filter_fn]
 pub fn state(word: impl Display, _: &dyn Values) -> Result<Safe<String>> {
-    let word: String = format_prefix(&word, 40)
+    // The result is not escaped, so keep only characters that have no meaning in HTML.
+    let word: String = format_prefix(&word, MAX_STATE_CHARS)
         .chars()
         .filter(|c| c.is_ascii_alphanumeric() || " -_".contains(*c))
         .collect();
@@ -204,7 +211,9 @@ fn truncate(text: &impl Display, max_chars: usize) -> String {
 /// Formats only a prefix of the value, so that huge values stay cheap.
 fn format_prefix(text: &impl Display, max_chars: usize) -> String {
     // Reserve bytes for the maximum number of characters plus one, which reveals truncation.
-    let mut writer = PrefixWriter { prefix: String::new(), max_bytes: max_chars * 4 + 4 };
+    let mut writer =
+        PrefixWriter { prefix: String::new(), max_bytes: (max_chars + 1) * MAX_CHAR_BYTES };
+    // The error only reports that the writer is full.
     let _ = write!(writer, "{text}");
     writer.prefix
 }

@@ -14,6 +14,39 @@ use trued_model::ByteSize;
 use trued_model::fleet::{Health, Intent};
 use trued_model::humanize::{format_count, format_number, percent};
 
+/// A load average of 1.0, in thousandths.
+const UNIT_LOAD: i64 = 1_000;
+/// The utilizations, in percent, at which a tile changes its colour.
+const FILL_THRESHOLDS: [i64; 3] = [50, 75, 90];
+/// The percentages of the highest number of findings at which a tile changes its colour.
+const BACKLOG_THRESHOLDS: [i64; 3] = [1, 33, 67];
+
+/// The attribute that colours the map.
+#[derive(Debug, Clone, Copy)]
+enum Colouring {
+    Health,
+    Fill,
+    Backlog,
+}
+
+impl Colouring {
+    fn parse(by: &str) -> Self {
+        match by {
+            "fill" => Self::Fill,
+            "backlog" => Self::Backlog,
+            _ => Self::Health,
+        }
+    }
+
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Health => "health",
+            Self::Fill => "fill",
+            Self::Backlog => "backlog",
+        }
+    }
+}
+
 /// Selects the attribute that colours the map.
 #[derive(Debug, Deserialize)]
 pub struct FleetMapParams {
@@ -77,23 +110,19 @@ pub async fn map(
     Query(params): Query<FleetMapParams>,
 ) -> PageResult {
     let all = fileservers::all(&admin).await?;
-    let by = if matches!(params.by.as_str(), "fill" | "backlog") {
-        params.by
-    } else {
-        "health".to_owned()
-    };
-    let busiest = all.iter().map(|server| server.findings).max().unwrap_or(0);
-    let racks = group_by_rack(&all).into_iter().map(|rack| RackTiles {
-        utilization: utilization(&rack.servers),
-        tiles: rack.servers.iter().map(|server| tile(server, &by, busiest)).collect(),
-        name: rack.name,
-    });
-    let racks = racks.collect();
+    let colouring = Colouring::parse(&params.by);
+    let most_findings = all.iter().map(|server| server.findings).max().unwrap_or(0);
+
+    let mut racks = Vec::new();
+    for RackGroup { name, servers } in group_by_rack(&all) {
+        let tiles = servers.iter().map(|server| tile(server, colouring, most_findings)).collect();
+        racks.push(RackTiles { name, utilization: utilization(&servers), tiles });
+    }
     page(&FleetMapPage {
         layout: PageLayout::new("/fleet", &user),
         summary: fleet_summary(&all),
-        legend: legend(&by),
-        by,
+        by: colouring.as_str().to_owned(),
+        legend: legend(colouring),
         racks,
     })
 }
@@ -102,7 +131,7 @@ pub async fn map(
 pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
     let all = fileservers::all(&admin).await?;
     // Use a load of at least 1.0, so that an idle fleet shows no full bar.
-    let busiest = all.iter().map(|server| server.load).fold(1_000, i64::max);
+    let busiest = all.iter().map(|server| server.load).fold(UNIT_LOAD, i64::max);
     page(&FileserversPage {
         busiest,
         layout: PageLayout::new("/fileservers", &user),
@@ -138,39 +167,43 @@ fn utilization(all: &[FileserverDetails]) -> i64 {
 }
 
 /// Returns the CSS class and label of each legend entry.
-fn legend(by: &str) -> &'static [(&'static str, &'static str)] {
-    match by {
-        "fill" => &[
+fn legend(colouring: Colouring) -> &'static [(&'static str, &'static str)] {
+    match colouring {
+        Colouring::Fill => &[
             ("fill-0", "below 50 %"),
             ("fill-1", "below 75 %"),
             ("fill-2", "below 90 %"),
             ("fill-3", "90 % or more"),
         ],
-        "backlog" => {
+        Colouring::Backlog => {
             &[("fill-0", "no findings"), ("fill-1", "few"), ("fill-2", "many"), ("fill-3", "most")]
         }
-        _ => &[("good", "online"), ("warn", "suspect or draining"), ("bad", "offline")],
+        Colouring::Health => {
+            &[("good", "online"), ("warn", "suspect or draining"), ("bad", "offline")]
+        }
     }
 }
 
-fn tile(server: &FileserverDetails, by: &str, busiest: i64) -> Tile {
+fn tile(server: &FileserverDetails, colouring: Colouring, most_findings: i64) -> Tile {
     let utilization = server.utilization();
     let intent = if server.row.intent == Intent::Serve {
         String::new()
     } else {
         format!(", {}", server.row.intent)
     };
-    let (tone, label) = match by {
-        "fill" => (colour_class(utilization, [50, 75, 90]), format!("{utilization} % full")),
-        "backlog" => {
-            let share =
-                if server.findings == 0 { 0 } else { percent(server.findings, busiest).max(1) };
-            (
-                colour_class(share, [1, 33, 67]),
-                format!("{} findings", format_number(server.findings)),
-            )
+
+    let (tone, label) = match colouring {
+        Colouring::Fill => {
+            (colour_class(utilization, FILL_THRESHOLDS), format!("{utilization} % full"))
         }
-        _ => match (server.row.health, server.row.intent) {
+        Colouring::Backlog => {
+            let findings = server.findings;
+            // A share that rounds down to zero must not get the colour for no findings.
+            let share = if findings == 0 { 0 } else { percent(findings, most_findings).max(1) };
+            let label = format!("{} findings", format_number(findings));
+            (colour_class(share, BACKLOG_THRESHOLDS), label)
+        }
+        Colouring::Health => match (server.row.health, server.row.intent) {
             (Health::Offline, _) => ("bad", format!("✕ offline{intent}")),
             (Health::Suspect, _) => ("warn", format!("! suspect{intent}")),
             (Health::Online, Intent::Serve) => ("good", "✓ online".to_owned()),

@@ -36,6 +36,8 @@ const MAX_COLUMNS_SHOWN: usize = 6;
 /// Maximum number of differences shown.
 const MAX_DIFF_ROWS: usize = 50;
 
+const MILLIS_PER_MINUTE: i64 = 60_000;
+
 /// The name and value of an evidence column.
 type Cell = (String, String);
 
@@ -66,16 +68,18 @@ pub async fn show(
     let query = HistoryQuery { before: None, limit: Some(CHART_EVALUATIONS) };
     let history = goal_tools::history(&admin, name.clone(), query).await?;
     let found = backlog::sample(&admin, &name, MAX_ROWS_SHOWN).await?;
-    let columns: BTreeSet<&String> = found
+
+    let all_columns: BTreeSet<&String> = found
         .iter()
         .filter_map(|(_, evidence)| evidence.as_object())
         .flat_map(serde_json::Map::keys)
         .collect();
-    let columns: Vec<String> = columns.into_iter().take(MAX_COLUMNS_SHOWN).cloned().collect();
+    let columns: Vec<String> = all_columns.into_iter().take(MAX_COLUMNS_SHOWN).cloned().collect();
     let cells = |evidence: &serde_json::Value| -> Vec<Cell> {
         columns.iter().map(|column| (column.clone(), display_value(&evidence[column]))).collect()
     };
     let rows: Vec<_> = found.into_iter().map(|(row, evidence)| (row, cells(&evidence))).collect();
+
     page(&GoalPage {
         layout: PageLayout::new("/goals", &user),
         documented: help::page_exists(&format!("goals/{name}")),
@@ -144,6 +148,7 @@ pub async fn diff(
         limit: Some(MAX_DIFF_ROWS),
     };
     let mut diff = goal_tools::diff(&admin, request).await?;
+
     let mut rows = Vec::new();
     for row in std::mem::take(&mut diff.rows) {
         let subject_id = row.subject.to_string();
@@ -179,7 +184,7 @@ pub async fn pause(
     Path(name): Path<String>,
     Form(form): Form<GoalActionForm>,
 ) -> PageResult {
-    let for_ms = Some(Millis(form.minutes.saturating_mul(60_000)));
+    let for_ms = Some(Millis(form.minutes.saturating_mul(MILLIS_PER_MINUTE)));
     let request = PauseGoalRequest { until: None, for_ms, reason: form.reason, dry_run: false };
     let changed = overrides::pause(&admin, user.operator.clone(), name.clone(), request).await?;
     done(&user, changed, back_link(&name))
@@ -252,20 +257,22 @@ fn chart(history: &GoalHistory) -> Option<Chart> {
     let mut rows: Vec<&EvaluationRow> = history.evaluations.iter().rev().collect();
     rows.sort_by_key(|row| row.started_at);
     let counts = || rows.iter().filter(|row| row.error.is_none()).map(|row| row.findings);
-    let now = counts().next_back()?;
+    let latest = counts().next_back()?;
     let peak = counts().max()?;
     if rows.len() < 2 {
         return None;
     }
+
     let mut summary = format!(
         "{} now; peak of {peak} in {}",
-        format_count(now, "finding"),
+        format_count(latest, "finding"),
         format_count(rows.len(), "evaluation")
     );
     let failures = rows.len() - counts().count();
     if failures > 0 {
         let _ = write!(summary, ", of which {failures} failed");
     }
+
     let findings = rows.iter().map(|row| row.error.is_none().then_some(row.findings)).collect();
     let failed = rows.iter().map(|row| row.error.is_some().then_some(0)).collect();
     Some(Chart {

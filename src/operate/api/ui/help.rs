@@ -70,20 +70,22 @@ fn page_source(path: &str) -> Option<&'static str> {
 
 /// Renders Markdown as HTML. Raw HTML is escaped even though the source is trusted.
 fn render_markdown(text: &str, path: &str) -> String {
-    // Links that leave the runbooks become plain text.
-    let mut links = Vec::new();
+    // Links that leave the runbooks become plain text. An end tag has no target, so this stack
+    // records whether its start tag was kept.
+    let mut kept_links = Vec::new();
     let events = Parser::new_ext(text, Options::ENABLE_TABLES).filter_map(|event| match event {
         Event::Start(Tag::Link { link_type, dest_url, title, id }) => {
             let target = resolve_link(&dest_url, path);
-            links.push(target.is_some());
+            kept_links.push(target.is_some());
             target.map(|to| {
                 Event::Start(Tag::Link { link_type, dest_url: CowStr::from(to), title, id })
             })
         }
-        Event::End(TagEnd::Link) => links.pop().unwrap_or(false).then_some(event),
+        Event::End(TagEnd::Link) => kept_links.pop().unwrap_or(false).then_some(event),
         Event::Html(text) | Event::InlineHtml(text) => Some(Event::Text(text)),
         _ => Some(event),
     });
+
     let mut page = String::new();
     html::push_html(&mut page, events);
     // Make wide tables scrollable, including by keyboard.
@@ -96,20 +98,26 @@ fn render_markdown(text: &str, path: &str) -> String {
 
 /// Resolves a relative link to a help URL, or returns `None` if the target is not a help page.
 fn resolve_link(link: &str, from: &str) -> Option<String> {
-    let (file, fragment) =
-        link.split_once('#').map_or((link, None), |(file, fragment)| (file, Some(fragment)));
+    let (file, fragment) = match link.split_once('#') {
+        Some((file, fragment)) => (file, Some(fragment)),
+        None => (link, None),
+    };
     if file.is_empty() {
         return fragment.map(|fragment| format!("#{fragment}"));
     }
+
     let mut segments: Vec<&str> = from.split('/').collect();
     segments.pop();
     for segment in file.split('/') {
         match segment {
-            ".." => drop(segments.pop()?),
+            ".." => {
+                segments.pop()?;
+            }
             "." | "" => {}
             segment => segments.push(segment),
         }
     }
+
     let path = segments.join("/");
     let path = path.strip_suffix(".md").unwrap_or(&path);
     page_exists(path).then(|| format!("/help/{path}"))

@@ -18,11 +18,14 @@ const KEYWORDS: &str = "all and any as asc between by case cast cross desc disti
 pub fn highlight(sql: &str, engine: SqlEngine) -> Vec<(&'static str, String)> {
     let sql = truncate(sql, MAX_QUERY_CHARS);
     let Ok(tokens) = tokenize(&sql, 0, engine) else { return vec![("", sql)] };
+
     // Only whitespace and comments occur between tokens.
     let gap = |start: usize, end: usize| {
         let text = sql.get(start..end).unwrap_or_default();
-        (if text.trim().is_empty() { "" } else { "sql-comment" }, text.to_owned())
+        let class = if text.trim().is_empty() { "" } else { "sql-comment" };
+        (class, text.to_owned())
     };
+
     let mut pieces = Vec::new();
     let mut position = 0;
     for token in tokens {
@@ -34,7 +37,8 @@ pub fn highlight(sql: &str, engine: SqlEngine) -> Vec<(&'static str, String)> {
             TokenKind::Param => "sql-parameter",
             TokenKind::Word | TokenKind::Quoted | TokenKind::Symbol => "",
         };
-        pieces.extend([gap(position, token.start), (class, token.text(&sql).to_owned())]);
+        pieces.push(gap(position, token.start));
+        pieces.push((class, token.text(&sql).to_owned()));
         position = token.end;
     }
     pieces.push(gap(position, sql.len()));

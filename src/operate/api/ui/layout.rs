@@ -43,7 +43,6 @@ pub struct PageLayout {
 }
 
 impl PageLayout {
-    /// Creates the layout for a user.
     pub fn new(current_path: &'static str, user: &UiUser) -> Self {
         Self {
             current_path,
@@ -72,9 +71,11 @@ pub fn non_empty(text: &str) -> Option<String> {
 
 /// Builds a URL from a path and the non-empty query parameters.
 pub fn url_with_query(path: &str, params: &[(&str, &str)]) -> String {
-    let non_empty = params.iter().filter(|(_, value)| !value.is_empty());
-    let pairs: Vec<String> =
-        non_empty.map(|(name, value)| format!("{name}={}", url_encode(value))).collect();
+    let pairs: Vec<String> = params
+        .iter()
+        .filter(|(_, value)| !value.is_empty())
+        .map(|(name, value)| format!("{name}={}", url_encode(value)))
+        .collect();
     format!("{path}?{}", pairs.join("&"))
 }
 

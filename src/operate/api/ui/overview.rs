@@ -5,6 +5,7 @@ use super::components::{RoleSummary, roles};
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
 use crate::auth::UiUser;
+use crate::error::ApiError;
 use askama::Template;
 use axum::extract::State;
 use std::cmp::Reverse;
@@ -79,22 +80,24 @@ struct Share {
 pub async fn show(State(admin): State<Admin>, user: UiUser) -> PageResult {
     let mut status = status::read(&admin).await?;
     status.health.details.sort_by_key(|cause| !cause.is_error);
-    let dashboard = if status.health.codes.iter().any(|code| code == "DATABASE_DOWN") {
-        None
-    } else {
-        let trends = trends::read(&admin).await?;
-        let urgent = if status.backlog.total > 0 {
-            let query = BacklogQuery { limit: Some(MAX_FINDINGS_SHOWN), ..BacklogQuery::default() };
-            backlog::list(&admin, query).await?.findings
-        } else {
-            Vec::new()
-        };
-        let charts =
-            [Chart::requests(&trends), Chart::cache_hits(&trends), Chart::backlog(&trends)];
-        Some(Dashboard { now: trends.now, charts, events: trends.events, urgent })
-    };
+    let is_database_down = status.health.codes.iter().any(|code| code == "DATABASE_DOWN");
+    let dashboard =
+        if is_database_down { None } else { Some(load_dashboard(&admin, &status).await?) };
+
     let layout = PageLayout::new("/", &user);
     page(&OverviewPage { layout, headline: headline(&status), dashboard, status })
+}
+
+async fn load_dashboard(admin: &Admin, status: &FleetStatus) -> Result<Dashboard, ApiError> {
+    let trends = trends::read(admin).await?;
+    let urgent = if status.backlog.total > 0 {
+        let query = BacklogQuery { limit: Some(MAX_FINDINGS_SHOWN), ..BacklogQuery::default() };
+        backlog::list(admin, query).await?.findings
+    } else {
+        Vec::new()
+    };
+    let charts = [Chart::requests(&trends), Chart::cache_hits(&trends), Chart::backlog(&trends)];
+    Ok(Dashboard { now: trends.now, charts, events: trends.events, urgent })
 }
 
 impl OverviewPage {
@@ -140,26 +143,29 @@ fn headline(status: &FleetStatus) -> Headline {
     }
 }
 
-fn subtitle(status: &FleetStatus) -> String {
+/// Says how many goals are met. May be empty.
+fn describe_goals(status: &FleetStatus) -> String {
     let (routine, unmet): (Vec<_>, Vec<_>) = status
         .goals
         .iter()
         .filter(|goal| goal.state != GoalState::Met)
         .partition(|goal| goal.is_routine() && goal.state == GoalState::Unmet);
-    let backlog = &status.backlog;
-    let mut subtitle = match (unmet.len(), status.goals.len()) {
+    match (unmet.len(), status.goals.len()) {
         // A met goal is no reassurance beside a problem, such as an outage in its grace period.
         (0, all) if all == 0 || !status.health.codes.is_empty() => String::new(),
         (0, _) if !routine.is_empty() => "Only routine work is due.".to_owned(),
         (0, all) => format!("All {} are met.", format_count(all, "goal")),
         (unmet, all) => {
-            format!(
-                "{unmet} of {} {} not met.",
-                format_count(all, "goal"),
-                if unmet == 1 { "is" } else { "are" }
-            )
+            let verb = if unmet == 1 { "is" } else { "are" };
+            format!("{unmet} of {} {verb} not met.", format_count(all, "goal"))
         }
-    };
+    }
+}
+
+fn subtitle(status: &FleetStatus) -> String {
+    let backlog = &status.backlog;
+    let mut subtitle = describe_goals(status);
+
     if backlog.total > backlog.routine {
         let open = format_number(backlog.total);
         let running = format_number(backlog.running);
@@ -176,6 +182,7 @@ fn subtitle(status: &FleetStatus) -> String {
         let pushes = rate(status.traffic.pushes, "push");
         let _ = write!(subtitle, " Serving {requests} and {pushes} a minute.");
     }
+
     if backlog.stuck > 0 {
         let need = if backlog.stuck == 1 { "needs" } else { "need" };
         let _ = write!(
@@ -240,6 +247,7 @@ fn shares(parts: &[Part]) -> Vec<Share> {
     const MIN_WIDTH: i64 = 20;
     let total: i64 = parts.iter().map(|part| part.count).sum();
     let reserved: i64 = parts.iter().filter(|part| part.count > 0).map(|_| MIN_WIDTH).sum();
+
     let mut shares = Vec::new();
     let mut from = 0;
     for &Part { label, tone, count } in parts {

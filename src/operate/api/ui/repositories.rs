@@ -56,6 +56,7 @@ pub async fn list(
     {
         return Ok(Redirect::to(&format!("/repositories/{}", url_encode(name))).into_response());
     }
+
     let under_replicated = params.which == "under-replicated";
     // In a list sorted by name, the names with this prefix directly follow it.
     let after = if params.after.is_empty() && !under_replicated { name } else { &params.after };
@@ -66,22 +67,27 @@ pub async fn list(
         removed,
     };
     let mut list = repositories::list(&admin, query).await?;
-    let all = list.repositories.len();
+
+    let fetched = list.repositories.len();
     list.repositories.retain(|row| row.name.starts_with(name));
-    let after = list.next.filter(|_| under_replicated || list.repositories.len() == all);
+    // A page sorted by name has passed the last match once it contains another name. The
+    // under-replicated list is sorted by ID, so any later page can have matches.
+    let may_have_more = under_replicated || list.repositories.len() == fetched;
+    let next_cursor = list.next.filter(|_| may_have_more);
     let next_url = |after: String| {
         url_with_query(
             "/repositories",
             &[("name", name), ("which", &params.which), ("after", &after)],
         )
     };
-    let page = page(&RepositoriesPage {
+
+    let html = page(&RepositoriesPage {
         layout: PageLayout::new("/repositories", &user),
-        next: after.map(next_url),
+        next: next_cursor.map(next_url),
         rows: list.repositories,
         query: params,
-    });
-    Ok(page?.into_response())
+    })?;
+    Ok(html.into_response())
 }
 
 /// Pagination of the push log.
@@ -117,6 +123,7 @@ pub async fn show(
         .repository
         .take()
         .ok_or_else(|| ApiError::not_found("the repository was removed during the request"))?;
+
     let query = PushLogQuery {
         before: params.before,
         limit: Some(MAX_PUSHES_SHOWN),

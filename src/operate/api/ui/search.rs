@@ -60,8 +60,9 @@ impl ResultGroup {
         let text = text.to_lowercase();
         let mut names = names.filter(|name| name.to_lowercase().contains(&text));
         let links = names.by_ref().take(MAX_RESULTS).map(|name| link(prefix, name)).collect();
-        let more =
-            names.next().and(prefix.rsplit_once(['/', '#'])).map(|(list, _)| list.to_owned());
+        // Without its last separator, the prefix is the path of the full list.
+        let list_path = prefix.rsplit_once(['/', '#']).map(|(path, _)| path.to_owned());
+        let more = if names.next().is_some() { list_path } else { None };
         Self { title, links, more }
     }
 }
@@ -80,39 +81,49 @@ pub async fn show(
     // No name has control characters, and PostgreSQL rejects NUL.
     let text: String =
         params.q.trim().chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect();
-    let mut groups = Vec::new();
-    if !text.is_empty() {
-        let servers = fileservers::list(&admin).await?.fileservers;
-        let servers = servers.into_iter().map(|server| server.name);
-        let goal_names = goals::list(&admin).await?.goals.into_iter().map(|goal| goal.row.name);
-        let members = components::list(&admin).await?.components;
-        let repository_group = find_repositories(&admin, &text).await?;
-        // An agent is listed as its fileserver.
-        let members = members.into_iter().filter(|member| member.role != Role::Agent);
-        let members = members.map(|member| member.name);
-        groups = vec![
-            repository_group,
-            ResultGroup::containing(&text, "Fileservers", "/fileservers/", servers),
-            ResultGroup::containing(&text, "Goals", "/goals/", goal_names),
-            ResultGroup::containing(&text, "Components", "/components#component-", members),
-        ];
-        groups.retain(|group| !group.links.is_empty());
-    }
+    let groups = if text.is_empty() { Vec::new() } else { search(&admin, &text).await? };
     page(&SearchPage { layout: PageLayout::new("/search", &user), text, groups })
+}
+
+/// Returns a group for each kind of object that has results.
+async fn search(admin: &Admin, text: &str) -> Result<Vec<ResultGroup>, ApiError> {
+    let servers = fileservers::list(admin).await?.fileservers;
+    let goals = goals::list(admin).await?.goals;
+    let members = components::list(admin).await?.components;
+    let repository_group = find_repositories(admin, text).await?;
+
+    let server_names = servers.into_iter().map(|server| server.name);
+    let goal_names = goals.into_iter().map(|goal| goal.row.name);
+    // An agent is listed as its fileserver.
+    let component_names =
+        members.into_iter().filter(|member| member.role != Role::Agent).map(|member| member.name);
+    let mut groups = vec![
+        repository_group,
+        ResultGroup::containing(text, "Fileservers", "/fileservers/", server_names),
+        ResultGroup::containing(text, "Goals", "/goals/", goal_names),
+        ResultGroup::containing(text, "Components", "/components#component-", component_names),
+    ];
+    groups.retain(|group| !group.links.is_empty());
+    Ok(groups)
 }
 
 /// Finds the repository with this name or ID, and those whose names start with `prefix`. Reads one
 /// short range of the name index.
 async fn find_repositories(admin: &Admin, prefix: &str) -> Result<ResultGroup, ApiError> {
     let exact = lookup::look_up_repository(admin, prefix).await?.map(|repository| repository.name);
+    // The additional row reveals whether results are omitted.
     let limit = i64::try_from(MAX_RESULTS + 1).ok();
     let query = RepositoryQuery { after: prefix.to_owned(), limit, ..RepositoryQuery::default() };
     let following = repositories::list(admin, query).await?.repositories;
-    let longer = following.into_iter().map(|row| row.name);
-    let longer = longer.filter(|name| name.starts_with(prefix) && Some(name) != exact.as_ref());
+
+    let longer = following
+        .into_iter()
+        .map(|row| row.name)
+        .filter(|name| name.starts_with(prefix) && Some(name) != exact.as_ref());
     let mut names: Vec<String> = exact.iter().cloned().chain(longer).collect();
     let truncated = names.len() > MAX_RESULTS;
     names.truncate(MAX_RESULTS);
+
     let more = names
         .last()
         .filter(|_| truncated)

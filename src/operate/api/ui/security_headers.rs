@@ -43,6 +43,7 @@ pub async fn apply(request: Request, next: Next) -> Response {
     if wants_page && (response.status().is_client_error() || response.status().is_server_error()) {
         response = error_page(response).await;
     }
+
     let headers = response.headers_mut();
     for (name, value) in [
         (header::CONTENT_SECURITY_POLICY, CSP),

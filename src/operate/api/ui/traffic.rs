@@ -7,11 +7,11 @@ use crate::auth::UiUser;
 use askama::Template;
 use axum::extract::{Query, State};
 use serde::Deserialize;
+use std::time::Duration;
 use trued_admin::Admin;
 use trued_admin::monitoring::trends;
 use trued_admin::traffic::top;
 use trued_api_types::{TopQuery, TrafficReport};
-use trued_model::Millis;
 use trued_model::humanize::percent;
 use trued_model::report::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::traffic::TrafficTotals;
@@ -90,8 +90,9 @@ impl TrafficPage {
 
 /// Returns the path of an entry's page. Only repositories that still exist have one.
 fn link(entry: &TrafficEntry) -> Option<String> {
-    (entry.dimension == TrafficGroup::Repository && !entry.name.starts_with('@'))
-        .then(|| format!("/repositories/{}", url_encode(&entry.name)))
+    // The report names a repository that no longer exists `@ID`.
+    let has_page = entry.dimension == TrafficGroup::Repository && !entry.name.starts_with('@');
+    has_page.then(|| format!("/repositories/{}", url_encode(&entry.name)))
 }
 
 /// `GET /traffic?sort=&minutes=`
@@ -104,12 +105,13 @@ pub async fn show(
     let minutes = params.minutes.filter(|minutes| PERIODS.contains(minutes)).unwrap_or(PERIODS[0]);
     let query = TopQuery {
         sort: Some(sort),
-        window_ms: Some(Millis(minutes * 60_000)),
+        window_ms: Some(Duration::from_mins(minutes.unsigned_abs()).into()),
         limit: Some(MAX_ROWS),
         ..TopQuery::default()
     };
     let report = top::report_without_waiting(&admin, query).await?;
     let trends = trends::read(&admin).await?;
+
     let tab = |label: String, measure: TrafficSort, period: i64| Tab {
         label,
         url: format!("/traffic?sort={measure}&minutes={period}"),
@@ -117,10 +119,15 @@ pub async fn show(
     };
     let measures = MEASURES.map(|(measure, label)| tab(label.to_owned(), measure, minutes));
     let periods = PERIODS.map(|period| tab(format!("{period} min"), sort, period));
+
     page(&TrafficPage {
         layout: PageLayout::new("/traffic", &user),
-        charts: [Chart::requests, Chart::cache_hits, Chart::bytes, Chart::cpu]
-            .map(|chart| chart(&trends)),
+        charts: [
+            Chart::requests(&trends),
+            Chart::cache_hits(&trends),
+            Chart::bytes(&trends),
+            Chart::cpu(&trends),
+        ],
         sort,
         minutes,
         tabs: [("Rank by", measures.into()), ("Period", periods.into())],

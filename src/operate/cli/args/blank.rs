@@ -14,8 +14,7 @@ const MAY_BE_BLANK: [&str; 2] = ["prefix", "reason"];
 pub(super) fn reject(command: &mut Command, matches: &ArgMatches) -> Result<(), clap::Error> {
     let blank = command.get_arguments().find(|argument| {
         let id = argument.get_id().as_str();
-        let mut values = matches.try_get_raw(id).ok().flatten().into_iter().flatten();
-        values.any(|value| value.to_string_lossy().trim().is_empty())
+        has_blank_value(matches, id)
             && matches.value_source(id) == Some(ValueSource::CommandLine)
             && !MAY_BE_BLANK.contains(&id)
     });
@@ -23,8 +22,18 @@ pub(super) fn reject(command: &mut Command, matches: &ArgMatches) -> Result<(), 
         let message = format!("the value of '{argument}' must not be blank; nothing was changed");
         return Err(command.error(ErrorKind::InvalidValue, message));
     }
-    let Some((name, matches)) = matches.subcommand() else { return Ok(()) };
-    command.find_subcommand_mut(name).map_or(Ok(()), |command| reject(command, matches))
+
+    if let Some((name, subcommand_matches)) = matches.subcommand()
+        && let Some(subcommand) = command.find_subcommand_mut(name)
+    {
+        return reject(subcommand, subcommand_matches);
+    }
+    Ok(())
+}
+
+fn has_blank_value(matches: &ArgMatches, id: &str) -> bool {
+    let Ok(Some(mut values)) = matches.try_get_raw(id) else { return false };
+    values.any(|value| value.to_string_lossy().trim().is_empty())
 }
 
 #[cfg(test)]

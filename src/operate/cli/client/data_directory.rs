@@ -51,7 +51,10 @@ fn is_stale_up_file(data: &Path) -> bool {
 
 /// Searches the ancestors of the working directory for a data directory with this name.
 fn ancestor_data_directory(data: &Path) -> Option<PathBuf> {
-    let cwd = std::env::current_dir().ok().filter(|_| data.is_relative())?;
+    if !data.is_relative() {
+        return None;
+    }
+    let cwd = std::env::current_dir().ok()?;
     let name = data.file_name()?;
     cwd.ancestors()
         .skip(1)

@@ -34,6 +34,7 @@ pub(super) enum TransportError {
 /// Builds a connector for `url`. Root certificates are loaded only for HTTPS.
 pub(super) fn build_connector(url: &Url) -> anyhow::Result<HttpsConnector<HttpConnector>> {
     let mut tcp = HttpConnector::new();
+    // The TLS connector passes `https` URLs to this one, which rejects them by default.
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     let config = TrustedRoots::default().tls_config(url)?;
@@ -67,6 +68,7 @@ async fn exchange(
     let closed = |error: &(dyn Error + 'static)| TransportError::Closed(root_cause(error));
     let (mut sender, connection) =
         http1::handshake(stream).await.map_err(|error| closed(&error))?;
+
     let response_future = async {
         let response = sender.send_request(request).await.map_err(|error| closed(&error))?;
         let (parts, body) = response.into_parts();
@@ -74,6 +76,7 @@ async fn exchange(
             to_bytes(Body::new(body), MAX_RESPONSE_BYTES).await.map_err(|error| closed(&error))?;
         Ok(Response::from_parts(parts, body))
     };
+
     let mut response_future = pin!(response_future);
     tokio::select! {
         // The response may arrive before the request body is fully sent. Dropping the connection

@@ -40,6 +40,7 @@ pub async fn run(global: &GlobalArgs, args: AttemptsArgs) -> anyhow::Result<Exit
     if let Some(AttemptSubcommand::Cancel { id, change }) = args.subcommand {
         return cancel(global, id, change).await;
     }
+
     let client = ApiClient::new(global)?;
     let query = AttemptQuery::default();
     let fetch = async || client.call_with(ListAttempts, &query).await;
@@ -61,6 +62,10 @@ async fn cancel(global: &GlobalArgs, id: i64, change: ChangeArgs) -> anyhow::Res
 }
 
 fn attempts_table(list: &AttemptList) -> String {
+    if list.attempts.is_empty() {
+        return "no queued or running attempts".to_owned();
+    }
+
     let columns = [
         "ID",
         "REPAIR",
@@ -75,9 +80,7 @@ fn attempts_table(list: &AttemptList) -> String {
     ];
     let mut text =
         output::table(&columns, list.attempts.iter().map(|row| table_row(row, list.now)));
-    if list.attempts.is_empty() {
-        "no queued or running attempts".clone_into(&mut text);
-    } else if list.more {
+    if list.more {
         text.push_str("\nmore attempts are not shown");
     }
     text

@@ -52,6 +52,7 @@ pub async fn run(global: &GlobalArgs, args: AuditArgs) -> anyhow::Result<Exit> {
             break;
         }
     }
+
     output::print_value(global.output, &all, || {
         let columns = ["ID", "TIME", "ACTOR", "ACTION", "SUBJECT", "REASON"];
         output::table(&columns, all.changes.iter().map(|row| table_row(row, all.now)))

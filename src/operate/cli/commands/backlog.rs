@@ -30,6 +30,7 @@ use trued_runtime::clock;
 /// Findings per request. The API accepts ten times as many, but larger batches would show no
 /// progress.
 const BATCH_SIZE: usize = 2_000;
+const PROGRESS_REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -168,6 +169,7 @@ async fn list(global: &GlobalArgs, filter: &FindingFilterArgs, limit: u32) -> an
         let columns = ["ID", "GOAL", "SUBJECT", "REPAIR", "STATE", "PRIO", "AGE", "WAITING FOR"];
         output::table(&columns, list.findings.iter().map(|row| table_row(row, now)))
     })?;
+
     if list.more {
         eprintln!("more findings exist; raise --limit to show them");
     }
@@ -225,15 +227,30 @@ where
     if !selection.yes && !names_one_finding {
         confirm_by_count(action, ids.len())?;
     }
+
+    let template = BulkActionRequest { reason, filter: filter.describe(), ..template };
+    let updated = send_in_batches(&client, operation, action, &ids, &template).await?;
+    let message = describe_result(action, updated, ids.len());
+    let changed = ChangeResponse { message, changed: updated > 0 };
+    output::print_change(global.output, &changed)
+}
+
+/// Sends `template` for each batch of `ids`, and returns the number of updated findings.
+async fn send_in_batches<O>(
+    client: &ApiClient,
+    operation: O,
+    action: &str,
+    ids: &[i64],
+    template: &BulkActionRequest,
+) -> anyhow::Result<u64>
+where
+    O: Operation<Encoding = Json, Request = BulkActionRequest, Response = BulkActionResponse>
+        + Copy,
+{
     let progress = progress_bar(action, ids.len());
     let mut updated = 0;
     for batch in ids.chunks(BATCH_SIZE) {
-        let request = BulkActionRequest {
-            ids: batch.to_vec(),
-            reason: reason.clone(),
-            filter: filter.describe(),
-            ..template.clone()
-        };
+        let request = BulkActionRequest { ids: batch.to_vec(), ..template.clone() };
         let result = client.call_with(operation, &request).await;
         if result.is_err() && updated > 0 {
             progress.finish_and_clear();
@@ -246,9 +263,7 @@ where
         progress.inc(batch.len() as u64);
     }
     progress.finish_and_clear();
-    let message = describe_result(action, updated, ids.len());
-    let changed = ChangeResponse { message, changed: updated > 0 };
-    output::print_change(global.output, &changed)
+    Ok(updated)
 }
 
 fn describe_result(action: &str, updated: u64, selected: usize) -> String {
@@ -283,7 +298,7 @@ fn progress_bar(action: &str, count: usize) -> ProgressBar {
     {
         bar.set_style(style);
     }
-    bar.enable_steady_tick(Duration::from_millis(200));
+    bar.enable_steady_tick(PROGRESS_REDRAW_INTERVAL);
     bar
 }
 
@@ -300,9 +315,11 @@ fn confirm_by_count(action: &str, count: usize) -> Result<(), CliError> {
             format_match_count(count)
         )));
     }
+
     eprint!("{}. Type {count} to {action} them: ", format_match_count(count));
     let _ = std::io::stderr().flush();
     let mut line = String::new();
+    // A failed read leaves the line empty, which does not confirm.
     let _ = std::io::stdin().read_line(&mut line);
     if line.trim() == count.to_string() {
         Ok(())

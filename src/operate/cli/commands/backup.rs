@@ -17,6 +17,8 @@ use trued_backup::{BackupError, ListedPoint, RepositoryBackup};
 use trued_model::Timestamp;
 use trued_object_store::Store;
 
+const LIST_HINT: &str = "`trued backup list [NAME]` shows the fleets, repositories and points";
+
 #[derive(Debug, Args)]
 pub struct BackupCommand {
     #[command(subcommand)]
@@ -102,6 +104,7 @@ impl Source {
         let store = trued_server::stores::backup_store(&config)?.ok_or_else(|| {
             CliError::usage("no backup store is configured").hint("pass --from or set backup.url")
         })?;
+
         let mut fleets = trued_backup::fleets(&store).await?;
         if let Some(fleet) = &args.fleet {
             if !fleets.contains(fleet) {
@@ -130,8 +133,6 @@ impl Source {
     }
 }
 
-const LIST_HINT: &str = "`trued backup list [NAME]` shows the fleets, repositories and points";
-
 /// A repository's backups up to some time.
 struct History {
     backup: RepositoryBackup,
@@ -153,6 +154,7 @@ impl History {
         let mut points = backup.points().await?;
         points.retain(|point| point.id.created_at <= until);
         let Some(&newest) = points.last() else { return Ok(None) };
+
         let mut name = None;
         let mut corrupt = false;
         for point in points.iter().rev().filter(|point| point.complete) {
@@ -165,6 +167,7 @@ impl History {
                 Err(error) => return Err(error),
             }
         }
+
         let removed = backup.is_removed().await?;
         Ok(Some(Self { backup, points, newest, name, corrupt, removed }))
     }

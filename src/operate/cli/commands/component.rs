@@ -16,7 +16,7 @@ use trued_api_types::{
 };
 use trued_db::audit::AuditEvent;
 use trued_db::components;
-use trued_model::grant::Role;
+use trued_model::grant::{Component, Role};
 use trued_model::operator::Operator;
 use trued_server::{credentials, database};
 
@@ -103,26 +103,9 @@ async fn add(
     let (component, secret) = credentials::new_component(name, role)?;
     let database_url =
         database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
-    let membership: FleetMembership = if let Some(url) = database_url {
-        check_name("a component", name).map_err(|problem| CliError::usage(problem.message))?;
-        let (db, fleet) = database::open_current(&url).await?;
-        if !change.dry_run {
-            let detail = serde_json::json!({ "role": role });
-            let reason = change.reason.as_deref();
-            let audit_entry = AuditEvent {
-                actor: Operator::LOCAL,
-                action: "component.add",
-                subject: name,
-                reason,
-                detail,
-            };
-            components::enroll(&db.with_audit(&audit_entry), &component).await?;
-        }
-        FleetMembership {
-            fleet: fleet.fleet_id,
-            components: components::list(&db).await?,
-            checksum_key: None,
-        }
+
+    let membership = if let Some(url) = database_url {
+        add_in_database(&url, name, &component, &change).await?
     } else {
         let request = AddComponentRequest {
             name: name.to_owned(),
@@ -137,6 +120,7 @@ async fn add(
         output::print_message(global.output, &format!("{role} {name} would be added"))?;
         return Ok(Exit::Done);
     }
+
     let credentials =
         credentials::assemble(membership.fleet, component, secret, membership.components, None);
     output::line(&serde_json::to_string_pretty(&credentials)?);
@@ -144,6 +128,32 @@ async fn add(
         "these are the credentials for {role} {name}; keep them secret, they are shown only once"
     );
     Ok(Exit::Done)
+}
+
+/// Enrolls a component without the API. A dry run only reads the membership.
+async fn add_in_database(
+    url: &str,
+    name: &str,
+    component: &Component,
+    change: &ChangeArgs,
+) -> anyhow::Result<FleetMembership> {
+    check_name("a component", name).map_err(|problem| CliError::usage(problem.message))?;
+    let (db, fleet) = database::open_current(url).await?;
+    if !change.dry_run {
+        let audit_entry = AuditEvent {
+            actor: Operator::LOCAL,
+            action: "component.add",
+            subject: name,
+            reason: change.reason.as_deref(),
+            detail: serde_json::json!({ "role": component.role }),
+        };
+        components::enroll(&db.with_audit(&audit_entry), component).await?;
+    }
+    Ok(FleetMembership {
+        fleet: fleet.fleet_id,
+        components: components::list(&db).await?,
+        checksum_key: None,
+    })
 }
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
@@ -181,6 +191,7 @@ async fn revoke(
             yes,
         )?;
     }
+
     let request = RevokeComponentRequest { reason, dry_run: change.dry_run };
     let changed = ApiClient::new(global)?.call_with(RevokeComponent::new(name), &request).await?;
     output::print_change(global.output, &changed)

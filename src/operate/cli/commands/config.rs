@@ -75,6 +75,7 @@ pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Ex
             if roles.contains(&Role::Controller) {
                 check_overrides(global, config)?;
             }
+
             let set_count = layers.explicit_values().count();
             let mut message = format!("the configuration is valid; {set_count} keys are set");
             if *connect && roles != [Role::Agent] {
@@ -99,8 +100,9 @@ fn export_builtins(directory: &Path) -> anyhow::Result<String> {
     let goals = directory.join("goals");
     let repairs = directory.join("repairs");
     let context = |path: &Path| format!("writing to {}", path.display());
-    let count = write_builtin(&goals).with_context(|| context(&goals))?.len()
-        + library::write_shipped(&repairs).with_context(|| context(&repairs))?.len();
+    let new_goals = write_builtin(&goals).with_context(|| context(&goals))?;
+    let new_repairs = library::write_shipped(&repairs).with_context(|| context(&repairs))?;
+    let count = new_goals.len() + new_repairs.len();
     Ok(format!(
         "wrote {}; set goals.directory to {} and repairs.directory to {}",
         format_count(count, "new file"),
@@ -143,6 +145,7 @@ async fn check_connectivity(config: &Config) -> anyhow::Result<String> {
         database::open_ready(&config.database.url).await?.close().await;
         results.push("the database is reachable and its schema is up to date");
     }
+
     let rng = Arc::new(Rng::new(random::seed()?));
     if let Some(redis) = dependencies::redis_transport(config, PLACEHOLDER_FLEET_ID, &rng)? {
         Box::pin(redis.check_writable()).await.map_err(|problem| {
@@ -168,6 +171,7 @@ fn check_overrides(global: &GlobalArgs, config: &Config) -> anyhow::Result<()> {
     if overrides.is_empty() {
         return Ok(());
     }
+
     let directory = files::directory(global)?;
     let files = files::list(&directory)?;
     let names: Vec<_> = files.iter().filter_map(|file| Some(stem(file)?.0)).collect();
@@ -176,6 +180,7 @@ fn check_overrides(global: &GlobalArgs, config: &Config) -> anyhow::Result<()> {
         let hint = format!("goals are loaded from {}", directory.display());
         return Err(CliError::usage(unknown.join("; ")).hint(hint).into());
     }
+
     let goals = parse_goals(&files, &offline_evaluator(config)?);
     match invalid_override_errors(overrides, |name| goals.get(name)).as_slice() {
         [] => Ok(()),
@@ -185,24 +190,24 @@ fn check_overrides(global: &GlobalArgs, config: &Config) -> anyhow::Result<()> {
 
 /// Builds the goal evaluator without connecting to a database.
 fn offline_evaluator(config: &Config) -> anyhow::Result<GoalEvaluator> {
-    let url = Some(config.database.url.as_str())
-        .filter(|url| !url.is_empty())
-        .unwrap_or(FALLBACK_DATABASE_URL);
+    let configured = config.database.url.as_str();
+    let url = if configured.is_empty() { FALLBACK_DATABASE_URL } else { configured };
     let evaluator = GoalEvaluator::new(&address::split_hosts(url).swap_remove(0));
     Ok(evaluator.map_err(|problem| CliError::usage(problem.message))?)
 }
 
 /// Parses the goals that would be active, keyed by name. Invalid files are left to `goal check`.
-fn parse_goals(files: &[PathBuf], source: &GoalEvaluator) -> BTreeMap<String, Goal> {
+fn parse_goals(files: &[PathBuf], evaluator: &GoalEvaluator) -> BTreeMap<String, Goal> {
     let mut goals = BTreeMap::new();
     for file in files {
         let Some((name, variant)) = stem(file) else { continue };
-        let matches_engine = variant.is_none_or(|engine| engine == source.engine());
+        let matches_engine = variant.is_none_or(|engine| engine == evaluator.engine());
+        // A variant for the engine takes precedence over the generic file.
         if !matches_engine || (variant.is_none() && goals.contains_key(name)) {
             continue;
         }
         let Ok(text) = std::fs::read_to_string(file) else { continue };
-        if let Ok(goal) = Goal::parse(file, &text, source.engine()) {
+        if let Ok(goal) = Goal::parse(file, &text, evaluator.engine()) {
             goals.insert(name.to_owned(), goal);
         }
     }

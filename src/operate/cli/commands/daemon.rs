@@ -132,6 +132,7 @@ pub async fn serve(global: &GlobalArgs, args: ServeArgs) -> anyhow::Result<Exit>
     ];
     let config =
         prepare(global, &flags, &args.credentials, args.join, Role::Controller, None).await?;
+
     let options = ControllerOptions {
         credentials: args.credentials,
         worker_credentials: args.worker_credentials.filter(|_| args.worker),
@@ -167,6 +168,7 @@ pub async fn agent(global: &GlobalArgs, args: AgentArgs) -> anyhow::Result<Exit>
     });
     let config =
         prepare(global, &flags, &args.credentials, args.join, Role::Agent, location).await?;
+
     let options = AgentProcessOptions {
         credentials: args.credentials,
         root: args.root,
@@ -195,6 +197,7 @@ async fn prepare(
     let mut flags = flags.to_vec();
     flags.push(Flag::new("--join", "join.url", args.join));
     let config = settings::for_process(global, &flags)?;
+
     let options = JoinOptions { token_file: args.join_token_file, name: args.name, role, agent };
     Box::pin(join::ensure_credentials(&config, credentials, options)).await?;
     Ok(config)

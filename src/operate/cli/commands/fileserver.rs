@@ -4,8 +4,7 @@ pub(super) mod drain;
 
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
-use crate::commands::label;
-use crate::commands::label::LabelArgs;
+use crate::commands::label::{self, LabelArgs};
 use crate::failure::{CliError, Exit};
 use crate::help::examples;
 use crate::output::{
@@ -24,7 +23,7 @@ use trued_db::audit::AuditEvent;
 use trued_db::{components, fileservers};
 use trued_model::Timestamp;
 use trued_model::fleet::Intent;
-use trued_model::grant::Role;
+use trued_model::grant::{Component, Role};
 use trued_model::operator::Operator;
 use trued_model::settings::value;
 use trued_runtime::clock;
@@ -252,40 +251,11 @@ async fn add(
     database_url: Option<String>,
     change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
+    // The key is generated here, so that the API receives only its public half.
     let (component, secret) = credentials::new_component(&new.name, Role::Agent)?;
-    let database_url =
-        database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
-    let membership: FleetMembership = if let Some(url) = database_url {
-        let agent_url = check_name("a fileserver", &new.name)
-            .and_then(|()| normalize_url(&new.url))
-            .map_err(|problem| CliError::usage(problem.message))?;
-        let (db, fleet) = database::open_current(&url).await?;
-        if !change.dry_run {
-            let detail = serde_json::json!({ "rack": new.rack, "url": agent_url });
-            let reason = change.reason.as_deref();
-            let subject = new.name.as_str();
-            let audit_entry = AuditEvent {
-                actor: Operator::LOCAL,
-                action: "fileserver.add",
-                subject,
-                reason,
-                detail,
-            };
-            fileservers::enroll(
-                &db.with_audit(&audit_entry),
-                &new.name,
-                &new.rack,
-                agent_url,
-                &component,
-            )
-            .await?;
-        }
-        let components = components::list(&db).await?;
-        FleetMembership {
-            fleet: fleet.fleet_id,
-            components,
-            checksum_key: Some(fleet.checksum_key),
-        }
+    let membership = if let Some(url) = database_url {
+        let url = settings::database_url(global, Some(&url))?;
+        add_to_database(&url, &new, &component, &change).await?
     } else {
         let request = AddFileserverRequest {
             name: new.name.clone(),
@@ -298,12 +268,11 @@ async fn add(
         ApiClient::new(global)?.call_with(AddFileserver, &request).await?
     };
     if change.dry_run {
-        output::print_message(
-            global.output,
-            &format!("fileserver {} would be added to rack {}", new.name, new.rack),
-        )?;
+        let message = format!("fileserver {} would be added to rack {}", new.name, new.rack);
+        output::print_message(global.output, &message)?;
         return Ok(Exit::Done);
     }
+
     let credentials = credentials::assemble(
         membership.fleet,
         component,
@@ -317,6 +286,37 @@ async fn add(
         new.name
     );
     Ok(Exit::Done)
+}
+
+/// Adds the fileserver without the API. A dry run only validates its name and URL.
+async fn add_to_database(
+    database_url: &str,
+    new: &NewFileserver,
+    component: &Component,
+    change: &ChangeArgs,
+) -> anyhow::Result<FleetMembership> {
+    let agent_url = check_name("a fileserver", &new.name)
+        .and_then(|()| normalize_url(&new.url))
+        .map_err(|problem| CliError::usage(problem.message))?;
+
+    let (db, fleet) = database::open_current(database_url).await?;
+    if !change.dry_run {
+        let event = AuditEvent {
+            actor: Operator::LOCAL,
+            action: "fileserver.add",
+            subject: new.name.as_str(),
+            reason: change.reason.as_deref(),
+            detail: serde_json::json!({ "rack": new.rack, "url": agent_url }),
+        };
+        fileservers::enroll(&db.with_audit(&event), &new.name, &new.rack, agent_url, component)
+            .await?;
+    }
+
+    Ok(FleetMembership {
+        fleet: fleet.fleet_id,
+        components: components::list(&db).await?,
+        checksum_key: Some(fleet.checksum_key),
+    })
 }
 
 async fn set_url(

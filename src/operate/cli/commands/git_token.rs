@@ -63,11 +63,15 @@ pub enum GitTokenSubcommand {
 pub async fn run(global: &GlobalArgs, args: GitTokenCommand) -> anyhow::Result<Exit> {
     match args.subcommand {
         GitTokenSubcommand::Create { name, user, read, write, length, change } => {
-            let ttl_ms = length.map(Millis::from);
-            let reason = change.reason;
-            let dry_run = change.dry_run;
-            let request =
-                CreateGitTokenRequest { name, user, read, write, ttl_ms, reason, dry_run };
+            let request = CreateGitTokenRequest {
+                name,
+                user,
+                read,
+                write,
+                ttl_ms: length.map(Millis::from),
+                reason: change.reason,
+                dry_run: change.dry_run,
+            };
             create(global, &request).await
         }
         GitTokenSubcommand::List => list(global).await,
@@ -79,6 +83,7 @@ pub async fn run(global: &GlobalArgs, args: GitTokenCommand) -> anyhow::Result<E
 
 async fn create(global: &GlobalArgs, request: &CreateGitTokenRequest) -> anyhow::Result<Exit> {
     let created = ApiClient::new(global)?.call_with(CreateGitToken, request).await?;
+    // A dry run returns no token.
     let Some(token) = &created.token else {
         eprintln!("Git token {} for user {} would be created", created.name, created.user);
         return Ok(Exit::Done);
@@ -93,6 +98,7 @@ async fn create(global: &GlobalArgs, request: &CreateGitTokenRequest) -> anyhow:
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
+    // The empty cursor selects the first page.
     let mut all =
         GitTokenList { now: Timestamp::EPOCH, tokens: Vec::new(), next: Some(String::new()) };
     while let Some(after) = all.next.take() {
@@ -101,6 +107,7 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
         all.tokens.extend(page.tokens);
         all.next = page.next;
     }
+
     output::print_value(global.output, &all, || {
         let columns = ["NAME", "USER", "READ", "WRITE", "VALID", "LAST USED"];
         output::table(&columns, all.tokens.iter().map(|row| table_row(row, all.now)))

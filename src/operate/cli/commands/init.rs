@@ -54,6 +54,7 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
     let config = settings::load(global, &flags)?;
     let url = database::require_url(config.database.url.clone())?;
     let path = &args.credentials;
+
     if path.exists() {
         let existing = credentials::read(path, Role::Controller)?;
         let (_, fleet) = database::open_current(&url).await?;
@@ -61,10 +62,12 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
         eprintln!("fleet {} is already initialized; nothing was changed", fleet.fleet_id);
         return print(global, &fleet.fleet_id, &Tokens::new());
     }
+
     let name = args.name.unwrap_or_else(|| join::default_name(Role::Controller));
     check_name("a controller", &name)?;
     let key = PendingKey::open(path)?;
     let controller = key.component(&name, Role::Controller);
+
     let db = database::open(&url).await?;
     // A running fleet must not be migrated by accident.
     if controllers(&db).await?.iter().any(|other| *other != controller) {
@@ -72,9 +75,12 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
             .hint("to add a controller, run `trued serve --join URL` with a join token")
             .into());
     }
+
+    // Saved before it is registered, so that a repeated run uses the same key.
     key.save()?;
     let migration = migrate::apply(&db, &config).await?;
     eprintln!("{}", migration.message);
+
     let event = AuditEvent {
         actor: Operator::LOCAL,
         action: "component.add",
@@ -83,10 +89,14 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
         detail: serde_json::json!({ "role": Role::Controller }),
     };
     components::add(&db.with_audit(&event), &controller).await?;
+
     let mut tokens = create_tokens(&db).await?;
     if let Some(directory) = &args.token_directory {
-        write_tokens(directory, &std::mem::take(&mut tokens))?;
+        write_tokens(directory, &tokens)?;
+        // Tokens that are written to files are not printed.
+        tokens.clear();
     }
+
     let membership = FleetMembership {
         fleet: migration.fleet.clone(),
         components: components::list(&db).await?,
@@ -94,6 +104,7 @@ pub async fn run(global: &GlobalArgs, args: InitArgs) -> anyhow::Result<Exit> {
     };
     key.finish(controller, membership)?;
     db.close().await;
+
     eprintln!(
         "wrote the credentials of controller {name} to {}\nkeep the tokens secret; each join token \
          admits {JOIN_TOKEN_USES} components within {JOIN_TOKEN_HOURS} hours",
@@ -117,6 +128,7 @@ async fn create_tokens(db: &Database) -> anyhow::Result<Tokens> {
     // An interrupted run may have taken some names.
     let suffix = random::seed()? % 1_000_000;
     let name = |role: &str| format!("init-{role}-{suffix:06}");
+
     let mut tokens = Tokens::new();
     let request = CreateTokenRequest {
         name: name("admin"),
@@ -127,6 +139,7 @@ async fn create_tokens(db: &Database) -> anyhow::Result<Tokens> {
     };
     let created = trued_admin::access::tokens::create(db, Operator::local(), request).await?;
     tokens.extend(created.token.map(|token| ("admin", token)));
+
     for role in [Role::Controller, Role::Worker, Role::Router, Role::Agent] {
         let request = CreateJoinTokenRequest {
             name: name(role.as_str()),
@@ -144,9 +157,11 @@ async fn create_tokens(db: &Database) -> anyhow::Result<Tokens> {
 }
 
 fn write_tokens(directory: &Path, tokens: &Tokens) -> anyhow::Result<()> {
-    tokens.iter().try_for_each(|(role, token)| {
-        credentials::write_secret(&directory.join(format!("{role}.token")), &format!("{token}\n"))
-    })
+    for (role, token) in tokens {
+        let path = directory.join(format!("{role}.token"));
+        credentials::write_secret(&path, &format!("{token}\n"))?;
+    }
+    Ok(())
 }
 
 /// Prints the tokens as shell variables, or in the requested format.

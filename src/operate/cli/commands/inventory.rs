@@ -81,6 +81,7 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
     let controller = controller_credentials(global, sources)?;
     let flags = [Flag::database_url(sources.database_url.as_deref())];
     let ProcessConfig { layers, config, .. } = settings::for_process(global, &flags)?;
+
     let url = database_url(global, sources, &config)?;
     let db = if is_rebuild {
         database::open(&url).await?
@@ -91,6 +92,8 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
     if is_rebuild {
         create_missing_goals_role(&db, &config).await?;
     }
+
+    // If the fleet of `trued up` is stopped, its agents are started for the scan.
     let mut agents = None;
     if sources.credentials.is_none() {
         let options = LocalFleetOptions {
@@ -101,25 +104,27 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
         };
         agents = Box::pin(LocalAgents::start(&layers, &options, &db)).await?;
     }
+
+    // An error is returned only after the agents have stopped.
     let result = Box::pin(scan(global, &context, &command.subcommand)).await;
     if let Some(agents) = agents {
         agents.stop().await;
     }
     context.close().await;
-    Ok(if result? { Exit::Done } else { Exit::Open })
+    result
 }
 
-/// Scans the disks and prints the report. Returns whether nothing is left for the operator.
+/// Scans the disks and prints the report. Returns [`Exit::Open`] if work is left for the operator.
 async fn scan(
     global: &GlobalArgs,
     context: &InventoryContext,
     subcommand: &InventorySubcommand,
-) -> anyhow::Result<bool> {
-    match subcommand {
+) -> anyhow::Result<Exit> {
+    let is_consistent = match subcommand {
         InventorySubcommand::Verify { sources } => {
             let report = verify::run(context, &sources.fileservers).await?;
             output::print_value(global.output, &report, || render_verify(&report))?;
-            Ok(report.different == 0)
+            report.different == 0
         }
         InventorySubcommand::Import { sources, key_from, gone, resume_after, dry_run } => {
             let key_from =
@@ -134,9 +139,10 @@ async fn scan(
             };
             let report = rebuild::run(context, &options).await?;
             output::print_value(global.output, &report, || render_rebuild(&report))?;
-            Ok(report.unresolved == 0 && report.unscanned.is_empty())
+            report.unresolved == 0 && report.unscanned.is_empty()
         }
-    }
+    };
+    Ok(if is_consistent { Exit::Done } else { Exit::Open })
 }
 
 /// Creates the goals role unless the database has one. A rebuild, even a dry run or a failed one,
@@ -235,6 +241,7 @@ fn render_rebuild(report: &RebuildReport) -> String {
             report.unscanned.join(", ")
         ));
     }
+
     // Entries without a command are not counted as unresolved, so they get their own table.
     let mut conflicts = Vec::new();
     let mut notes = Vec::new();
@@ -247,6 +254,7 @@ fn render_rebuild(report: &RebuildReport) -> String {
             notes.push(row);
         }
     }
+
     if !conflicts.is_empty() {
         lines.push(String::new());
         lines.push(output::table(&["REPOSITORY", "NAME", "CONFLICT", "COMMAND"], conflicts));

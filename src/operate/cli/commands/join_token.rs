@@ -63,11 +63,14 @@ pub enum JoinTokenSubcommand {
 pub async fn run(global: &GlobalArgs, args: JoinTokenCommand) -> anyhow::Result<Exit> {
     match args.subcommand {
         JoinTokenSubcommand::Create { name, role, uses, length, change } => {
-            let ttl_ms = length.into();
-            let reason = change.reason;
-            let dry_run = change.dry_run;
-            let request =
-                CreateJoinTokenRequest { name, role, max_uses: uses, ttl_ms, reason, dry_run };
+            let request = CreateJoinTokenRequest {
+                name,
+                role,
+                max_uses: uses,
+                ttl_ms: length.into(),
+                reason: change.reason,
+                dry_run: change.dry_run,
+            };
             create(global, &request).await
         }
         JoinTokenSubcommand::List => list(global).await,
@@ -85,6 +88,7 @@ async fn create(global: &GlobalArgs, request: &CreateJoinTokenRequest) -> anyhow
         output::counted(created.max_uses, request.role.as_str()),
         output::format_duration(request.ttl_ms.to_duration())
     );
+    // A dry run returns no token.
     let Some(token) = &created.token else {
         eprintln!("{summary} would be created");
         return Ok(Exit::Done);
@@ -96,6 +100,7 @@ async fn create(global: &GlobalArgs, request: &CreateJoinTokenRequest) -> anyhow
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
+    // The empty cursor selects the first page.
     let mut after = Some(String::new());
     let mut all = JoinTokenList { now: Timestamp::EPOCH, join_tokens: Vec::new(), next: None };
     while let Some(cursor) = after {
@@ -104,6 +109,7 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
         all.join_tokens.extend(page.join_tokens);
         after = page.next;
     }
+
     output::print_value(global.output, &all, || {
         let rows = all.join_tokens.iter().map(|token| {
             let validity = if token.uses < token.max_uses {

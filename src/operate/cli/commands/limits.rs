@@ -85,7 +85,7 @@ async fn show(global: &GlobalArgs) -> anyhow::Result<Exit> {
 fn table_row(row: &LimitDetails, now: Timestamp) -> Vec<String> {
     let actor = row.actor.as_deref().unwrap_or_default();
     let reason = row.reason.as_deref().unwrap_or_default();
-    let set = row.at.map_or(String::new(), |at| {
+    let override_note = row.at.map_or(String::new(), |at| {
         format!("{} ago by {actor}: {reason}", format_duration(now.since(at)))
     });
     vec![
@@ -94,7 +94,7 @@ fn table_row(row: &LimitDetails, now: Timestamp) -> Vec<String> {
         row.owner.to_string(),
         format_value(row, row.configured),
         row.allowed.clone(),
-        set,
+        override_note,
     ]
 }
 

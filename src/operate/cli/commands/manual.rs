@@ -44,25 +44,30 @@ pub fn run(command_path: &[String], directory: Option<&Path>) -> anyhow::Result<
         clap_mangen::generate_to(command, directory).with_context(context)?;
         return Ok(Exit::Done);
     }
+
     let mut name = "trued".to_owned();
     for word in command_path.iter().flat_map(|argument| argument.split_whitespace()) {
-        let subcommand = command.find_subcommand(word).cloned();
-        command = subcommand.ok_or_else(|| {
-            let known: Vec<_> = command.get_subcommands().map(clap::Command::get_name).collect();
-            let failure =
-                CliError::usage(format!("`{}` has no command {word}", name.replace('-', " ")));
-            if known.is_empty() {
-                failure
-            } else {
-                failure.hint(format!("available commands: {}", known.join(", ")))
-            }
-        })?;
+        let Some(subcommand) = command.find_subcommand(word).cloned() else {
+            return Err(unknown_command_error(&command, &name, word).into());
+        };
+        command = subcommand;
         name = format!("{name}-{word}");
     }
+
     let mut page = Vec::new();
     clap_mangen::Man::new(command.name(name)).render(&mut page)?;
     output::raw_line(String::from_utf8_lossy(&page).trim_end());
     Ok(Exit::Done)
+}
+
+/// `page_name` is the name of the parent's manual page, such as `trued-goal`.
+fn unknown_command_error(parent: &clap::Command, page_name: &str, word: &str) -> CliError {
+    let error = CliError::usage(format!("`{}` has no command {word}", page_name.replace('-', " ")));
+    let known: Vec<_> = parent.get_subcommands().map(clap::Command::get_name).collect();
+    if known.is_empty() {
+        return error;
+    }
+    error.hint(format!("available commands: {}", known.join(", ")))
 }
 
 #[cfg(test)]

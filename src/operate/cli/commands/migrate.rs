@@ -37,6 +37,7 @@ pub async fn run(global: &GlobalArgs, args: MigrateArgs) -> anyhow::Result<Exit>
         // `--check` must not create the database file.
         return check(global, &open_existing(&url).await?).await;
     }
+
     let db = open(&url).await?;
     let migration = apply(&db, &config).await?;
     output::print_value(global.output, &migration, || migration.message.clone())?;
@@ -57,6 +58,7 @@ pub(crate) struct Migration {
 pub(crate) async fn apply(db: &Database, config: &Config) -> anyhow::Result<Migration> {
     let applied = db.migrate().await?;
     let fleet = ensure_fleet(db).await?;
+
     let schema = match applied {
         0 => "the schema is up to date".to_owned(),
         count => format!("applied {}", format_count(count, "migration")),

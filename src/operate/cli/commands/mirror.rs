@@ -30,6 +30,12 @@ use trued_upstream::{Upstream, UpstreamOptions, UpstreamUrl};
 /// Maximum size of a credentials file in bytes.
 const MAX_FILE_LEN: usize = 256 << 10;
 
+/// Timeout for querying the object format of an upstream.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_mins(5);
+
+/// Maximum width of an error or warning in the list of mirrors, in characters.
+const PROBLEM_WIDTH: usize = 60;
+
 #[derive(Debug, Args)]
 pub struct MirrorCommand {
     #[command(subcommand)]
@@ -170,11 +176,13 @@ async fn add(
         reason: change.reason.clone(),
         dry_run: true,
     };
+
     // The preview checks the settings and the role before a repository is created.
     let preview = client.call_with(AddMirror, &request).await?;
     if change.dry_run {
         return Ok(ChangeResponse { message: preview.message, changed: preview.changed });
     }
+
     let repository_exists = preview.has_refs.is_some();
     if !repository_exists {
         let format = match object_format {
@@ -187,6 +195,7 @@ async fn add(
         confirm_by_name(&request.name, consequence, yes)?;
         request.overwrite = true;
     }
+
     request.dry_run = false;
     let added = client.call_with(AddMirror, &request).await?;
     Ok(ChangeResponse { message: added.message, changed: added.changed })
@@ -206,6 +215,7 @@ fn read_credentials(args: &MirrorSettingsArgs) -> Result<Option<MirrorCredential
 
 fn read_secret(path: &Path) -> Result<String, CliError> {
     let mut text = String::new();
+    // The extra byte distinguishes a file that is too large from one at the limit.
     std::fs::File::open(path)
         .and_then(|file| file.take(MAX_FILE_LEN as u64 + 1).read_to_string(&mut text))
         .map_err(|error| CliError::usage(format!("{}: {error}", path.display())))?;
@@ -225,7 +235,7 @@ async fn query_format(
         git: Git::find(scratch.path())?.with_memory_limit(settings::git_memory(global)),
         scratch: scratch.path().to_owned(),
         outbound: settings::outbound(global)?,
-        timeout: Duration::from_mins(5),
+        timeout: UPSTREAM_TIMEOUT,
         cancel: CancellationToken::new(),
     };
     let url: UpstreamUrl = request.url.parse()?;
@@ -234,27 +244,30 @@ async fn query_format(
 }
 
 async fn list(global: &GlobalArgs, client: &ApiClient) -> anyhow::Result<Exit> {
+    // The empty cursor selects the first page.
     let mut all = MirrorList { mirrors: Vec::new(), next: Some(String::new()) };
     while let Some(after) = all.next.take() {
         let page = client.call_with(ListMirrors, &PageQuery::after(after)).await?;
         all.mirrors.extend(page.mirrors);
         all.next = page.next;
     }
-    let row = |mirror: &MirrorDetails| {
-        let problem = mirror.error.as_ref().or(mirror.lfs_warning.as_ref());
-        vec![
-            mirror.name.clone(),
-            mirror.url.clone(),
-            format_duration(mirror.lag_ms.to_duration()),
-            format_optional_timestamp(mirror.pulled_at, clock::now()),
-            problem.map_or_else(|| "-".to_owned(), |text| truncate(text, 60)),
-        ]
-    };
+
     output::print_value(global.output, &all, || {
         let columns = ["NAME", "UPSTREAM", "LAG", "LAST SUCCESS", "PROBLEM"];
-        output::table(&columns, all.mirrors.iter().map(row))
+        output::table(&columns, all.mirrors.iter().map(table_row))
     })?;
     Ok(Exit::Done)
+}
+
+fn table_row(mirror: &MirrorDetails) -> Vec<String> {
+    let problem = mirror.error.as_ref().or(mirror.lfs_warning.as_ref());
+    vec![
+        mirror.name.clone(),
+        mirror.url.clone(),
+        format_duration(mirror.lag_ms.to_duration()),
+        format_optional_timestamp(mirror.pulled_at, clock::now()),
+        problem.map_or_else(|| "-".to_owned(), |text| truncate(text, PROBLEM_WIDTH)),
+    ]
 }
 
 pub fn render(mirror: &MirrorDetails) -> String {

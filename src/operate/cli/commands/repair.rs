@@ -82,11 +82,11 @@ fn table_row(row: &RepairDetails) -> Vec<String> {
 /// Formats an effective limit, with `*` if it was overridden at run time.
 fn format_limit(row: &RepairDetails, key: &str) -> String {
     let name = format!("{}.{key}", row.name);
-    let result = row.limits.iter().find(|limit| limit.name == name);
-    result.map_or_else(String::new, |limit| {
-        let mark = if limit.owner == LimitSource::RunTime { "*" } else { "" };
-        format!("{}{mark}", limit.value)
-    })
+    let Some(limit) = row.limits.iter().find(|limit| limit.name == name) else {
+        return String::new();
+    };
+    let mark = if limit.owner == LimitSource::RunTime { "*" } else { "" };
+    format!("{}{mark}", limit.value)
 }
 
 async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
@@ -111,13 +111,13 @@ fn render(row: &RepairDetails) -> String {
         format_duration(row.first_ms.to_duration()),
         format_duration(row.max_ms.to_duration())
     );
-    let lock = row.lock_after;
-    let stuck = row.stuck_after;
     let _ = writeln!(
         text,
-        "ESCALATION  write lock after {} without effect, stuck after {stuck}",
-        format_count(lock, "attempt")
+        "ESCALATION  write lock after {} without effect, stuck after {}",
+        format_count(row.lock_after, "attempt"),
+        row.stuck_after
     );
+
     let _ = writeln!(text, "LIMITS");
     for limit in &row.limits {
         let _ = writeln!(
@@ -129,39 +129,57 @@ fn render(row: &RepairDetails) -> String {
     text
 }
 
+#[derive(Debug)]
+struct CheckedFile {
+    name: String,
+    result: Result<Repair, String>,
+}
+
+impl CheckedFile {
+    fn to_json(&self) -> serde_json::Value {
+        let problem = self.result.as_ref().err();
+        serde_json::json!({ "file": self.name, "valid": problem.is_none(), "problem": problem })
+    }
+
+    fn to_line(&self) -> String {
+        match &self.result {
+            Ok(repair) => format!("{}: ok: {}", self.name, repair.summary),
+            // The message already names the file.
+            Err(message) => message.clone(),
+        }
+    }
+}
+
 /// Validates each file separately, so that all errors are reported in one run.
 fn check(global: &GlobalArgs, files: Vec<PathBuf>) -> anyhow::Result<Exit> {
     let files = if files.is_empty() { repair_files(global)? } else { Some(files) };
-    let results = parse_all(files.as_deref());
-    let json: Vec<_> = results
-        .iter()
-        .map(|(file, result)| {
-            let problem = result.as_ref().err();
-            serde_json::json!({ "file": file, "valid": result.is_ok(), "problem": problem })
-        })
-        .collect();
+    let checked = parse_all(files.as_deref());
+
+    let json: Vec<_> = checked.iter().map(CheckedFile::to_json).collect();
     output::print_value(global.output, &serde_json::json!({ "files": json }), || {
-        let line = |(file, result): &(String, Result<Repair, String>)| match result {
-            Ok(repair) => format!("{file}: ok: {}", repair.summary),
-            Err(message) => message.clone(),
-        };
-        results.iter().map(line).collect::<Vec<_>>().join("\n")
+        checked.iter().map(CheckedFile::to_line).collect::<Vec<_>>().join("\n")
     })?;
-    let valid = results.iter().all(|(_, result)| result.is_ok());
-    Ok(if valid { Exit::Done } else { Exit::Failed })
+
+    let is_valid = checked.iter().all(|file| file.result.is_ok());
+    Ok(if is_valid { Exit::Done } else { Exit::Failed })
 }
 
-/// Parses the files, or the built-in repairs for `None`. Returns each file's name and result.
-fn parse_all(files: Option<&[PathBuf]>) -> Vec<(String, Result<Repair, String>)> {
+/// Parses the files, or the built-in repairs for `None`.
+fn parse_all(files: Option<&[PathBuf]>) -> Vec<CheckedFile> {
+    let mut checked = Vec::new();
     if let Some(files) = files {
-        return files.iter().map(|file| (file.display().to_string(), parse_file(file))).collect();
+        for file in files {
+            checked
+                .push(CheckedFile { name: file.display().to_string(), result: parse_file(file) });
+        }
+    } else {
+        for &(repair, text) in library::SHIPPED {
+            let name = format!("built-in/{repair}.toml");
+            let result = Repair::parse(repair, &name, text).map_err(|error| error.to_string());
+            checked.push(CheckedFile { name, result });
+        }
     }
-    let builtin = library::SHIPPED.iter().map(|&(name, text)| {
-        let file = format!("built-in/{name}.toml");
-        let result = Repair::parse(name, &file, text).map_err(|error| error.to_string());
-        (file, result)
-    });
-    builtin.collect()
+    checked
 }
 
 fn parse_file(file: &Path) -> Result<Repair, String> {
@@ -178,7 +196,7 @@ mod tests {
     fn check_defaults_to_the_builtin_repairs() {
         let results = parse_all(None);
         assert_eq!(results.len(), library::SHIPPED.len());
-        assert!(results.iter().all(|(_, result)| result.is_ok()), "{results:?}");
+        assert!(results.iter().all(|file| file.result.is_ok()), "{results:?}");
     }
 
     #[test]

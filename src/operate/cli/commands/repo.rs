@@ -8,8 +8,8 @@ mod scrub;
 
 use crate::args::{ChangeArgs, GlobalArgs, parse_replication_factor};
 use crate::client::ApiClient;
-use crate::commands::label::LabelArgs;
-use crate::commands::{label, mirror};
+use crate::commands::label::{self, LabelArgs};
+use crate::commands::mirror;
 use crate::confirm::confirm_by_name;
 use crate::failure::{CliError, Exit};
 use crate::help::examples;
@@ -23,7 +23,7 @@ use push_log::{PushLogArgs, UndoArgs};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use trued_api_types::{
-    AdoptReplica, AdoptReplicaRequest, GetDefaultReplicationFactor, GetRepository,
+    AdoptReplica, AdoptReplicaRequest, BackupStatus, GetDefaultReplicationFactor, GetRepository,
     LabelRepositories, ListRepositories, QuarantinedReplicaDetails, RemoveRepository,
     RemoveRepositoryRequest, RenameRepository, RenameRepositoryRequest, RepositoryDetails,
     RepositoryList, RepositoryQuery, RepositorySummary, SetDefaultReplicationFactor, SetHead,
@@ -255,8 +255,11 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
 async fn list(global: &GlobalArgs, args: ListArgs) -> anyhow::Result<Exit> {
     let ListArgs { under_replicated, removed, limit, .. } = args;
     let client = ApiClient::new(global)?;
+
+    // The empty cursor selects the first page.
     let mut all = RepositoryList { repositories: Vec::new(), next: Some(String::new()) };
-    while let Some(after) = all.next.take_if(|_| all.repositories.len() < limit) {
+    while all.repositories.len() < limit {
+        let Some(after) = all.next.take() else { break };
         let page_size = PAGE_SIZE.min(limit - all.repositories.len());
         let query = RepositoryQuery {
             after,
@@ -268,6 +271,7 @@ async fn list(global: &GlobalArgs, args: ListArgs) -> anyhow::Result<Exit> {
         all.repositories.extend(page.repositories);
         all.next = page.next;
     }
+
     output::print_value(global.output, &all, || {
         if removed {
             return removed_table(&all.repositories);
@@ -313,6 +317,7 @@ pub fn render(repository: &RepositoryDetails) -> String {
         let _ = writeln!(text, "labels {}", repository.labels);
     }
     text.extend(repository.mirror.as_ref().map(mirror::render));
+
     let _ = writeln!(
         text,
         "target {}; {}, write quorum {}; version {}; checksum {}",
@@ -326,6 +331,7 @@ pub fn render(repository: &RepositoryDetails) -> String {
     if let Some(reason) = &repository.push_wait_reason {
         let _ = writeln!(text, "pushes are blocked: {reason}");
     }
+
     let _ = write!(text, "\n{}", replica_table(repository, now));
     text + &quarantine_table(&repository.quarantined, now)
 }
@@ -348,7 +354,7 @@ fn replica_table(repository: &RepositoryDetails, now: Timestamp) -> String {
     output::table(&columns, rows)
 }
 
-fn format_backup(backup: &trued_api_types::BackupStatus, now: Timestamp) -> String {
+fn format_backup(backup: &BackupStatus, now: Timestamp) -> String {
     let time =
         |at: Option<Timestamp>| at.map_or_else(|| "never".into(), |at| format_timestamp(at, now));
     let verification = match &backup.error {
@@ -402,10 +408,8 @@ async fn default_replicas(
         reason: change.reason,
         dry_run: change.dry_run,
     };
-    output::print_change(
-        global.output,
-        &client.call_with(SetDefaultReplicationFactor, &request).await?,
-    )
+    let changed = client.call_with(SetDefaultReplicationFactor, &request).await?;
+    output::print_change(global.output, &changed)
 }
 
 async fn remove(
@@ -419,9 +423,11 @@ async fn remove(
     };
     let client = ApiClient::new(global)?;
     if !yes && !change.dry_run {
+        // The argument may be an ID, but the prompt asks for the name.
         let repository = client.call(GetRepository::new(name)).await?;
         confirm_removal(&repository.name, repository.replicas.len())?;
     }
+
     let request = RemoveRepositoryRequest { reason, dry_run: change.dry_run };
     let changed = client.call_with(RemoveRepository::new(name), &request).await?;
     output::print_change(global.output, &changed)
@@ -439,12 +445,9 @@ fn confirm_removal(name: &str, replicas: usize) -> anyhow::Result<()> {
     if typed.trim() == name {
         return Ok(());
     }
-    Err(CliError::new(
-        Exit::Unsafe,
-        format!("the input does not match {name}; nothing was removed"),
-    )
-    .hint("pass --yes to skip the confirmation")
-    .into())
+
+    let message = format!("the input does not match {name}; nothing was removed");
+    Err(CliError::new(Exit::Unsafe, message).hint("pass --yes to skip the confirmation").into())
 }
 
 async fn adopt(
@@ -463,6 +466,7 @@ async fn adopt(
         );
         confirm_by_name(name, &consequence, yes)?;
     }
+
     let request = AdoptReplicaRequest { from, reason, dry_run: change.dry_run };
     let changed = ApiClient::new(global)?.call_with(AdoptReplica::new(name), &request).await?;
     output::print_change(global.output, &changed)

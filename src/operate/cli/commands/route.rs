@@ -124,12 +124,15 @@ fn read_rules(path: &Path) -> Result<String, CliError> {
 
 fn format_explanation(explained: &RouteExplanation) -> String {
     let RouteExplanation { repository, user, replicas, steps, order } = explained;
-    let or = |text: String, empty: &str| if text.is_empty() { empty.to_owned() } else { text };
     let tiers: Vec<_> = order.iter().map(|tier| tier.join(" or ")).collect();
     format!(
         "{repository}, read by {user}\nin-sync replicas: {}\n\n{}\n\nmost likely order: {}",
-        or(replicas.join(", "), "none"),
-        or(steps.join("\n"), "no rule applies"),
-        or(tiers.join(", then "), "no replica; reads fail"),
+        or_placeholder(replicas.join(", "), "none"),
+        or_placeholder(steps.join("\n"), "no rule applies"),
+        or_placeholder(tiers.join(", then "), "no replica; reads fail"),
     )
+}
+
+fn or_placeholder(text: String, placeholder: &str) -> String {
+    if text.is_empty() { placeholder.to_owned() } else { text }
 }

@@ -68,13 +68,17 @@ pub enum SshKeySubcommand {
 pub async fn run(global: &GlobalArgs, args: SshKeyCommand) -> anyhow::Result<Exit> {
     let response: ChangeResponse = match args.subcommand {
         SshKeySubcommand::Add { user, file, read, write, length, change } => {
-            let ttl_ms = length.map(Millis::from);
             let public_key = read_public_key(&file)
                 .map_err(|error| CliError::usage(format!("{}: {error}", file.display())))?;
-            let reason = change.reason;
-            let dry_run = change.dry_run;
-            let request =
-                AddSshKeyRequest { user, public_key, read, write, ttl_ms, reason, dry_run };
+            let request = AddSshKeyRequest {
+                user,
+                public_key,
+                read,
+                write,
+                ttl_ms: length.map(Millis::from),
+                reason: change.reason,
+                dry_run: change.dry_run,
+            };
             ApiClient::new(global)?.call_with(AddSshKey, &request).await?
         }
         SshKeySubcommand::List => return list(global).await,
@@ -92,6 +96,7 @@ pub async fn run(global: &GlobalArgs, args: SshKeyCommand) -> anyhow::Result<Exi
 /// Reads and validates a key file, so that a private key never leaves this machine.
 fn read_public_key(path: &Path) -> anyhow::Result<String> {
     let mut text = String::new();
+    // The extra byte distinguishes a file that is too large from one at the limit.
     File::open(path)?.take(u64::try_from(MAX_FILE_LEN)? + 1).read_to_string(&mut text)?;
     ssh_key::parse(&text)?;
     Ok(text)
@@ -99,6 +104,7 @@ fn read_public_key(path: &Path) -> anyhow::Result<String> {
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
+    // The empty cursor selects the first page.
     let mut all = SshKeyList { now: Timestamp::EPOCH, keys: Vec::new(), next: Some(String::new()) };
     while let Some(after) = all.next.take() {
         let page = client.call_with(ListSshKeys, &PageQuery::after(after)).await?;
@@ -106,6 +112,7 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
         all.keys.extend(page.keys);
         all.next = page.next;
     }
+
     all.keys.sort_by(|left, right| left.user.cmp(&right.user));
     output::print_value(global.output, &all, || {
         let columns = ["USER", "FINGERPRINT", "READ", "WRITE", "VALID", "LAST USED", "COMMENT"];

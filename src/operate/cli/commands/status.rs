@@ -113,13 +113,16 @@ fn render(
     let health = health_line(status, now);
     let summary = summary_lines(status, now).join("\n");
     let summary: String = summary.lines().map(truncate_line).collect();
-    let mut causes = [if status.health.codes.is_empty() {
+    let causes = if status.health.codes.is_empty() {
         format_causes_without_code(status)
     } else {
         format_causes(&status.health.details)
-    }];
+    };
+    let mut causes = [causes];
     let mut details = detail_lists(status, now, extent, format_command);
+
     let mut omitted = 0;
+    // The health line and the summary are never trimmed.
     let room = HEIGHT.saturating_sub(1 + summary.lines().count());
     if extent == Extent::OneScreen && height(&causes) + height(&details) > room {
         // The last line reports what was omitted.
@@ -128,6 +131,7 @@ fn render(
         omitted += trim_to_height(&mut causes, room.saturating_sub(reserved));
         omitted += trim_to_height(&mut details, room.saturating_sub(height(&causes)));
     }
+
     let mut text = truncate_line(&health);
     text.extend(causes.concat());
     text.push_str(&summary);
@@ -178,14 +182,19 @@ fn format_causes_without_code(status: &FleetStatus) -> DetailList {
     let goals = |label: &str, predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
         let matching = status.goals.iter().filter(|goal| predicate(status, goal));
         let names: Vec<_> = matching.map(|goal| goal.name.as_str()).collect();
-        (!names.is_empty()).then(|| format!("  {label}: {}", format_list(&names, MAX_CAUSE_GOALS)))
+        if names.is_empty() {
+            return None;
+        }
+        Some(format!("  {label}: {}", format_list(&names, MAX_CAUSE_GOALS)))
     };
-    let causes = [
-        goals("unmet goals", has_warning),
-        goals("unknown goals", |_, goal| goal.state == GoalState::Unknown),
-        status.repositories.is_none().then(|| "  repositories are not counted yet".to_owned()),
-    ];
-    causes.iter().flatten().map(|line| wrap_text(line, WIDTH, "      ") + "\n").collect()
+
+    let mut causes = Vec::new();
+    causes.extend(goals("unmet goals", has_warning));
+    causes.extend(goals("unknown goals", |_, goal| goal.state == GoalState::Unknown));
+    if status.repositories.is_none() {
+        causes.push("  repositories are not counted yet".to_owned());
+    }
+    causes.iter().map(|line| wrap_text(line, WIDTH, "      ") + "\n").collect()
 }
 
 /// Truncates text to one terminal line.
@@ -213,27 +222,23 @@ fn detail_lists(
         !is_quiet || goal.error.is_some() || needs_attention(goal)
     };
     let mut goals: Vec<_> = status.goals.iter().filter(is_listed).collect();
+    // Lists are trimmed from the end, so invalid files come first, then errors, then other goals.
     goals.sort_by_key(|goal| {
         (goal.file_error.is_none(), goal.error.is_none(), goal.state == GoalState::Met)
     });
+
     let mut breakers: Vec<_> = status.breakers.iter().collect();
     breakers.sort_by_key(|breaker| !breaker.tripped);
-    let breakers = status
-        .backpressure
-        .iter()
-        .map(format_backpressure)
-        .chain(breakers.into_iter().map(format_breaker));
+    let mut throttles: Vec<_> = status.backpressure.iter().map(format_backpressure).collect();
+    throttles.extend(breakers.into_iter().map(format_breaker));
+
+    let unreachable = status.fileservers.iter().filter_map(format_unreachable);
     vec![
-        goals.into_iter().map(|item| format_goal(status, item, now)).collect(),
+        goals.into_iter().map(|goal| format_goal(status, goal, now)).collect(),
         suggested_commands(status, format_command),
-        status
-            .fileservers
-            .iter()
-            .filter_map(format_unreachable)
-            .map(|item| truncate_line(&item))
-            .collect(),
+        unreachable.map(|line| truncate_line(&line)).collect(),
         status.drains.iter().map(|drain| truncate_line(&format_drain(drain))).collect(),
-        breakers.map(|item| wrap_with_label("BREAKER", &item)).collect(),
+        throttles.iter().map(|line| wrap_with_label("BREAKER", line)).collect(),
         status.health.muted.iter().map(|mute| truncate_line(&format_mute(mute, now))).collect(),
         status.notes.iter().map(|note| wrap_with_label("NOTE", note)).collect(),
     ]
@@ -246,6 +251,7 @@ fn format_goal(status: &FleetStatus, goal: &GoalSummary, now: Timestamp) -> Stri
     let forecast_text = forecast.map(format_forecast).unwrap_or_default();
     let mut text =
         wrap_text(&format!("{}{forecast_text}", format_goal_state(goal)), WIDTH, "    ") + "\n";
+
     if let Some(error) = &goal.file_error {
         // Do not truncate: the location and code are the useful parts.
         let description = if goal.no_version {
@@ -253,11 +259,8 @@ fn format_goal(status: &FleetStatus, goal: &GoalSummary, now: Timestamp) -> Stri
         } else {
             "invalid file; using the previous version"
         };
-        let _ = writeln!(
-            text,
-            "{}",
-            wrap_text(&format!("    {description}: {error}"), WIDTH, "      ")
-        );
+        text += &wrap_text(&format!("    {description}: {error}"), WIDTH, "      ");
+        text.push('\n');
     }
     if let Some(pause) = &goal.paused {
         let until = pause
@@ -276,24 +279,26 @@ fn suggested_commands(status: &FleetStatus, format_command: &dyn Fn(&str) -> Str
     let first = |predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
         status.goals.iter().find(|goal| predicate(status, goal)).map(|goal| goal.name.as_str())
     };
-    let found = first(|_, goal| goal.findings > 0 && !goal.is_routine())
-        .map(|name| format_command(&format!("goal run {name}")));
-    let warning = first(has_mutable_warning).map(|name| {
-        format_command(&format!("health mute GOAL_UNMET:{name} --for 2h --reason TEXT"))
-    });
-    let failed = first(|_, goal| goal.error.is_some())
-        .map(|name| format_command(&format!("goal show {name}")));
-    // Findings of goals without a repair are not in the backlog.
-    let repairs = (found.is_some() && status.backlog.total > 0).then(|| format_command("backlog"));
-    let all = [
-        (found, "show findings"),
-        (repairs, "show pending repairs"),
-        (warning, "mute the warning"),
-        (failed, "show the full error"),
-    ];
-    all.into_iter()
-        .filter_map(|(command, description)| Some(format_suggestion(&command?, description)))
-        .collect()
+    let mut suggestions = Vec::new();
+    let mut suggest = |arguments: &str, description: &str| {
+        suggestions.push(format_suggestion(&format_command(arguments), description));
+    };
+
+    if let Some(name) = first(|_, goal| goal.findings > 0 && !goal.is_routine()) {
+        suggest(&format!("goal run {name}"), "show findings");
+        // Findings of goals without a repair are not in the backlog.
+        if status.backlog.total > 0 {
+            suggest("backlog", "show pending repairs");
+        }
+    }
+    if let Some(name) = first(has_mutable_warning) {
+        let mute = format!("health mute GOAL_UNMET:{name} --for 2h --reason TEXT");
+        suggest(&mute, "mute the warning");
+    }
+    if let Some(name) = first(|_, goal| goal.error.is_some()) {
+        suggest(&format!("goal show {name}"), "show the full error");
+    }
+    suggestions
 }
 
 /// Formats a command with its purpose as a shell comment. If both do not fit on one line, the
@@ -375,8 +380,10 @@ fn capacity_line(status: &FleetStatus) -> String {
 
 fn traffic_line(status: &FleetStatus) -> String {
     let traffic = &status.traffic;
-    let Some(hits) = traffic.cache_hit_percent().or((traffic.pushes > 0).then_some(0)) else {
-        return "TRAFFIC     idle".to_owned();
+    let hits = match traffic.cache_hit_percent() {
+        Some(percent) => percent,
+        None if traffic.pushes > 0 => 0,
+        None => return "TRAFFIC     idle".to_owned(),
     };
     format!(
         "TRAFFIC     {} requests, {} pushes, {} per minute   {hits} % cached",
@@ -396,6 +403,7 @@ fn goals_line(status: &FleetStatus) -> String {
             goals.len()
         );
     }
+
     let routine = goals.iter().filter(|goal| is_routine_work(goal)).count();
     let mut line = format!(
         "GOALS       {} met   {} unmet",
@@ -405,8 +413,9 @@ fn goals_line(status: &FleetStatus) -> String {
     if routine > 0 {
         let _ = write!(line, "   {routine} with routine work");
     }
-    if count_in_state(GoalState::Unknown) > 0 {
-        let _ = write!(line, "   {} UNKNOWN", count_in_state(GoalState::Unknown));
+    let unknown = count_in_state(GoalState::Unknown);
+    if unknown > 0 {
+        let _ = write!(line, "   {unknown} UNKNOWN");
     }
     let paused = goals.iter().filter(|goal| goal.is_paused()).count();
     if paused > 0 {
@@ -425,8 +434,9 @@ fn format_goal_state(goal: &GoalSummary) -> String {
         let bound = if goal.is_lower_bound { "at least " } else { "" };
         let _ = write!(line, ", {bound}{}", counted(goal.findings, "finding"));
     }
-    if let Some(error) =
-        goal.error.as_ref().filter(|error| goal.file_error.as_ref() != Some(*error))
+    // `format_goal` shows a file error on its own line.
+    if let Some(error) = &goal.error
+        && goal.error != goal.file_error
     {
         let _ = write!(line, ": {error}");
     }
@@ -478,10 +488,12 @@ fn format_forecast(item: &GoalForecast) -> String {
 
 /// Formats a fileserver that is not online. Returns `None` if it is online.
 fn format_unreachable(server: &FileserverSummary) -> Option<String> {
+    if server.health == Health::Online {
+        return None;
+    }
     let counts = if server.counts_for_replication { "still counts" } else { "does not count" };
     let replicas = counted(server.replicas, "replica");
-    (server.health != Health::Online)
-        .then(|| format!("  {} is {}, {replicas}, {counts}", server.name, server.health))
+    Some(format!("  {} is {}, {replicas}, {counts}", server.name, server.health))
 }
 
 /// Formats an evacuation's progress and, if there is one, its estimated end.
@@ -515,6 +527,7 @@ fn height(lists: &[DetailList]) -> usize {
 fn trim_to_height(lists: &mut [DetailList], lines: usize) -> usize {
     let mut dropped = 0;
     while height(lists) > lines {
+        // A list is emptied only when no list has more than one entry.
         let longest = lists
             .iter_mut()
             .max_by_key(|list| (list.len() > 1, height(std::slice::from_ref(&**list))));

@@ -96,6 +96,8 @@ async fn create(
         }
         None => ApiClient::new(global)?.call_with(CreateToken, request).await?,
     };
+
+    // A dry run returns no token.
     let Some(token) = &created.token else {
         eprintln!("token {} with role {} would be created", created.name, created.role);
         return Ok(Exit::Done);
@@ -110,6 +112,7 @@ async fn create(
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
+    // The empty cursor selects the first page.
     let mut all =
         TokenList { now: Timestamp::EPOCH, tokens: Vec::new(), next: Some(String::new()) };
     while let Some(after) = all.next.take() {
@@ -118,6 +121,7 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
         all.tokens.extend(page.tokens);
         all.next = page.next;
     }
+
     output::print_value(global.output, &all, || {
         let columns = ["NAME", "ROLE", "CREATED", "BY", "VALID", "LAST USED"];
         output::table(&columns, all.tokens.iter().map(|row| table_row(row, all.now)))

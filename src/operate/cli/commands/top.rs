@@ -15,6 +15,9 @@ use trued_model::settings::value;
 use trued_model::traffic::TrafficTotals;
 use trued_runtime::clock;
 
+/// Shorter times are shown in milliseconds.
+const MILLISECOND_FORMAT_LIMIT: Millis = Millis(10_000);
+
 #[derive(Debug, Args)]
 #[command(after_help = examples(&[
     "trued top --watch",
@@ -59,6 +62,7 @@ pub async fn run(global: &GlobalArgs, args: &TopArgs) -> anyhow::Result<Exit> {
         fileserver: args.fileserver.clone(),
         limit: args.limit.map(i64::from),
     };
+
     let fetch = async || client.call_with(GetTraffic, &query).await;
     let text = |report: &TrafficReport| render(report, args.sort, args.fileserver.as_deref());
     if args.watch.watch {
@@ -79,6 +83,7 @@ fn render(report: &TrafficReport, sort: TrafficSort, fileserver: Option<&str>) -
              A request appears a few seconds after it ends. Use --since for a longer period."
         );
     }
+
     let mut sections = vec![format!(
         "{period}: {}, {} CPU, {}, {}% cached, {} queued, {} shed",
         counted(total.requests, "request"),
@@ -123,7 +128,7 @@ fn table_row(entry: &TrafficEntry, total: &TrafficTotals, sort: TrafficSort) -> 
 
 /// Formats a duration, in milliseconds if it is below ten seconds.
 fn format_time(time: Millis) -> String {
-    if (1..10_000).contains(&time.0) {
+    if (1..MILLISECOND_FORMAT_LIMIT.0).contains(&time.0) {
         format!("{}ms", time.0)
     } else {
         format_duration(time.to_duration())

@@ -55,6 +55,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> anyhow::Result<Exit> {
         Flag::new("--router-listen", "router.listen", args.router_listen),
     ];
     let config = settings::for_process(global, &flags)?;
+
     let options = LocalFleetOptions {
         data: global.data.clone(),
         fileservers: args.fileservers,

@@ -47,15 +47,11 @@ fn render(report: &SubjectReport) -> String {
     } else {
         let _ = write!(text, "\nPROBLEMS\n{problems}");
     }
+
     write_state(&mut text, report);
     write_other_goals(&mut text, report);
     write_attempts(&mut text, report);
-    if !report.closed.is_empty() {
-        text.push_str("\nCLOSED FINDINGS\n");
-        for entry in &report.closed {
-            let _ = writeln!(text, "  {}", single_line(&format_closed(entry, report)));
-        }
-    }
+    write_closed_findings(&mut text, report);
     text
 }
 
@@ -84,6 +80,7 @@ fn format_problems(report: &SubjectReport) -> String {
         let since = format_timestamp(flag.since, report.now);
         let _ = writeln!(text, "  inventory of {}: {} since {since}", flag.fileserver, flag.found);
     }
+
     let mut goals: Vec<_> = report.goals.iter().filter(|goal| is_problem(goal)).collect();
     goals.sort_by_key(|goal| goal.findings.is_empty());
     for goal in goals {
@@ -102,6 +99,7 @@ fn write_repository_problems(text: &mut String, entry: &RepositoryDetails) {
     if let Some(wait) = &entry.push_wait_reason {
         let _ = writeln!(text, "  pushes are blocked: {wait}");
     }
+
     let healthy = entry.replicas.iter().filter(|replica| replica.is_healthy()).count();
     if entry.removed_at.is_none()
         && u32::try_from(healthy).is_ok_and(|healthy| healthy < entry.replication_factor)
@@ -180,9 +178,11 @@ fn write_other_goals(text: &mut String, report: &SubjectReport) {
         text.push_str("  none evaluated yet\n");
         return;
     }
+
     let others = || report.goals.iter().filter(|goal| !is_problem(goal));
     let met = others().filter(|goal| !goal.not_evaluated).count();
     let _ = writeln!(text, "  {met} of {} met here", report.goals.len());
+
     let pending: Vec<_> = others().filter(|goal| goal.not_evaluated).collect();
     if !pending.is_empty() {
         let next = pending.iter().filter_map(|goal| goal.due_at).min();
@@ -192,6 +192,7 @@ fn write_other_goals(text: &mut String, report: &SubjectReport) {
         let count = pending.len();
         let _ = writeln!(text, "  {count} not evaluated since this repository was created{due}");
     }
+
     for goal in others() {
         write_pause(text, goal, report.now);
     }
@@ -287,6 +288,16 @@ fn format_attempt(entry: &AttemptRow, report: &SubjectReport) -> String {
         let _ = write!(line, ": {message}");
     }
     line
+}
+
+fn write_closed_findings(text: &mut String, report: &SubjectReport) {
+    if report.closed.is_empty() {
+        return;
+    }
+    text.push_str("\nCLOSED FINDINGS\n");
+    for entry in &report.closed {
+        let _ = writeln!(text, "  {}", single_line(&format_closed(entry, report)));
+    }
 }
 
 fn format_closed(entry: &ClosedFindingRow, report: &SubjectReport) -> String {

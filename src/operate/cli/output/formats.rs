@@ -72,9 +72,39 @@ impl<'de> Visitor<'de> for OrderedJsonVisitor {
     }
 }
 
+/// Values in rows, with one cell for each field name.
+pub struct FlatTable {
+    /// In order of first appearance.
+    pub names: Vec<String>,
+    pub rows: Vec<Vec<String>>,
+}
+
 /// Quotes a string so that it is valid in both JSON and YAML.
 fn quote_string(text: &str) -> String {
     serde_json::to_string(text).unwrap_or_default()
+}
+
+fn yaml_key(name: &str) -> String {
+    let is_plain = name.chars().all(|ch| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-'));
+    if is_plain && !name.is_empty() { name.to_owned() } else { quote_string(name) }
+}
+
+fn csv_line(cells: &[String]) -> String {
+    cells.iter().map(|cell| csv_cell(cell)).collect::<Vec<_>>().join(",")
+}
+
+fn csv_cell(text: &str) -> String {
+    // Prevent formula injection: a name could be `=HYPERLINK(…)`.
+    let is_formula = text.starts_with(['=', '+', '-', '@']) && text.parse::<f64>().is_err();
+    let text = if is_formula { format!("'{text}") } else { text.to_owned() };
+    let needs_quotes = text.contains(['"', ',', '\n', '\r']);
+    if needs_quotes { format!("\"{}\"", text.replace('"', "\"\"")) } else { text }
+}
+
+/// Returns an empty string if the item lacks the field.
+fn field_value(fields: &[(String, String)], name: &str) -> String {
+    let field = fields.iter().find(|(field_name, _)| field_name == name);
+    field.map(|(_, value)| value.clone()).unwrap_or_default()
 }
 
 impl OrderedJson {
@@ -106,16 +136,13 @@ impl OrderedJson {
                     let _ = write!(out, "\n{indent}- ");
                     let mut inner = String::new();
                     entry.write_yaml(&mut inner, depth + 1);
+                    // The first line of an entry continues the line of its dash.
                     out.push_str(inner.trim_start());
                 }
             }
             Self::Map(entries) => {
                 for (name, value) in entries {
-                    let plain = name
-                        .chars()
-                        .all(|ch| ch.is_ascii_alphanumeric() || matches!(ch, '_' | '-'));
-                    let name =
-                        if plain && !name.is_empty() { name.clone() } else { quote_string(name) };
+                    let name = yaml_key(name);
                     let separator = if value.is_block() { "" } else { " " };
                     let _ = write!(out, "\n{indent}{name}:{separator}");
                     value.write_yaml(out, depth + 1);
@@ -166,8 +193,8 @@ impl OrderedJson {
         entries.iter().all(|entry| matches!(entry, Self::Map(_))).then_some(entries)
     }
 
-    /// Returns the field names in order of first appearance, and the values of each item.
-    pub fn rows(&self) -> (Vec<String>, Vec<Vec<String>>) {
+    /// Flattens each item into a row.
+    pub fn to_table(&self) -> FlatTable {
         let mut names: Vec<String> = Vec::new();
         let mut items = Vec::new();
         for item in self.items() {
@@ -180,17 +207,12 @@ impl OrderedJson {
             }
             items.push(fields);
         }
-        let value = |fields: &[(String, String)], name: &String| {
-            fields
-                .iter()
-                .find(|(entry, _)| entry == name)
-                .map(|(_, value)| value.clone())
-                .unwrap_or_default()
-        };
-        let rows =
-            items.iter().map(|fields| names.iter().map(|name| value(fields, name)).collect());
-        let rows = rows.collect();
-        (names, rows)
+
+        let mut rows = Vec::new();
+        for fields in &items {
+            rows.push(names.iter().map(|name| field_value(fields, name)).collect());
+        }
+        FlatTable { names, rows }
     }
 
     fn flatten_into(&self, name: &str, out: &mut Vec<(String, String)>) {
@@ -207,21 +229,16 @@ impl OrderedJson {
             Self::Scalar(value) | Self::Text(value) => value.clone(),
             list => list.json(),
         };
-        out.push((if name.is_empty() { "value".to_owned() } else { name.to_owned() }, value));
+        let name = if name.is_empty() { "value" } else { name };
+        out.push((name.to_owned(), value));
     }
 
     /// Renders RFC 4180 CSV with a header row.
     pub fn csv(&self) -> String {
-        let (names, rows) = self.rows();
-        let cell = |text: &String| {
-            // Prevent formula injection: a name could be `=HYPERLINK(…)`.
-            let is_formula = text.starts_with(['=', '+', '-', '@']) && text.parse::<f64>().is_err();
-            let text = if is_formula { format!("'{text}") } else { text.clone() };
-            let plain = !text.contains(['"', ',', '\n', '\r']);
-            if plain { text } else { format!("\"{}\"", text.replace('"', "\"\"")) }
-        };
-        let line = |cells: &Vec<String>| cells.iter().map(cell).collect::<Vec<_>>().join(",");
-        std::iter::once(&names).chain(&rows).map(line).collect::<Vec<_>>().join("\n")
+        let FlatTable { names, rows } = self.to_table();
+        let mut lines = vec![csv_line(&names)];
+        lines.extend(rows.iter().map(|row| csv_line(row)));
+        lines.join("\n")
     }
 }
 

@@ -28,6 +28,7 @@ impl WebhookSection {
             let reason = format!("{key} is missing: {description}");
             Err(value_error(&format!("webhooks.{name}"), origin, &reason))
         };
+
         let mut webhook =
             WebhookSettings { name: name.to_owned(), roots: roots.clone(), ..self.parsed.clone() };
         if webhook.url.is_empty() {
@@ -88,6 +89,7 @@ impl ConfigLayers {
         if self.webhooks.len() >= MAX_WEBHOOKS && !self.webhooks.contains_key(name) {
             return Err(error(&format!("more than {MAX_WEBHOOKS} webhooks")));
         }
+
         let section = self.webhooks.entry(name.to_owned()).or_default();
         let fields = section.parsed.fields();
         let names: Vec<_> = fields.iter().map(|field| field.key.name).collect();

@@ -41,6 +41,7 @@ impl LocalAgents {
         let Some(checksum_key) = first.checksum_key else { return Ok(None) };
         let identity = FleetIdentity { fleet_id: first.fleet, checksum_key };
         let identity = trued_db::fleet::ensure(db, &identity).await?;
+
         let agents = fleet::prepare(db, &identity, &data, options.fileservers, None).await?.agents;
         // Otherwise their restored replicas would not count until a controller has compared them.
         for fileserver in fileservers::active(db).await? {
@@ -48,6 +49,7 @@ impl LocalAgents {
                 fileservers::mark_countable(db, fileserver.id).await?;
             }
         }
+
         let capacity = share_of_disk(data.path(), agents.len())?;
         let shutdown = Shutdown::new();
         AgentSupervisor::new(agents.clone(), options, capacity, layers)?.start(&shutdown)?;

@@ -72,25 +72,29 @@ fn upgrade(
     builtins: impl IntoIterator<Item = BuiltinFile>,
 ) -> anyhow::Result<Vec<String>> {
     let digests_path = data.join(DIGESTS_FILE);
+    // Without readable digests, every file that differs counts as edited and is kept.
     let before: BTreeMap<String, String> = std::fs::read_to_string(&digests_path)
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok())
         .unwrap_or_default();
+
     let mut updated = before.clone();
     let mut skipped = Vec::new();
     for (name, text) in builtins {
         let path = data.join(&name);
-        let found = std::fs::read_to_string(&path).map(|found| digest(&found)).unwrap_or_default();
-        let last = before.get(&name);
+        let on_disk =
+            std::fs::read_to_string(&path).map(|content| digest(&content)).unwrap_or_default();
+        let recorded = before.get(&name);
         let builtin_digest = digest(text);
         // Never overwrite a symlink, whose target is managed elsewhere.
-        if found != builtin_digest && last == Some(&found) && !path.is_symlink() {
+        if on_disk != builtin_digest && recorded == Some(&on_disk) && !path.is_symlink() {
             write_atomically(&path, text)?;
-        } else if found != builtin_digest && last != Some(&builtin_digest) {
+        } else if on_disk != builtin_digest && recorded != Some(&builtin_digest) {
             skipped.push(name.clone());
         }
         updated.insert(name, builtin_digest);
     }
+
     if updated != before {
         let text = serde_json::to_string_pretty(&updated)
             .context("recording the digests of built-in files")?;

@@ -3,15 +3,15 @@
 //! Each child exits when its stdin pipe closes, so it never outlives the parent. Each has its own
 //! process group, so Ctrl-C reaches only the parent, which then stops the children in order.
 
-use super::LocalFleetOptions;
-use super::fleet::LocalFileserver;
-use anyhow::Context as _;
-use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
 use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -20,6 +20,9 @@ use trued_model::ByteSize;
 use trued_model::backoff::Backoff;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::EVENT;
+
+use super::LocalFleetOptions;
+use super::fleet::LocalFileserver;
 
 const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
@@ -58,7 +61,7 @@ pub struct AgentSupervisor {
     executable: PathBuf,
     members: Vec<LocalFileserver>,
     respawn: bool,
-    /// Of each agent.
+    /// The disk capacity that each agent reports.
     capacity: ByteSize,
     /// Removed from the agents' environment, because the parent has already warned about them.
     unknown_variables: Vec<String>,
@@ -176,6 +179,7 @@ impl AgentSupervisor {
             };
             let exit_description = status.map_or_else(|error| error.to_string(), describe_exit);
             self.pids.lock().remove(name);
+
             if !self.respawn {
                 let manual_command = format!("trued {}", self.arguments(member).join(" "));
                 tracing::warn!(
@@ -185,6 +189,7 @@ impl AgentSupervisor {
                 );
                 return;
             }
+
             if started.elapsed() > BACKOFF_RESET_UPTIME {
                 restarts = 0;
             }
@@ -219,7 +224,6 @@ fn agent_environment(layers: &ConfigLayers) -> Vec<(String, String)> {
 }
 
 fn describe_exit(status: ExitStatus) -> String {
-    use std::os::unix::process::ExitStatusExt as _;
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("was killed by signal {signal}"),
         (None, Some(code)) => format!("exited with code {code}"),
@@ -230,7 +234,6 @@ fn describe_exit(status: ExitStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::process::ExitStatusExt as _;
 
     #[test]
     fn passes_agent_settings_through_environment() {

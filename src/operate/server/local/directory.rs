@@ -85,11 +85,11 @@ pub struct DataDirectory {
 impl DataDirectory {
     /// Creates or opens a data directory and locks it.
     ///
-    /// # Errors
     /// Fails if it has a newer format, is locked by another `trued up` or is not writable.
     pub fn acquire(path: &Path) -> anyhow::Result<Self> {
         check_format(path)?;
         check_free_space(path)?;
+
         let original_path = path;
         // An existing directory keeps its mode. The keys, database and replicas are private anyway.
         let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
@@ -98,6 +98,7 @@ impl DataDirectory {
         if !path.join("version").exists() {
             check_empty(&path)?;
         }
+
         let lock_path = path.join("lock");
         let lock = OpenOptions::new()
             .create(true)
@@ -113,7 +114,8 @@ impl DataDirectory {
             .hint("stop it, or choose another directory with --data")
             .into());
         }
-        // Check again while holding the lock.
+
+        // A newer trued may have initialized the directory before this process got the lock.
         check_format(&path)?;
         let version = path.join("version");
         if !version.exists() {
@@ -124,10 +126,12 @@ impl DataDirectory {
             created.with_context(|| format!("creating {}", objects.display()))?;
             write_atomically(&version, &format!("{FORMAT_VERSION}\n"))?;
         }
+
         let keys = path.join("keys");
         fs::create_dir_all(&keys)
             .and_then(|()| fs::set_permissions(&keys, Permissions::from_mode(0o700)))
             .with_context(|| format!("creating {}", keys.display()))?;
+
         let directory = Self { path, _lock: lock };
         // Remove the URL left by a killed process, since this one is not listening yet.
         directory.remove_up_file();
@@ -225,6 +229,7 @@ fn check_free_space(path: &Path) -> anyhow::Result<()> {
     if free >= MIN_FREE_SPACE || stat.f_blocks == 0 {
         return Ok(());
     }
+
     let needed = format_size(MIN_FREE_SPACE);
     let free = format_size(free);
     let message = format!(

@@ -1,14 +1,17 @@
 //! Creates or reloads the credentials, ports and database rows of the `trued up` fleet.
 
-use super::directory::{DataDirectory, write_atomically};
-use crate::credentials;
-use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
+use std::ops::Range;
 use std::path::PathBuf;
+
+use anyhow::Context as _;
 use trued_db::fleet::FleetIdentity;
 use trued_db::{Database, components, fileservers};
 use trued_model::grant::{Component, Credentials, Role};
+
+use super::directory::{DataDirectory, write_atomically};
+use crate::credentials;
 
 /// Name of the fileserver that every local fleet has.
 pub const FIRST_AGENT: &str = "fs-1";
@@ -16,6 +19,10 @@ pub const FIRST_AGENT: &str = "fs-1";
 const ROUTER: &str = "router";
 /// Key of the router's SSH server in the ports file.
 const SSH: &str = "ssh";
+/// Ports below the ephemeral range, from which new ones are chosen.
+const PORT_RANGE: Range<u16> = 10_000..20_000;
+/// Random ports to try before the kernel chooses one.
+const PORT_ATTEMPTS: usize = 100;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LocalFileserver {
@@ -62,12 +69,14 @@ pub async fn prepare(
         agent.checksum_key = Some(fleet.checksum_key.clone());
         agents.push(agent);
     }
+
     let mut controller = load_unrevoked(db, data, fleet, Role::Controller).await?;
     let mut worker = load_unrevoked(db, data, fleet, Role::Worker).await?;
     let mut router = load_unrevoked(db, data, fleet, Role::Router).await?;
     for member in agents.iter().chain([&controller, &worker, &router]) {
         credentials::check_current(db, member).await?;
     }
+
     components::add(db, &controller.component).await?;
     components::add(db, &worker.component).await?;
     components::add(db, &router.component).await?;
@@ -75,6 +84,7 @@ pub async fn prepare(
         assign_ports(db, data, &agents, bound_port).await?;
     let active = fileservers::active(db).await?;
     members.retain(|member| active.iter().any(|fileserver| fileserver.name == member.name));
+
     // All components now exist, so give each the full list of trusted keys.
     let known = components::list(db).await?;
     for component in agents.iter_mut().chain([&mut controller, &mut worker, &mut router]) {
@@ -150,6 +160,7 @@ async fn assign_ports(
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok())
         .unwrap_or_default();
+
     let mut members = Vec::new();
     // Keep the sockets open until all ports are assigned, to avoid duplicates.
     let mut listeners = Vec::new();
@@ -170,6 +181,7 @@ async fn assign_ports(
             port,
         });
     }
+
     let ssh_listener = bind_free_port(saved_ports.get(SSH).copied().unwrap_or(0))?;
     let ssh = ssh_listener.local_addr()?.port();
     // A port given for one start does not replace the saved port.
@@ -178,8 +190,9 @@ async fn assign_ports(
         Some(port) => saved_port.unwrap_or(port),
         None => bind_free_port(saved_port.unwrap_or(0))?.local_addr()?.port(),
     };
-    let agents = members.iter().map(|member| (member.name.as_str(), member.port));
-    let ports: BTreeMap<_, _> = agents.chain([(ROUTER, router), (SSH, ssh)]).collect();
+
+    let agent_ports = members.iter().map(|member| (member.name.as_str(), member.port));
+    let ports: BTreeMap<_, _> = agent_ports.chain([(ROUTER, router), (SSH, ssh)]).collect();
     write_atomically(&data.ports_path(), &serde_json::to_string_pretty(&ports)?)?;
     Ok(AssignedPorts { members, router_port: router, ssh_port: ssh })
 }
@@ -193,8 +206,12 @@ fn bind_free_port(port: u16) -> anyhow::Result<TcpListener> {
     {
         return Ok(listener);
     }
-    let random = (0..100).find_map(|_| bind(rand::random_range(10_000..20_000)).ok());
-    random.map_or_else(|| bind(0), Ok).context("finding a free port for an agent")
+    for _ in 0..PORT_ATTEMPTS {
+        if let Ok(listener) = bind(rand::random_range(PORT_RANGE)) {
+            return Ok(listener);
+        }
+    }
+    bind(0).context("finding a free port for an agent")
 }
 
 #[cfg(test)]

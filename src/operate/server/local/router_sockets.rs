@@ -27,7 +27,7 @@ pub(super) struct RouterSockets {
 pub(super) struct RouterAddresses {
     pub(super) clone_url: String,
     pub(super) ssh_url: Option<String>,
-    /// Fingerprints.
+    /// Fingerprints of the SSH host keys.
     pub(super) host_keys: Vec<String>,
 }
 
@@ -96,12 +96,14 @@ pub(super) fn apply_local_defaults(
     if config.router.url.is_empty() {
         config.router.url.clone_from(&clone_url);
     }
+
     let ssh = listeners.ssh.as_ref();
     let ssh_address = ssh.map(|ssh| ssh.listener.local_addr()).transpose()?;
     let ssh_url = ssh_address.map(|address| format!("ssh://git@{address}"));
     if config.ssh.url.is_empty() {
         config.ssh.url = ssh_url.clone().unwrap_or_default();
     }
+
     config.router.anonymous_writes = allows_anonymous_writes(layers, http_address, ssh_address);
     let host_keys = ssh.map(|ssh| ssh.host_keys.fingerprints()).unwrap_or_default();
     Ok(RouterAddresses { clone_url, ssh_url, host_keys })

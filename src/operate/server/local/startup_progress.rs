@@ -3,16 +3,18 @@
 //! Without output, a user cannot distinguish a slow start from a hung one. This module never aborts
 //! the start.
 
-use super::fleet::LocalFileserver;
-use crate::error::format_chain;
 use std::net::Ipv4Addr;
 use std::time::Duration;
+
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use trued_db::{Database, components};
 use trued_model::Timestamp;
 use trued_model::fleet::{Fileserver, Health};
+
+use super::fleet::LocalFileserver;
+use crate::error::format_chain;
 
 /// Delay before the first report and between reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -127,10 +129,14 @@ pub fn offline_fileservers<'a>(
     let is_online = |server: &Fileserver| {
         server.health == Health::Online && server.counts_for_replication && seen_since_start(server)
     };
-    let online = |member: &&LocalFileserver| {
+    let has_started = |member: &&LocalFileserver| {
         all.iter().any(|server| server.name == member.name && is_online(server))
     };
-    members.iter().filter(|member| !online(member)).map(|member| member.name.as_str()).collect()
+    members
+        .iter()
+        .filter(|member| !has_started(member))
+        .map(|member| member.name.as_str())
+        .collect()
 }
 
 /// Tests whether the database is writable by recording a heartbeat. Returns the error, if any.

@@ -37,11 +37,9 @@ impl BatchSize {
     /// well-filled round.
     pub(super) fn after(self, considered: usize, started: usize, elapsed: Duration) -> Self {
         let Self(size) = self;
-        let target = if started >= considered - considered / 8 {
-            THROUGHPUT_TARGET_DURATION
-        } else {
-            TARGET_DURATION
-        };
+        let nearly_all_started = started >= considered - considered / 8;
+        let target = if nearly_all_started { THROUGHPUT_TARGET_DURATION } else { TARGET_DURATION };
+
         let next = if elapsed > target && considered >= MIN_BATCH_SIZE {
             let fits = size as u128 * target.as_micros() / elapsed.as_micros();
             usize::try_from(fits).unwrap_or(size).max(size / 2)

@@ -135,12 +135,41 @@ pub fn checks(
     input: &BreakerInput<'_>,
     breakers: &[CircuitBreaker],
 ) -> Vec<(String, BreakerObservation)> {
+    let causes = active_causes(input);
+    let existing = breakers
+        .iter()
+        .filter(|breaker| breaker.goal().is_none())
+        .map(|breaker| breaker.name.clone());
+    let names: BTreeSet<String> = causes.keys().cloned().chain(existing).collect();
+
+    let mut changes = Vec::new();
+    for name in names {
+        let observation = BreakerObservation {
+            cause: causes.get(&name).cloned(),
+            at: input.now,
+            reset_count: 1,
+            reset_delay: reset_delay(&name, input, breakers),
+        };
+        let before = breakers.iter().find(|breaker| breaker.name == name).cloned();
+        if circuit_breaker::next_state(&name, before.clone(), &observation) != before {
+            changes.push((name, observation));
+        }
+    }
+    changes
+}
+
+/// Returns the reason for each breaker whose cause is present, by breaker name.
+fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
     let mut causes = rack_outage_causes(input);
-    causes.extend(mass_offline_cause(input.fileservers).map(|cause| (OFFLINE.to_owned(), cause)));
-    let partition = input.reachability.and_then(|reachability| {
-        leader_partitioned(reachability, input.fileservers, input.observed_at)
-    });
-    causes.extend(partition.map(|cause| (PARTITIONED.to_owned(), cause)));
+    if let Some(cause) = mass_offline_cause(input.fileservers) {
+        causes.insert(OFFLINE.to_owned(), cause);
+    }
+    if let Some(reachability) = input.reachability
+        && let Some(cause) = leader_partitioned(reachability, input.fileservers, input.observed_at)
+    {
+        causes.insert(PARTITIONED.to_owned(), cause);
+    }
+
     // Nothing is known before the first heartbeat, which also counts as startup.
     let global = input
         .reachability
@@ -153,21 +182,7 @@ pub fn checks(
         };
         causes.insert(name.to_owned(), reason.to_owned());
     }
-    let existing = breakers
-        .iter()
-        .filter(|breaker| breaker.goal().is_none())
-        .map(|breaker| breaker.name.clone());
-    let names: BTreeSet<String> = causes.keys().cloned().chain(existing).collect();
-    let check = |name: String| {
-        let cause = causes.get(&name).cloned();
-        let reset_delay = reset_delay(&name, input, breakers);
-        (name, BreakerObservation { cause, at: input.now, reset_count: 1, reset_delay })
-    };
-    let changes = |(name, check): &(String, BreakerObservation)| {
-        let before = breakers.iter().find(|breaker| breaker.name == *name).cloned();
-        circuit_breaker::next_state(name, before.clone(), check) != before
-    };
-    names.into_iter().map(check).filter(changes).collect()
+    causes
 }
 
 /// Returns how long a breaker stays tripped after its cause has cleared.
@@ -199,19 +214,19 @@ fn rack_outage_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
     for server in reported(input.fileservers).filter(|server| server.intent != Intent::Retire) {
         racks.entry(&server.rack).or_default().push(server);
     }
-    let cause_if_down = |(rack, all): (&str, Vec<&Fileserver>)| {
-        let since = all.iter().map(|server| server.health_since).max()?;
+
+    let mut causes = BTreeMap::new();
+    for (rack, servers) in racks {
+        let Some(since) = servers.iter().map(|server| server.health_since).max() else { continue };
         let all_offline =
-            all.len() >= 2 && all.iter().all(|server| server.health == Health::Offline);
+            servers.len() >= 2 && servers.iter().all(|server| server.health == Health::Offline);
         let in_grace_period = input.now < since + input.rack_grace_period;
-        (all_offline && in_grace_period).then(|| {
-            (
-                circuit_breaker::name_for_rack(rack),
-                format!("all {} fileservers in rack {rack} are down", all.len()),
-            )
-        })
-    };
-    racks.into_iter().filter_map(cause_if_down).collect()
+        if all_offline && in_grace_period {
+            let cause = format!("all {} fileservers in rack {rack} are down", servers.len());
+            causes.insert(circuit_breaker::name_for_rack(rack), cause);
+        }
+    }
+    causes
 }
 
 /// Returns a cause if unusually many fileservers are past their grace period or empty.
@@ -246,6 +261,7 @@ pub fn blocking_breaker(
     if let Some(name) = [START, PARTITIONED].into_iter().find(|name| is_tripped(name)) {
         return Some(name.to_owned());
     }
+
     if finding.priority_class == PriorityClass::LastReplica {
         return None;
     }
@@ -256,6 +272,7 @@ pub fn blocking_breaker(
     if let Some(name) = goal_breakers.into_iter().find(|name| is_tripped(name)) {
         return Some(name);
     }
+
     if step != Some(Step::Replicate) {
         return None;
     }
@@ -287,7 +304,7 @@ fn live_replica_hosts<'a>(
     let live = repository
         .into_iter()
         .flat_map(|entry| &entry.replicas)
-        .filter(|entry| entry.state == ReplicaState::Live);
+        .filter(|replica| replica.state == ReplicaState::Live);
     live.filter_map(|replica| view.fileservers.get(&replica.fileserver_id))
 }
 

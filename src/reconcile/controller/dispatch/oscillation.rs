@@ -2,9 +2,9 @@
 //! removed or moved again, or its replication factor is about to be lowered again. That repair is
 //! held for operator review. New replicas and higher factors are never held.
 
-use crate::ControllerContext;
 use std::collections::BTreeMap;
 use std::time::Duration;
+
 use trued_db::findings;
 use trued_model::Timestamp;
 use trued_model::attempt::{FactorChange, Plan};
@@ -16,6 +16,8 @@ use trued_planner::scheduler::oscillation::{
     ChangeDirection, ReplicaCountChange, moved_back_by, raised_again_by, reverted_by,
 };
 use trued_planner::view::FleetView;
+
+use crate::ControllerContext;
 
 /// Period of replica changes that is searched for an oscillation.
 const HISTORY_WINDOW: Duration = Duration::from_hours(24);
@@ -33,8 +35,9 @@ pub(crate) async fn hold_oscillating(
         return Ok(planned);
     }
     let db = &shared.database;
-    let history =
-        ChangeHistory::new(findings::recent_replica_changes(db, &ids, now - HISTORY_WINDOW).await?);
+    let changes = findings::recent_replica_changes(db, &ids, now - HISTORY_WINDOW).await?;
+    let history = ChangeHistory::new(changes);
+
     let mut allowed = Vec::with_capacity(planned.len());
     for (finding, plan) in planned {
         if let Some(repository) = checked_repository(&plan, fleet)
@@ -78,9 +81,12 @@ impl ChangeHistory {
                 None => ChangeDirection::of(&step),
             };
             let Some(direction) = direction else { continue };
-            let changes =
+            let by_repository =
                 if factor_change.is_some() { &mut history.factors } else { &mut history.counts };
-            changes.entry(repository).or_default().push(ReplicaCountChange { goal, direction });
+            by_repository
+                .entry(repository)
+                .or_default()
+                .push(ReplicaCountChange { goal, direction });
         }
         history
     }

@@ -38,6 +38,7 @@ impl OutflowCache {
         if self.expires_at.is_some_and(|expires_at| start < expires_at) {
             return flows::unreported_bytes(db).await;
         }
+
         let all = flows::all(db).await?;
         self.bytes = PerId::default();
         for flow in &all {

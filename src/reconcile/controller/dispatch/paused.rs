@@ -4,6 +4,7 @@
 //! queue. They are released in batches when the pause ends, and updated when it changes.
 
 use std::collections::{BTreeMap, BTreeSet};
+
 use trued_db::pauses::{self, Pause};
 use trued_db::{Database, Result, findings};
 use trued_model::finding::{Deferral, Finding};
@@ -42,6 +43,7 @@ impl PauseTracker {
             current.iter().filter(|(goal, pause)| self.current.get(*goal) != Some(*pause));
         self.holding.extend(changed.map(|(goal, _)| goal.clone()));
         self.current = current;
+
         if self.releasing {
             let goals: Vec<_> = self.current.keys().cloned().collect();
             let released = findings::release_except(db, &goals, BATCH_SIZE).await?;

@@ -84,23 +84,27 @@ impl PlacementRules {
         let active = shared.active_goals();
         let repairs = shared.repairs.snapshot();
         self.refresh(&active, fileservers, now);
+
         let mut checked = CheckedFindings::default();
         let mut waiting = BTreeSet::new();
         for finding in selected {
-            let repair = placing_repair(&repairs, &finding);
-            if let Some((repair, id)) = repair.zip(finding.subject.repository()) {
-                let results = self.rules.iter().map(|rule| rule.result(id));
-                let Some(results) = results.collect::<Option<Vec<_>>>() else {
+            if let Some(repair) = placing_repair(&repairs, &finding)
+                && let Some(id) = finding.subject.repository()
+            {
+                let cached: Option<Vec<_>> =
+                    self.rules.iter().map(|rule| rule.result(id)).collect();
+                let Some(cached) = cached else {
                     waiting.insert(id);
                     continue;
                 };
-                let results = checked.rule_results.entry(id).or_insert(results);
+                let results = checked.rule_results.entry(id).or_insert(cached);
                 if repair.is_relocation() {
                     results.extend(unknown_rule(&active, &finding.goal));
                 }
             }
             checked.findings.push(finding);
         }
+
         self.batch.retain(|id| waiting.contains(id));
         if self.batch.is_empty() {
             self.batch = waiting;
@@ -117,11 +121,14 @@ impl PlacementRules {
         if std::mem::replace(&mut self.newest_fileserver, newest) != newest {
             self.rules.clear();
         }
+
         let mut previous = std::mem::take(&mut self.rules);
         for goal in enforced_placement_rules(active) {
             let unchanged = previous.iter().position(|rule| rule.goal == goal);
-            let mut rule =
-                unchanged.map_or_else(|| RuleCache::new(goal), |at| previous.swap_remove(at));
+            let mut rule = match unchanged {
+                Some(index) => previous.swap_remove(index),
+                None => RuleCache::new(goal),
+            };
             rule.refresh(&self.batch, now);
             self.rules.push(rule);
         }
@@ -131,9 +138,9 @@ impl PlacementRules {
 /// Returns the finding's repair if it creates a replica or may require more of them.
 pub(crate) fn placing_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> Option<&'a Repair> {
     let repair = repairs.get(finding.repair.as_deref()?)?;
-    (repair.step.properties().creates_replica
-        || matches!(repair.step, Step::MoveRemoved | Step::SetReplication))
-    .then_some(repair)
+    let places = repair.step.properties().creates_replica
+        || matches!(repair.step, Step::MoveRemoved | Step::SetReplication);
+    places.then_some(repair)
 }
 
 /// Returns an error if a finding's goal may be a rule that this controller does not enforce yet.
@@ -189,6 +196,7 @@ impl RuleCache {
         let is_full = self.results.len() > MAX_CACHED;
         self.results
             .retain(|id, cached| (!is_full && now < cached.expires_at) || batch.contains(id));
+
         let Some(joined) = self.running.try_join_next() else { return };
         match joined.unwrap_or_else(|panic| Err(panic.to_string())) {
             Ok(results) => {
@@ -224,6 +232,7 @@ impl RuleCache {
         if ids.is_empty() {
             return;
         }
+
         let source = shared.source.clone();
         let trigger = shared.trigger.clone();
         let goal = Arc::clone(&self.goal);
@@ -242,13 +251,14 @@ fn share_sets(
     mut found: BTreeMap<RepositoryId, BTreeSet<FileserverId>>,
 ) -> BTreeMap<RepositoryId, Arc<BTreeSet<FileserverId>>> {
     let mut distinct: BTreeSet<Arc<BTreeSet<FileserverId>>> = BTreeSet::new();
-    let entry = |id: &RepositoryId| {
+    let mut by_repository = BTreeMap::new();
+    for id in ids {
         let set = found.remove(id).unwrap_or_default();
         let set = distinct.get(&set).cloned().unwrap_or_else(|| Arc::new(set));
         distinct.insert(Arc::clone(&set));
-        (*id, set)
-    };
-    ids.iter().map(entry).collect()
+        by_repository.insert(*id, set);
+    }
+    by_repository
 }
 
 #[cfg(test)]

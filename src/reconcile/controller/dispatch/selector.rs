@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+
 use trued_db::{Database, findings};
 use trued_model::finding::{Finding, PriorityClass};
 use trued_model::id::{FindingId, RepositoryId};
@@ -54,6 +55,7 @@ impl FindingSelector {
         if classes == Classes::LastReplicaOnly {
             ready_queues.retain(|(class, _)| *class == PriorityClass::LastReplica);
         }
+
         let Allocations { shared, per_fileserver } = allocate(ready_queues, batch_size, seed);
         let beyond_head_size = shared.per_queue / 3;
         let (heads, others, beyond_head) = tokio::try_join!(
@@ -92,9 +94,8 @@ impl FindingSelector {
 fn next_cursors(found: &[Finding], limit: usize) -> BTreeMap<QueueKey, FindingId> {
     let mut ids: BTreeMap<QueueKey, Vec<FindingId>> = BTreeMap::new();
     for finding in found {
-        ids.entry((finding.priority_class, finding.repair.clone().unwrap_or_default()))
-            .or_default()
-            .push(finding.id);
+        let queue = (finding.priority_class, finding.repair.clone().unwrap_or_default());
+        ids.entry(queue).or_default().push(finding.id);
     }
     ids.retain(|_, ids| ids.len() >= limit);
     ids.into_iter().filter_map(|(queue, ids)| Some((queue, ids.into_iter().max()?))).collect()
@@ -177,6 +178,7 @@ fn round_robin(mut ready_queues: Vec<QueueKey>, limit: usize, seed: u64) -> Vec<
     let offset =
         seed.checked_rem(ready_queues.len() as u64).and_then(|offset| usize::try_from(offset).ok());
     ready_queues.rotate_left(offset.unwrap_or(0));
+
     let mut turns = BTreeMap::<String, usize>::new();
     let mut ordered = BTreeMap::<usize, Vec<QueueKey>>::new();
     for (class, repair) in ready_queues {
@@ -194,12 +196,14 @@ async fn with_competing(
     db: &Database,
     mut ready: BTreeMap<FindingId, Finding>,
 ) -> trued_db::Result<Vec<Finding>> {
-    let ineffective = ready.values().filter(|finding| finding.ineffective >= DEPRIORITIZE_AFTER);
-    let ineffective: BTreeSet<RepositoryId> =
-        ineffective.filter_map(|finding| finding.subject.repository()).collect();
-    if !ineffective.is_empty() {
-        let ineffective: Vec<RepositoryId> = ineffective.into_iter().collect();
-        let others = findings::ready_for_repositories(db, &ineffective, MAX_COMPETING).await?;
+    let repositories: BTreeSet<RepositoryId> = ready
+        .values()
+        .filter(|finding| finding.ineffective >= DEPRIORITIZE_AFTER)
+        .filter_map(|finding| finding.subject.repository())
+        .collect();
+    if !repositories.is_empty() {
+        let ids: Vec<RepositoryId> = repositories.into_iter().collect();
+        let others = findings::ready_for_repositories(db, &ids, MAX_COMPETING).await?;
         ready.extend(others.into_iter().map(|finding| (finding.id, finding)));
     }
     Ok(ready.into_values().collect())

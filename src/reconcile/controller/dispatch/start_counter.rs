@@ -35,6 +35,7 @@ impl StartCounter {
         // Discard the cache if the clock went backwards.
         let reread_from =
             if self.reread_from <= current { self.reread_from.max(first) } else { first };
+
         let new = attempts::started_since(db, Timestamp::from_secs(reread_from)).await?;
         self.seconds.retain(|second, _| (first..reread_from).contains(second));
         for attempts::StartCount { second, repair, count } in new {
@@ -42,6 +43,7 @@ impl StartCounter {
             self.seconds.entry(second).or_default().insert(repair, count);
         }
         self.reread_from = current - REREAD_SECONDS;
+
         let mut started: BTreeMap<String, u32> = BTreeMap::new();
         for (repair, count) in self.seconds.values().flatten() {
             let total = started.entry(repair.clone()).or_default();

@@ -95,6 +95,7 @@ impl KeyDistributor {
             self.record(agent, None).await;
             return;
         };
+
         let is_routine = match &failure {
             // Another controller was faster.
             UpdateError::Call(CallError::Rejected(error)) => error.code == RpcErrorCode::StaleEpoch,
@@ -137,6 +138,7 @@ impl KeyDistributor {
             }
             components = components::list(&self.database).await?;
         }
+
         let trusted = TrustedComponents { components };
         if trusted.digest() != status.components_digest {
             let version = status.components_version.saturating_add(1);

@@ -4,11 +4,11 @@
 //! The API delivers them before it responds, and a controller loop retries the rest. Delivery is
 //! idempotent and agents keep the newest marker, so no lease is needed.
 
-use crate::ControllerContext;
-use futures::future::join_all;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
+
+use futures::future::join_all;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_db::removal_markers::{self, PendingMarker};
@@ -16,6 +16,8 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::calls;
 use trued_rpc::AgentClient;
 use trued_runtime::periodic::Ticker;
+
+use crate::ControllerContext;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for delivering one marker. Short, because an API request waits for it.
@@ -44,8 +46,8 @@ pub async fn deliver(
     agents: &AgentClient,
     ids: RangeInclusive<RepositoryId>,
 ) -> Option<RepositoryId> {
-    let batch = removal_markers::pending(db, ids).await;
-    let batch = batch
+    let batch = removal_markers::pending(db, ids)
+        .await
         .inspect_err(|error| tracing::warn!(%error, "cannot deliver removal markers; retrying"))
         .ok()?;
     let results = join_all(batch.iter().map(|pending| deliver_one(db, agents, pending))).await;

@@ -1,10 +1,9 @@
 //! Background scan that verifies the candidate set is complete. Advances the batch, checks a goal's
 //! findings in it for drift, and recounts the populations.
 
-use crate::ControllerContext;
-use crate::metrics::add;
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio_util::sync::CancellationToken;
 use trued_db::candidates::background_scan::{self, ScanBatch};
 use trued_db::candidates::populations;
@@ -12,6 +11,9 @@ use trued_goals::Goal;
 use trued_model::finding::Subject;
 use trued_model::humanize::format_count;
 use trued_model::id::EvaluationId;
+
+use crate::ControllerContext;
+use crate::metrics::add;
 
 /// Maximum violations of one evaluation to recheck. Only widespread drift exceeds this.
 const MAX_RECHECKS: i64 = 100;
@@ -121,7 +123,7 @@ async fn find_drift(
     let db = &shared.database;
     let batch = background_scan::current_batch(db).await?;
     let skips_single_fault = goal.reads("single_fault") || goal.reads("surplus_replicas");
-    let found = background_scan::missed_subjects(
+    let missed = background_scan::missed_subjects(
         db,
         &goal.name,
         evaluation,
@@ -130,13 +132,15 @@ async fn find_drift(
         MAX_RECHECKS,
     )
     .await?;
-    let mut confirmed = Vec::with_capacity(found.len());
-    for subject in found {
+
+    let mut confirmed = Vec::with_capacity(missed.len());
+    for subject in missed {
         // As elsewhere, a failed recheck means that the violation still applies.
         if shared.source.recheck(goal, &subject).await.unwrap_or(true) {
             confirmed.push(subject);
         }
     }
+
     let ids: Vec<i64> =
         confirmed.iter().filter_map(|subject| subject.repository().map(|id| id.0)).collect();
     let Some(example) = confirmed.into_iter().next() else { return Ok(None) };

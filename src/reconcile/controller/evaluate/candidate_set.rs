@@ -1,19 +1,23 @@
 //! Refreshes the candidate set for goals that are evaluated only against it.
 
-use super::background_scan;
-use crate::ControllerContext;
-use crate::lease::LeaderLease;
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use trued_db::candidates;
 use trued_db::error::format_chain;
 
+use super::background_scan;
+use crate::ControllerContext;
+use crate::lease::LeaderLease;
+
 /// Maximum age of the set at an evaluation, regardless of the goal's schedule.
 const MAX_AGE: Duration = Duration::from_secs(30);
 /// Time to wait for another controller's refresh.
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between attempts to acquire the lease.
+const LEASE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Serializes refreshes of the candidate set.
 pub(crate) struct CandidateRefresher {
@@ -52,11 +56,12 @@ impl CandidateRefresher {
         let max_age = MAX_AGE.min(period / 2);
         let requested_at = Instant::now();
         let mut last = self.last.lock().await;
-        if let Some(last) =
-            last.filter(|last| last.satisfies(requested_at, max_age, Instant::now()))
+        if let Some(times) = *last
+            && times.satisfies(requested_at, max_age, Instant::now())
         {
-            return Ok(last.started_at);
+            return Ok(times.started_at);
         }
+
         let mut lease = LeaderLease::new(
             &self.shared.database,
             "candidates",
@@ -70,8 +75,9 @@ impl CandidateRefresher {
                     "failed to refresh candidates: timed out waiting for another controller".into(),
                 );
             }
-            tokio::time::sleep(self.shared.rng.jitter(Duration::from_millis(200))).await;
+            tokio::time::sleep(self.shared.rng.jitter(LEASE_POLL_INTERVAL)).await;
         }
+
         let started_at = Instant::now();
         // A background scan failure must not fail the goal, so the set is refreshed regardless.
         background_scan::advance(&self.shared).await;

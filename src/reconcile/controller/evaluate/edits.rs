@@ -6,9 +6,8 @@
 //! also times out or is much slower than usual, the result is inconclusive and the edit is retried.
 //! This module writes nothing.
 
-use super::registry::GoalVersion;
-use crate::ControllerContext;
 use std::time::Duration;
+
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use trued_db::goals;
@@ -16,6 +15,9 @@ use trued_goals::Goal;
 use trued_goals::session::GoalError;
 use trued_model::Timestamp;
 use trued_model::goal::GoalStatus;
+
+use super::registry::GoalVersion;
+use crate::ControllerContext;
 
 /// Retry interval for an edit with an inconclusive result, regardless of its schedule.
 const RETRY_INTERVAL: Duration = Duration::from_mins(5);
@@ -54,7 +56,10 @@ pub(crate) enum EditDecision {
 
 /// Derives the decision from the measurements.
 pub(crate) fn decide(timings: &EditTimings) -> EditDecision {
-    match timings.timed_out_again.filter(|_| baseline_is_normal(timings)) {
+    if !baseline_is_normal(timings) {
+        return EditDecision::Inconclusive;
+    }
+    match timings.timed_out_again {
         Some(true) => EditDecision::RollBack,
         Some(false) => EditDecision::Completes,
         None => EditDecision::Inconclusive,
@@ -63,10 +68,10 @@ pub(crate) fn decide(timings: &EditTimings) -> EditDecision {
 
 /// Whether the previous version runs about as fast as usual.
 fn baseline_is_normal(timings: &EditTimings) -> bool {
-    let usual = |elapsed: Duration| {
+    let is_normal = |elapsed: Duration| {
         timings.usual.is_none_or(|usual| elapsed <= usual * SLOWDOWN_FACTOR + NOISE_MARGIN)
     };
-    !timings.under_backpressure && timings.previous.is_some_and(usual)
+    !timings.under_backpressure && timings.previous.is_some_and(is_normal)
 }
 
 /// Compares an edit that timed out with the previous version. Takes at most two goal timeouts.
@@ -94,6 +99,7 @@ pub(crate) async fn compare_with_previous(
         };
         timings.under_backpressure |= under_backpressure();
     }
+
     let decision = decide(&timings);
     tracing::info!(
         edit.name,
@@ -122,9 +128,8 @@ async fn time_query(shared: &ControllerContext, goal: &Goal) -> Result<Duration,
     let (rows, mut batches) = mpsc::channel(1);
     let evaluator = shared.evaluator();
     let start = Instant::now();
-    let (result, ()) = tokio::join!(Box::pin(evaluator.evaluate_all(goal, rows)), async {
-        while batches.recv().await.is_some() {}
-    });
+    let discard = async { while batches.recv().await.is_some() {} };
+    let (result, ()) = tokio::join!(Box::pin(evaluator.evaluate_all(goal, rows)), discard);
     result.map(|_| start.elapsed())
 }
 

@@ -5,13 +5,15 @@
 //! per second would double that load. The evaluation signals the flood with a lease, because a
 //! different controller may be dispatching.
 
-use crate::ControllerContext;
-use crate::lease::LeaderLease;
 use std::time::Duration;
+
 use trued_db::findings::FLOOD_THRESHOLD;
 use trued_db::{Database, Result, leases};
 use trued_goals::Goal;
 use trued_model::goal::{GoalMode, GoalStatus};
+
+use crate::ControllerContext;
+use crate::lease::LeaderLease;
 
 /// Prefix of a flood's lease name, followed by the goal name.
 const LEASE_PREFIX: &str = "flood:";
@@ -50,8 +52,8 @@ impl FloodGuard {
     /// Counts additional rows.
     pub(crate) async fn count(&mut self, rows: usize) {
         let Some(remaining) = self.remaining else { return };
-        self.remaining = Some(remaining.saturating_sub_unsigned(rows as u64))
-            .filter(|remaining| *remaining >= 0);
+        let left = remaining.saturating_sub_unsigned(rows as u64);
+        self.remaining = (left >= 0).then_some(left);
         if self.remaining.is_none() && self.lease.ensure_held().await {
             tracing::info!("flood of findings; no maintenance starts until they are written");
         }
@@ -71,9 +73,8 @@ pub(crate) async fn in_progress(db: &Database) -> Result<bool> {
 /// Returns the row count above which an evaluation is a flood. A persistent backlog or a repeatedly
 /// failing goal does not qualify, because either would block maintenance indefinitely.
 fn threshold(before: Option<&GoalStatus>) -> Option<i64> {
-    before.map_or(Some(FLOOD_THRESHOLD), |before| {
-        (before.failures == 0).then(|| before.findings.saturating_add(FLOOD_THRESHOLD))
-    })
+    let Some(before) = before else { return Some(FLOOD_THRESHOLD) };
+    (before.failures == 0).then(|| before.findings.saturating_add(FLOOD_THRESHOLD))
 }
 
 #[cfg(test)]

@@ -2,12 +2,8 @@
 //! applied only after the last row. A failed evaluation changes nothing except the goal's state,
 //! which becomes unknown.
 
-use super::background_scan;
-use super::candidate_set::CandidateRefresher;
-use super::flood::FloodGuard;
-use crate::ControllerContext;
-use crate::metrics::add;
 use std::time::Duration;
+
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -21,11 +17,19 @@ use trued_model::goal::{GoalMode, GoalState, GoalStatus, NO_DATA_CODE};
 use trued_model::humanize::format_count;
 use trued_model::{Millis, Timestamp};
 
+use super::background_scan;
+use super::candidate_set::CandidateRefresher;
+use super::flood::FloodGuard;
+use crate::ControllerContext;
+use crate::metrics::add;
+
 /// Row batches in flight. Together with the session's batch size, this bounds memory use.
 const CHANNEL_CAPACITY: usize = 4;
 /// Margin added to the goal's timeout for the outer deadline. The session enforces the timeout
 /// itself.
 const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
+/// Maximum number of retry delays that are passed to a merge.
+const MAX_BACKOFF_STEPS: i32 = 64;
 
 /// Result of an evaluation.
 pub(crate) enum EvaluationResult {
@@ -97,6 +101,7 @@ async fn evaluate_in_span(
             return EvaluationResult::DatabaseDown;
         }
     };
+
     let mut flood = FloodGuard::watch(shared, goal, request.before.as_ref());
     let merged = query_and_merge(shared, candidates, &request, &mut flood, started_at, start).await;
     flood.end().await;
@@ -133,6 +138,7 @@ async fn query_and_merge(
     let refreshed_at =
         if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
     let lag = start.saturating_duration_since(refreshed_at);
+
     let (rows, batches) = mpsc::channel(CHANNEL_CAPACITY);
     let collect = collect_rows(shared, merge_params(shared, goal, started_at, lag), batches, flood);
     let limit = goal.timeout.saturating_add(TIMEOUT_MARGIN);
@@ -141,10 +147,12 @@ async fn query_and_merge(
     let both = Box::pin(async { tokio::join!(evaluator.evaluate_all(goal, rows), collect) });
     let (evaluated, merge) =
         tokio::time::timeout(limit, both).await.map_err(|_| write_timeout_error(goal, limit))?;
+
     // If both failed, the merge is the cause: the session lost its receiver.
     let mut merge = merge?;
     let EvaluationSummary { truncated, population, .. } = evaluated?;
     let previous = check_population(shared, goal, population).await?;
+
     merge.set_population(population);
     if truncated {
         merge.mark_truncated();
@@ -196,11 +204,11 @@ async fn check_population(
 /// Adds each batch of rows to a new merge, and returns the merge without applying it.
 async fn collect_rows(
     shared: &ControllerContext,
-    target: MergeParams,
+    params: MergeParams,
     mut batches: mpsc::Receiver<Vec<Violation>>,
     flood: &mut FloodGuard,
 ) -> Result<FindingMerge, String> {
-    let mut merge = FindingMerge::new(&shared.database, target);
+    let mut merge = FindingMerge::new(&shared.database, params);
     while let Some(rows) = batches.recv().await {
         flood.count(rows.len()).await;
         merge.add(&rows).await.map_err(|error| format_chain(&error))?;
@@ -221,11 +229,13 @@ fn merge_params(
     let retry = definition.map(|repair| repair.retry);
     let step = definition.map(|repair| repair.step);
     let stuck_after = retry.map_or(i32::MAX, |retry| retry.stuck_after);
-    let backoff = retry.map_or_else(Vec::new, |retry| {
-        (1..=stuck_after.clamp(1, 64))
+    let backoff = match retry {
+        Some(retry) => (1..=stuck_after.clamp(1, MAX_BACKOFF_STEPS))
             .map(|attempt| shared.rng.up_to(retry.ceiling(attempt)))
-            .collect()
-    });
+            .collect(),
+        None => Vec::new(),
+    };
+
     MergeParams {
         goal: goal.name.clone(),
         digest: overrides::effective_digest(goal),
@@ -271,6 +281,7 @@ fn report_success(
     if merged.opened > 0 {
         shared.trigger.dispatch();
     }
+
     let state = if merged.returned == 0 { GoalState::Met } else { GoalState::Unmet };
     if request.was(state) && merged.opened == 0 {
         return;

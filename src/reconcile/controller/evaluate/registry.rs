@@ -1,17 +1,19 @@
 //! Registry of active goals: reloads them from the goal directory and declares them in the
 //! database.
 
-use super::edits::EditDecision;
-use super::goal_sync::{declare, restore_state};
-use crate::ControllerContext;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
 use tokio::sync::watch;
 use trued_db::goal_overrides;
 use trued_db::goals::GoalRegistration;
 use trued_goals::Goal;
 use trued_goals::library::{GoalEntry, GoalLibrary};
 use trued_goals::overrides::{self, GoalOverride, OverriddenGoal};
+
+use super::edits::EditDecision;
+use super::goal_sync::{declare, restore_state};
+use crate::ControllerContext;
 
 /// Active goals by name.
 pub(crate) type ActiveGoals = BTreeMap<String, GoalVersion>;
@@ -76,9 +78,13 @@ impl GoalRegistry {
             VersionOutcome::TimedOut(reason, EditDecision::RollBack) => {
                 self.library.roll_back(&report.goal, &report.digest, reason)
             }
-            VersionOutcome::Completed | VersionOutcome::TimedOut(_, EditDecision::Completes) => {
+            VersionOutcome::TimedOut(_, EditDecision::Completes) => {
                 self.library.mark_completed(&report.goal, &report.digest);
-                matches!(report.outcome, VersionOutcome::TimedOut(..))
+                true
+            }
+            VersionOutcome::Completed => {
+                self.library.mark_completed(&report.goal, &report.digest);
+                false
             }
         }
     }
@@ -97,18 +103,19 @@ impl GoalRegistry {
             tracing::warn!(error = &error as &dyn std::error::Error, "failed to read goal states");
             return false;
         }
+
         let Some(running) = self.load_active_goals().await else { return false };
         let declared: Vec<_> = self.library.entries().map(to_registration).collect();
         let before = self.shared.active_goals();
         if *before != running {
             self.shared.goals.send_replace(Arc::new(running));
         }
+
         if self.declared.as_ref() == Some(&declared) {
             return true;
         }
-        let removed = match declare(&self.shared.database, self.declared.as_deref(), &declared)
-            .await
-        {
+        let db = &self.shared.database;
+        let removed = match declare(db, self.declared.as_deref(), &declared).await {
             Ok(removed) => removed,
             Err(error) => {
                 tracing::warn!(error = &error as &dyn std::error::Error, "failed to declare goals");
@@ -139,6 +146,8 @@ impl GoalRegistry {
                 return None;
             }
         };
+
+        // Stored overrides come last, so that they take precedence over configured ones.
         let mut all = self.shared.settings.overrides.clone();
         let from_stored = |entry: goal_overrides::GoalOverride| GoalOverride {
             origin: format!("set by {}: {}", entry.actor, entry.reason),
@@ -147,6 +156,7 @@ impl GoalRegistry {
             value: entry.value,
         };
         all.extend(stored.into_iter().map(from_stored));
+
         let mut running = ActiveGoals::new();
         let mut override_errors = Vec::new();
         for goal in self.library.running() {
@@ -160,6 +170,7 @@ impl GoalRegistry {
                 .extend(errors.into_iter().map(|error| format!("{}: {error}", goal.name)));
             running.insert(goal.name.clone(), GoalVersion { goal: overridden, fallback });
         }
+
         if self.override_errors != override_errors {
             for error in &override_errors {
                 tracing::warn!(error, "ignoring invalid goal override");

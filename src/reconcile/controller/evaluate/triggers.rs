@@ -6,16 +6,18 @@
 //! goal is triggered until an evaluation, by any controller, starts after that time. An event that
 //! arrives during an evaluation or during the debounce is therefore never lost.
 
-use crate::ControllerContext;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_db::{Result, change_probes, circuit_breakers};
 use trued_goals::Goal;
 use trued_model::Timestamp;
 use trued_model::goal::{GoalEvent, GoalStatus};
+
+use crate::ControllerContext;
 
 /// Interval between polls of the database.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -121,6 +123,7 @@ async fn poll(shared: &ControllerContext, since: Timestamp) -> Result<Timestamp>
     let affected = change_probes::goals_affected_by_repairs(db, since).await?;
     let breakers = circuit_breakers::all(db).await?;
     let tripped = breakers.iter().filter(|breaker| breaker.tripped);
+
     let now = db.now().await?;
     shared.events.send_modify(|times| {
         times.record(events, now);

@@ -4,17 +4,18 @@
 //! a stalled drain is detected. It deletes rows for disks that will never return, in bounded
 //! batches and only while enough healthy replicas exist elsewhere.
 
-use crate::ControllerContext;
-use crate::lease::LeaderLease;
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio_util::sync::CancellationToken;
 use trued_db::drains;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_runtime::periodic::Ticker;
 
-/// Polling interval.
+use crate::ControllerContext;
+use crate::lease::LeaderLease;
+
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which another controller takes over from a dead one.
 const LEASE_TTL: Duration = Duration::from_secs(15);

@@ -1,17 +1,19 @@
 //! Deletes expired history. One controller at a time deletes small batches with pauses, so that
 //! other writers are not blocked.
 
-use crate::lease::LeaderLease;
-use crate::metrics::add;
-use crate::{ControllerContext, RetentionSettings};
 use std::sync::Arc;
 use std::time::Duration;
+
 use tokio_util::sync::CancellationToken;
 use trued_db::history::{self, HistoryTable, RoutineHistory};
 use trued_db::removal_markers;
 use trued_model::Timestamp;
 use trued_model::push::UNDO_RETENTION_DAYS;
 use trued_runtime::periodic::Ticker;
+
+use crate::lease::LeaderLease;
+use crate::metrics::add;
+use crate::{ControllerContext, RetentionSettings};
 
 /// Time after which another controller takes over from a dead one. Longer than one batch takes.
 const LEASE_TTL: Duration = Duration::from_mins(1);
@@ -39,8 +41,8 @@ pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
     let mut routine_from = [Timestamp::EPOCH; RoutineHistory::ALL.len()];
     let mut ticker = Ticker::delayed(&stop);
     while ticker.tick(shared.rng.jitter(pause)).await {
-        let round = Box::pin(round(&shared, &mut lease, &mut routine_from));
-        let Some(more) = stop.run_until_cancelled(round).await else { break };
+        let work = Box::pin(round(&shared, &mut lease, &mut routine_from));
+        let Some(more) = stop.run_until_cancelled(work).await else { break };
         pause = if more { CATCH_UP_INTERVAL.min(period) } else { period };
         lease.release().await;
     }
@@ -57,16 +59,18 @@ async fn round(
     if let Err(error) = removal_markers::delete_orphaned(&shared.database).await {
         tracing::warn!(error = &error as &dyn std::error::Error, "pruning removal markers failed");
     }
+
     let mut more = false;
-    for history in HistoryTable::ALL {
-        let before = now - retention_for(&shared.settings.retention, history);
-        let expired = expire_table(shared, lease, history, before).await;
+    for table in HistoryTable::ALL {
+        let before = now - retention_for(&shared.settings.retention, table);
+        let expired = expire_table(shared, lease, table, before).await;
         if expired > 0 {
             add(&shared.metrics.expired, expired);
-            tracing::info!(pruned = expired, "pruned expired {}", history.name());
+            tracing::info!(pruned = expired, "pruned expired {}", table.name());
         }
         more |= expired >= MAX_BATCHES as u64 * BATCH_SIZE.unsigned_abs();
     }
+
     let before = now - shared.settings.retention.maintenance.max(MIN_ATTEMPT_RETENTION);
     for (kind, from) in RoutineHistory::ALL.into_iter().zip(routine_from) {
         more |= expire_routine(shared, lease, kind, from, before).await;
@@ -106,8 +110,8 @@ async fn expire_routine(
     true
 }
 
-fn retention_for(retention: &RetentionSettings, history: HistoryTable) -> Duration {
-    match history {
+fn retention_for(retention: &RetentionSettings, table: HistoryTable) -> Duration {
+    match table {
         HistoryTable::Findings => retention.findings,
         HistoryTable::Attempts => retention.attempts.max(MIN_ATTEMPT_RETENTION),
         HistoryTable::Evaluations => retention.evaluations,
@@ -131,7 +135,7 @@ fn retention_for(retention: &RetentionSettings, history: HistoryTable) -> Durati
 async fn expire_table(
     shared: &ControllerContext,
     lease: &mut LeaderLease,
-    history: HistoryTable,
+    table: HistoryTable,
     before: Timestamp,
 ) -> u64 {
     let mut expired = 0;
@@ -139,11 +143,11 @@ async fn expire_table(
         if !lease.ensure_held().await {
             return expired;
         }
-        let removed = match history::expire(&shared.database, history, before, BATCH_SIZE).await {
+        let removed = match history::expire(&shared.database, table, before, BATCH_SIZE).await {
             Ok(removed) => removed,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to prune {}", history.name());
+                tracing::warn!(error, "failed to prune {}", table.name());
                 return expired;
             }
         };

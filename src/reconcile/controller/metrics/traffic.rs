@@ -127,6 +127,7 @@ impl Collector for TrafficMetrics {
         if fileservers.is_empty() {
             return Ok(());
         }
+
         let help = "Finished Git requests by fetch cache result.";
         let mut metric = encoder.encode_descriptor("fileserver_requests", help, None, Counter)?;
         for (fileserver, status) in &fileservers {
@@ -138,6 +139,7 @@ impl Collector for TrafficMetrics {
                     .encode_counter::<NoLabelSet, _, u64>(&count, None)?;
             }
         }
+
         for Definition { name, help, kind, divisor, value } in DEFINITIONS {
             let mut metric = encoder.encode_descriptor(name, &format!("{help}."), None, kind)?;
             for (fileserver, status) in &fileservers {

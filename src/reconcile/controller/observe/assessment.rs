@@ -101,17 +101,20 @@ pub(crate) fn consensus(
 ) -> HeartbeatOutcome {
     let mut racks: BTreeMap<i64, Option<bool>> = BTreeMap::new();
     for report in reports.iter().filter(|report| report.fileserver == fileserver) {
-        let votes = racks.entry(report.rack).or_insert(Some(report.online));
-        if *votes != Some(report.online) {
-            *votes = None;
+        let vote = racks.entry(report.rack).or_insert(Some(report.online));
+        if *vote != Some(report.online) {
+            *vote = None;
         }
     }
-    let votes = |online: bool| racks.values().filter(|report| **report == Some(online)).count();
+
+    let votes = |online: bool| racks.values().filter(|vote| **vote == Some(online)).count();
     let own_online = own == HeartbeatOutcome::Healthy;
     let agreeing = votes(own_online) + 1;
     let against = votes(!own_online);
+    if against <= agreeing {
+        return own;
+    }
     match own {
-        _ if against <= agreeing => own,
         HeartbeatOutcome::Healthy => HeartbeatOutcome::Unhealthy,
         HeartbeatOutcome::Missed | HeartbeatOutcome::Unhealthy => HeartbeatOutcome::Healthy,
     }

@@ -5,10 +5,12 @@
 //! time accumulates across flaps and resets only after a long time online, so a flapping fileserver
 //! eventually stops counting.
 
-use crate::HeartbeatSettings;
 use std::time::Duration;
+
 use trued_model::Timestamp;
 use trued_model::fleet::{Fileserver, Health};
+
+use crate::HeartbeatSettings;
 
 /// Consecutive missed heartbeats after which a fileserver is offline.
 const OFFLINE_AFTER_MISSES: u32 = 3;
@@ -71,10 +73,10 @@ impl FailureDetector {
             }
             HeartbeatOutcome::Unhealthy | HeartbeatOutcome::Missed => {
                 self.missed = self.missed.saturating_add(1);
-                match self.health {
-                    Health::Offline => Health::Offline,
-                    _ if self.missed >= OFFLINE_AFTER_MISSES => Health::Offline,
-                    _ => Health::Suspect,
+                if self.health == Health::Offline || self.missed >= OFFLINE_AFTER_MISSES {
+                    Health::Offline
+                } else {
+                    Health::Suspect
                 }
             }
         };

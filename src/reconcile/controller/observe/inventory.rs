@@ -17,7 +17,7 @@ use trued_model::wire::query::InventoryQuery;
 use trued_model::wire::{InventoryEntry, calls, scope};
 use trued_rpc::{AgentClient, CallError};
 
-/// Page size for both the agent and the database.
+/// Replicas read from the database per query.
 const PAGE_SIZE: i64 = 1_000;
 /// Entries in one page of an agent's inventory.
 const AGENT_PAGE_SIZE: usize = 1_000;
@@ -60,9 +60,7 @@ pub(crate) struct InventorySummary {
 }
 
 /// Compares a fileserver's changes `since` a generation, or its full inventory.
-///
-/// # Errors
-/// Fails if the agent or the database fails midway. Differences already written remain valid.
+/// After an error, the differences that were already written remain valid.
 pub(crate) async fn compare(
     db: &Database,
     agents: &AgentClient,
@@ -84,6 +82,7 @@ pub(crate) async fn compare(
             ..InventorySummary::default()
         },
     };
+
     let mut after = RepositoryId(0);
     let mut generation = None;
     loop {
@@ -110,6 +109,7 @@ pub(crate) async fn compare(
             break;
         }
     }
+
     walk.summary.generation = generation.unwrap_or(0).min(walk.lowest_skipped.saturating_sub(1));
     fileservers::record_inventory_comparison(db, id, start_id, walk.summary.generation).await?;
     Ok(walk.summary)
@@ -138,9 +138,12 @@ impl InventoryWalk<'_> {
         while after < through {
             let mut expected =
                 inventory::expected_repositories(self.db, self.id, after, PAGE_SIZE).await?;
-            let full = i64::try_from(expected.len()).unwrap_or(0) >= PAGE_SIZE;
-            let end =
-                expected.last().copied().filter(|_| full).map_or(through, |last| last.min(through));
+            let is_page_full = i64::try_from(expected.len()).unwrap_or(0) >= PAGE_SIZE;
+            // More replicas may follow a full page, so it covers only the IDs up to its last one.
+            let end = match expected.last() {
+                Some(&last) if is_page_full => last.min(through),
+                _ => through,
+            };
             expected.retain(|id| *id <= end);
             let inside: Vec<_> = entries
                 .iter()
@@ -189,6 +192,7 @@ impl InventoryWalk<'_> {
                 .into_iter()
                 .collect()
         };
+
         let window = InventoryWindow {
             entries,
             expected: &expected,
@@ -198,6 +202,7 @@ impl InventoryWalk<'_> {
         };
         let mut differences = window.differences();
         let lowest_skipped = window.lowest_skipped();
+
         let journalled = window.journalled_versions();
         if !journalled.is_empty() {
             // Query the database after the agent, so that it already has every push that the agent
@@ -205,20 +210,21 @@ impl InventoryWalk<'_> {
             differences.ahead = inventory::ahead_of_database(self.db, &journalled).await?;
             if self.is_full {
                 let rolled_back = inventory::rolled_back(self.db, self.id, &journalled).await?;
-                let rolled_back = entries
+                let restored = entries
                     .iter()
                     .filter(|entry| !entry.changed && rolled_back.contains(&entry.repository));
                 differences
                     .changed
-                    .extend(rolled_back.map(|entry| (entry.repository, entry.generation)));
+                    .extend(restored.map(|entry| (entry.repository, entry.generation)));
             }
         }
+
         self.lowest_skipped = self.lowest_skipped.min(lowest_skipped.unwrap_or(i64::MAX));
         self.summary.ahead += differences.ahead.len();
         self.summary.missing += differences.missing.len();
         self.summary.changed += differences.changed.len();
         self.summary.untracked += differences.untracked.len();
-        if differences != inventory::InventoryDiff::default() {
+        if differences != InventoryDiff::default() {
             self.summary.rows += inventory::record(self.db, self.id, &differences).await?;
         }
         Ok(())

@@ -35,12 +35,12 @@ pub(super) fn agent_problem(
 pub(super) fn health_change(
     monitor: &HeartbeatMonitor,
     id: FileserverId,
-    was: Health,
+    previous: Health,
     response: &Result<AgentStatus, CallError>,
 ) {
     let Some(monitored) = monitor.monitored.get(&id) else { return };
     let name = &monitored.row.name;
-    let now = monitored.detector.health;
+    let health = monitored.detector.health;
     let detail = match response {
         Ok(AgentStatus { self_test_error: Some(message), .. }) => format!(": {message}"),
         Ok(_) => String::new(),
@@ -48,16 +48,16 @@ pub(super) fn health_change(
     };
     // Becoming suspect, or recovering from suspect, is not an event.
     if !monitor.is_leader
-        || now == Health::Suspect
-        || (was == Health::Suspect && now == Health::Online)
+        || health == Health::Suspect
+        || (previous == Health::Suspect && health == Health::Online)
     {
-        tracing::debug!(fileserver.name = name, health = %now, reason = detail, "health");
+        tracing::debug!(fileserver.name = name, health = %health, reason = detail, "health");
         return;
     }
     tracing::info!(
         target: "trued::event",
-        kind = "fileserver.health", fileserver = name, health = %now, previous = %was,
-        "fileserver {name} is {now}{detail}",
+        kind = "fileserver.health", fileserver = name, health = %health, previous = %previous,
+        "fileserver {name} is {health}{detail}",
     );
 }
 

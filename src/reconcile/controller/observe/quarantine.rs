@@ -29,9 +29,7 @@ pub(super) async fn sync(shared: &ControllerContext, id: FileserverId, target: &
 }
 
 /// Lists a fileserver's quarantine, records new entries, and returns their number.
-///
-/// # Errors
-/// Fails if the agent or the database fails midway. Entries already written remain valid.
+/// After an error, the entries that were already written remain valid.
 async fn record_all(
     db: &Database,
     agents: &AgentClient,
@@ -44,10 +42,12 @@ async fn record_all(
         let query = QuarantineQuery { after: after.clone(), limit: QUARANTINE_PAGE_SIZE };
         let page = agents.call(calls::ListQuarantine, endpoint, scope::Fileserver, &query).await?;
         new += quarantine::record(db, id, &page.entries).await?;
+        if !page.more {
+            return Ok(new);
+        }
         match page.entries.last() {
-            Some(last) if page.more && last.path > after => after.clone_from(&last.path),
-            _ if page.more => return Err(CompareError::NoProgress),
-            _ => return Ok(new),
+            Some(last) if last.path > after => after.clone_from(&last.path),
+            _ => return Err(CompareError::NoProgress),
         }
     }
 }

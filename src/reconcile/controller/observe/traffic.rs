@@ -49,8 +49,11 @@ impl TrafficCollector {
         cursor: &TrafficCursor,
         status: &AgentStatus,
     ) {
+        // A `JoinSet` keeps finished tasks until they are joined.
         while self.tasks.try_join_next().is_some() {}
+
         let Ok(mut position) = Arc::clone(&cursor.0).try_lock_owned() else { return };
+        // The agent's request count starts at zero after a restart.
         if position.start_id != status.start_id {
             *position = Position { start_id: status.start_id.clone(), ..Position::default() };
         }
@@ -59,6 +62,7 @@ impl TrafficCollector {
         if requests <= since {
             return;
         }
+
         let shared = Arc::clone(&self.shared);
         let writes = Arc::clone(&self.writes);
         let id = fileserver.id;

@@ -54,6 +54,7 @@ impl WebhookClient {
         if key.is_empty() {
             return Err(format!("{} is empty", path.display()));
         }
+
         let request = self
             .http
             .post(self.url.clone())

@@ -1,6 +1,7 @@
 //! Detects new events since the last poll, using only small tables and index lookups.
 
 use std::collections::{BTreeMap, BTreeSet};
+
 use trued_db::events::{self, EvaluationChange};
 use trued_db::report::tally;
 use trued_db::{Database, Result, circuit_breakers, drains};
@@ -39,6 +40,7 @@ impl EventCursor {
         let mut cursor = Self { evaluation, ..Self::default() };
         let before = events::changes(db, evaluation - REREAD_WINDOW, REREAD_WINDOW).await?;
         cursor.reported = before.into_iter().map(|change| change.id).collect();
+        // This records the current state. Its events are discarded, because they are not new.
         cursor.state_changes(db).await?;
         Ok(cursor)
     }
@@ -62,11 +64,10 @@ impl EventCursor {
             let known = events::changes(db, last - REREAD_WINDOW, REREAD_WINDOW).await?;
             self.reported = known.into_iter().map(|change| change.id).collect();
         }
+
         let mut events = Vec::new();
-        for change in
-            events::changes(db, self.evaluation - REREAD_WINDOW, MAX_EVALUATIONS + REREAD_WINDOW)
-                .await?
-        {
+        let after = self.evaluation - REREAD_WINDOW;
+        for change in events::changes(db, after, MAX_EVALUATIONS + REREAD_WINDOW).await? {
             if !self.reported.insert(change.id) {
                 continue;
             }
@@ -90,6 +91,7 @@ impl EventCursor {
             }
             self.evaluation = self.evaluation.max(change.id);
         }
+
         // Also skip evaluations that changed nothing, unless this poll hit its limit.
         if i64::try_from(events.len()).is_ok_and(|count| count < MAX_EVALUATIONS) {
             self.evaluation = self.evaluation.max(last);
@@ -110,8 +112,10 @@ impl EventCursor {
     async fn stuck_events(&mut self, db: &Database, now: Timestamp) -> Result<Vec<FleetEvent>> {
         let mut events = Vec::new();
         let stuck = events::stuck(db, MAX_STUCK).await?;
-        for (goal, finding) in stuck.iter().filter(|(_, finding)| !self.stuck.contains(&finding.id))
-        {
+        for (goal, finding) in &stuck {
+            if self.stuck.contains(&finding.id) {
+                continue;
+            }
             let text = format!(
                 "{} is stuck and needs an operator: the repair for {goal} is ineffective",
                 display_name(finding)
@@ -170,7 +174,7 @@ impl EventCursor {
 
 fn finding_event(
     change: &EvaluationChange,
-    event: FleetEventKind,
+    kind: FleetEventKind,
     count: i64,
     findings: Vec<EventFinding>,
 ) -> FleetEvent {
@@ -179,13 +183,13 @@ fn finding_event(
     let first = findings
         .first()
         .map_or_else(String::new, |finding| format!(", including {}", display_name(finding)));
-    let text = match event {
+    let text = match kind {
         FleetEventKind::FindingOpened => format!("goal {goal}: {count_text} opened{first}"),
         _ => format!("goal {goal}: {count_text} closed{first}"),
     };
     let goal = Some(goal.clone());
     let count = Some(count);
-    FleetEvent { goal, count, findings, ..FleetEvent::new(event, change.started_at, &text) }
+    FleetEvent { goal, count, findings, ..FleetEvent::new(kind, change.started_at, &text) }
 }
 
 /// Describes a finding by repository and fileserver name, where available.

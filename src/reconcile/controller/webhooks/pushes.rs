@@ -75,9 +75,11 @@ impl PushSender {
             in_flight.retain(|_, task| !task.is_finished());
             let db = &self.dispatcher.database;
             let name = &self.client.name;
-            let due = push_events::due(db, name, MAX_IN_FLIGHT).await;
-            for event in due.inspect_err(|error| self.log_database_error(error)).unwrap_or_default()
-            {
+            let due = push_events::due(db, name, MAX_IN_FLIGHT)
+                .await
+                .inspect_err(|error| self.log_database_error(error))
+                .unwrap_or_default();
+            for event in due {
                 if in_flight.len() < usize::from(MAX_IN_FLIGHT) {
                     in_flight
                         .entry(event.repository_id)
@@ -130,6 +132,7 @@ impl PushSender {
             let new = new.map(describe);
             json!({ "name": name, "old": old, "new": new })
         };
+
         // Row IDs can repeat after a database restore, but not with the same time.
         let id = format!("push-{}-{}", event.created_at.as_millis(), event.id);
         let body = json!({

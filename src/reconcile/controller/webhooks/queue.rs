@@ -45,7 +45,7 @@ struct QueueState {
 /// Delivery queue of one webhook.
 pub(super) struct WebhookQueue {
     pub(super) client: WebhookClient,
-    events: Vec<FleetEventKind>,
+    subscribed: Vec<FleetEventKind>,
     fleet: String,
     rng: Arc<Rng>,
     backoff: Backoff,
@@ -61,7 +61,7 @@ impl WebhookQueue {
     ) -> Result<Self, WebhookSettingsError> {
         Ok(Self {
             client: WebhookClient::new(webhook)?,
-            events: webhook.events.clone(),
+            subscribed: webhook.events.clone(),
             fleet: fleet.to_owned(),
             rng,
             backoff: BACKOFF,
@@ -80,7 +80,7 @@ impl WebhookQueue {
     /// Queues an event if the webhook subscribes to its kind. Counts it as dropped if the queue is
     /// full.
     pub fn enqueue(&self, event: &FleetEvent) {
-        if !self.events.contains(&event.event) {
+        if !self.subscribed.contains(&event.event) {
             return;
         }
         let mut state = self.state.lock();
@@ -119,6 +119,7 @@ impl WebhookQueue {
         let id = format!("{}-{}-{sequence}", event.event, event.at.as_millis());
         let message = WebhookPayload { id, fleet: &self.fleet, event, missed };
         let Ok(body) = serde_json::to_vec(&message) else { return };
+
         let start = Instant::now();
         let webhook = &self.client.name;
         for retry in 0.. {
@@ -129,6 +130,7 @@ impl WebhookQueue {
                     error,
                     "webhook delivery failed for an hour; dropping the event"
                 );
+                // The receiver never saw the count in this payload, so the next one repeats it.
                 self.state.lock().missed += missed + 1;
                 return;
             }

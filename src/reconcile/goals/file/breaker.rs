@@ -1,8 +1,9 @@
 //! The circuit breaker threshold in a goal's header.
 
-use crate::value::percentage;
 use trued_model::circuit_breaker::BreakerThreshold;
 use trued_model::step::Step;
+
+use crate::value::percentage;
 
 /// Describes the accepted syntax in error messages.
 pub(super) const SYNTAX: &str = "a count, a percentage such as 20%, both, or none";
@@ -31,14 +32,15 @@ impl BreakerSetting {
         if text == "none" {
             return Some(Self::Never);
         }
+
         let mut count = None;
         let mut share = None;
         let parts = text.split(|c: char| c.is_whitespace() || c == ',');
         for part in parts.filter(|part| !part.is_empty() && *part != "and") {
-            let percent =
+            let fraction =
                 part.strip_suffix('%').and_then(percentage).map(|percent| percent / 100.0);
-            if share.is_none() && percent.is_some() {
-                share = percent;
+            if share.is_none() && fraction.is_some() {
+                share = fraction;
             } else if count.is_none() {
                 count = Some(part.parse::<u64>().ok()?);
             } else {
@@ -51,7 +53,10 @@ impl BreakerSetting {
     /// Returns the limit for a goal whose repair performs `step`. The default does not apply to
     /// `set-replication`: raising a factor risks no data, and lowering has a stricter breaker.
     pub fn limit_for(self, step: Option<Step>) -> Option<BreakerThreshold> {
-        self.limit().filter(|_| step != Some(Step::SetReplication) || self != Self::DEFAULT)
+        if step == Some(Step::SetReplication) && self == Self::DEFAULT {
+            return None;
+        }
+        self.limit()
     }
 
     /// Returns the limit, or `None` if the circuit breaker is disabled.

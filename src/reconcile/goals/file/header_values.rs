@@ -37,7 +37,7 @@ impl<'a> HeaderValues<'a> {
     }
 
     pub(super) fn required(&self, key: &str) -> Result<&'a HeaderLine<'a>, Diagnostic> {
-        let value = match key {
+        let expected = match key {
             "goal" => "the name of its file",
             "summary" => "a sentence that is true when the goal is met",
             _ => "repository, replica, fileserver or key",
@@ -47,13 +47,13 @@ impl<'a> HeaderValues<'a> {
             let offset = self.lines.first().map_or(0, |line| line.key_offset);
             Diagnostic::new(
                 offset,
-                format!("the header has no {key}: add a line `-- {key}: …`, with {value}"),
+                format!("the header has no {key}: add a line `-- {key}: …`, with {expected}"),
             )
         })?;
         if line.value.is_empty() {
             return Err(Diagnostic::new(
                 line.value_offset,
-                format!("key {key} has no value: write {value}"),
+                format!("key {key} has no value: write {expected}"),
             ));
         }
         Ok(line)
@@ -91,6 +91,7 @@ impl<'a> HeaderValues<'a> {
         Err(invalid_value(line, &format!("one of {}", allowed.join(", ")), &near))
     }
 
+    /// Parses a variant of an enum, given all of its variants.
     pub(super) fn word<T: FromStr + Copy>(
         &self,
         key: &str,
@@ -123,16 +124,15 @@ impl<'a> HeaderValues<'a> {
         number.map(Some).ok_or_else(|| invalid_value(line, &format!("{expected}, above 0"), ""))
     }
 
+    /// Parses a value with `parse`. `syntax` describes valid values in the error.
     pub(super) fn parsed<T>(
         &self,
         key: &str,
         syntax: &str,
         parse: fn(&str) -> Option<T>,
     ) -> Result<Option<T>, Diagnostic> {
-        let value = |line: &HeaderLine<'_>| {
-            parse(line.value).ok_or_else(|| invalid_value(line, syntax, ""))
-        };
-        self.find(key).map(value).transpose()
+        let Some(line) = self.find(key) else { return Ok(None) };
+        parse(line.value).map(Some).ok_or_else(|| invalid_value(line, syntax, ""))
     }
 
     pub(super) fn timeout(&self) -> Result<Option<Duration>, Diagnostic> {
@@ -161,6 +161,7 @@ impl<'a> HeaderValues<'a> {
         let events: Vec<_> = GoalEvent::ALL.iter().map(|event| event.as_str()).collect();
         let parse = |value: &str| {
             value.parse().map_err(|_| {
+                // Point at the unknown event instead of the whole list.
                 let value_offset = line.value_offset + line.value.find(value).unwrap_or(0);
                 let item = HeaderLine { value, value_offset, ..line.clone() };
                 let near = did_you_mean(value, events.iter().copied());
@@ -181,6 +182,7 @@ impl<'a> HeaderValues<'a> {
             if !header::is_valid_param_name(name) {
                 return Err(invalid_value(line, expected, ""));
             }
+
             let is_reserved = BUILTIN_PARAMS.contains(&name)
                 || SUBJECT_PARAMS.contains(&name)
                 || params.contains_key(name);
@@ -190,6 +192,7 @@ impl<'a> HeaderValues<'a> {
                 );
                 return Err(Diagnostic::new(line.value_offset, message));
             }
+
             let value = ParamValue::parse(text).map_err(|reason| {
                 Diagnostic::new(line.value_offset, format!("param {name}: {reason}"))
             })?;
@@ -251,9 +254,9 @@ fn parse_query(
         .map_err(|error| error.for_key(line.key))
 }
 
-fn invalid_value(line: &HeaderLine<'_>, allowed: &str, more: &str) -> Diagnostic {
+fn invalid_value(line: &HeaderLine<'_>, allowed: &str, hint: &str) -> Diagnostic {
     Diagnostic::new(
         line.value_offset,
-        format!("key {}: \"{}\" is not {allowed}{more}", line.key, line.value),
+        format!("key {}: \"{}\" is not {allowed}{hint}", line.key, line.value),
     )
 }

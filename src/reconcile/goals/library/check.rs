@@ -39,7 +39,9 @@ pub async fn check(
     let goal = Goal::parse(path, text, engine)?;
     check_repair(&goal, repairs)?;
     lint::check_safety(&goal, engine)?;
-    repairs::check_required_column(&goal, repairs, &evaluator.checked_columns(&goal).await?)?;
+
+    let columns = evaluator.checked_columns(&goal).await?;
+    repairs::check_required_column(&goal, repairs, &columns)?;
     let plan = evaluator.plan(&goal).await?;
     Ok(CheckedGoal { goal, plan })
 }

@@ -1,10 +1,11 @@
 //! Tracks the repairs that goals can name, whose files can also change at run time.
 
+use trued_model::goal::SubjectKind;
+
 use super::{GoalLibrary, RepairSubjects};
 use crate::contract::Column;
 use crate::session::GoalError;
 use crate::{Goal, sqlstate};
-use trued_model::goal::SubjectKind;
 
 impl GoalLibrary {
     /// Updates the known repairs. The next [`Self::reload`] revalidates goals whose repair
@@ -14,6 +15,7 @@ impl GoalLibrary {
             return;
         }
         let before = std::mem::replace(&mut self.repairs, repairs);
+        // Revalidating a rolled-back goal would activate the failed version again.
         for slot in self.slots.values_mut().filter(|slot| slot.entry.rolled_back.is_none()) {
             let named = slot.entry.running.as_ref().and_then(|goal| goal.repair.as_ref());
             let has_changed = named.is_some_and(|name| before.get(name) != self.repairs.get(name));
@@ -31,12 +33,12 @@ pub(super) fn check_required_column(
     columns: &[Column],
 ) -> Result<(), GoalError> {
     let Some(repair) = &goal.repair else { return Ok(()) };
-    let required =
-        repairs.get(repair).and_then(|signature| signature.step.properties().required_column);
-    let Some(name) = required.filter(|name| columns.iter().all(|column| column.name != *name))
-    else {
+    let Some(signature) = repairs.get(repair) else { return Ok(()) };
+    let Some(name) = signature.step.properties().required_column else { return Ok(()) };
+    if columns.iter().any(|column| column.name == name) {
         return Ok(());
-    };
+    }
+
     let message = format!("repair {repair} requires column \"{name}\"");
     let hint = format!("add it to the SELECT list, for example `4 AS {name}`");
     let at = goal.text.find("repair:").unwrap_or(0);
@@ -46,8 +48,10 @@ pub(super) fn check_required_column(
 
 /// Returns a hint that lists the repairs for a subject kind.
 pub(super) fn repair_hint(repairs: &RepairSubjects, subject: SubjectKind) -> String {
-    let applicable =
-        repairs.iter().filter(|(_, takes)| takes.subject == subject).map(|(name, _)| name.as_str());
+    let applicable = repairs
+        .iter()
+        .filter(|(_, signature)| signature.subject == subject)
+        .map(|(name, _)| name.as_str());
     let applicable = applicable.collect::<Vec<_>>().join(", ");
     if applicable.is_empty() {
         "; no repair applies to it: remove the line".to_owned()

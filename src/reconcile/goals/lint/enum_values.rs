@@ -49,11 +49,16 @@ impl QueryTokens<'_> {
         };
         let name = token.name(self.source);
         let known = self.valid_values(column, &name);
-        let check_value = |value: &usize| {
-            let token = self.token(*value)?;
-            let word = sql::unquoted(token.text(self.source));
-            if known.is_empty() || known.iter().any(|(_, words)| words.contains(&word)) {
-                return None;
+        if known.is_empty() {
+            return Vec::new();
+        }
+
+        let mut diagnostics = Vec::new();
+        for index in self.compared_texts(column + 1) {
+            let Some(literal) = self.token(index) else { continue };
+            let word = sql::unquoted(literal.text(self.source));
+            if known.iter().any(|(_, words)| words.contains(&word)) {
+                continue;
             }
             let listed: Vec<_> = known
                 .iter()
@@ -63,9 +68,9 @@ impl QueryTokens<'_> {
                 did_you_mean(word, known.iter().flat_map(|(_, words)| words.iter().copied()));
             let message =
                 format!("{name} is never '{word}'; valid values {}{near}", listed.join("; "));
-            Some(Diagnostic::new(token.start, message))
-        };
-        self.compared_texts(column + 1).iter().filter_map(check_value).collect()
+            diagnostics.push(Diagnostic::new(literal.start, message));
+        }
+        diagnostics
     }
 
     /// Returns the tables that a column may belong to, with its valid values in each. Empty if the
@@ -75,23 +80,23 @@ impl QueryTokens<'_> {
         column: usize,
         name: &str,
     ) -> Vec<(&'static str, &'static [&'static str])> {
-        let qualifier =
-            self.is_any(column.checked_sub(1), &["."]).then(|| column.checked_sub(2)).flatten();
-        let is_alias = self
-            .first(|index| {
-                index != column && self.is(index, name) && self.is(index.wrapping_sub(1), "as")
-            })
-            .is_some();
+        // In `t.state`, the qualifier is two tokens before the column.
+        let qualifier = column.checked_sub(2).filter(|index| self.is_symbol(index + 1, "."));
+        // A name that the query defines with `AS` may hold any value.
+        let is_alias = (1..self.all.len())
+            .any(|index| index != column && self.is(index, name) && self.is(index - 1, "as"));
         let reads = |table: &str| match qualifier {
             Some(qualifier) => self.table(self.text(qualifier)) == Some(table),
             None => self.find_word(table).is_some() && !is_alias,
         };
-        let values_if_read =
-            |(table, column_name, words): &(&'static str, &str, &'static [&'static str])| {
-                (*column_name == name && PUBLISHED.contains(table) && reads(table))
-                    .then_some((*table, *words))
-            };
-        ENUM_COLUMNS.iter().chain(&VIEW_ENUM_COLUMNS).filter_map(values_if_read).collect()
+
+        let mut values = Vec::new();
+        for &(table, column_name, words) in ENUM_COLUMNS.iter().chain(&VIEW_ENUM_COLUMNS) {
+            if column_name == name && PUBLISHED.contains(&table) && reads(table) {
+                values.push((table, words));
+            }
+        }
+        values
     }
 
     /// Returns the string tokens in a comparison that starts at `from`: `= 'a'`, `<> 'a'` or `IN
@@ -99,16 +104,16 @@ impl QueryTokens<'_> {
     fn compared_texts(&self, from: usize) -> Vec<usize> {
         let is_text =
             |index: usize| self.token(index).is_some_and(|token| token.kind == TokenKind::Text);
+        // Each character of an operator is its own token.
         let operators: [&[&str]; 4] = [&["<", ">"], &["!", "="], &["=", "="], &["="]];
         let matches_operator = |symbols: &&[&str]| {
             symbols.iter().enumerate().all(|(step, symbol)| self.is_symbol(from + step, symbol))
         };
         if let Some(operator) = operators.iter().copied().find(matches_operator) {
-            return Some(from + operator.len())
-                .filter(|value| is_text(*value))
-                .into_iter()
-                .collect();
+            let value = from + operator.len();
+            return if is_text(value) { vec![value] } else { Vec::new() };
         }
+
         let list = if self.is(from, "not") { from + 1 } else { from };
         if !self.is(list, "in") || !self.is_symbol(list + 1, "(") {
             return Vec::new();

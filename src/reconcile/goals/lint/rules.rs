@@ -7,7 +7,6 @@ use super::Breach;
 use super::tokens::QueryTokens;
 use crate::diagnostic::{Diagnostic, did_you_mean};
 use crate::file::{COUNTERS, GoalKind, summary_params};
-
 use crate::value::{Unit, humanize};
 use crate::{Goal, SqlEngine, header};
 
@@ -32,7 +31,9 @@ pub(super) fn run_rules(goal: &Goal, engine: SqlEngine, plan: Option<&QueryPlan>
     linter.add("enum-value", linter.tokens.invalid_enum_values());
     linter.add("union-distinct", linter.tokens.find_union_distinct());
     linter.add("summary-sentence", check_summary(goal, linter.offset_of("summary:")));
-    if let Some(plan) = plan.filter(|_| !runs_rarely(goal)) {
+    if let Some(plan) = plan
+        && !runs_rarely(goal)
+    {
         linter.check_query_scans(&plan.scans);
         linter.check_population_scans(&plan.population_scans);
     }
@@ -161,8 +162,11 @@ const CANDIDATE_VIEWS: [&str; 2] = ["repository_redundancy", "surplus_replicas"]
 
 /// Formats a scanned table with its row count, if known.
 fn describe_scan(scan: &TableScan) -> String {
-    let rows = |rows: i64| format!(", {rows} row{} now", if rows == 1 { "" } else { "s" });
-    scan.table.clone() + &scan.rows.map_or_else(String::new, rows)
+    match scan.rows {
+        None => scan.table.clone(),
+        Some(1) => format!("{}, 1 row now", scan.table),
+        Some(rows) => format!("{}, {rows} rows now", scan.table),
+    }
 }
 
 /// Whether the goal runs at most hourly on average over a week, so that a slow query is acceptable.
@@ -183,6 +187,10 @@ pub(super) fn is_used(goal: &Goal, name: &str) -> bool {
 
 /// Finds header lines that configure repairs in a goal that has no repair.
 fn unused_repair_keys(goal: &Goal) -> Vec<Diagnostic> {
+    if goal.repair.is_some() {
+        return Vec::new();
+    }
+
     let lines = header::read(&goal.text).map_or_else(|_| Vec::new(), |header| header.lines);
     let configures_repairs = |line: &&header::HeaderLine<'_>| match line.key {
         "mode" => line.value == "repair",
@@ -195,21 +203,16 @@ fn unused_repair_keys(goal: &Goal) -> Vec<Diagnostic> {
             format!("`{}: {}` configures repairs, but this goal has none", line.key, line.value);
         Diagnostic::new(line.key_offset, message)
     };
-    lines.iter().filter(|_| goal.repair.is_none()).filter(configures_repairs).map(warning).collect()
+    lines.iter().filter(configures_repairs).map(warning).collect()
 }
 
 fn check_summary(goal: &Goal, at: usize) -> Option<Diagnostic> {
-    let sentence =
-        goal.summary.starts_with(|c: char| !c.is_lowercase()) && goal.summary.ends_with('.');
-    let defect = if goal.summary.ends_with('.') {
-        "begins with a lower case letter"
+    let message = if !goal.summary.ends_with('.') {
+        "the summary is not a sentence: it has no final full stop".to_owned()
+    } else if goal.summary.starts_with(char::is_lowercase) {
+        "the summary is not a sentence: it begins with a lower case letter".to_owned()
     } else {
-        "has no final full stop"
-    };
-    let message = if sentence {
         summary_param_error(goal)?
-    } else {
-        format!("the summary is not a sentence: it {defect}")
     };
     Some(Diagnostic::new(at, message))
 }
@@ -221,6 +224,7 @@ fn summary_param_error(goal: &Goal) -> Option<String> {
         let near = did_you_mean(name, goal.params.keys().map(String::as_str));
         return Some(format!("the summary uses unknown parameter :{name}{near}"));
     }
+
     // `1 GiB` must not match within `11 GiB`.
     let mentions = |value: &String| {
         let before = goal.summary.split_once(value.as_str()).map(|(before, _)| before);

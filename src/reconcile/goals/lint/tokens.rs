@@ -16,6 +16,7 @@ pub(super) struct QueryTokens<'a> {
 
 impl<'a> QueryTokens<'a> {
     pub(super) fn new(source: &'a str, from: usize, engine: SqlEngine) -> Self {
+        // The goal has been parsed, so its query is known to tokenize.
         let all = tokenize(source, from, engine).unwrap_or_default();
         let mut depths = Vec::with_capacity(all.len());
         let mut depth = 0_usize;
@@ -43,28 +44,33 @@ impl<'a> QueryTokens<'a> {
         self.token(index).map_or("", |token| token.text(self.source))
     }
 
-    pub(super) fn is_any(&self, index: Option<usize>, symbols: &[&str]) -> bool {
-        index.is_some_and(|index| symbols.iter().any(|symbol| self.is_symbol(index, symbol)))
+    /// Resolves an alias to a published table. Returns `None` if it names different tables in
+    /// different parts of the query.
+    pub(super) fn table(&self, qualifier: &str) -> Option<&'static str> {
+        let mut resolved = None;
+        for index in 1..self.all.len() {
+            let Some(table) = self.table_read_at(index) else { continue };
+            let alias = if self.is(index + 1, "as") { index + 2 } else { index + 1 };
+            let is_named = self.text(alias).eq_ignore_ascii_case(qualifier)
+                || table.eq_ignore_ascii_case(qualifier);
+            if !is_named {
+                continue;
+            }
+            if resolved.is_some_and(|earlier| earlier != table) {
+                return None;
+            }
+            resolved = Some(table);
+        }
+        resolved
     }
 
-    /// Resolves an alias to a published table.
-    pub(super) fn table(&self, qualifier: &str) -> Option<&'static str> {
-        let reads = |index: usize| {
-            index.checked_sub(1).is_some_and(|before| {
-                self.is(before, "from") || self.is(before, "join") || self.is_symbol(before, ",")
-            })
-        };
-        let published =
-            |index: usize| PUBLISHED.iter().copied().find(|table| self.is(index, table));
-        let tables = (0..self.all.len()).filter(|index| reads(*index)).filter_map(|index| {
-            let table = published(index)?;
-            let alias = if self.is(index + 1, "as") { index + 2 } else { index + 1 };
-            Some((table, self.text(alias)))
-        });
-        let same = |word: &str| word.eq_ignore_ascii_case(qualifier);
-        let named: Vec<_> = tables.filter(|(table, alias)| same(alias) || same(table)).collect();
-        let (first, _) = named.first()?;
-        named.iter().all(|(table, _)| table == first).then_some(*first)
+    /// Returns the published table that a token names, if it follows `FROM`, `JOIN` or a comma.
+    fn table_read_at(&self, index: usize) -> Option<&'static str> {
+        let before = index.checked_sub(1)?;
+        if !(self.is(before, "from") || self.is(before, "join") || self.is_symbol(before, ",")) {
+            return None;
+        }
+        PUBLISHED.iter().copied().find(|table| self.is(index, table))
     }
 
     pub(super) fn is(&self, index: usize, word: &str) -> bool {
@@ -101,21 +107,25 @@ impl<'a> QueryTokens<'a> {
         if !words.iter().any(|word| self.find_word(word).is_some()) {
             return Some(Diagnostic::new(start, "the query has no condition"));
         }
-        let ends = |index: usize| {
-            index >= self.all.len()
-                || self.is_symbol(index, ";")
-                || ["order", "group", "limit", "union"].iter().any(|word| self.is(index, word))
-        };
-        let same = |index: usize| {
-            let text = |index: usize| self.all.get(index).map(|token| token.text(self.source));
-            self.is_symbol(index + 1, "=") && text(index) == text(index + 2) && ends(index + 3)
-        };
-        let always = |index: usize| (self.is(index, "true") && ends(index + 1)) || same(index);
 
         let found = self.first(|index| {
-            self.is_top_level(index) && self.is(index, "where") && always(index + 1)
+            self.is_top_level(index) && self.is(index, "where") && self.is_always_true(index + 1)
         })?;
         Some(Diagnostic::new(found.start, "the condition is always true"))
+    }
+
+    /// Whether the whole condition that starts at `index` is `TRUE` or of the form `x = x`.
+    fn is_always_true(&self, index: usize) -> bool {
+        let compares_to_itself =
+            self.is_symbol(index + 1, "=") && self.text(index) == self.text(index + 2);
+        (self.is(index, "true") && self.ends_condition(index + 1))
+            || (compares_to_itself && self.ends_condition(index + 3))
+    }
+
+    fn ends_condition(&self, index: usize) -> bool {
+        index >= self.all.len()
+            || self.is_symbol(index, ";")
+            || ["order", "group", "limit", "union"].iter().any(|word| self.is(index, word))
     }
 
     pub(super) fn find_select_star(&self) -> Option<Diagnostic> {

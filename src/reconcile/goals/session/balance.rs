@@ -34,6 +34,12 @@ const SAMPLE_SIZE: usize = 1_000;
 /// Time after which the sample moves to other repositories, in case none of it can move.
 const SAMPLE_PERIOD: Duration = Duration::from_hours(1);
 
+/// Fractional part of the golden ratio, whose multiples spread evenly between 0 and 1.
+const GOLDEN_RATIO_FRACTION: f64 = 0.618_033_988_75;
+
+/// Basis points in a full disk, the unit of [`PlanHints::utilization_limit`].
+const BASIS_POINTS: f64 = 10_000.0;
+
 /// The goal's row for one disk.
 #[derive(Debug, Clone, Copy)]
 struct Member {
@@ -63,6 +69,7 @@ pub async fn evaluate<S: Snapshot>(
             return Err(invalid_value(goal, "fileserver_id", &message, hint).into());
         }
     }
+
     let mut violations = moves_in_progress(snapshot, goal).await?;
     if members.values().any(|member| member.overfull) {
         violations.extend(next_moves(snapshot, rows, &members, now).await?);
@@ -146,15 +153,16 @@ async fn next_moves<S: Snapshot>(
                     .extend(forbidden.remove(&replica.repository_id).unwrap_or_default());
             }
         }
+
         let reason = format!(
             "{:.0}% full; the emptiest disk is at {:.0}%",
             100.0 * source.disk.utilization,
             100.0 * pool.min_utilization()
         );
         // Rounded up, so that the dispatcher accepts every destination that is listed.
-        let limit = ((10_000.0 * source.destination_limit) as u32).saturating_add(1);
-        violations.extend(plan_moves(&pool, &source, replicas).into_iter().map(|planned| {
-            Violation {
+        let limit = ((BASIS_POINTS * source.destination_limit) as u32).saturating_add(1);
+        for planned in plan_moves(&pool, &source, replicas) {
+            violations.push(Violation {
                 subject: Subject::Replica(planned.repository_id, id),
                 priority: member.priority,
                 reason: Some(reason.clone()),
@@ -165,17 +173,16 @@ async fn next_moves<S: Snapshot>(
                     ..PlanHints::default()
                 },
                 evidence: Map::new(),
-            }
-        }));
+            });
+        }
     }
     Ok(violations)
 }
 
 /// Returns the repository ID at which this period's sample starts. IDs begin far above zero.
 fn sample_start(ids: &RangeInclusive<i64>, now: Timestamp) -> i64 {
-    // Multiples of the golden ratio spread evenly over the range.
     let period = now.as_millis() / Millis::from(SAMPLE_PERIOD).0;
-    let fraction = (period as f64 * 0.618_033_988_75).fract();
+    let fraction = (period as f64 * GOLDEN_RATIO_FRACTION).fract();
     ids.start() + (fraction * (ids.end() - ids.start()) as f64) as i64
 }
 
@@ -203,6 +210,7 @@ async fn load_pool<S: Snapshot>(
         Vec::new(),
     );
     let table = snapshot.read(goal, &statement, MAX_FLEET_ROWS).await?;
+
     let mut pool = Pool::default();
     let mut used_bytes = 0.0;
     for row in table.rows() {
@@ -227,6 +235,8 @@ async fn load_pool<S: Snapshot>(
             });
         }
     }
+
+    // Every row repeats the fleet-wide values.
     let total = |name| table.rows().next().and_then(|row| row.integer(name)).unwrap_or(0);
     pool.dataset_bytes =
         used_bytes * total("repositories") as f64 / total("replicas").max(1) as f64;
@@ -282,6 +292,7 @@ async fn sample<S: Snapshot>(
                        ORDER BY repository_id
                        LIMIT {remaining}) AS w"
         );
+
         let name = Text(goal.name.clone());
         let values = vec![
             Integer(fileserver.0),
@@ -294,6 +305,7 @@ async fn sample<S: Snapshot>(
         replicas.extend(table.rows().filter_map(|row| {
             Some(MovableReplica {
                 repository_id: RepositoryId(row.integer("repository_id")?),
+                // NULL for a replica that must not move, which is skipped.
                 bytes: ByteSize::from_i64(row.integer("bytes")?),
                 fileservers: parse_id_list(row.get("fileservers")).collect(),
                 ..MovableReplica::default()

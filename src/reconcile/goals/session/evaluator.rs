@@ -1,12 +1,14 @@
 //! How goal sessions connect and log in to the fleet's database.
 
-use super::{GoalError, postgres, sqlite};
-use crate::{Goal, SqlEngine};
+use std::str::FromStr;
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::sqlite::SqliteConnectOptions;
-use std::str::FromStr;
-use std::sync::Arc;
+
+use super::{GoalError, postgres, sqlite};
+use crate::{Goal, SqlEngine};
 
 /// Provides a database's current host and port. `None` means the configured address.
 pub type AddressProvider = dyn Fn() -> Option<(String, u16)> + Send + Sync;

@@ -1,11 +1,12 @@
 //! Formats a database error for a goal: the position in the file, the engine's message and the
 //! nearest known name.
 
+use trued_model::published::PUBLISHED;
+
 use super::GoalError;
 use crate::Goal;
 use crate::diagnostic::did_you_mean;
 use crate::sql::GoalQuery;
-use trued_model::published::PUBLISHED;
 
 /// An error that the database returned for a goal's query.
 pub struct EngineError {
@@ -40,6 +41,7 @@ impl<'a> Culprit<'a> {
     fn parse(message: &'a str) -> Option<Self> {
         let between =
             |prefix: &str, suffix: &str| message.strip_prefix(prefix)?.strip_suffix(suffix);
+        // SQLite may append a question about string literals to the name.
         let after = |prefix: &str| message.strip_prefix(prefix)?.split(" - should this be").next();
         let column = after("no such column: ").or_else(|| between("column ", " does not exist"));
         let table = after("no such table: ").or_else(|| between("relation ", " does not exist"));
@@ -98,9 +100,8 @@ pub fn goal_error(
 ) -> GoalError {
     let culprit = Culprit::parse(&error.message);
     let offset = error.offset.unwrap_or_else(|| {
-        query.file_offset(
-            culprit.as_ref().and_then(|culprit| culprit.find(&query.text)).unwrap_or(0),
-        )
+        let in_query = culprit.as_ref().and_then(|culprit| culprit.find(&query.text));
+        query.file_offset(in_query.unwrap_or(0))
     });
     let code = error.code.as_ref().map(|code| format!(" ({code})")).unwrap_or_default();
     let hint = culprit
@@ -127,6 +128,7 @@ pub fn word_offsets(text: &str, word: &str) -> Vec<usize> {
         if word.starts_with('\'') { text.to_owned() } else { blank_comments_and_strings(text) };
     let haystack = haystack.to_ascii_lowercase();
     let word = word.to_ascii_lowercase();
+
     let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
     let is_whole_word = |start: &usize| {
         let joins_previous =
@@ -147,13 +149,14 @@ fn blank_comments_and_strings(text: &str) -> String {
             '-' if rest.starts_with("--") => rest.find('\n').unwrap_or(rest.len()),
             '/' if rest.starts_with("/*") => rest.find("*/").map_or(rest.len(), |end| end + 2),
             '\'' => rest[1..].find('\'').map_or(rest.len(), |end| end + 2),
-            _ => 0,
+            _ => {
+                blanked.push(first);
+                rest = &rest[first.len_utf8()..];
+                continue;
+            }
         };
-        if blank_len == 0 {
-            blanked.push(first);
-        }
         blanked.extend(std::iter::repeat_n(' ', blank_len));
-        rest = &rest[if blank_len == 0 { first.len_utf8() } else { blank_len }..];
+        rest = &rest[blank_len..];
     }
     blanked
 }

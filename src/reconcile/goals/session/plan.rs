@@ -5,15 +5,15 @@
 //! therefore requested with them disabled, which shows the scans that will remain when the fleet
 //! grows.
 
+use trued_model::Timestamp;
+use trued_model::goal_check::{QueryPlan, TableScan};
+
 use super::statement::Statement;
 use super::{
     CHECK_TIMEOUT, GoalDatabase, GoalError, GoalEvaluator, dummy_subject, numbered_placeholder,
     postgres, recheck_statement, recheck_values, sqlite, with_timeout,
 };
 use crate::Goal;
-
-use trued_model::Timestamp;
-use trued_model::goal_check::{QueryPlan, TableScan};
 
 /// Tables that grow with the fleet or over time. Scanning one takes seconds, on every evaluation.
 pub const LARGE_TABLES: [&str; 5] =

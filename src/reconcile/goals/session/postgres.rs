@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
-
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgDatabaseError, PgErrorPosition, PgTypeInfo};
 use sqlx::{
     Column as _, ConnectOptions as _, Connection as _, Executor as _, PgConnection, Postgres,
@@ -35,6 +34,7 @@ use crate::sql::GoalQuery;
 use crate::sqlstate::CANCELLED;
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
+
 use layout::{DESCRIBE_PREFIX, RowLayout};
 use login::{PgLogin, is_auth_error};
 use pool::{SessionPool, acquire, release};
@@ -330,8 +330,10 @@ async fn stream_rows(
         None => query_now(connection).await?,
     };
     let population = query_population(connection, goal, now).await?;
+    // The population query may have changed the limits.
     set_limits(connection, goal.timeout).await?;
     tune_planner(connection, goal).await?;
+
     let mut batcher = RowBatcher::new(goal, rows);
     let truncated = match evaluate_in_steps(connection, now, &mut batcher).await? {
         Some(truncated) => truncated,
@@ -400,7 +402,9 @@ impl Snapshot for PgConnection {
         let query = sqlx::query_with(dynamic_sql(statement.text), arguments(&statement.values)?);
         let mut stream = query.persistent(false).fetch(self);
         let mut table = Table::default();
-        while let Some(row) = stream.try_next().await?.filter(|_| table.len() < limit) {
+        while let Some(row) = stream.try_next().await?
+            && table.len() < limit
+        {
             let number = table.len() as u64 + 1;
             table.push(layout.cells(&row).map_err(|reason| row_error(goal, number, &reason))?);
         }
@@ -471,10 +475,14 @@ async fn query_population(
                 sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
             let Some(row) = statement.fetch_optional(connection).await? else { return Ok(None) };
             let cells = layout.cells(&row).map_err(|reason| row_error(goal, 1, &reason))?;
-            let number = cells.first().map(|(_, value)| value).filter(|value| !value.is_null());
-            Ok(number
-                .map(|number| number.as_i64().ok_or_else(|| invalid_population_error(goal, query)))
-                .transpose()?)
+            match cells.first() {
+                Some((_, value)) if !value.is_null() => {
+                    let count =
+                        value.as_i64().ok_or_else(|| invalid_population_error(goal, query))?;
+                    Ok(Some(count))
+                }
+                _ => Ok(None),
+            }
         }
     }
 }
@@ -545,6 +553,7 @@ async fn explain_error(
     let Some(database) = database else {
         return GoalError::unavailable(format!("{}: {error}", goal.path.display()));
     };
+
     let message = database.message().to_owned();
     let code = database.code().to_owned();
     if code == CANCELLED {
@@ -553,6 +562,7 @@ async fn explain_error(
     if !DEFINITION_ERROR_CLASSES.iter().any(|class| code.starts_with(class)) {
         return GoalError::unavailable(format!("{}: {message} ({code})", goal.path.display()));
     }
+
     let offset = match (database.position(), prefix_len) {
         (Some(PgErrorPosition::Original(position)), Some(prefix_len)) => {
             Some(query.file_offset_of_char(position.saturating_sub(prefix_len)))

@@ -5,17 +5,19 @@
 //! fails or is slow, each subject is rechecked individually. One subject therefore cannot affect
 //! others, and errors are those of [`GoalEvaluator::recheck`].
 
-use super::postgres::BackendHandle;
-use super::postgres::batch_recheck::{self, RecheckSession};
-use super::{GoalDatabase, GoalError, GoalEvaluator, sqlite, with_timeout};
-use crate::Goal;
-use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use trued_model::finding::Subject;
+
+use super::postgres::BackendHandle;
+use super::postgres::batch_recheck::{self, RecheckSession};
+use super::{GoalDatabase, GoalError, GoalEvaluator, sqlite, with_timeout};
+use crate::Goal;
 
 /// Maximum number of subjects per batch.
 const MAX_BATCH: usize = 256;

@@ -12,6 +12,7 @@ use trued_model::id::FileserverId;
 
 use super::RowBatcher;
 use super::statement::{MAX_FLEET_ROWS, Page, Row, Snapshot, Statement, Table};
+use crate::Goal;
 use crate::file::{Batch, SortKey};
 
 /// Maximum number of times that the rest of the batch is divided.
@@ -26,22 +27,18 @@ pub async fn evaluate<S: Snapshot>(
 ) -> Result<bool, S::Error> {
     let goal = rows.goal;
     let query = Statement::scoped(goal, now)?;
-    let online = Statement::internal(
-        r"SELECT id
-            FROM fileservers
-           WHERE health = 'online'
-           ORDER BY id",
-        Vec::new(),
-    );
-    let online = snapshot.read(goal, &online, MAX_FLEET_ROWS).await?;
-    let mut pending: Vec<FileserverId> =
-        online.rows().filter_map(|row| row.integer("id")).map(FileserverId).collect();
+    let mut pending = online_fileservers(snapshot, goal).await?;
     let mut remaining = batch.size;
     let mut offset = 0;
     let mut earlier = HashSet::new();
     for _ in 0..MAX_ROUNDS {
-        let share = remaining.checked_div(u32::try_from(pending.len()).unwrap_or(u32::MAX));
-        let Some(share) = share.filter(|share| *share > 0 || offset == 0) else { break };
+        let fileserver_count = u32::try_from(pending.len()).unwrap_or(u32::MAX);
+        let Some(share) = remaining.checked_div(fileserver_count) else { break };
+        // The first round runs even if the batch has less than one row per fileserver.
+        if share == 0 && offset > 0 {
+            break;
+        }
+
         let page = Page { offset, limit: share.max(1) };
         let mut tables = Vec::new();
         for statement in query.shares(batch, &pending, page, S::ENGINE) {
@@ -53,6 +50,7 @@ pub async fn evaluate<S: Snapshot>(
             found.sort_by(|left, right| compare(batch, *left, *right));
             found.truncate(remaining as usize);
         }
+
         let mut counts: BTreeMap<Option<i64>, u32> = BTreeMap::new();
         let mut subjects = Vec::with_capacity(found.len());
         for row in found {
@@ -70,11 +68,28 @@ pub async fn evaluate<S: Snapshot>(
             remaining = remaining.saturating_sub(1);
             rows.push_row(row.cells()).await?;
         }
+
         earlier.extend(subjects);
+        // Only a fileserver that filled its page can have more rows.
         pending.retain(|id| counts.get(&Some(id.0)) == Some(&page.limit));
         offset += page.limit;
     }
     Ok(false)
+}
+
+async fn online_fileservers<S: Snapshot>(
+    snapshot: &mut S,
+    goal: &Goal,
+) -> Result<Vec<FileserverId>, S::Error> {
+    let statement = Statement::internal(
+        r"SELECT id
+            FROM fileservers
+           WHERE health = 'online'
+           ORDER BY id",
+        Vec::new(),
+    );
+    let table = snapshot.read(goal, &statement, MAX_FLEET_ROWS).await?;
+    Ok(table.rows().filter_map(|row| row.integer("id")).map(FileserverId).collect())
 }
 
 /// Compares two rows by the numeric columns of the batch order.

@@ -4,6 +4,23 @@
 //! Read-only mode does not block `ATTACH`, and SQLite would run a second statement.
 //! [`crate::sql`] has therefore already checked that the text is a single `SELECT`.
 
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use futures::TryStreamExt as _;
+use serde_json::Value as Json;
+use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
+use sqlx::{
+    Column as _, ConnectOptions as _, Executor as _, Row as _, SqliteConnection, Statement as _,
+    TypeInfo as _, ValueRef as _,
+};
+use trued_model::Timestamp;
+use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
+use trued_model::published::PUBLISHED;
+
 use super::explain::{self, EngineError, KnownColumn};
 use super::statement::{Snapshot, Statement, Table};
 use super::{
@@ -18,21 +35,6 @@ use crate::sql::GoalQuery;
 use crate::sqlstate;
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
-use futures::TryStreamExt as _;
-use serde_json::Value as Json;
-use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
-use sqlx::{
-    Column as _, ConnectOptions as _, Executor as _, Row as _, SqliteConnection, Statement as _,
-    TypeInfo as _, ValueRef as _,
-};
-use std::fmt::Write as _;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use trued_model::Timestamp;
-use trued_model::finding::Subject;
-use trued_model::id::RepositoryId;
-use trued_model::published::PUBLISHED;
 
 mod memory;
 mod sandbox;
@@ -47,10 +49,13 @@ const MAX_OCCURRENCES: usize = 200;
 const MAX_TEXT_BYTES: usize = 64 * 1024;
 /// Longer blobs are truncated, because evidence could not show more of them.
 const MAX_BLOB_BYTES: usize = 1_000;
+/// How long a query waits for a lock on the database file.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+const SQLITE_ERROR: i32 = 1;
 const SQLITE_INTERRUPT: i32 = 9;
 /// Result codes that blame the goal's definition: `SQLITE_ERROR`, `TOOBIG`, `MISMATCH`, `MISUSE`,
 /// `AUTH` and `RANGE`.
-const DEFINITION_ERROR_CODES: [i32; 6] = [1, 18, 20, 21, 23, 25];
+const DEFINITION_ERROR_CODES: [i32; 6] = [SQLITE_ERROR, 18, 20, 21, 23, 25];
 
 /// Opens goal sessions on a SQLite file.
 #[derive(Clone)]
@@ -73,7 +78,7 @@ fn session_options(options: SqliteConnectOptions) -> SqliteConnectOptions {
         .read_only(true)
         .create_if_missing(false)
         .pragma("query_only", "on")
-        .busy_timeout(Duration::from_secs(5))
+        .busy_timeout(BUSY_TIMEOUT)
         .statement_cache_capacity(0)
         .disable_statement_logging()
 }
@@ -100,6 +105,7 @@ impl Session {
         let opening = tokio::time::timeout(CONNECT_TIMEOUT, connector.options.connect()).await;
         let mut connection =
             opening.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(unavailable)?;
+
         let abandoned = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&abandoned);
         let should_continue = move || !flag.load(Ordering::Relaxed) && Instant::now() < deadline;
@@ -125,6 +131,7 @@ pub async fn check(connector: &SqliteConnector, goal: &Goal) -> Result<Vec<Colum
     let mut session = Session::open(connector, CHECK_TIMEOUT).await?;
     let mut columns = None;
     for query in goal.queries() {
+        // SQLite prepares without values. This only checks that each parameter is available.
         bindings(goal, query, Timestamp::EPOCH, &dummy_subject(goal))?;
         match (&mut session.connection).prepare(dynamic_sql(query.text.clone())).await {
             Ok(prepared) => {
@@ -232,6 +239,7 @@ async fn stream_rows(
     };
     let population = query_population(session, goal, now).await?;
     check_sandbox(session, goal, &goal.query, &goal.query.text).await?;
+
     let mut batcher = RowBatcher::new(goal, rows);
     let truncated = match evaluate_in_steps(session, now, &mut batcher).await? {
         Some(truncated) => truncated,
@@ -273,7 +281,9 @@ impl Snapshot for Session {
         let values = arguments(&statement.values)?;
         let mut stream = memory::fetch(&mut self.connection, statement.text.clone(), values);
         let mut table = Table::default();
-        while let Some(row) = stream.try_next().await?.filter(|_| table.len() < limit) {
+        while let Some(row) = stream.try_next().await?
+            && table.len() < limit
+        {
             table.push(decode_row(&row)?);
         }
         Ok(table)
@@ -403,11 +413,11 @@ fn decode_value(
     if raw.is_null() {
         return Ok(Json::Null);
     }
-    let boolean = column.type_info().name() == "BOOLEAN";
+    let is_boolean = column.type_info().name() == "BOOLEAN";
     let kind = raw.type_info().name().to_owned();
     Ok(match kind.as_str() {
         "INTEGER" | "BOOLEAN" => match row.try_get_unchecked::<i64, _>(index)? {
-            number @ (0 | 1) if boolean => Json::Bool(number == 1),
+            number @ (0 | 1) if is_boolean => Json::Bool(number == 1),
             number => Json::from(number),
         },
         "REAL" => Json::from(row.try_get_unchecked::<f64, _>(index)?),
@@ -444,17 +454,20 @@ async fn explain_error(
     let Some(database) = error.as_database_error() else {
         return GoalError::unavailable(format!("{}: {error}", goal.path.display()));
     };
+
     let message = database.message().to_owned();
     // The low byte of an extended result code is the primary code.
-    let number: i32 = database.code().and_then(|code| code.parse().ok()).unwrap_or(1) & 0xff;
-    if number == SQLITE_INTERRUPT {
+    let result_code: i32 =
+        database.code().and_then(|code| code.parse().ok()).unwrap_or(SQLITE_ERROR) & 0xff;
+    if result_code == SQLITE_INTERRUPT {
         return GoalError::timeout(goal, timeout);
     }
     let code = sqlstate::from_sqlite(&message).map(str::to_owned);
-    if !DEFINITION_ERROR_CODES.contains(&number) {
-        let code = code.unwrap_or_else(|| format!("SQLite error {number}"));
+    if !DEFINITION_ERROR_CODES.contains(&result_code) {
+        let code = code.unwrap_or_else(|| format!("SQLite error {result_code}"));
         return GoalError::unavailable(format!("{}: {message} ({code})", goal.path.display()));
     }
+
     let offset = locate_syntax_error(session, query, &message).await;
     let known =
         if explain::is_unknown_name(&message) { known_columns(session).await } else { Vec::new() };

@@ -16,6 +16,9 @@ use crate::{Goal, SqlEngine};
 /// Limit for queries that return one row per fileserver or live attempt.
 pub const MAX_FLEET_ROWS: usize = 100_000;
 
+/// Number of fileservers assumed when planning one share of a shared batch.
+const REPRESENTATIVE_SHARES: u32 = 100;
+
 /// SQL with the values of its placeholders.
 #[derive(Debug, Clone)]
 pub struct Statement {
@@ -54,7 +57,7 @@ impl Statement {
         Ok(match &goal.batch {
             None => statement,
             Some(batch) if batch.shared => {
-                let page = Page { offset: 0, limit: batch.size.div_ceil(100) };
+                let page = Page { offset: 0, limit: batch.size.div_ceil(REPRESENTATIVE_SHARES) };
                 let shares = statement.shares(batch, &[FileserverId(0)], page, engine);
                 shares.into_iter().next().unwrap_or(statement)
             }
@@ -91,9 +94,9 @@ impl Statement {
         let order = order(batch);
         let Page { offset, limit } = page;
         let share = |id: &str| {
-            let page =
+            let clauses =
                 format!("WHERE g.fileserver_id = {id} {order} LIMIT {limit} OFFSET {offset}");
-            self.wrap("SELECT * FROM", &page)
+            self.wrap("SELECT * FROM", &clauses)
         };
         match engine {
             SqlEngine::Sqlite => fileservers.iter().map(|id| share(&id.to_string())).collect(),

@@ -99,9 +99,10 @@ impl SourceFile<'_> {
         let message = error.message().replace('\n', ", ");
         let found = self.error(error.span(), "");
         let line = self.text.lines().nth(found.line - 1).unwrap_or_default();
-        let key =
-            line.split_once('=').map(|(key, _)| key.trim()).filter(|key| !message.contains(*key));
-        let message = key.map_or_else(|| message.clone(), |key| format!("{key}: {message}"));
+        let message = match line.split_once('=') {
+            Some((key, _)) if !message.contains(key.trim()) => format!("{}: {message}", key.trim()),
+            _ => message,
+        };
         RepairFileError { message: with_suggestion(&message), ..found }
     }
 
@@ -177,6 +178,7 @@ fn suggest<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> String {
 
 /// Appends a spelling suggestion to an unknown-field error, chosen from the fields that it lists.
 fn with_suggestion(message: &str) -> String {
+    // The message quotes the unknown field in backticks, followed by the known ones.
     let mut quoted = message.split('`').skip(1).step_by(2);
     match quoted.next() {
         Some(unknown) if message.contains("unknown field") => {
@@ -306,6 +308,7 @@ fn check_program(exec: &[String]) -> Result<(), String> {
     if !program.starts_with('/') || !is_normalized || program.ends_with('/') {
         return Err(format!("exec: {program:?} is not the absolute path of a program"));
     }
+
     if exec.len() > MAX_ARGUMENTS
         || exec.iter().map(String::len).sum::<usize>() > MAX_ARGUMENT_BYTES
     {
@@ -381,6 +384,7 @@ fn parse_retry(source: &SourceFile<'_>, raw: &RawRetry) -> Result<RetryPolicy, R
             format!("max: {:?} is less than first, {:?}", max_text.get_ref(), first_text.get_ref());
         return Err(source.error(Some(max_text.span()), message));
     }
+
     let lock_after = source.number("lock_after", raw.lock_after.as_ref(), ATTEMPTS_RANGE)?;
     let stuck_after = source.number("stuck_after", raw.stuck_after.as_ref(), ATTEMPTS_RANGE)?;
     Ok(RetryPolicy {

@@ -2,7 +2,7 @@
 //!
 //! The first copies the repository and marks the old replica out of sync. The second has no source,
 //! and quarantines the old replica. Each replica thus causes at most one copy, so that a move and a
-//! purge cannot undo each other for ever.
+//! purge cannot undo each other forever.
 
 use super::{Planner, subject_missing};
 use crate::safety::is_verified_healthy;
@@ -20,10 +20,12 @@ pub(super) fn plan(planner: &Planner<'_>, seed: u64) -> Result<Plan, Deferral> {
     let planner = Planner { repository, ..*planner };
     let from = planner.finding.subject.fileserver().ok_or_else(subject_missing)?;
     let replica = repository.replica_on(from).ok_or_else(subject_missing)?;
+
     let fleet = planner.fleet;
     let others = || repository.replicas.iter().filter(|other| other.fileserver_id != from);
     let server = |other: &Replica| fleet.fileservers.get(&other.fileserver_id);
     let is_counted = |other: &Replica| server(other).is_some_and(|row| row.counts_for_replication);
+
     let needed = needed_replicas(&planner);
     let verified = others().filter(|other| is_verified_healthy(fleet, repository, other));
     if replica.in_sync && verified.count() < needed {
@@ -35,6 +37,7 @@ pub(super) fn plan(planner: &Planner<'_>, seed: u64) -> Result<Plan, Deferral> {
             Err(deferral) => return Err(deferral),
         }
     }
+
     let is_reachable = |other: &Replica| server(other).is_some_and(is_available);
     if !others().any(|other| repository.is_authoritative(other) && is_reachable(other)) {
         return Err(Deferral::NoSource);

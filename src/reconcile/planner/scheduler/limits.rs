@@ -97,10 +97,12 @@ impl<'a> LimitTracker<'a> {
         if count_for(&self.in_fleet, &kind) >= self.fleet_in_flight {
             return Some(Deferral::FleetAtLimit { limit: self.fleet_in_flight });
         }
+
         let optional_limit = (self.fleet_in_flight / 2).max(1);
         if repair.step.is_optional(finding.priority) && self.optional >= optional_limit {
             return Some(Deferral::FleetAtLimit { limit: optional_limit });
         }
+
         let limit = repair.throttle.in_flight;
         if self.pool(kind, &repair.name).is_some_and(|pool| pool.in_flight >= limit) {
             return Some(Deferral::RepairAtLimit {
@@ -109,6 +111,7 @@ impl<'a> LimitTracker<'a> {
                 per_minute: false,
             });
         }
+
         let starts = repair.throttle.starts_per_minute;
         let too_fast =
             kind == PoolKind::Ordinary && count_for(&self.started, &repair.name) >= starts;
@@ -135,7 +138,7 @@ impl<'a> LimitTracker<'a> {
         repair: &Repair,
         plan: &Plan,
     ) -> Result<(), Deferral> {
-        self.allows(finding, repair, plan)?;
+        self.check_limits(finding, repair, plan)?;
         self.add_attempt(finding.priority_class, &repair.name, plan);
         self.optional += u32::from(plan.step.is_optional(finding.priority));
         *self.started.entry(repair.name.clone()).or_insert(0) += 1;
@@ -149,7 +152,12 @@ impl<'a> LimitTracker<'a> {
     }
 
     /// Checks whether [`LimitTracker::reserve`] would succeed.
-    fn allows(&self, finding: &Finding, repair: &Repair, plan: &Plan) -> Result<(), Deferral> {
+    fn check_limits(
+        &self,
+        finding: &Finding,
+        repair: &Repair,
+        plan: &Plan,
+    ) -> Result<(), Deferral> {
         let load = self.load(finding.priority_class, repair);
         let deferral = endpoints(plan).into_iter().find_map(|id| load.limit_deferral(id));
         self.exhausted(finding, repair).or(deferral).map_or(Ok(()), Err)
@@ -167,6 +175,7 @@ impl<'a> LimitTracker<'a> {
         if let Some(source) = plan.source_id {
             *self.sending.slot(source) += 1;
         }
+
         let mut racks = BTreeSet::new();
         for id in endpoints(plan) {
             *self.busy.slot(id) += 1;

@@ -40,15 +40,17 @@ impl FindingOrder {
         for class in classes.values_mut() {
             class.sort_by_key(urgency);
         }
+
         let last_replicas: VecDeque<usize> =
             classes.remove(&PriorityClass::LastReplica).unwrap_or_default().into();
         let mut oldest: Vec<usize> = classes.values().flatten().copied().collect();
         oldest.sort_by_key(|index| (findings[*index].opened_at, findings[*index].id));
-        let mut classes: Vec<VecDeque<usize>> = classes.into_values().map(Into::into).collect();
-        classes.sort_by_key(|class| class.front().map(urgency));
+
+        let mut queues: Vec<VecDeque<usize>> = classes.into_values().map(Into::into).collect();
+        queues.sort_by_key(|class| class.front().map(urgency));
         Self {
             last_replicas,
-            classes: classes.into(),
+            classes: queues.into(),
             oldest: oldest.into(),
             visited: vec![false; findings.len()],
             slot: seed % OLDEST_EVERY,

@@ -33,11 +33,13 @@ impl ChangeDirection {
 
     /// Returns the direction in which a change of the replication factor moves the replica count.
     pub fn of_factor(change: FactorChange) -> Option<Self> {
-        (change.to != change.from).then_some(if change.lowers() {
-            Self::Removes
+        if change.to == change.from {
+            None
+        } else if change.lowers() {
+            Some(Self::Removes)
         } else {
-            Self::Adds
-        })
+            Some(Self::Adds)
+        }
     }
 }
 
@@ -45,7 +47,6 @@ impl ChangeDirection {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaCountChange {
     pub goal: String,
-    /// Whether a replica was added or removed.
     pub direction: ChangeDirection,
 }
 

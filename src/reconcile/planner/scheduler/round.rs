@@ -240,6 +240,7 @@ impl<'a> DispatchRound<'a> {
         let Some(indexes) = self.competing.get(&finding.subject.exclusion_key()) else {
             return Vec::new();
         };
+
         let preemptible = self.repair_of(finding).is_ok_and(Repair::is_preemptible);
         let repairs = self.input.repairs;
         let recovers_push = |finding| step_of(finding, repairs) == Some(Step::RecoverPush);
@@ -248,6 +249,7 @@ impl<'a> DispatchRound<'a> {
                 || ((preemptible || recovers_push(other)) && restores_service(other, repairs))
                 || (is_optional(finding, repairs) && displaces_optional(other, repairs))
         };
+
         let mut before: Vec<usize> =
             indexes.iter().copied().filter(|other| goes_first(&findings[*other])).collect();
         before.sort_by_key(|other| {
@@ -268,10 +270,12 @@ impl<'a> DispatchRound<'a> {
         if let Some(deferral) = self.limits.exhausted(finding, repair) {
             return Err(deferral);
         }
+
         // Derive a per-finding seed that is stable across replays.
         let seed = self.input.seed ^ finding.id.0.unsigned_abs().wrapping_mul(SEED_MULTIPLIER);
         let in_flight = self.limits.load(finding.priority_class, repair);
         let plan = plan_with_load(finding, repair, self.input.fleet, &in_flight, seed)?;
+
         // A preemption reserves its slot too. Otherwise one free slot would cancel maintenance in
         // many repositories.
         self.limits.reserve(finding, repair, &plan)?;
@@ -332,11 +336,12 @@ impl<'a> DispatchRound<'a> {
         {
             return false;
         }
+
         let is_last_replica = finding.priority_class == PriorityClass::LastReplica;
         let urgency = |class, priority| (class == PriorityClass::LastReplica, priority);
         let is_more_urgent = urgency(finding.priority_class, finding.priority)
             > urgency(attempt.priority_class, attempt.priority);
-        let is_due = !is_optional(finding, repairs);
+        let is_required = !is_optional(finding, repairs);
         if restores_service(finding, repairs) {
             true
         } else if attempt.plan.step == Step::PurgeUnreachable {
@@ -345,9 +350,9 @@ impl<'a> DispatchRound<'a> {
         } else if !attempt.is_optional() {
             // A cancelled worker runs until its next lease renewal, so two steps that write to the
             // backup store must not replace each other.
-            is_due && is_more_urgent && !repair.step.properties().scheduling.is_background()
+            is_required && is_more_urgent && !repair.step.properties().scheduling.is_background()
         } else if attempt.number > MAX_YIELDS {
-            is_due && (is_last_replica || finding.priority >= REQUEST_PRIORITY)
+            is_required && (is_last_replica || finding.priority >= REQUEST_PRIORITY)
         } else {
             is_more_urgent || displaces_optional(finding, repairs)
         }

@@ -31,9 +31,10 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let db = &worker.database;
     let backup = open(step, "backing up").await?;
     wait_for_store(worker)?;
-    let pending = backups::pending(db, backup.id).await?;
-    let mut pending =
-        pending.ok_or_else(|| StepOutcome::Stale("the backup is up to date".into()))?;
+    let Some(mut pending) = backups::pending(db, backup.id).await? else {
+        return Err(StepOutcome::Stale("the backup is up to date".into()));
+    };
+
     let chains = backups::chains(db, backup.id).await?;
     let points = backup.points().await?;
     let untracked = untracked_chains(&points, &chains);
@@ -58,6 +59,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     lfs.compare(&backup.lfs()).await?;
     // The Git data is backed up even while the LFS store is unavailable.
     let live = lfs.compare_live().await.map(|(directory, _)| directory);
+
     let written = async {
         let lfs =
             LfsSource { oids: lfs.oids(|state| !state.is_purged()), live: live.as_ref().ok() };
@@ -160,9 +162,9 @@ async fn find_parent(
     let newest = newest.filter(|point| current.is_some_and(|chain| chain.chain == point.id.chain));
     let Some(newest) = newest else { return Ok(None) };
     let parent = backup.manifest(newest.id).await?;
-    let is_full = parent.depth + 1 >= MAX_POINTS
+    let is_at_limit = parent.depth + 1 >= MAX_POINTS
         || parent.increment_bytes > parent.base_bytes.max(MIN_INCREMENT_BYTES);
-    Ok((!is_full).then_some(parent))
+    Ok((!is_at_limit).then_some(parent))
 }
 
 async fn write_point(
@@ -182,6 +184,7 @@ async fn write_point(
     let mut labels = labels.map_err(|error| WriteError::Other(error.into()))?;
     let content = source::read(worker, attempt, &repository, &haves).await;
     let source::Content { version, refs, pack } = content.map_err(WriteError::Other)?;
+
     let info = RepositoryInfo {
         name: repository.name,
         object_format: repository.object_format,

@@ -34,7 +34,9 @@ pub(super) async fn catch_up(
             let started = Instant::now();
             run_pass(ctx, &snapshot, copied).await?;
             let elapsed = started.elapsed();
-            if elapsed < SHORT_PASS || elapsed > previous / 4 * 3 {
+            // A pass must be at least a quarter shorter than the last to justify another.
+            let is_converging = elapsed <= previous / 4 * 3;
+            if elapsed < SHORT_PASS || !is_converging {
                 break;
             }
             previous = elapsed;

@@ -71,6 +71,7 @@ async fn request_checksums(
     {
         responses.push(response);
     }
+
     // Pushes may be waiting at the barrier, so a hung sibling must not delay the result.
     let siblings: Vec<_> = pending.take_until(tokio::time::sleep(SIBLING_TIMEOUT)).collect().await;
     responses.extend(siblings);
@@ -94,7 +95,7 @@ async fn build_measurements(
     copied: &CopyResponse,
 ) -> Result<Vec<ReplicaMeasurement>, StepOutcome> {
     let generation = if copied.rebuilt { copied.generation } else { 0 };
-    let mut records = Vec::with_capacity(responses.len());
+    let mut measurements = Vec::with_capacity(responses.len());
     for (fileserver_id, response) in responses {
         let is_destination = fileserver_id == ctx.destination_id();
         let checksum = match response {
@@ -133,7 +134,7 @@ async fn build_measurements(
             Err(error) if is_destination => return Err(StepOutcome::from_rpc_error(error, None)),
             Err(_) => continue,
         };
-        records.push(ReplicaMeasurement {
+        measurements.push(ReplicaMeasurement {
             fileserver_id,
             checksum,
             bytes: is_destination.then_some(copied.bytes),
@@ -143,7 +144,7 @@ async fn build_measurements(
             verified_generation: (is_destination && checksum.is_some()).then_some(generation),
         });
     }
-    Ok(records)
+    Ok(measurements)
 }
 
 /// Explains a replica whose journal version is ahead of the snapshot: either a push is completing

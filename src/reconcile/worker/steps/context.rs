@@ -184,6 +184,7 @@ impl ReplicaContext<'_> {
             self.agents().call(calls::ComputeChecksum, endpoint, self.repository, &request),
         );
         tokio::pin!(response);
+
         let mut waited = Duration::ZERO;
         loop {
             match tokio::time::timeout(PROGRESS_INTERVAL, &mut response).await {
@@ -209,15 +210,17 @@ impl ReplicaContext<'_> {
     pub(super) async fn stored_repository_name(&self) -> Result<Option<String>, StepOutcome> {
         let endpoint = &self.endpoints.destination;
         let id = self.repository;
+        // The listing starts after the given ID, so this replica comes first if it exists.
         let query = ContentsQuery { after: RepositoryId(id.0 - 1), limit: 1 };
         let page =
             self.agents().call(calls::ListContents, endpoint, scope::Fileserver, &query).await;
         let page = page.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
+
         let entry = page.replicas.into_iter().find(|entry| entry.repository == id);
         let Some(identity) = entry.and_then(|entry| entry.identity) else { return Ok(None) };
         let is_former_name =
             repositories::had_name(&self.worker.database, id, &identity.name).await?;
-        Ok(Some(identity.name).filter(|_| !is_former_name))
+        Ok(if is_former_name { None } else { Some(identity.name) })
     }
 
     /// Confirms with the source agent that its replica still has the authoritative checksum, and
@@ -241,6 +244,7 @@ impl ReplicaContext<'_> {
             // blamed.
             snapshot = self.revalidate().await?;
         }
+
         let message = "concurrent pushes interrupted every check of the source";
         if self.attempt.plan.step == Step::Move {
             // A move is optional, so abandon the new replica instead of blocking pushes for it.

@@ -44,6 +44,7 @@ impl ProgramRunner {
 
     /// Waits for cancelled programs to exit, for at most twice their termination timeout.
     pub(crate) async fn wait_for_exit(&self) {
+        // `TaskTracker::wait` returns only after the tracker is closed.
         self.reaper.close();
         let _ = tokio::time::timeout(subprocess::TERMINATION_TIMEOUT * 2, self.reaper.wait()).await;
     }
@@ -104,12 +105,14 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     };
     let failed = |error: subprocess::ProgramError| StepOutcome::failed(error.to_string());
     let path = subprocess::check_executable(executable).map_err(failed)?;
+
     let timeout = attempt.plan.deadline_ms.to_duration();
     let Some(finding) = findings::by_id(&worker.database, attempt.finding_id).await? else {
         return Err(StepOutcome::Stale("the finding is closed".into()));
     };
-    let subject_input = subject_input(worker, &attempt.subject).await?;
-    let input = encode_input(attempt, &finding, subject_input, timeout)?;
+    let subject = subject_input(worker, &attempt.subject).await?;
+    let input = encode_input(attempt, &finding, subject, timeout)?;
+
     let exit =
         subprocess::run(&path, &command[1..], &input, timeout, None, &worker.programs.reaper).await;
     Ok(exit_outcome(&exit.map_err(failed)?, timeout))

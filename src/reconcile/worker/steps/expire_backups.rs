@@ -14,6 +14,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let chain = backups::begin_expiry(db, attempt, backup.id).await?;
     // An edited goal may keep returning the repository, so fail to make attempts back off.
     let chain = chain.ok_or_else(|| StepOutcome::failed("every backup chain is still needed"))?;
+
     let is_live = live_repository(worker, backup.id).await?.is_some();
     if is_live && !has_replacement(&backup, &backups::chains(db, backup.id).await?).await? {
         backups::request(db, backup.id, backups::BackupKind::Full).await?;
@@ -22,6 +23,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
             chain.as_millis()
         )));
     }
+
     let mut freed = backup.delete_chain(chain).await?;
     freed += backup.collect_garbage(db.now().await? - GARBAGE_AGE).await?;
     if !is_live {

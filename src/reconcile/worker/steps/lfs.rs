@@ -80,11 +80,13 @@ impl<'a> RepositoryLfs<'a> {
         directory: &LfsDirectory,
     ) -> Result<LfsListing, StepOutcome> {
         let listing = directory.list().await?;
-        let known = self.oids(LfsState::is_purged);
-        let purges: Vec<_> = listing.purged.difference(&known).map(LfsOid::to_string).collect();
+        let known_purges = self.oids(LfsState::is_purged);
+        let purges: Vec<_> =
+            listing.purged.difference(&known_purges).map(LfsOid::to_string).collect();
         for oids in purges.chunks(ROWS_PER_TRANSACTION) {
             lfs::purge(self.db(), self.id, oids).await?;
         }
+
         let mut unknown = Vec::new();
         for (oid, size) in &listing.sizes {
             if !self.records.contains_key(oid) {
@@ -95,6 +97,7 @@ impl<'a> RepositoryLfs<'a> {
             lfs::record_unchecked(self.db(), self.id, records).await?;
             (self.progress)(0);
         }
+
         if !purges.is_empty() || !unknown.is_empty() {
             self.reload().await?;
         }

@@ -38,6 +38,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
              remove it again once the push is recovered"
         )));
     }
+
     let endpoint = |id| snapshot.reachable_endpoint(id);
     let endpoints = StepEndpoints {
         destination_id,
@@ -84,15 +85,16 @@ async fn copy(
     if !ctx.check_source(snapshot).await? {
         return Err(StepOutcome::Stale(NOT_REMOVED.into()));
     }
+
     prunes::inherit(db, ctx.repository, Some(source), destination).await?;
     require_written(removed_replicas::invalidate(db, destination_replica(ctx)).await?)?;
     let response = transfer(ctx, snapshot).await?;
     if Some(response.checksum) != snapshot.repository.checksum {
         return Err(StepOutcome::failed("the copy does not have the authoritative checksum"));
     }
-    require_written(
-        removed_replicas::finish_copy(db, destination_replica(ctx), response.bytes, from).await?,
-    )?;
+    let recorded =
+        removed_replicas::finish_copy(db, destination_replica(ctx), response.bytes, from).await?;
+    require_written(recorded)?;
     Ok(transfer_outcome(response.message, response.moved))
 }
 
@@ -132,6 +134,7 @@ async fn release(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot) -> Ste
     let replica = snapshot.replica(from);
     let replica =
         replica.ok_or_else(|| StepOutcome::Stale("the replica no longer exists".into()))?;
+
     let others: Vec<_> = snapshot
         .replicas
         .iter()
@@ -153,6 +156,7 @@ async fn release(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot) -> Ste
     if confirmed.is_empty() || (replica.in_sync && !unconfirmed.is_empty()) {
         return Err(StepOutcome::Unavailable("cannot confirm the other replicas".into()));
     }
+
     // Without a marker on any disk, a rebuild of the database would revive the repository.
     let unmarked = removed_replicas::without_marker(db, ctx.repository).await?;
     if confirmed.iter().all(|id| unmarked.contains(id)) {

@@ -12,7 +12,7 @@ use cache::MirrorCache;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use trued_db::mirrors::{self, Mirror};
-use trued_db::{lfs, repositories};
+use trued_db::{lfs, pushes, repositories};
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
 use trued_model::humanize::{format_count, truncate};
@@ -73,7 +73,7 @@ async fn must_wait(
     Ok(match error.downcast_ref() {
         Some(DatabaseDown | NoAuthoritativeReplica | NoQuorum(_) | ShuttingDown) => true,
         Some(Push(_)) => {
-            let blockers = trued_db::pushes::blockers(&worker.database, id).await?;
+            let blockers = pushes::blockers(&worker.database, id).await?;
             blockers.open_push.is_some() || blockers.lock.is_some()
         }
         _ => false,
@@ -96,6 +96,7 @@ impl Pull<'_> {
         let git_memory = worker.settings.git_memory.nonzero();
         let cache =
             MirrorCache::lock(&worker.settings.scratch(), name, git_memory, control).await?;
+
         let upstream = self.connect(&cache).await?;
         let remote = upstream.list_refs().await?;
         let format =
@@ -104,15 +105,16 @@ impl Pull<'_> {
             remote.format.is_none_or(|remote| remote == format),
             "the upstream does not use the repository's object format, {format}"
         );
+
         // Git fails if a ref that is named exactly does not exist.
         let exists = |pattern: &&str| remote.refs.keys().any(|name| matches_pattern(pattern, name));
         let patterns: Vec<_> = mirror.refs.split(' ').filter(exists).map(str::to_owned).collect();
         let current = push::list_refs(&worker.coordinator, id).await?;
         let head = remote.head;
         let listed = remote.refs.into_iter().map(|(name, oid)| (name, RefTarget::Object(oid)));
-        let is_equal = plan_pull(&current, &mirror.refs, head.as_deref(), listed)?.is_empty();
+        let is_up_to_date = plan_pull(&current, &mirror.refs, head.as_deref(), listed)?.is_empty();
         let rescan = self.rescans_lfs().await?;
-        if is_equal && (!rescan || patterns.is_empty()) {
+        if is_up_to_date && (!rescan || patterns.is_empty()) {
             return Ok(StepOutcome::succeeded("already up to date"));
         }
 
@@ -121,6 +123,7 @@ impl Pull<'_> {
         let fetched = cache.fetch(&upstream, format, &patterns).await?;
         let all_tips = object_ids(fetched.iter().map(|(_, target)| target));
         let commands = plan_pull(&current, &mirror.refs, head.as_deref(), fetched)?;
+
         let known = cache.existing(&object_ids(current.refs.values())).await?;
         let pointers = cache.lfs_pointers(&all_tips, if rescan { &[] } else { &known }).await?;
         let warning = self.copy_lfs(&upstream, &pointers).await?;
@@ -150,6 +153,9 @@ impl Pull<'_> {
         let tips = object_ids(commands.iter().filter_map(|command| command.new.as_ref()));
         let pack = cache.pack(&tips, known).await?;
         let size = pack.as_ref().map_or(ByteSize::ZERO, |pack| pack.size);
+
+        // The fetch may have taken hours. A mirror that was removed or recreated meanwhile must not
+        // update the refs.
         let latest = mirrors::by_id(&self.worker.database, id).await?;
         let is_same = latest.is_some_and(|latest| latest.created_at == self.mirror.created_at);
         ensure!(is_same, "the mirror was removed during the pull");
@@ -182,6 +188,7 @@ impl Pull<'_> {
     async fn rescans_lfs(&self) -> trued_db::Result<bool> {
         let Mirror { repository_id, pulled_at, due_at, interval_ms, lfs_warning, .. } = self.mirror;
         let Some(pulled_at) = pulled_at else { return Ok(true) };
+        // A request makes a pull due before its interval has passed.
         let is_requested = *due_at < *pulled_at + interval_ms.to_duration();
         if !is_requested || self.worker.stores.lfs.is_none() {
             return Ok(false);
@@ -236,10 +243,12 @@ impl Pull<'_> {
                 needed.push(*object);
             }
         }
+
         let stored = &AtomicUsize::new(0);
         let result = upstream
             .download_lfs(&needed, |object, body| async move {
                 match store.upload(id, &object, body).await {
+                    // The upstream's copy is corrupt, and is counted as not stored.
                     Err(StoreError::Mismatch(_)) => return Ok(()),
                     result => result?,
                 }

@@ -40,6 +40,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         source: None,
     };
     let ctx = step.with_endpoints(repository, endpoints);
+
     let Evidence { confirmed, stored_name } = check_redundancy(&ctx).await?;
     let epoch = attempt.epoch;
     let path = plan.path.as_deref();
@@ -56,6 +57,8 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         PurgeDecision::NeedsOperator(reason) => return Err(StepOutcome::failed(reason)),
         PurgeDecision::StaleEpoch => return Err(StepOutcome::superseded()),
     };
+
+    // The purge is authorized, so pushes need not wait for the deletion.
     ctx.resume_pushes().await;
     let target = match &plan.path {
         Some(path) => PurgeTarget::Quarantined { path: path.clone() },
@@ -67,6 +70,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     if path.is_none() {
         delete_lfs_objects(&ctx).await?;
     }
+
     if !matches!(purges::finish(&worker.database, purge).await?, WriteOutcome::Written) {
         return Err(StepOutcome::superseded());
     }

@@ -23,6 +23,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let Some(last) = prunes::last(db, id).await? else {
         return Err(StepOutcome::Stale("no purge of unreachable objects was requested".into()));
     };
+
     let has_replica = snapshot.replica(fileserver).is_some();
     if has_replica && !snapshot.is_authoritative(fileserver) {
         return Err(StepOutcome::Stale("the replica is not in sync".into()));
@@ -35,6 +36,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     if confirm_replicas(&ctx, &snapshot, required).await?.is_empty() {
         return Err(StepOutcome::Unavailable("cannot confirm the authoritative checksum".into()));
     }
+
     ctx.resume_pushes().await;
     let keep =
         if has_replica { Some(prunes::replaced_tips(db, id, last.version).await?) } else { None };
@@ -42,6 +44,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let response =
         ctx.agents().run(calls::Prune, destination, ctx.scope(), &request, ctx.control).await;
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
+
     let mut deleted = Vec::new();
     if let Some(repack) = &response.repack {
         record_repack(&ctx, repack).await?;
@@ -62,7 +65,8 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         })?;
         deleted.push("an orphaned replica".to_owned());
     }
+
     require_written(prunes::finish(db, id, fileserver, ctx.epoch(), last).await?)?;
-    let deleted = if deleted.is_empty() { "nothing".to_owned() } else { deleted.join(", ") };
-    Ok(StepOutcome::succeeded(format!("deleted {deleted}")))
+    let summary = if deleted.is_empty() { "nothing".to_owned() } else { deleted.join(", ") };
+    Ok(StepOutcome::succeeded(format!("deleted {summary}")))
 }

@@ -15,16 +15,18 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let mut lfs = RepositoryLfs::load(worker, step.repository()?, control).await?;
     // A purge that the comparison discovers in the second store has not reached the first.
     let purging = lfs.select(|state| state == LfsState::Purging);
-    let backup = async {
-        let backup = open_if_enabled(worker, lfs.id, control, "comparing").await?;
-        let Some(backup) = backup.map(|backup| backup.lfs()) else { return Ok(None) };
-        let listing = lfs.compare(&backup).await?;
-        Ok::<_, StepOutcome>(Some((backup, listing)))
+    let compare_backup = async {
+        let Some(backup) = open_if_enabled(worker, lfs.id, control, "comparing").await? else {
+            return Ok(None);
+        };
+        let directory = backup.lfs();
+        let listing = lfs.compare(&directory).await?;
+        Ok::<_, StepOutcome>(Some((directory, listing)))
     };
     // Losses are reported even while the backup store is unavailable.
-    let backup = backup.await;
-    let (live, in_live) = lfs.compare_live().await?;
-    let backup = backup?;
+    let compared = compare_backup.await;
+    let (live, live_listing) = lfs.compare_live().await?;
+    let backup = compared?;
     for (_, record) in &purging {
         lfs::record_states(lfs.db(), lfs.id, &[(record, LfsState::Purged)]).await?;
     }
@@ -33,7 +35,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let mut repaired = 0_usize;
     let mut lost = 0_usize;
     for (oid, record) in lfs.select(LfsState::is_damaged) {
-        let live_copy = in_live.sizes.contains_key(&oid).then_some(&live);
+        let live_copy = live_listing.sizes.contains_key(&oid).then_some(&live);
         let backup_copy = backup.as_ref().filter(|(_, listing)| listing.sizes.contains_key(&oid));
         match lfs.repair(oid, live_copy, backup_copy.map(|(directory, _)| directory)).await {
             Ok(Some(object)) => {
@@ -50,6 +52,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         }
     }
     errors.finish()?;
+
     lfs::record_comparison(lfs.db(), lfs.id).await?;
     let message = format!(
         "{} compared: {repaired} repaired, {lost} lost, {} purged",

@@ -18,6 +18,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let owner = worker.name.as_str();
     let recovery =
         PushRecovery { database, agents, owner, timeouts, progress: Some(&control.progress) };
+
     if let Some(from) = pushes::pending_adoption(database, id).await? {
         return match adopt(&recovery, id, from).await? {
             AdoptionOutcome::Done { version, in_sync, .. } => Ok(StepOutcome::succeeded(format!(
@@ -27,6 +28,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
             AdoptionOutcome::Rejected(reason) => Err(StepOutcome::failed(reason)),
         };
     }
+
     match recovery.recover(id, None).await? {
         RecoveryOutcome::NothingToDo => {
             Err(StepOutcome::Stale("no in-doubt push is left to recover".into()))

@@ -57,6 +57,7 @@ pub(super) async fn confirm_replicas(
             Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
                 inventory::request_verification(&ctx.worker.database, ctx.repository, id).await?;
             }
+            // Other errors say nothing about the replica, so it is neither confirmed nor flagged.
             Err(_) => {}
         }
     }

@@ -100,8 +100,9 @@ pub(super) async fn finish(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapsh
     if healthy >= usize::try_from(snapshot.repository.replication_factor).unwrap_or(usize::MAX) {
         return quarantine(ctx, snapshot).await;
     }
-    let fenced_checksum = match fenced_checksum(ctx, snapshot).await {
-        Ok(checksum) => checksum.checksum,
+
+    let checksum = match fenced_checksum(ctx, snapshot).await {
+        Ok(response) => response.checksum,
         // The replica was quarantined before the previous worker died, or is unusable.
         Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
             return quarantine(ctx, snapshot).await;
@@ -111,9 +112,7 @@ pub(super) async fn finish(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapsh
     let db = &ctx.worker.database;
     let version = snapshot.repository.version;
     let epoch = ctx.epoch();
-    match removals::cancel(db, ctx.repository, fileserver_id, version, epoch, &fenced_checksum)
-        .await?
-    {
+    match removals::cancel(db, ctx.repository, fileserver_id, version, epoch, &checksum).await? {
         WriteOutcome::Written => {
             let message = format!(
                 "kept: only {healthy} other replicas are healthy, {} are required",
@@ -146,6 +145,7 @@ pub(super) async fn quarantine(
     ctx.resume_pushes().await;
     // A route in the routing map may list no other replica.
     route_leases::wait_for_outdated(&ctx.worker.database, ctx.repository).await;
+
     let fileserver_id = ctx.destination_id();
     let reason = format!("{}: enough other replicas were healthy", ctx.attempt.repair);
     let request =
@@ -154,6 +154,7 @@ pub(super) async fn quarantine(
     let response = ctx.agents().call(calls::Quarantine, destination, ctx.scope(), &request).await;
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
     failpoint("removal.renamed");
+
     let quarantined =
         response.path.map(|path| QuarantineRecord { path, bytes: response.bytes, reason });
     let db = &ctx.worker.database;
@@ -165,6 +166,7 @@ pub(super) async fn quarantine(
         }
         WriteOutcome::StaleEpoch => return Err(StepOutcome::superseded()),
     }
+
     let message = match &quarantined {
         Some(quarantined) => format!(
             "quarantined in {} ({})",

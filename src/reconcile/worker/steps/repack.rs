@@ -28,8 +28,8 @@ pub(super) async fn record_repack(
     let db = &ctx.worker.database;
     let id = ctx.repository;
     let fileserver = ctx.destination_id();
-    require_written(
+    let recorded =
         maintenance::record_pack_stats(db, id, fileserver, ctx.epoch(), &packed, response.bytes)
-            .await?,
-    )
+            .await?;
+    require_written(recorded)
 }

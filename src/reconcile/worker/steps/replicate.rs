@@ -70,6 +70,7 @@ pub(super) async fn create_replica(
     if let Some(source) = ctx.attempt.plan.source_id {
         record_source(&ctx.worker.database, ctx.repository, destination, source).await?;
     }
+
     let mut response = transfer(ctx, snapshot).await?;
     let in_sync = publish(ctx, Some(&mut response), leaving).await?;
     let mut message = response.message;
@@ -158,6 +159,7 @@ pub(super) async fn publish(
     mut copied: Option<&mut CopyResponse>,
     leaving: Option<FileserverId>,
 ) -> Result<bool, StepOutcome> {
+    let db = &ctx.worker.database;
     let destination = ctx.destination_id();
     for round in 1..=ctx.worker.settings.max_rounds {
         let snapshot = match copied.as_deref_mut() {
@@ -168,14 +170,11 @@ pub(super) async fn publish(
         let response = ctx.checksum(&ctx.endpoints.destination, snapshot.fence).await;
         let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
         if response.journal_version > snapshot.repository.version {
-            return Err(replica_ahead_outcome(
-                ctx,
-                &snapshot,
-                destination,
-                response.journal_version,
-            )
-            .await);
+            let outcome =
+                replica_ahead_outcome(ctx, &snapshot, destination, response.journal_version).await;
+            return Err(outcome);
         }
+
         let measurement = ReplicaMeasurement {
             fileserver_id: destination,
             checksum: Some(response.checksum),
@@ -184,15 +183,8 @@ pub(super) async fn publish(
             verified_generation: Some(0),
         };
         let version = snapshot.repository.version;
-        let recorded = finish_move(
-            &ctx.worker.database,
-            ctx.repository,
-            version,
-            ctx.epoch(),
-            &measurement,
-            leaving,
-        )
-        .await?;
+        let recorded =
+            finish_move(db, ctx.repository, version, ctx.epoch(), &measurement, leaving).await?;
         match recorded {
             WriteOutcome::Written => {
                 return Ok(Some(response.checksum) == snapshot.repository.checksum);
@@ -201,6 +193,7 @@ pub(super) async fn publish(
             WriteOutcome::RepositoryChanged => ctx.pause_pushes(round).await?,
         }
     }
+
     if leaving.is_some() {
         // A move is optional, so abandon this replica and let another repository move.
         return Err(StepOutcome::failed(

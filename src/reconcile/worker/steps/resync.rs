@@ -44,6 +44,8 @@ pub(super) async fn sync_from_source(
     if !is_corrupt && let Some(response) = try_in_place(ctx, &snapshot).await? {
         return Ok(response);
     }
+
+    // Either replica may be at fault, so verify the source before the destination is replaced.
     let snapshot = verify_source(ctx, &snapshot, VerifyDepth::Quick).await?;
     if !is_corrupt && let Some(response) = try_in_place(ctx, &snapshot).await? {
         return Ok(response);
@@ -81,15 +83,11 @@ async fn rebuild(
         Ok(response) => response,
         Err(error) => return Err(diagnose(ctx, snapshot, error).await),
     };
-    require_written(
-        maintenance::record_rebuild(
-            &ctx.worker.database,
-            ctx.repository,
-            ctx.destination_id(),
-            ctx.epoch(),
-        )
-        .await?,
-    )?;
+
+    let db = &ctx.worker.database;
+    let recorded =
+        maintenance::record_rebuild(db, ctx.repository, ctx.destination_id(), ctx.epoch()).await?;
+    require_written(recorded)?;
     Ok(response)
 }
 
@@ -129,10 +127,10 @@ async fn send_resync(
     mode: ResyncMode,
 ) -> Result<CopyResponse, CallError> {
     let Some(source) = &ctx.endpoints.source else { return Err(CallError::Cancelled) };
-    let resync_request = build_request(ctx, snapshot, mode);
+    let request = build_request(ctx, snapshot, mode);
     let destination = &ctx.endpoints.destination;
     ctx.agents()
-        .run(calls::Resync, destination, ctx.transfer_from(source), &resync_request, ctx.control)
+        .run(calls::Resync, destination, ctx.transfer_from(source), &request, ctx.control)
         .await
 }
 
@@ -159,6 +157,7 @@ async fn verify_source(
         }
     };
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, blame))?;
+
     if let Some(source_id) = blame {
         record_scrub(ctx, source_id, &response).await?;
     }
@@ -168,6 +167,7 @@ async fn verify_source(
             blame,
         });
     }
+
     let current = ctx.revalidate().await?;
     if response.checksum.is_none() || response.checksum != current.repository.checksum {
         return ctx.confirm_source(&current).await;

@@ -20,6 +20,7 @@ pub(super) async fn salvage(ctx: &ReplicaContext<'_>, snapshot: RepositorySnapsh
     let Some(checksum) = snapshot.repository.checksum.filter(|_| !has_source) else {
         return Err(StepOutcome::Stale("the repository no longer needs to be salvaged".into()));
     };
+
     let id = ctx.repository;
     let destination = &ctx.endpoints.destination;
     let sources = reachable_sources(ctx, &snapshot).await?;
@@ -47,10 +48,10 @@ pub(super) async fn salvage(ctx: &ReplicaContext<'_>, snapshot: RepositorySnapsh
         }
         result => result.map_err(|error| StepOutcome::from_rpc_error(error, None))?,
     };
-    require_written(
-        maintenance::record_rebuild(&ctx.worker.database, id, ctx.destination_id(), ctx.epoch())
-            .await?,
-    )?;
+
+    let db = &ctx.worker.database;
+    let recorded = maintenance::record_rebuild(db, id, ctx.destination_id(), ctx.epoch()).await?;
+    require_written(recorded)?;
     verify(ctx, snapshot).await?;
     Ok(transfer_outcome(response.message, response.moved))
 }

@@ -20,6 +20,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let id = step.repository()?;
     let live = live_directory(worker, id)?;
     let progress = progress_reporter(control, "reading LFS objects");
+
     let mut errors = StoreErrors::default();
     let mut bytes = ByteSize::ZERO;
     let mut checked = 0_usize;
@@ -39,6 +40,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
             Err(error) => errors.add(oid, &error)?,
         }
     }
+
     errors.finish()?;
     let message = format!("{} checked: {damaged} damaged", format_count(checked, "LFS object"));
     Ok(StepOutcome::Succeeded { message, bytes })

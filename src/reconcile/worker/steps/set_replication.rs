@@ -19,6 +19,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         let message = format!("the replication factor is already {to}");
         return Ok(StepOutcome::succeeded(message));
     }
+
     let Some(repository) = repositories::by_id(&worker.database, id).await? else {
         return Err(StepOutcome::repository_gone());
     };

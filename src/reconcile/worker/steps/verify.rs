@@ -31,6 +31,7 @@ pub(super) async fn record_verification(
         if let Some(outcome) = record_scrub(ctx, ctx.destination_id(), &response).await? {
             return Ok(outcome);
         }
+
         let version = snapshot.repository.version;
         let measurements = [build_measurement(ctx, &response)];
         let recorded =
@@ -48,6 +49,7 @@ pub(super) async fn record_verification(
             WriteOutcome::StaleEpoch => return Err(StepOutcome::superseded()),
             WriteOutcome::RepositoryChanged => ctx.pause_pushes(round).await?,
         }
+
         // The replica's state may have changed meanwhile.
         snapshot = ctx.revalidate().await?;
         response = request_verify(ctx, &snapshot).await?;

@@ -22,19 +22,12 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let chains = backups::chains(db, backup.id).await?;
     let chain = current_chain(&chains)
         .ok_or_else(|| StepOutcome::Stale("the repository has no current backup".into()))?;
+
     let mut points = backup.points().await?;
     points.retain(|point| point.complete && point.id.chain == chain.chain);
     let is_whole = i64::try_from(points.len()).is_ok_and(|stored| stored >= chain.points);
     let error = if let Some(newest) = points.last().filter(|_| is_whole) {
-        let (directory, git) = scratch_directory(worker).await?;
-        let path = directory.path().join("repository.git");
-        match Box::pin(backup.assemble(&git, newest.id, &path)).await {
-            Ok(()) => find_omitted_lfs(worker, control, &backup, newest.id)
-                .await?
-                .map(|oid| format!("backup point {} lacks LFS object {oid}", newest.id)),
-            Err(corrupt @ BackupError::Corrupt { .. }) => Some(corrupt.to_string()),
-            Err(unknown) => return Err(unknown.into()),
-        }
+        trial_restore(worker, control, &backup, newest.id).await?
     } else {
         let expected = format_count(chain.points, "point");
         Some(format!(
@@ -43,6 +36,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
             chain.chain.as_millis()
         ))
     };
+
     backups::record_verification(db, attempt, backup.id, chain.chain, error.as_deref()).await?;
     if let Some(error) = error {
         return Err(StepOutcome::failed(format!("{error}; starting a new chain")));
@@ -52,6 +46,25 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
         message: format!("chain {} restored", chain.chain.as_millis()),
         bytes,
     })
+}
+
+/// Restores `point` to a temporary directory. Returns a description of its damage, if it has any.
+async fn trial_restore(
+    worker: &Worker,
+    control: &CallControl,
+    backup: &RepositoryBackup,
+    point: PointId,
+) -> Result<Option<String>, StepOutcome> {
+    let (directory, git) = scratch_directory(worker).await?;
+    let path = directory.path().join("repository.git");
+    match Box::pin(backup.assemble(&git, point, &path)).await {
+        Ok(()) => {}
+        Err(corrupt @ BackupError::Corrupt { .. }) => return Ok(Some(corrupt.to_string())),
+        // Other errors do not show that the backup is damaged, so no result is recorded.
+        Err(error) => return Err(error.into()),
+    }
+    let omitted = find_omitted_lfs(worker, control, backup, point).await?;
+    Ok(omitted.map(|oid| format!("backup point {point} lacks LFS object {oid}")))
 }
 
 /// Returns an intact LFS object that `point` should have, but does not list.

@@ -20,6 +20,12 @@ const DEFAULT_MEMORY: ByteSize = ByteSize::gib(8);
 const BYTES_PER_MEGABIT: u64 = 125_000;
 /// Percentage points of capacity that return per second without pressure.
 const RECOVERY_STEP: u32 = 5;
+/// Lowest capacity under CPU pressure. With fewer slots than CPUs, some CPUs would be idle.
+const MIN_PERCENT_UNDER_CPU_PRESSURE: u32 = 50;
+/// Lowest capacity under memory or I/O pressure.
+const MIN_PERCENT: u32 = 10;
+/// Load average per CPU, in thousandths, above which the CPUs count as under pressure.
+const MAX_LOAD_PER_CPU: usize = 1_500;
 
 /// One line of the kernel's pressure stall information.
 struct PressureSource {
@@ -88,6 +94,7 @@ impl Machine {
     /// Returns the number of slots. Without pressure there are two per CPU, because git also waits
     /// for the disk.
     pub(super) fn slots(&self) -> usize {
+        // Adding 50 rounds to the nearest slot.
         ((self.cpus * 2 * self.capacity_percent + 50) / 100).max(1) as usize
     }
 
@@ -104,12 +111,13 @@ impl Machine {
     /// Applies one second of additive increase or multiplicative decrease.
     pub(super) fn adapt(&mut self, pressure: Pressure) {
         let current = self.capacity_percent;
-        let reduced = self.capacity_percent * 3 / 4;
+        let reduced = current * 3 / 4;
         self.capacity_percent = match pressure {
             Pressure::None => (current + RECOVERY_STEP).min(100),
-            // Fewer slots than CPUs would leave CPUs idle.
-            Pressure::Cpu => reduced.max((current + RECOVERY_STEP).min(50)),
-            Pressure::MemoryOrIo => reduced.max(10),
+            Pressure::Cpu => {
+                reduced.max((current + RECOVERY_STEP).min(MIN_PERCENT_UNDER_CPU_PRESSURE))
+            }
+            Pressure::MemoryOrIo => reduced.max(MIN_PERCENT),
         };
     }
 }
@@ -127,8 +135,7 @@ impl PressureMonitor {
         self.update(elapsed, |path| fs::read_to_string(path).ok()).unwrap_or_else(|| {
             let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
             let load = usize::try_from(trued_git::load_average()).unwrap_or(0);
-            // The load average is in thousandths.
-            if load > cpus * 1_500 { Pressure::Cpu } else { Pressure::None }
+            if load > cpus * MAX_LOAD_PER_CPU { Pressure::Cpu } else { Pressure::None }
         })
     }
 
@@ -144,7 +151,9 @@ impl PressureMonitor {
             let Some(total) = read(path).and_then(|text| stall_total(&text, line)) else {
                 continue;
             };
-            let stalled = total.saturating_sub(last.replace(total).unwrap_or(total));
+            // The first sample has nothing to compare with, and counts as no stall.
+            let previous = last.replace(total).unwrap_or(total);
+            let stalled = total.saturating_sub(previous);
             let pressure =
                 if stalled * 100 > elapsed * threshold { effect } else { Pressure::None };
             worst = worst.max(Some(pressure));
@@ -166,9 +175,12 @@ fn read_number(path: impl AsRef<std::path::Path>) -> Option<u64> {
 /// Returns the machine's memory, or the limit of the agent's cgroup if that is lower.
 fn total_memory() -> ByteSize {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    // The first line is `MemTotal: N kB`.
     let kibibytes = meminfo.split_whitespace().nth(1).and_then(|text| text.parse::<u64>().ok());
     let cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    // The line for cgroup v2 starts with `0::`.
     let cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::"));
+    // Without a limit the file contains `max`, which does not parse.
     let limit = cgroup.and_then(|path| read_number(format!("/sys/fs/cgroup{path}/memory.max")));
     let total = kibibytes.map_or(DEFAULT_MEMORY, ByteSize::kib);
     limit.map_or(total, |limit| total.min(ByteSize::new(limit)))

@@ -128,6 +128,7 @@ impl Ledger {
             ratio,
             quota: ExceededQuota { dimension: account.dimension(), resource },
         };
+
         let mut highest = load(&accounts.chain[0], Resource::Cpu, 0.0);
         for account in &accounts.chain {
             let Some(share) = share(&self.overrides, account) else { continue };

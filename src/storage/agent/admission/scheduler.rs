@@ -48,11 +48,23 @@ pub(super) struct Limits {
     pub(super) max_wait: Duration,
 }
 
+/// What happens to a queued job. A job is *heavy* if `over_quota` is set, and *light* otherwise.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Decision {
-    Start { over_quota: Option<ExceededQuota>, threads: usize },
-    Wait { over_quota: Option<ExceededQuota>, ahead: usize },
-    Shed { over_quota: Option<ExceededQuota>, reason: ShedReason },
+    /// `threads` is the number of delta compression threads that git may use.
+    Start {
+        over_quota: Option<ExceededQuota>,
+        threads: usize,
+    },
+    /// `ahead` is the number of waiting jobs before this one.
+    Wait {
+        over_quota: Option<ExceededQuota>,
+        ahead: usize,
+    },
+    Shed {
+        over_quota: Option<ExceededQuota>,
+        reason: ShedReason,
+    },
 }
 
 impl Decision {
@@ -116,13 +128,16 @@ impl<'a> Occupancy<'a> {
         let is_heavy = queued.over_quota.is_some();
         let needed = self.memory + queued.job.demand().memory;
         let own_slots = self.client_slots.entry(&queued.job.accounts.chain[0]).or_default();
+
         let has_slot = if is_heavy {
             // One over-quota job always runs, so that light work cannot starve heavy work.
             let is_first = self.over_quota_slots == 0 && *own_slots < slots;
-            self.slots < if is_first { 2 * slots } else { slots }
+            let limit = if is_first { 2 * slots } else { slots };
+            self.slots < limit
         } else {
             self.slots < light_slots && *own_slots < slots
         };
+
         let has_memory = if is_heavy {
             let limit = ByteSize::new(memory.as_u64() / 4 * 3);
             // Smaller jobs must not keep taking the memory that an earlier job waits for.
@@ -134,6 +149,7 @@ impl<'a> Occupancy<'a> {
         if !has_slot || !has_memory {
             return false;
         }
+
         *own_slots += 1;
         self.slots += 1;
         self.over_quota_slots += usize::from(is_heavy);
@@ -178,6 +194,7 @@ pub(super) fn schedule(
         light_slots: slots + largest.max(slots),
         memory: ledger.machine.usable_memory(),
     };
+
     let mut decisions = Vec::new();
     queue.retain(|queued| {
         let over_quota = queued.over_quota;
@@ -191,12 +208,14 @@ pub(super) fn schedule(
         decisions.push((queued.id, decision));
         false
     });
+
     while queue.len() > limits.max_queued
         && let Some(index) = first_to_shed(&queue)
     {
         let QueuedJob { id, over_quota, .. } = queue.remove(index);
         decisions.push((id, Decision::Shed { over_quota, reason: ShedReason::QueueFull }));
     }
+
     for (ahead, queued) in queue.iter().enumerate() {
         decisions.push((queued.id, Decision::Wait { over_quota: queued.over_quota, ahead }));
     }
@@ -227,6 +246,7 @@ fn rank<'a>(
             *total
         })
     };
+
     let mut held = Occupancy::default();
     for job in jobs.values() {
         match job.phase {
@@ -241,6 +261,7 @@ fn rank<'a>(
         held.memory += job.demand().memory;
         add_demand(job);
     }
+
     let mut queue = Vec::new();
     for (&id, job) in jobs {
         let Phase::Queued(since) = job.phase else { continue };
@@ -248,6 +269,7 @@ fn rank<'a>(
         let waited = now.saturating_duration_since(since);
         queue.push(QueuedJob { id, job, waited, load: load.ratio, over_quota: load.exceeded() });
     }
+
     let order = |job: &QueuedJob<'_>| job.load / (1.0 + job.waited.div_duration_f64(AGEING));
     queue.sort_by(|left, right| order(left).total_cmp(&order(right)));
     (held, queue)

@@ -58,6 +58,7 @@ impl ActivePushes {
     /// Waits until no push with this epoch or lower remains.
     async fn wait_up_to(&self, epoch: i64) {
         loop {
+            // Register before the check, so that a removal in between is not missed.
             let removed = self.removed.notified();
             let mut removed = std::pin::pin!(removed);
             removed.as_mut().enable();
@@ -92,6 +93,7 @@ impl EpochRegistry {
             PushPurpose::Prepare => None,
             PushPurpose::Recover => Some(cancel_concurrent_work(&handle, &cancel).await?),
         };
+
         let reason = "its refs are being updated";
         let ref_lock = wait_for(&handle.slot.ref_lock, HUNG_DISK_TIMEOUT, &cancel, reason).await?;
         let lock = self.lock_file(&handle.slot, id, None, &cancel).await?;
@@ -177,6 +179,7 @@ impl EpochRegistry {
         if slot.pushes.holders.lock().iter().any(|holder| holder.epoch >= epoch) {
             return Err(busy("the same push is already running"));
         }
+
         if epoch > recorded.pushed {
             self.persist(handle.id, RecordedEpochs { pushed: epoch, ..recorded }).await?;
         }

@@ -34,9 +34,10 @@ pub(super) struct TransientLock {
 
 impl Drop for SharedLock {
     fn drop(&mut self) {
-        let mut count = self.slot.shares.0.lock();
+        let mut count = self.slot.shared_locks.0.lock();
         *count -= 1;
-        if let Some(transient) = self.transient.as_ref().filter(|_| *count == 0)
+        if *count == 0
+            && let Some(transient) = &self.transient
             && transient.keep_if_present.iter().all(|path| is_absent(path))
             && try_lock_exclusive(&self.file).unwrap_or(false)
         {
@@ -56,8 +57,9 @@ pub(super) fn lock_shared(
     path: &Path,
     transient: Option<TransientLock>,
 ) -> io::Result<Option<SharedLock>> {
-    let mut count = slot.shares.0.lock();
+    let mut count = slot.shared_locks.0.lock();
     let file = open_lock(path)?;
+    // This agent holds no lock, so any holder is a git process of a previous agent.
     if *count == 0 && !try_lock_exclusive(&file)? {
         return Ok(None);
     }
@@ -72,7 +74,7 @@ pub(super) fn lock_shared_if_idle(
     path: &Path,
     transient: Option<TransientLock>,
 ) -> io::Result<Option<SharedLock>> {
-    if *slot.shares.0.lock() > 0 { Ok(None) } else { lock_shared(slot, path, transient) }
+    if *slot.shared_locks.0.lock() > 0 { Ok(None) } else { lock_shared(slot, path, transient) }
 }
 
 fn try_lock_exclusive(file: &File) -> io::Result<bool> {

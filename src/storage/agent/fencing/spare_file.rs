@@ -42,6 +42,7 @@ impl SpareFile {
                 Ok(())
             }
             Err(error) if is_disk_full(&error) => {
+                // If this fails too, the full disk is the cause to report.
                 self.write_via_spare(path, bytes).map_err(|_| error)
             }
             Err(error) => Err(error),
@@ -65,6 +66,7 @@ impl SpareFile {
         // Truncate after writing so that the block stays allocated.
         spare.set_len(bytes.len() as u64)?;
         spare.sync_all()?;
+
         match renameat_with(CWD, self.path.as_path(), CWD, path, RenameFlags::EXCHANGE) {
             Ok(()) => {}
             // The target does not exist or the file system cannot exchange files. The next
@@ -72,6 +74,7 @@ impl SpareFile {
             Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS) => std::fs::rename(&self.path, path)?,
             Err(errno) => return Err(errno.into()),
         }
+
         for directory in [path.parent(), self.path.parent()].into_iter().flatten() {
             durable::sync_directory(directory)?;
         }

@@ -235,33 +235,43 @@ impl SpoolWriter {
     /// # Errors
     /// Fails if the buffer does not advance for `timeout`.
     pub(crate) async fn wait_for_room(&mut self, timeout: Duration) -> Result<(), GitFailure> {
+        // A cached response moves to its file instead of waiting for readers.
         if self.fill.is_some() {
             return Ok(());
         }
-        let mut since = Instant::now();
+
+        let mut last_advance = Instant::now();
         let mut last_position = 0;
-        let mut starved_since = None;
+        let mut starved_since: Option<Instant> = None;
         loop {
             {
                 let mut state = self.spool.state.lock();
                 let slowest = state.readers.values().copied().min().unwrap_or(state.len);
+                // Readers find everything before `file_len` in the file.
                 let unneeded = slowest.max(state.file_len);
                 state.discard_until(unneeded);
                 if state.window_size() <= WINDOW_SIZE {
                     return Ok(());
                 }
+
                 if slowest != last_position {
-                    since = Instant::now();
+                    last_advance = Instant::now();
                     last_position = slowest;
                 }
-                let starves_others = state.readers.values().any(|at| *at == state.len);
-                starved_since = starves_others.then(|| starved_since.unwrap_or_else(Instant::now));
+
+                let starves_others = state.readers.values().any(|position| *position == state.len);
+                if starves_others {
+                    starved_since = starved_since.or_else(|| Some(Instant::now()));
+                } else {
+                    starved_since = None;
+                }
                 if starved_since.is_some_and(|start| start.elapsed() >= LAG_TIMEOUT) {
+                    // A reader without a position fails at its next read.
                     state.readers.retain(|_, position| *position != slowest);
                     continue;
                 }
             }
-            if since.elapsed() >= timeout {
+            if last_advance.elapsed() >= timeout {
                 return Err(interrupted("the caller stopped reading"));
             }
             let _ =
@@ -338,21 +348,23 @@ impl Drop for SpoolWriter {
     }
 }
 
-async fn extend_file(spool: &Spool, entry: &CacheFill) -> io::Result<()> {
+async fn extend_file(spool: &Spool, fill: &CacheFill) -> io::Result<()> {
     let Unwritten { file, start, end, blocks } = spool.state.lock().unwritten();
     let file = if let Some(file) = file {
         file
     } else {
-        let directory = entry.cache.directory.clone();
+        let directory = fill.cache.directory.clone();
         let file = tokio::task::spawn_blocking(move || tempfile::tempfile_in(directory)).await??;
         let reserved = AtomicU64::new(0);
-        let disk_used = Arc::clone(&entry.cache.disk_used);
+        let disk_used = Arc::clone(&fill.cache.disk_used);
         Arc::new(SpoolFile { file: Some(file), reserved, disk_used })
     };
-    if !entry.reserve(end - start) {
+
+    if !fill.reserve(end - start) {
         return Err(io::Error::other("the fetch cache is full"));
     }
     file.reserved.fetch_add(end - start, Ordering::Relaxed);
+
     let target = Arc::clone(&file);
     tokio::task::spawn_blocking(move || {
         blocks.iter().try_for_each(|block| target.get()?.write_all_at(&block.bytes, block.offset))
@@ -395,6 +407,7 @@ impl SpoolReader {
     pub(crate) async fn next(&mut self) -> SpoolItem {
         let spool = Arc::clone(&self.spool);
         loop {
+            // Subscribe before checking, so that a write in between is not missed.
             let written = spool.written.notified();
             match self.advance() {
                 ReadStep::Ready(item) => return item,
@@ -415,9 +428,10 @@ impl SpoolReader {
 
     /// Returns how long the producer has been in the admission queue since this reader attached.
     pub(crate) fn time_queued(&self) -> Duration {
-        self.spool.state.lock().queued.map_or(Duration::ZERO, |QueueTime { entered, left }| {
-            left.unwrap_or_else(Instant::now).saturating_duration_since(entered.max(self.attached))
-        })
+        let state = self.spool.state.lock();
+        let Some(QueueTime { entered, left }) = state.queued else { return Duration::ZERO };
+        let end = left.unwrap_or_else(Instant::now);
+        end.saturating_duration_since(entered.max(self.attached))
     }
 
     fn advance(&mut self) -> ReadStep {

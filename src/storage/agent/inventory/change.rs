@@ -28,7 +28,7 @@ pub(super) struct FileLock {
     id: RepositoryId,
 }
 
-/// A change in progress. Dropping it records the change and blocks, whatever its outcome.
+/// A change in progress. Dropping it records the change, whatever its outcome. The drop blocks.
 #[derive(Debug)]
 pub(crate) struct TrackedChange {
     lock: FileLock,
@@ -78,18 +78,6 @@ impl Inventory {
             ChangedFiles::All => fingerprint::summarize_all(&repository),
         }
     }
-
-    fn update_and_persist(
-        &self,
-        id: RepositoryId,
-        change: impl FnOnce(&mut super::Entry),
-    ) -> io::Result<()> {
-        let mut inner = self.inner.lock();
-        inner.update_entry(id, change);
-        let entry = inner.entries.get(&id).copied().unwrap_or_default();
-        drop(inner);
-        self.persist(id, entry)
-    }
 }
 
 impl TrackedChange {
@@ -101,6 +89,7 @@ impl TrackedChange {
         let pack_growth = after.pack_bytes.as_i64() - before.pack_bytes.as_i64();
         let other_growth = after.other_bytes.as_i64() - before.other_bytes.as_i64();
         let version = inventory.committed_version(*id);
+
         inventory.update_and_persist(*id, |entry| {
             for digest in entry.expected.iter_mut().chain(&mut entry.observed) {
                 *digest = fingerprint::xor(*digest, difference);

@@ -46,6 +46,7 @@ impl FailureTracker {
             // A clock that was set back must not postpone the check.
             state.last_clean_check.is_none_or(|at| now.since(at) >= MIN_CHECK_INTERVAL || now < at)
         };
+        // Forget repositories that have no failures and whose hourly limit has ended.
         self.repositories.retain(|other_id, state| {
             *other_id == id || state.failures > 0 || !interval_elapsed(state)
         });

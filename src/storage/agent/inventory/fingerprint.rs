@@ -134,14 +134,18 @@ impl<'a> Inspector<'a> {
 
     fn walk(repository: &'a Path) -> io::Result<Self> {
         let mut inspector = Self::new(repository);
-        for name in SINGLE_FILES.iter().chain(&["refs"]) {
+        for name in SINGLE_FILES {
             inspector.add_path(Path::new(name))?;
         }
+        inspector.add_path(Path::new("refs"))?;
+
+        // These directories are searched only for lock files.
         for directory in ["", "objects/info", "objects/info/commit-graphs"] {
             for entry in sorted_entries(&repository.join(directory))? {
                 inspector.collect_if_lock(&entry);
             }
         }
+
         inspector.add_directory(Path::new(PACK_DIRECTORY), 1)?;
         inspector.add_directory(Path::new("reftable"), 1)?;
         inspector.add_directory(Path::new("refs"), MAX_DEPTH)?;
@@ -210,6 +214,7 @@ impl<'a> Inspector<'a> {
             hasher.update(&metadata.mode().to_le_bytes());
             self.summary.other_bytes += ByteSize::new(metadata.len());
         }
+
         let mut digest = [0; 16];
         hasher.finalize_xof().fill(&mut digest);
         self.summary.digest = xor(self.summary.digest, digest);

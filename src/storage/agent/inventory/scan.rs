@@ -25,7 +25,7 @@ use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_runtime::periodic::Ticker;
 
-/// Shorter pauses are accumulated.
+/// A scan sleeps only when it is at least this far ahead of its schedule.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// Age at which a lock file is stale. Git's lock timeouts are 8 s, and an attempt's lease is one
 /// minute.
@@ -57,6 +57,7 @@ struct ScanPass {
     started: Instant,
     /// Target duration, or `None` to run at full speed.
     spread: Option<Duration>,
+    /// Number of repositories that were known when the scan started.
     expected: usize,
     visited: usize,
 }
@@ -78,6 +79,7 @@ impl InventoryScanner {
             let spread = (!full_speed).then_some(period);
             let pass = ScanPass { number, started, spread, expected, visited: 0 };
             let Some(result) = cancel.run_until_cancelled(self.scan(pass)).await else { return };
+
             // The error is reported until a scan completes, so retry soon and at full speed.
             full_speed = result.is_err();
             next = if full_speed { Instant::now() + self.min_period } else { started + period };
@@ -112,11 +114,15 @@ impl InventoryScanner {
                 self.visit(id, &mut pass).await?;
             }
         }
+
         let unvisited: Vec<RepositoryId> = {
             let inner = self.inventory.inner.lock();
-            let unvisited =
-                inner.entries.iter().filter(|(_, entry)| entry.last_scan != pass.number);
-            unvisited.map(|(id, _)| *id).collect()
+            inner
+                .entries
+                .iter()
+                .filter(|(_, entry)| entry.last_scan != pass.number)
+                .map(|(id, _)| *id)
+                .collect()
         };
         for id in unvisited {
             self.visit(id, &mut pass).await?;
@@ -168,6 +174,7 @@ impl InventoryScanner {
                 return Ok(());
             }
         };
+
         if inspection.snapshot.is_none() {
             // Distinguish a deleted repository from an unmounted or replaced disk.
             self.check_owner()?;
@@ -204,12 +211,14 @@ impl InventoryScanner {
         locks: &[PathBuf],
         scan_number: u32,
     ) -> bool {
+        // The first scan ignores the age: the write lock below proves that no git is running.
         let at_start = scan_number == 1;
         let stale: Vec<&PathBuf> =
             locks.iter().filter(|path| at_start || is_older_than(path, STALE_LOCK_AGE)).collect();
         if stale.is_empty() {
             return false;
         }
+
         let Some(_writer) = self.epochs.try_write(id) else { return false };
         let mut removed = 0;
         for path in stale {
@@ -322,13 +331,13 @@ impl Inventory {
     /// Marks the repository as visited. Returns `None` if it is being written and must be skipped.
     fn begin_visit(&self, id: RepositoryId, scan_number: u32) -> Option<PriorState> {
         let mut inner = self.inner.lock();
-        let writing = inner.is_being_written(id);
-        let known = inner.entries.get_mut(&id).map(|entry| {
+        let mut prior = PriorState { known: false, generation: 0, scan_number };
+        if let Some(entry) = inner.entries.get_mut(&id) {
             entry.last_scan = scan_number;
-            entry.generation
-        });
-        let generation = known.unwrap_or_default();
-        (!writing).then_some(PriorState { known: known.is_some(), generation, scan_number })
+            prior.known = true;
+            prior.generation = entry.generation;
+        }
+        if inner.is_being_written(id) { None } else { Some(prior) }
     }
 
     /// Records a scan result unless the agent has written to the repository since. Returns whether
@@ -343,9 +352,10 @@ impl Inventory {
         let mut inner = self.inner.lock();
         let current = inner.entries.get(&id).map(|entry| entry.generation);
         let modified_since = current.unwrap_or_default() != before.generation;
-        !modified_since
-            && !inner.is_being_written(id)
-            && inner.observe(id, before, inspection, persisted)
+        if modified_since || inner.is_being_written(id) {
+            return false;
+        }
+        inner.observe(id, before, inspection, persisted)
     }
 
     /// Scans a repository that the first scan has not reached yet. The caller has locked its files.
@@ -411,7 +421,7 @@ fn non_pack_bytes(
     persisted: Option<PersistedEntry>,
 ) -> io::Result<i64> {
     match persisted {
-        Some(persisted) => Ok(persisted.rest),
+        Some(persisted) => Ok(persisted.non_pack_bytes),
         None => Ok(snapshot.non_pack_bytes(disk_usage(path)?)),
     }
 }
@@ -450,7 +460,7 @@ fn is_older_than(path: &Path, age: Duration) -> bool {
     let now = crate::system_time(trued_runtime::clock::now());
     std::fs::symlink_metadata(path)
         .and_then(|metadata| metadata.modified())
-        .is_ok_and(|at| at + age < now)
+        .is_ok_and(|modified| modified + age < now)
 }
 
 async fn blocking<T: Send + 'static>(

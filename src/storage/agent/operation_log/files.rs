@@ -31,7 +31,9 @@ impl LogFiles {
             if count == 0 && size == 0 {
                 return Err(io::Error::other("operation_log.max_size is too small for a record"));
             }
+
             if let Err(error) = file.write_all(&lines) {
+                // Remove a partly written line.
                 file.set_len(size)?;
                 return Err(error);
             }

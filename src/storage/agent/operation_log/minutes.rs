@@ -62,6 +62,7 @@ impl RecentMinutes {
                 operations: BTreeMap::new(),
             });
         }
+
         let Some(bucket) = self.buckets.back_mut() else { return };
         self.revision += 1;
         bucket.revision = self.revision;
@@ -112,22 +113,21 @@ impl Bucket {
 /// Selects up to `limit` accounts, taking the next heaviest by CPU time, bytes and requests in
 /// turn. Requests count because a client that is being shed has no other cost.
 fn heaviest(accounts: &AccountTotals, limit: usize) -> AccountTotals {
-    let entries: Vec<_> = accounts.iter().collect();
     let measures: [fn(&TrafficTotals) -> i64; 3] =
         [|totals| totals.cpu_ms.0, |totals| totals.bytes.as_i64(), |totals| totals.requests];
     let rankings = measures.map(|measure| {
-        let mut ranking: Vec<_> = (0..entries.len()).collect();
-        ranking.sort_by_key(|index| Reverse(measure(entries[*index].1)));
+        let mut ranking: Vec<(&Account, &TrafficTotals)> = accounts.iter().collect();
+        ranking.sort_by_key(|&(_, totals)| Reverse(measure(totals)));
         ranking
     });
 
     let mut selected = AccountTotals::new();
-    for rank in 0..entries.len() {
+    for rank in 0..accounts.len() {
         for ranking in &rankings {
             if selected.len() == limit {
                 return selected;
             }
-            let (account, totals) = entries[ranking[rank]];
+            let (account, totals) = ranking[rank];
             selected.insert(account.clone(), *totals);
         }
     }

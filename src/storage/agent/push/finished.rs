@@ -33,7 +33,13 @@ pub(super) struct FinishedPush {
 /// Recent outcomes in order of completion.
 #[derive(Debug, Default)]
 pub(super) struct FinishedPushes {
-    entries: Mutex<VecDeque<(Instant, FinishedPush)>>,
+    entries: Mutex<VecDeque<Entry>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    finished_at: Instant,
+    push: FinishedPush,
 }
 
 impl FinishedPushes {
@@ -42,14 +48,14 @@ impl FinishedPushes {
         if entries.len() >= MAX_OUTCOMES {
             entries.pop_front();
         }
-        entries.push_back((now, push));
+        entries.push_back(Entry { finished_at: now, push });
     }
 
     pub(super) fn evict_expired(&self, now: Instant) {
         let mut entries = self.entries.lock();
         while entries
             .front()
-            .is_some_and(|(since, _)| now.duration_since(*since) > OUTCOME_RETENTION)
+            .is_some_and(|entry| now.duration_since(entry.finished_at) > OUTCOME_RETENTION)
         {
             entries.pop_front();
         }
@@ -65,7 +71,7 @@ impl FinishedPushes {
         let entries = self.entries.lock();
         let is_match =
             |push: &FinishedPush| push.id == id && push.ingest == ingest && push.epoch == epoch;
-        let (_, push) = entries.iter().rev().find(|(_, push)| is_match(push))?;
+        let push = &entries.iter().rev().find(|entry| is_match(&entry.push))?.push;
         Some(push.response.clone().map(FinishTarget::Finished).ok_or_else(aborted_error))
     }
 }

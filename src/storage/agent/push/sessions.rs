@@ -153,12 +153,14 @@ impl PushSessions {
             .and_then(|()| self.session_permits.try_acquire(&request.client))
             .inspect_err(|_| record.set_outcome(OperationOutcome::Shed))
             .map_err(|error| limit_error(&error))?;
+
         let commands = request.commands.iter();
         let needed = commands.map(|command| COMMAND_MEMORY + NAME_COPIES * command.name.0.len());
         let memory = MemoryBudget::process()
             .reserve(&request.client, needed.sum())
             .inspect_err(|_| record.set_outcome(OperationOutcome::Shed))
             .map_err(|error| memory_error(&error))?;
+
         // IDs are unique across restarts, so a late caller cannot reach another push.
         let number = self.next_id.fetch_add(1, Ordering::Relaxed);
         let ingest = format!("{:x}-{number:x}", self.started_at.as_millis());
@@ -461,6 +463,7 @@ impl ActiveBatch {
             let since = self.pushes.sessions.lock().get(self.ingests.first()?)?.since;
             Some(since + self.pushes.settings.prepare_timeout)
         };
+        // A renewal moves the deadline, so read it again after each sleep.
         while let Some(deadline) = deadline().filter(|deadline| *deadline > Instant::now()) {
             tokio::time::sleep_until(deadline).await;
         }
@@ -483,16 +486,18 @@ impl Drop for ActiveBatch {
     fn drop(&mut self) {
         // The router retries the pushes of a shared batch that it has aborted.
         let may_retry = self.outcome.as_ref().is_none_or(|outcome| {
-            self.ingests.len() > 1 && outcome.response.as_ref().is_some_and(|end| !end.committed)
+            self.ingests.len() > 1
+                && outcome.response.as_ref().is_some_and(|response| !response.committed)
         });
         // Record the outcome before removing the session, so that a concurrent request finds one of
         // the two.
         if let Some(outcome) = self.outcome.take() {
             self.pushes.finished.insert(outcome, Instant::now());
         }
-        let mut staged = std::mem::take(&mut self.staged).into_iter();
+
+        let mut all_staged = std::mem::take(&mut self.staged).into_iter();
         for ingest in &self.ingests {
-            let mut staged = staged.next();
+            let mut staged = all_staged.next();
             let mut sessions = self.pushes.sessions.lock();
             let Some(session) = sessions.get_mut(ingest) else { continue };
             let is_aborted = matches!(session.state, SessionState::Preparing { aborted: true });

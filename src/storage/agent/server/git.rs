@@ -41,8 +41,8 @@ pub(super) async fn staged_advertisement(
 ) -> Result<Response, RpcError> {
     let id = call.repository()?;
     let ingest = call.item()?;
-    let options =
-        read_options(&call.verified.grant, &call.parts.headers, agent.pushes.objects(id, &ingest)?);
+    let staged_objects = agent.pushes.objects(id, &ingest)?;
+    let options = read_options(&call.verified.grant, &call.parts.headers, staged_objects);
     let service = call.query()?;
     advertise(&agent, id, &service, &call.parts.headers, options).await
 }
@@ -63,8 +63,8 @@ pub(super) async fn staged_upload_pack(
 ) -> Result<Response, RpcError> {
     let id = call.repository()?;
     let ingest = call.item()?;
-    let options =
-        read_options(&call.verified.grant, &call.parts.headers, agent.pushes.objects(id, &ingest)?);
+    let staged_objects = agent.pushes.objects(id, &ingest)?;
+    let options = read_options(&call.verified.grant, &call.parts.headers, staged_objects);
     serve_request(&agent, id, &call.parts.headers, call.body, options).await
 }
 
@@ -164,6 +164,7 @@ async fn serve_request(
             RpcError::new(RpcErrorCode::BadRequest, "only gzip content encoding is supported");
         return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, Json(error)).into_response());
     }
+
     let encoding = if is_gzip { ContentEncoding::Gzip } else { ContentEncoding::Identity };
     let body =
         run_git(agent, id, headers, GitReadRequest::Service { request, encoding }, options).await?;
@@ -184,8 +185,13 @@ async fn run_git(
     options: ReadOptions,
 ) -> Result<Body, RpcError> {
     let is_peer = options.caller == ReadCaller::Peer;
-    let response_permit = (!is_peer).then(|| agent.response_permits.try_acquire(&options.client));
-    let response_permit = response_permit.transpose().map_err(|error| limit_error(&error))?;
+    let response_permit = if is_peer {
+        None
+    } else {
+        let permit = agent.response_permits.try_acquire(&options.client);
+        Some(permit.map_err(|error| limit_error(&error))?)
+    };
+    // This is not awaited here, because a response from the cache needs no git process.
     let process_permit = async {
         Ok(if is_peer {
             let timeout = permit_timeout(headers);
@@ -198,7 +204,7 @@ async fn run_git(
     Box::pin(agent.reads.serve(id, options, request, guard, process_permit)).await
 }
 
-fn git_response(kind: &'static str, body: Body) -> Response {
-    let headers = [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-cache")];
+fn git_response(content_type: &'static str, body: Body) -> Response {
+    let headers = [(header::CONTENT_TYPE, content_type), (header::CACHE_CONTROL, "no-cache")];
     (headers, body).into_response()
 }

@@ -94,6 +94,8 @@ impl Authorized<()> {
             RpcError::new(RpcErrorCode::Forbidden, "the connection has no client certificate")
         })?;
         let repository = parameters.remove("id").map(|id| parse_repository_id(&id)).transpose()?;
+
+        // A request with several grants is treated as having none.
         let mut values = parts.headers.get_all(GRANT_HEADER).iter();
         let text = match (values.next(), values.next()) {
             (Some(value), None) => value.to_str().ok(),
@@ -107,6 +109,8 @@ impl Authorized<()> {
             let reason = "a repair grant must include an epoch";
             return Err(RpcError::new(RpcErrorCode::Forbidden, reason));
         }
+
+        // A path has at most one parameter besides the repository ID.
         let item = parameters.into_values().next();
         Ok(Self { verified, peer, parts, repository, item, body, call: PhantomData })
     }
@@ -182,9 +186,11 @@ impl Handler {
 }
 
 pub(super) fn router(handlers: Vec<Handler>) -> Router<Arc<AgentState>> {
-    handlers.into_iter().fold(Router::new(), |router, handler| {
-        router.route(handler.route.path, handler.into_method_router())
-    })
+    let mut router = Router::new();
+    for handler in handlers {
+        router = router.route(handler.route.path, handler.into_method_router());
+    }
+    router
 }
 
 fn log_rejection(

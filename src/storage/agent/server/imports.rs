@@ -22,6 +22,7 @@ use crate::{operation, storage};
 pub(super) const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// How long to drain the body of a rejected request, so that the sender can read the error.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_BUFFER_SIZE: usize = 64 * 1024;
 
 pub(super) async fn pack(
     agent: Arc<AgentState>,
@@ -36,6 +37,7 @@ pub(super) async fn pack(
         operation::run_detached(&agent.tasks, guards.cancel_token(), move |work| async move {
             let mut pack = StreamReader::new(blocks);
             let response = storage::import_pack(&store, id, format, &mut pack, &work).await;
+            // Release the repository first, because draining can take seconds.
             drop(guards);
             if response.is_err() {
                 drain_body(&mut pack).await;
@@ -83,7 +85,7 @@ async fn lock_or_drain(
 
 /// Discards the rest of a body, for a limited time.
 pub(super) async fn drain_body(rest: &mut (impl AsyncRead + Unpin)) {
-    let mut buffer = vec![0; 64 * 1024];
+    let mut buffer = vec![0; DRAIN_BUFFER_SIZE];
     let read = async { while let Ok(1..) = rest.read(&mut buffer).await {} };
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, read).await;
 }

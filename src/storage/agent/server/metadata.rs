@@ -109,7 +109,8 @@ pub(super) async fn contents(
         return Err(RpcError::new(RpcErrorCode::Busy, reason));
     }
     let _permit = acquire_permit(&agent.check_permits, "checks").await?;
-    Ok(Json(read_contents_page(&agent, params.after, params.limit.clamp(1, MAX_PAGE_SIZE)).await?))
+    let limit = params.limit.clamp(1, MAX_PAGE_SIZE);
+    Ok(Json(read_contents_page(&agent, params.after, limit).await?))
 }
 
 async fn read_contents_page(
@@ -127,6 +128,7 @@ async fn read_contents_page(
         more: inventory_page.more,
         highest: storage::highest_repository_id(&agent.store).await?,
     };
+
     for entry in inventory_page.entries {
         if started.elapsed() > PAGE_TIME_LIMIT {
             page.more = true;
@@ -155,6 +157,7 @@ async fn describe_replica(
         // from a lower one.
         Err(_) => agent.epochs.highest(),
     };
+
     let checked = match storage::checksum(&agent.store, id).await {
         Err(error) if error.code == RpcErrorCode::Busy => return Err(error),
         // The refs may be intact, but the replica is not writable until its journal is repaired.
@@ -162,6 +165,7 @@ async fn describe_replica(
     };
     let checksum = checked.as_ref().ok().map(|response| response.checksum);
     let problem = checked.err().map(|error| error.message);
+
     let identity = storage::read_identity(&agent.store, id).await?;
     let epochs = EpochsResponse { repair: recorded.repair, push: recorded.highest_push() };
     let removal = storage::identity::read_removal_marker(&agent.store, id).await?;

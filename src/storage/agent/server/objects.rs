@@ -26,6 +26,8 @@ use crate::storage;
 
 /// Interval at which a pin is renewed during a transfer. The pin lasts fifteen times as long.
 const PIN_RENEWAL_INTERVAL: Duration = Duration::from_mins(1);
+/// Bytes read at a time from a file that is being sent.
+pub(super) const FILE_CHUNK_SIZE: usize = 128 * 1024;
 
 pub(super) async fn list_refs(
     agent: Arc<AgentState>,
@@ -106,6 +108,7 @@ pub(super) async fn file(
         let content_range = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
         return Ok((StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response());
     };
+
     let length = end.saturating_sub(start);
     file.seek(SeekFrom::Start(start)).await.map_err(|error| {
         RpcError::new(RpcErrorCode::Failed, format!("cannot read {path}: {error}"))
@@ -116,6 +119,7 @@ pub(super) async fn file(
         // The file is open, so the download continues even if the pin is gone.
         let _ = storage::renew_pins(&agent.store, id, now);
     });
+
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, length.to_string()),
@@ -136,7 +140,7 @@ fn file_body(
     file: impl AsyncRead + Send + 'static,
 ) -> Body {
     let inventory = Arc::clone(inventory);
-    let chunks = ReaderStream::with_capacity(file, 128 * 1024);
+    let chunks = ReaderStream::with_capacity(file, FILE_CHUNK_SIZE);
     Body::from_stream(chunks.inspect_err(move |error| {
         if !is_transient(error) {
             inventory.flag(id);
@@ -149,14 +153,14 @@ fn file_body(
 fn renewing_pin(
     body: Body,
     grant_expires_at: Timestamp,
-    now: impl Fn() -> Timestamp + Send + 'static,
+    clock: impl Fn() -> Timestamp + Send + 'static,
     mut renew: impl FnMut(Timestamp) + Send + 'static,
 ) -> Body {
-    let mut next = Timestamp::MIN;
+    let mut next_renewal = Timestamp::MIN;
     Body::from_stream(body.into_data_stream().inspect_ok(move |_| {
-        let now = now();
-        if now >= next && now <= grant_expires_at {
-            next = now + PIN_RENEWAL_INTERVAL;
+        let now = clock();
+        if now >= next_renewal && now <= grant_expires_at {
+            next_renewal = now + PIN_RENEWAL_INTERVAL;
             renew(now);
         }
     }))

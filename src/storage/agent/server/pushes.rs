@@ -1,6 +1,8 @@
 //! Push handlers: upload objects, prepare and vote, commit or abort. Also serves recovery of a push
 //! whose router has died.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -13,6 +15,7 @@ use trued_runtime::body::with_idle_timeout;
 use super::guards::{WriterGuards, check_same_repository, source};
 use super::handler::Authorized;
 use super::imports::{UPLOAD_IDLE_TIMEOUT, drain_body};
+use super::objects::FILE_CHUNK_SIZE;
 use super::{AgentState, acquire_permit};
 use crate::fencing::PushPurpose;
 use crate::operation::{self, ProgressStream};
@@ -43,6 +46,7 @@ pub(super) async fn pack(
     let cancel = agent.tasks.token().child_token();
     let receiving = agent.pushes.receive(id, &ingest, &cancel)?;
     let permit = receiving.acquire_permit().await?;
+
     let blocks = with_idle_timeout(call.body.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
     let store = Arc::clone(&agent.store);
     let record = Arc::clone(&receiving.record);
@@ -63,6 +67,7 @@ pub(super) async fn pack(
             Err(error) => {
                 record.set_error(&error);
                 drop(receiving);
+                // Otherwise the sender would see a broken connection instead of the error.
                 drain_body(&mut pack).await;
                 Err(error)
             }
@@ -86,17 +91,17 @@ pub(super) async fn staged_pack(
             format!("cannot open the staged pack of push {ingest}: {error}"),
         )
     })?;
-    Ok(Body::from_stream(ReaderStream::with_capacity(pack, 128 * 1024)).into_response())
+    Ok(Body::from_stream(ReaderStream::with_capacity(pack, FILE_CHUNK_SIZE)).into_response())
 }
 
-async fn open_pack(directory: &std::path::Path) -> std::io::Result<tokio::fs::File> {
+async fn open_pack(directory: &Path) -> io::Result<tokio::fs::File> {
     let mut entries = tokio::fs::read_dir(directory).await?;
     while let Some(entry) = entries.next_entry().await? {
         if entry.path().extension().is_some_and(|extension| extension == "pack") {
             return tokio::fs::File::open(entry.path()).await;
         }
     }
-    Err(std::io::ErrorKind::NotFound.into())
+    Err(io::ErrorKind::NotFound.into())
 }
 
 pub(super) async fn prepare(
@@ -169,6 +174,7 @@ pub(super) async fn catch_up(
     let source = source(&call.verified)?;
     let request = call.json().await?;
     check_same_repository(id, request.identity.repository)?;
+
     if let Some(fence) = request.fence {
         agent.epochs.fence_for_recovery(id, epoch, fence).await?;
     }

@@ -75,11 +75,13 @@ async fn check_replica(
     let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
     let (activity, fingerprint) = begin_verification(agent, id).await?;
     let store = Arc::clone(&agent.store);
+
     // Git failed while serving this replica, and refs and pack trailers may not reveal the cause.
     let is_suspected = store.inventory.needs_full_check(id, trued_runtime::clock::now());
     let deep = depth == Depth::EveryObject || is_suspected;
     // A check of suspected corruption keeps other repairs waiting, so it must not pause for load.
     let throttle = if is_suspected { GitThrottle::steady() } else { GitThrottle::default() };
+
     let cancel = writer.cancel.clone();
     let guards = VerificationGuards { _activity: activity, _permit: permit, _writer: writer };
     Ok(operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
@@ -118,6 +120,7 @@ pub(super) async fn salvage(
     let id = call.repository()?;
     let request = call.json().await?;
     check_same_repository(id, request.identity.repository)?;
+
     let mut sources = Vec::new();
     for grant in &request.source_grants {
         let action = calls::Salvage::ROUTE.action;
@@ -125,6 +128,7 @@ pub(super) async fn salvage(
         let verified = agent.authorizer.check(call.peer, Some(grant), action, Some(id), now)?;
         sources.push(source(&verified)?);
     }
+
     fence(&agent, id, &call.verified.grant, Some(request.fence)).await?;
     let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
     let store = Arc::clone(&agent.store);
@@ -204,12 +208,8 @@ async fn lock_for_repack(
     let guards = lock_concurrent(agent, id, grant).await?;
     let recorded = agent.epochs.recorded(id).await?;
     // A fenced epoch is stale even if no later push has arrived.
-    storage::release_stale_pins(
-        &agent.store,
-        id,
-        recorded.repair,
-        recorded.pushed.max(recorded.push.saturating_add(1)),
-    );
+    let lowest_valid_push = recorded.pushed.max(recorded.push.saturating_add(1));
+    storage::release_stale_pins(&agent.store, id, recorded.repair, lowest_valid_push);
     Ok(guards)
 }
 

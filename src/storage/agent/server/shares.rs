@@ -25,8 +25,8 @@ pub(super) async fn acquire_for_client(
     permits.acquire(&client, permit_timeout(headers)).await.map_err(|error| limit_error(&error))
 }
 
-/// A rejection must arrive before the caller's deadline, because a timeout counts against the
-/// fileserver.
+/// Returns how long to wait for a permit. It leaves time for a rejection to arrive before the
+/// caller's deadline, because a timeout counts against the fileserver.
 pub(super) fn permit_timeout(headers: &HeaderMap) -> Duration {
     deadline::permit_timeout(headers) * 3 / 4
 }

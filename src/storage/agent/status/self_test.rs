@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use trued_git::io_error::write_error_code;
+use trued_git::{GitCommand, GitError};
 use trued_model::wire::RpcErrorCode;
 
 use crate::durable::{self, Durability};
@@ -17,6 +18,8 @@ use crate::store::ReplicaStore;
 /// Timeout of the self-test. A failure stops pushes to this fileserver, so it must allow for
 /// several syncs on a disk that is merely busy.
 pub(super) const SELF_TEST_TIMEOUT: Duration = Duration::from_mins(2);
+/// Maximum bytes of output from a test command.
+const MAX_OUTPUT: usize = 4096;
 
 /// Why the self-test did not pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,10 +51,12 @@ pub(super) async fn self_test(
     if let Ok(Err(error)) = tokio::task::spawn_blocking(move || space.restore_ballast()).await {
         tracing::debug!(%error, "cannot allocate the ballast");
     }
+
     match write_and_run_git(store, cancel).await {
         Err(SelfTestFailure::DiskFailing(_) | SelfTestFailure::Other(_)) => {}
         result => return result,
     }
+
     let directory = store.layout.self_test();
     if tokio::fs::remove_dir_all(&directory).await.is_err() {
         // If this fails too, the second test reports why.
@@ -74,6 +79,7 @@ async fn write_and_run_git(
         data_directories.iter().try_for_each(|directory| check_writable(directory))
     });
     written.await.map_err(|error| SelfTestFailure::Other(error.to_string()))??;
+
     let repository = directory.join("scratch.git");
     if !repository.join("HEAD").exists() {
         let mut arguments: Vec<OsString> =
@@ -106,15 +112,15 @@ fn write_failure(action: &str, error: &io::Error) -> SelfTestFailure {
 }
 
 async fn run_test_command(
-    command: trued_git::GitCommand,
+    command: GitCommand,
     input: &[u8],
     cancel: &CancellationToken,
 ) -> Result<(), SelfTestFailure> {
-    let reason = match command.run(input, 4096, SELF_TEST_TIMEOUT, cancel).await {
+    let reason = match command.run(input, MAX_OUTPUT, SELF_TEST_TIMEOUT, cancel).await {
         Ok(output) if output.ok() => return Ok(()),
         Ok(output) if output.hit_disk_full() => return Err(SelfTestFailure::DiskFull),
         Ok(output) => output.error_message(),
-        Err(trued_git::GitError::Cancelled) => return Ok(()),
+        Err(GitError::Cancelled) => return Ok(()),
         Err(error) => error.to_string(),
     };
     Err(SelfTestFailure::Other(format!("git failed in the scratch repository: {reason}")))

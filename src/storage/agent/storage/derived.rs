@@ -21,11 +21,8 @@ pub(super) fn remove_corrupt(
     repository: &Path,
     format: ObjectFormat,
 ) -> Result<Vec<String>, RpcError> {
-    let entries = fs::read_dir(repository.join("objects/pack")).into_iter().flatten().flatten();
-    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-    let names = names.filter(|name| is_derived(name)).map(|name| format!("objects/pack/{name}"));
     let mut removed = Vec::new();
-    for name in names.chain([GRAPH.to_owned()]) {
+    for name in derived_pack_files(repository).chain([GRAPH.to_owned()]) {
         let path = repository.join(&name);
         if path.is_file() && !packs::has_valid_checksum(&path, format)? {
             fs::remove_file(&path)
@@ -33,6 +30,7 @@ pub(super) fn remove_corrupt(
             removed.push(name);
         }
     }
+
     let split = repository.join(SPLIT_GRAPH);
     if split.is_dir() {
         match check_split_graph(&split, format) {
@@ -43,6 +41,7 @@ pub(super) fn remove_corrupt(
             result => result?,
         }
     }
+
     for file in &removed {
         tracing::warn!(repository = %repository.display(), file, "deleted a corrupt derived file");
     }
@@ -55,6 +54,16 @@ pub(super) fn remove_commit_graph(repository: &Path) -> Result<(), RpcError> {
     disk::remove_files(&[repository.join(GRAPH)])
 }
 
+/// Lists the derived files in the pack directory, relative to `repository`. Skips unreadable
+/// entries.
+fn derived_pack_files(repository: &Path) -> impl Iterator<Item = String> {
+    let entries = fs::read_dir(repository.join("objects/pack")).into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .filter(|name| is_derived(name))
+        .map(|name| format!("objects/pack/{name}"))
+}
+
 fn is_derived(name: &str) -> bool {
     name == "multi-pack-index"
         || matches!(name.split_once('.'), Some((_, "bitmap" | "rev" | "mtimes")))
@@ -64,8 +73,8 @@ fn is_derived(name: &str) -> bool {
 fn check_split_graph(directory: &Path, format: ObjectFormat) -> Result<(), RpcError> {
     let chain = fs::read_to_string(directory.join("commit-graph-chain"))
         .map_err(|error| read_error("cannot read the commit-graph chain", &error))?;
-    let mut hashes = chain.trim_end_matches('\n').split('\n');
-    hashes.try_for_each(|hash| {
-        packs::verify_checksum(&directory.join(format!("graph-{hash}.graph")), format)
-    })
+    for hash in chain.trim_end_matches('\n').split('\n') {
+        packs::verify_checksum(&directory.join(format!("graph-{hash}.graph")), format)?;
+    }
+    Ok(())
 }

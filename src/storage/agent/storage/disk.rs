@@ -1,8 +1,9 @@
 //! File system helpers: synced writes, sizes and classification of I/O errors.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use trued_git::io_error::write_error_code;
 use trued_model::ByteSize;
 use trued_model::wire::{RpcError, RpcErrorCode};
@@ -135,8 +136,8 @@ pub(super) fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Removes those files that exist, and syncs their directories.
-pub(super) fn remove_files(paths: &[std::path::PathBuf]) -> Result<(), RpcError> {
-    let mut directories = std::collections::BTreeSet::new();
+pub(super) fn remove_files(paths: &[PathBuf]) -> Result<(), RpcError> {
+    let mut directories = BTreeSet::new();
     for path in paths {
         match fs::remove_file(path) {
             Ok(()) => directories.extend(path.parent()),

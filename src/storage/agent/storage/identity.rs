@@ -56,6 +56,7 @@ pub(super) fn version(path: &Path) -> Result<i64, RpcError> {
 
 /// Writes the file atomically.
 pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcError> {
+    // Start from the existing fields, so that unknown keys are preserved.
     let found = std::fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok());
     let mut fields: Map<String, Value> = found.unwrap_or_default();
     let encode_error = |error: &serde_json::Error| {
@@ -64,6 +65,7 @@ pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcEr
             format!("cannot encode the replica's identity: {error}"),
         )
     };
+
     let new = serde_json::to_value(identity).map_err(|error| encode_error(&error))?;
     if let Value::Object(new) = new {
         fields.extend(new);
@@ -126,6 +128,7 @@ pub(crate) async fn write_removal_marker(
         {
             return Ok(());
         }
+
         let json = serde_json::to_vec(&marker).map_err(|error| {
             RpcError::new(RpcErrorCode::Failed, format!("cannot encode a removal marker: {error}"))
         })?;

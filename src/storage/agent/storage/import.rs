@@ -23,6 +23,8 @@ use trued_runtime::clock;
 
 /// Suffix of an import's staging directory.
 const STAGING_SUFFIX: &str = "import";
+/// Bytes copied to git at a time.
+const BUFFER_SIZE: usize = 128 * 1024;
 
 /// Stages a streamed pack for an import, replacing any earlier one. Git syncs the pack and its
 /// index, and [`import_finish`] syncs the rest.
@@ -70,18 +72,20 @@ async fn index_pack(
         .command(Some(staging.path()), arguments)
         .spawn()
         .map_err(|error| objects::process_error(&error))?;
+
     let feed_result = tokio::select! {
         biased;
         () = work.cancel.cancelled() => Err(super::peer::cancelled()),
         feed_result = feed(store, &mut git, pack, work) => feed_result,
     };
     let (bytes, _reservation) = match feed_result {
-        Ok(feed_result) => feed_result,
+        Ok(fed) => fed,
         Err(failure) => {
             git.terminate().await;
             return Err(failure);
         }
     };
+
     work.report_bytes("indexing", bytes, bytes);
     let output = git
         .finish(objects::GIT_TIMEOUT, &work.cancel)
@@ -103,7 +107,7 @@ async fn feed(
 ) -> Result<(ByteSize, Reservation), RpcError> {
     let mut reservation = store.reserve(ByteSize::ZERO)?;
     let mut bytes = ByteSize::ZERO;
-    let mut buffer = vec![0; 128 * 1024];
+    let mut buffer = vec![0; BUFFER_SIZE];
     let Some(mut stdin) = git.stdin.take() else { return Ok((bytes, reservation)) };
     loop {
         let count = pack.read(&mut buffer).await.map_err(|error| {
@@ -141,6 +145,7 @@ pub async fn import_finish(
     if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
         return confirm_existing(store, id, checksum).await;
     }
+
     let staging = StagingDir::resume(store, id, STAGING_SUFFIX, format).await?;
     check_and_write_refs(store, &staging, &refs, format).await?;
     staging.sync().await?;
@@ -178,6 +183,7 @@ async fn check_and_write_refs(
         cancel: &cancel,
         on_progress: None,
     };
+
     let tips = refs.tips();
     if !tips.is_empty()
         && let Err(error) = objects::check_connectivity(context, &tips).await
@@ -185,10 +191,11 @@ async fn check_and_write_refs(
         if error.code != RpcErrorCode::Corrupt {
             return Err(error);
         }
-        return Err(bad_request(&match objects::missing(context, &tips).await?.first() {
+        let message = match objects::missing(context, &tips).await?.first() {
             Some(first) => format!("a ref points to object {first}, which was not sent"),
             None => format!("the uploaded pack is incomplete: {}", error.message),
-        }));
+        };
+        return Err(bad_request(&message));
     }
     ref_writer::write_initial(context, refs, format).await
 }
@@ -212,6 +219,7 @@ async fn confirm_existing(
             format!("repository {id} already exists on this fileserver with different content"),
         ));
     }
+
     // The agent may have crashed between the rename and the directory sync. Sync before confirming.
     let replica_path = store.layout.repository(id);
     disk::blocking(move || replica_path.parent().map_or(Ok(()), disk::sync_directory)).await?;

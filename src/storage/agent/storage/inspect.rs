@@ -12,6 +12,8 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Time for all history walks of one request. The remaining updates stay unknown.
 const WALK_BUDGET: Duration = Duration::from_secs(5);
+/// Maximum bytes of output from one walk, which reports its result in the exit code.
+const MAX_OUTPUT: usize = 1024;
 
 /// Reports which objects are missing and which updates are forced.
 pub async fn inspect(
@@ -19,11 +21,13 @@ pub async fn inspect(
     id: RepositoryId,
     request: &InspectRequest,
 ) -> Result<InspectResponse, RpcError> {
+    // The IDs become arguments of git, so they must not be options or revision expressions.
     let updated = request.updates.iter().flat_map(|(old, new)| [old, new]);
     let is_hex = |oid: &String| oid.bytes().all(|byte| byte.is_ascii_hexdigit());
     if !request.objects.iter().chain(updated).all(is_hex) {
         return Err(RpcError::new(RpcErrorCode::BadRequest, "invalid object ID"));
     }
+
     let _pin = store.pins.read(id).await;
     let replica = replica_dir::open(store, id).await?;
     let cancel = CancellationToken::new();
@@ -35,11 +39,12 @@ pub async fn inspect(
         on_progress: None,
     };
     let missing = objects::missing(context, &request.objects).await?;
+
     let deadline = Instant::now() + WALK_BUDGET;
     let mut forced = Vec::new();
     for (old, new) in &request.updates {
         let arguments = ["merge-base", "--is-ancestor", old.as_str(), new.as_str()];
-        let walk = tokio::time::timeout_at(deadline, context.output(&arguments, b"", 1024));
+        let walk = tokio::time::timeout_at(deadline, context.output(&arguments, b"", MAX_OUTPUT));
         let Ok(Ok(output)) = walk.await else { break };
         // Older versions of git also exit with 1 if they cannot read part of the history.
         forced.push(match output.code {

@@ -8,7 +8,7 @@ use super::{disk, packs, replica_dir};
 use crate::store::ReplicaStore;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use trued_model::Timestamp;
@@ -68,6 +68,7 @@ pub async fn pin(
         reader_pin.block_deletion().await;
         register(&replica.path, &pin, owner, now)?;
     }
+
     let path = replica.path.clone();
     let listed = disk::blocking(move || {
         if std::fs::symlink_metadata(path.join("objects/info/alternates")).is_ok() {
@@ -92,12 +93,7 @@ pub async fn pin(
     }
 }
 
-fn register(
-    path: &std::path::Path,
-    pin: &str,
-    owner: PinOwner,
-    now: Timestamp,
-) -> Result<(), RpcError> {
+fn register(path: &Path, pin: &str, owner: PinOwner, now: Timestamp) -> Result<(), RpcError> {
     let mut pins = PINS.lock();
     pins.retain(|_, lease| lease.expires_at > now);
     if pins.len() >= MAX_PINS {
@@ -141,27 +137,32 @@ pub async fn open_file(
         return Err(not_found());
     }
     let repository = store.layout.repository(id);
-    let full = repository.join(path);
+    let full_path = repository.join(path);
     renew_pins(store, id, clock::now());
-    let is_file = tokio::fs::symlink_metadata(&full).await.is_ok_and(|metadata| metadata.is_file());
+
+    let is_file =
+        tokio::fs::symlink_metadata(&full_path).await.is_ok_and(|metadata| metadata.is_file());
     if !is_file {
         return Err(not_found());
     }
-    let file = tokio::fs::File::open(&full).await.map_err(|_| not_found())?;
-    let size =
-        file.metadata().await.map_err(|error| disk::io_error("cannot read", &full, &error))?.len();
+    let file = tokio::fs::File::open(&full_path).await.map_err(|_| not_found())?;
+    let size = file
+        .metadata()
+        .await
+        .map_err(|error| disk::io_error("cannot read", &full_path, &error))?
+        .len();
     Ok((file, size))
 }
 
 /// Extends a repository's unexpired pins. Returns the new expiry time, or `None` if there are none.
 pub fn renew_pins(store: &ReplicaStore, id: RepositoryId, now: Timestamp) -> Option<Timestamp> {
     let repository = store.layout.repository(id);
-    let end = now + PIN_TTL;
+    let expires_at = now + PIN_TTL;
     let mut renewed = None;
     for ((pinned_path, _), lease) in PINS.lock().iter_mut() {
         if *pinned_path == repository && lease.expires_at > now {
-            lease.expires_at = end;
-            renewed = Some(end);
+            lease.expires_at = expires_at;
+            renewed = Some(expires_at);
         }
     }
     renewed

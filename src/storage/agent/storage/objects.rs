@@ -17,6 +17,15 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 pub(super) const GIT_TIMEOUT: Duration = Duration::from_hours(12);
 /// Maximum objects requested per fetch.
 const FETCH_BATCH_SIZE: usize = 10_000;
+/// Maximum bytes of output from a command whose output is not used.
+const MAX_UNUSED_OUTPUT: usize = 64 * 1024;
+/// The same limit for `rev-list` and `fetch`.
+const MAX_WALK_OUTPUT: usize = 1024 * 1024;
+/// Allowance for what `cat-file` prints after an object ID: " missing" and a newline.
+const BATCH_CHECK_SUFFIX_LEN: usize = 16;
+/// Length of a SHA-256 object ID and a newline.
+const MAX_OID_LINE_LEN: usize = 65;
+const DRAIN_BUFFER_SIZE: usize = 64 * 1024;
 
 /// The repository, lock and cancellation token with which git commands run.
 #[derive(Clone, Copy)]
@@ -48,7 +57,7 @@ impl GitContext<'_> {
         input: &[u8],
         code: RpcErrorCode,
     ) -> Result<(), RpcError> {
-        let output = self.run(arguments, input, 64 * 1024).await?;
+        let output = self.run(arguments, input, MAX_UNUSED_OUTPUT).await?;
         if output.ok() { Ok(()) } else { Err(exit_error(code, &output)) }
     }
 
@@ -118,7 +127,7 @@ pub(super) async fn missing(
     if oids.is_empty() {
         return Ok(Vec::new());
     }
-    let max_output = oids.iter().map(|oid| oid.len() + 16).sum();
+    let max_output = oids.iter().map(|oid| oid.len() + BATCH_CHECK_SUFFIX_LEN).sum();
     let output = context
         .output(&["cat-file", "--batch-check=%(objectname)"], lines(oids).as_bytes(), max_output)
         .await?;
@@ -138,7 +147,7 @@ pub(super) async fn check_connectivity(
     // A commit-graph could hide missing commits.
     let arguments = ["-c", "core.commitGraph=false", "rev-list", "--objects", "--stdin", "--quiet"];
     let output = context
-        .run(arguments.map(OsString::from).to_vec(), lines(tips).as_bytes(), 1 << 20)
+        .run(arguments.map(OsString::from).to_vec(), lines(tips).as_bytes(), MAX_WALK_OUTPUT)
         .await?;
     if output.ok() { Ok(()) } else { Err(exit_error(RpcErrorCode::Corrupt, &output)) }
 }
@@ -168,22 +177,26 @@ async fn verify_loose(context: GitContext<'_>, files: &[String]) -> Result<(), R
         .command(Some(context.repository), arguments)
         .spawn()
         .map_err(|error| process_error(&error))?;
+
     let stdin = git.stdin.take();
     let stdout = git.stdout.take();
     let text = lines(&oids);
     let feed = async {
         if let Some(mut stdin) = stdin {
+            // A write fails if git has exited. Its exit status is checked below.
             let _ = stdin.write_all(text.as_bytes()).await;
             let _ = stdin.shutdown().await;
         }
     };
     let drain = async {
-        let mut buffer = vec![0; 64 * 1024];
+        let mut buffer = vec![0; DRAIN_BUFFER_SIZE];
         if let Some(mut stdout) = stdout {
             while let Ok(1..) = stdout.read(&mut buffer).await {}
         }
     };
+    // Both must run at once, because git stops reading while its output pipe is full.
     context.cancel.run_until_cancelled(futures::future::join(feed, drain)).await;
+
     let output =
         git.finish(GIT_TIMEOUT, context.cancel).await.map_err(|error| process_error(&error))?;
     if output.ok() && output.stderr.is_empty() {
@@ -202,7 +215,7 @@ pub(super) async fn fetch(
     id: RepositoryId,
     oids: &[String],
 ) -> Result<(), RpcError> {
-    let fixed = [
+    let base_arguments = [
         "fetch",
         "--quiet",
         "--no-write-fetch-head",
@@ -215,14 +228,14 @@ pub(super) async fn fetch(
         "--end-of-options",
     ];
     for batch in oids.chunks(FETCH_BATCH_SIZE) {
-        let mut arguments: Vec<OsString> = fixed.map(OsString::from).to_vec();
+        let mut arguments: Vec<OsString> = base_arguments.map(OsString::from).to_vec();
         arguments.push(peer.git_url(id).into());
         let mut command =
             peer.configure_git(context.git.command(Some(context.repository), arguments));
         if let Some(lock) = context.lock {
             command = command.inherit_lock(lock.to_path_buf());
         }
-        let output = context.run_command(command, lines(batch).as_bytes(), 1 << 20).await?;
+        let output = context.run_command(command, lines(batch).as_bytes(), MAX_WALK_OUTPUT).await?;
         if !output.ok() {
             let error = exit_error(RpcErrorCode::SourceFailed, &output);
             let message = format!("fetching objects from {}: {}", peer.name(), error.message);
@@ -234,7 +247,7 @@ pub(super) async fn fetch(
 
 /// Formats object IDs one per line.
 pub(super) fn lines(oids: &[String]) -> String {
-    let mut text = String::with_capacity(oids.len() * 65);
+    let mut text = String::with_capacity(oids.len() * MAX_OID_LINE_LEN);
     for oid in oids {
         text.push_str(oid);
         text.push('\n');

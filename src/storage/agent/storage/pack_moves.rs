@@ -83,6 +83,7 @@ fn move_packs(from: &Path, to: &Path) -> Result<(), RpcError> {
         Some((_, "idx")) => 2,
         _ => 1,
     });
+
     let packs = stems_with_extension(&files, "pack");
     create_markers(to, &packs, MOVING)?;
     // The same pack may already exist. If it was a cruft pack, its timestamps no longer apply. If
@@ -90,6 +91,7 @@ fn move_packs(from: &Path, to: &Path) -> Result<(), RpcError> {
     for extension in ["mtimes", REPLACED] {
         remove_with_extension(to, &packs, extension)?;
     }
+
     for name in &files {
         let target = to.join(name);
         // Packs are named by content hash, so an existing file is identical.
@@ -103,6 +105,8 @@ fn move_packs(from: &Path, to: &Path) -> Result<(), RpcError> {
 }
 
 fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcError> {
+    // The markers must be durable before the first file is deleted, and remain until the last
+    // deletion is durable.
     create_markers(directory, packs, MOVING)?;
     disk::sync_directory(directory)?;
     for extension in DELETION_ORDER {
@@ -147,9 +151,13 @@ pub(super) fn stems_with_extension(names: &[String], extension: &str) -> BTreeSe
     split.filter(|(_, found)| *found == extension).map(|(stem, _)| stem.to_owned()).collect()
 }
 
-fn create_markers(directory: &Path, packs: &BTreeSet<String>, mark: &str) -> Result<(), RpcError> {
+fn create_markers(
+    directory: &Path,
+    packs: &BTreeSet<String>,
+    extension: &str,
+) -> Result<(), RpcError> {
     for stem in packs {
-        let path = directory.join(format!("{stem}.{mark}"));
+        let path = directory.join(format!("{stem}.{extension}"));
         File::create(&path).map_err(|error| disk::io_error("cannot create", &path, &error))?;
     }
     Ok(())

@@ -51,8 +51,9 @@ impl CheckQueue {
     /// Schedules a check: immediately, or at the end of the replica's cooldown.
     pub(crate) fn record_read(&self, id: RepositoryId) {
         let mut state = self.0.lock();
-        let fits = state.was_read.len() < MAX_TRACKED || state.was_read.contains_key(&id);
-        if fits && state.was_read.insert(id, true).is_none() {
+        let has_room = state.was_read.len() < MAX_TRACKED || state.was_read.contains_key(&id);
+        // A replica that is already tracked is queued or being checked.
+        if has_room && state.was_read.insert(id, true).is_none() {
             state.due.insert((Instant::now(), id));
         }
     }
@@ -60,8 +61,11 @@ impl CheckQueue {
     /// Takes the next replica to check, and forgets those that were not read during their cooldown.
     fn next(&self, now: Instant) -> Option<RepositoryId> {
         let mut state = self.0.lock();
-        while state.due.first()?.0 <= now {
-            let (_, id) = state.due.pop_first()?;
+        while let Some(&(due_at, id)) = state.due.first() {
+            if due_at > now {
+                break;
+            }
+            state.due.pop_first();
             if state.was_read.remove(&id) == Some(true) {
                 state.was_read.insert(id, false);
                 return Some(id);
@@ -157,6 +161,7 @@ async fn checksum_matches<D: sha1::Digest>(
         hasher.update(&buffer[..length]);
         remaining -= length as u64;
     }
+
     file.read_exact(&mut trailer).await?;
     Ok(hasher.finalize()[..] == trailer[..])
 }

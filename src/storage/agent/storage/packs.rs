@@ -17,6 +17,11 @@ use trued_model::wire::{ManifestFile, RpcError, RpcErrorCode};
 
 /// Extensions of the files that belong to a pack and are transferred with it.
 const PACK_EXTENSIONS: &[&str] = &["pack", "idx", "rev", "bitmap", "mtimes"];
+/// The first bytes of a pack index of version 2. Version 1 has no signature.
+const INDEX_SIGNATURE: &[u8] = b"\xfftOc";
+/// Offset of the last of the 256 four-byte counters in an index's fan-out table.
+const LAST_FANOUT_OFFSET: u64 = 255 * 4;
+const HASH_BUFFER_SIZE: usize = 256 * 1024;
 
 /// The object files of a repository.
 #[derive(Debug, Default)]
@@ -50,6 +55,7 @@ pub(super) fn is_object_path(path: &str) -> bool {
             PACK_EXTENSIONS.contains(&extension) && is_pack_name(stem)
         });
     }
+    // A loose object is named by its ID of 40 or 64 digits. The first two form the directory.
     let rest = path.strip_prefix("objects/").and_then(|rest| rest.split_once('/'));
     rest.is_some_and(|(prefix, suffix)| {
         prefix.len() == 2 && is_hex(prefix) && matches!(suffix.len(), 38 | 62) && is_hex(suffix)
@@ -80,6 +86,7 @@ pub(super) fn scan(repository: &Path) -> Result<ObjectListing, RpcError> {
     for fanout_dir in fanout_dirs {
         scan_directory(repository, &fanout_dir, &mut objects)?;
     }
+
     objects.indexed =
         has_commit_graph(&root) && objects.files.iter().any(|file| file.path.ends_with(".bitmap"));
     Ok(objects)
@@ -113,6 +120,7 @@ fn scan_directory(
             }
             continue;
         }
+
         let full = repository.join(&path);
         let metadata = match fs::symlink_metadata(&full) {
             Ok(metadata) => metadata,
@@ -122,7 +130,9 @@ fn scan_directory(
         if !metadata.is_file() {
             return Err(corrupt_error(format!("{path} is not a regular file")));
         }
+
         match path.strip_prefix("objects/pack/").and_then(|name| name.split_once('.')) {
+            // Either file counts, so that the trailer check notices if the other is missing.
             Some((stem, "pack" | "idx")) => {
                 into.packs.insert(stem.to_owned());
             }
@@ -159,17 +169,19 @@ fn check_pack_against_index(
     stem: &str,
     format: ObjectFormat,
 ) -> Result<(), RpcError> {
-    let length = format.hex_len() / 2;
-    let index = directory.join(format!("{stem}.idx"));
-    verify_checksum(&index, format).map_err(|failure| with_subject("the index", &failure))?;
-    let index =
-        read_index(&index, length).map_err(|error| read_error("cannot read the index", &error))?;
+    let hash_len = format.hex_len() / 2;
+    let index_path = directory.join(format!("{stem}.idx"));
+    verify_checksum(&index_path, format).map_err(|failure| with_subject("the index", &failure))?;
+    let index = read_index(&index_path, hash_len)
+        .map_err(|error| read_error("cannot read the index", &error))?;
+
     let pack = directory.join(format!("{stem}.pack"));
     let PackEnds { header, trailer } =
-        read_pack(&pack, length).map_err(|error| read_error("cannot read the pack", &error))?;
+        read_pack(&pack, hash_len).map_err(|error| read_error("cannot read the pack", &error))?;
     let Some(header) = PackHeader::parse(&header).filter(|header| header.is_supported()) else {
         return Err(corrupt_error("invalid pack header".to_owned()));
     };
+
     if header.objects != index.objects {
         return Err(corrupt_error(
             "the pack and its index have different object counts".to_owned(),
@@ -195,29 +207,31 @@ struct PackEnds {
     trailer: Vec<u8>,
 }
 
-/// `length` is that of a hash in bytes.
-fn read_index(path: &Path, length: usize) -> std::io::Result<IndexSummary> {
+fn read_index(path: &Path, hash_len: usize) -> std::io::Result<IndexSummary> {
     let mut file = File::open(path)?;
     let mut start = [0; 8];
     file.read_exact(&mut start)?;
+
     // Version 2 has an 8-byte header. In both versions, the last fan-out entry is the object count.
-    let table = if start[..4] == *b"\xfftOc" { 8 } else { 0 };
+    let fanout_start = if start.starts_with(INDEX_SIGNATURE) { 8 } else { 0 };
     let mut count = [0; 4];
-    file.seek(SeekFrom::Start(table + 255 * 4))?;
+    file.seek(SeekFrom::Start(fanout_start + LAST_FANOUT_OFFSET))?;
     file.read_exact(&mut count)?;
-    let mut recorded = vec![0; length];
-    file.seek(SeekFrom::End(-2 * i64::try_from(length).unwrap_or(0)))?;
-    file.read_exact(&mut recorded)?;
-    Ok(IndexSummary { pack_checksum: recorded, objects: u32::from_be_bytes(count) })
+
+    // An index ends with the pack's checksum, followed by its own.
+    let mut pack_checksum = vec![0; hash_len];
+    file.seek(SeekFrom::End(-2 * i64::try_from(hash_len).unwrap_or(0)))?;
+    file.read_exact(&mut pack_checksum)?;
+    Ok(IndexSummary { pack_checksum, objects: u32::from_be_bytes(count) })
 }
 
-/// Reads a pack's trailer of `length` bytes and its header.
-fn read_pack(path: &Path, length: usize) -> std::io::Result<PackEnds> {
+/// Reads a pack's trailer of `hash_len` bytes and its header.
+fn read_pack(path: &Path, hash_len: usize) -> std::io::Result<PackEnds> {
     let mut file = File::open(path)?;
     let mut header = [0; PackHeader::LEN];
     file.read_exact(&mut header)?;
-    let mut trailer = vec![0; length];
-    file.seek(SeekFrom::End(-i64::try_from(length).unwrap_or(0)))?;
+    let mut trailer = vec![0; hash_len];
+    file.seek(SeekFrom::End(-i64::try_from(hash_len).unwrap_or(0)))?;
     file.read_exact(&mut trailer)?;
     Ok(PackEnds { header, trailer })
 }
@@ -241,12 +255,14 @@ pub(super) fn has_valid_checksum(path: &Path, format: ObjectFormat) -> Result<bo
 fn verify_checksum_with<D: sha1::Digest>(path: &Path) -> Result<(), RpcError> {
     let unreadable = |error: std::io::Error| read_error("cannot be read", &error);
     let mut file = File::open(path).map_err(unreadable)?;
-    let length = <D as sha1::Digest>::output_size();
+    let hash_len = <D as sha1::Digest>::output_size();
     let size = file.metadata().map_err(unreadable)?.len();
-    let mut remaining =
-        size.checked_sub(length as u64).ok_or_else(|| corrupt_error("is truncated".to_owned()))?;
+    let mut remaining = size
+        .checked_sub(hash_len as u64)
+        .ok_or_else(|| corrupt_error("is truncated".to_owned()))?;
+
     let mut hasher = D::new();
-    let mut buffer = vec![0; 256 * 1024];
+    let mut buffer = vec![0; HASH_BUFFER_SIZE];
     while remaining > 0 {
         let chunk_size = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len());
         let count = file.read(&mut buffer[..chunk_size]).map_err(unreadable)?;
@@ -256,7 +272,8 @@ fn verify_checksum_with<D: sha1::Digest>(path: &Path) -> Result<(), RpcError> {
         hasher.update(&buffer[..count]);
         remaining -= count as u64;
     }
-    let mut trailer = vec![0; length];
+
+    let mut trailer = vec![0; hash_len];
     file.read_exact(&mut trailer).map_err(unreadable)?;
     if hasher.finalize()[..] == trailer[..] {
         Ok(())

@@ -97,6 +97,7 @@ impl<'a> PeerClient<'a> {
         let text = self.fetch_body(&Invocation::new(calls::PinFiles, id, &Empty)).await?;
         let manifest: Manifest = serde_json::from_slice(&text)
             .map_err(|error| self.source_error(&format!("invalid manifest: {error}")))?;
+
         if manifest.object_format != format {
             return Err(self.source_error(&format!(
                 "the object format is {}, not {format}",
@@ -108,13 +109,11 @@ impl<'a> PeerClient<'a> {
                 self.source_error(&format!("the manifest lists more than {MAX_FILES} files"))
             );
         }
-        let invalid = manifest.files.iter().find(|file| !packs::is_object_path(&file.path));
-        match invalid {
-            Some(invalid) => {
-                Err(self.source_error(&format!("invalid manifest entry {:?}", invalid.path)))
-            }
-            None => Ok(manifest),
+        if let Some(invalid) = manifest.files.iter().find(|file| !packs::is_object_path(&file.path))
+        {
+            return Err(self.source_error(&format!("invalid manifest entry {:?}", invalid.path)));
         }
+        Ok(manifest)
     }
 
     /// Releases a pin. A failure is harmless because pins expire. A corruption report is retried,
@@ -144,9 +143,10 @@ impl<'a> PeerClient<'a> {
         tokio::fs::create_dir_all(parent).await.map_err(write_error)?;
         let opened = tokio::fs::OpenOptions::new().create(true).append(true).open(&path).await;
         let mut output = opened.map_err(write_error)?;
+
         let size = file.bytes.as_u64();
         let mut offset = output.metadata().await.map_err(write_error)?.len();
-        let mut attempts = 0;
+        let mut stalled_attempts = 0;
         let mut total_attempts = 0;
         while offset != size {
             let before = offset;
@@ -155,15 +155,20 @@ impl<'a> PeerClient<'a> {
             if offset == size {
                 break;
             }
-            attempts = if offset > before { 0 } else { attempts + 1 };
-            if offset > size || attempts >= MAX_ATTEMPTS || total_attempts >= MAX_TOTAL_ATTEMPTS {
+
+            stalled_attempts = if offset > before { 0 } else { stalled_attempts + 1 };
+            if offset > size
+                || stalled_attempts >= MAX_ATTEMPTS
+                || total_attempts >= MAX_TOTAL_ATTEMPTS
+            {
                 return Err(self.source_error(&format!(
                     "{}: {reason} after {offset} of {size} bytes",
                     file.path
                 )));
             }
-            self.backoff(attempts).await?;
+            self.backoff(stalled_attempts).await?;
         }
+
         output.flush().await.map_err(write_error)?;
         output.sync_all().await.map_err(write_error)
     }
@@ -185,6 +190,7 @@ impl<'a> PeerClient<'a> {
             Err(RequestFailure::Permanent(rpc_error)) => return Err(rpc_error),
             Err(RequestFailure::Retryable(reason)) => return Ok(reason),
         };
+        // A full response would be appended to the partial file and corrupt it.
         if *offset > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
             return Err(
                 self.source_error(&format!("{}: the range request was not honoured", file.path))
@@ -246,7 +252,8 @@ impl<'a> PeerClient<'a> {
         }
     }
 
-    async fn send(&self, call: &Invocation, from: u64) -> Result<Response, RequestFailure> {
+    /// Requests the response body from byte `offset` on.
+    async fn send(&self, call: &Invocation, offset: u64) -> Result<Response, RequestFailure> {
         let http = self.connector.client(&self.source.endpoint).map_err(|error| {
             RpcError::new(RpcErrorCode::Failed, format!("cannot initialize TLS: {error:#}"))
         })?;
@@ -257,9 +264,10 @@ impl<'a> PeerClient<'a> {
         if let Some(trace_context) = traces::current() {
             request = request.header(traces::HEADER, trace_context.to_string());
         }
-        if from > 0 {
-            request = request.header("range", format!("bytes={from}-"));
+        if offset > 0 {
+            request = request.header("range", format!("bytes={offset}-"));
         }
+
         let response = match self.with_idle_timeout(request.send()).await? {
             None => return Err(RequestFailure::Retryable("the request timed out".to_owned())),
             Some(Err(error)) => return Err(RequestFailure::Retryable(error_chain(&error))),
@@ -268,6 +276,7 @@ impl<'a> PeerClient<'a> {
         if response.status().is_success() {
             return Ok(response);
         }
+
         let status = response.status();
         let text = self
             .with_idle_timeout(response.bytes())
@@ -292,7 +301,7 @@ impl<'a> PeerClient<'a> {
         tokio::select! {
             biased;
             () = self.cancel.cancelled() => Err(cancelled()),
-            pending = tokio::time::timeout(IDLE_TIMEOUT, pending) => Ok(pending.ok()),
+            result = tokio::time::timeout(IDLE_TIMEOUT, pending) => Ok(result.ok()),
         }
     }
 

@@ -25,6 +25,7 @@ pub async fn prune(
         Some(keep) => Some(repack::repack_or_prune(store, id, Some(keep.as_slice()), work).await?),
         None => None,
     };
+
     let layout = store.layout.clone();
     disk::blocking(move || {
         let quarantined = remove_leftovers(&layout, id)?;
@@ -52,11 +53,13 @@ fn remove_entries(directory: &Path, id: RepositoryId) -> Result<usize, RpcError>
         name.starts_with(&prefix) && !name.ends_with(INGEST_SUFFIX)
     });
     let (trees, files): (Vec<_>, Vec<_>) = paths.partition(|path| path.is_dir());
+
     for tree in &trees {
         disk::remove_tree(tree)?;
         disk::sync_directory(directory)?;
     }
-    disk::remove_files(&files).map(|()| trees.len())
+    disk::remove_files(&files)?;
+    Ok(trees.len())
 }
 
 fn list(directory: &Path) -> Result<Vec<PathBuf>, RpcError> {

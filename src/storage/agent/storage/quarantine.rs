@@ -139,6 +139,7 @@ fn rename_into_quarantine(
     let bytes = disk::usage(&from);
     let quarantine = layout.quarantine();
     disk::create_directories(layout.root(), &quarantine)?;
+
     let metadata = QuarantineMetadata {
         repository: id,
         at: now,
@@ -149,6 +150,7 @@ fn rename_into_quarantine(
     let text = serde_json::to_vec_pretty(&metadata).map_err(|error| {
         RpcError::new(RpcErrorCode::Failed, format!("cannot encode quarantine metadata: {error}"))
     })?;
+
     let name = unused_name(&quarantine, id, now);
     let metadata_path = quarantine.join(format!("{name}.json"));
     let written = durable::write(&metadata_path, &text, Durability::Durable);
@@ -158,6 +160,7 @@ fn rename_into_quarantine(
         written => written?,
     }
     failpoint("quarantine.metadata-written");
+
     let to = quarantine.join(format!("{name}.git"));
     disk::rename_no_replace(&from, &to)
         .map_err(|error| disk::io_error("cannot quarantine", &from, &error))?;
@@ -232,9 +235,9 @@ fn list_names(layout: &RootLayout) -> Result<Vec<String>, RpcError> {
 /// Describes an entry from its metadata, or from its name alone if the metadata is unreadable.
 fn describe_entry(layout: &RootLayout, name: &str) -> Option<QuarantineEntry> {
     let EntryName { repository, since } = parse_name(name)?;
-    let metadata = layout.quarantine().join(name).with_extension("json");
+    let metadata_path = layout.quarantine().join(name).with_extension("json");
     let metadata: Option<QuarantineMetadata> =
-        std::fs::read(metadata).ok().and_then(|text| serde_json::from_slice(&text).ok());
+        std::fs::read(metadata_path).ok().and_then(|text| serde_json::from_slice(&text).ok());
     let bytes = metadata.as_ref().map_or(ByteSize::ZERO, |metadata| metadata.bytes);
     let reason = metadata.map_or_else(|| "unknown reason".to_owned(), |metadata| metadata.reason);
     Some(QuarantineEntry { repository, path: format!("{PATH_PREFIX}{name}"), since, reason, bytes })
@@ -282,10 +285,12 @@ pub async fn purge(
             let message = format!("{path:?} is not a quarantined replica of repository {id}");
             RpcError::new(RpcErrorCode::BadRequest, message)
         })?;
+
         let replica = layout.quarantine().join(name);
         let existed = std::fs::symlink_metadata(&replica).is_ok();
         let bytes = if existed { disk::usage(&replica) } else { ByteSize::ZERO };
         disk::remove_tree(&replica)?;
+
         let metadata_path = replica.with_extension("json");
         match std::fs::remove_file(&metadata_path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

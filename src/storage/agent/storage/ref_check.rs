@@ -20,9 +20,9 @@ use crate::store::ReplicaStore;
 
 /// Maximum number of remembered commits, at about 150 bytes each.
 const MAX_COMMITS: usize = 20_000;
-/// Tries to read the refs while no push updates them.
+/// Maximum number of reads of the refs, if a push updates them each time.
 const MAX_TRIES: u32 = 3;
-/// Pause between those tries. Git needs less to update a few refs.
+/// Pause between those reads. Git needs less to update a few refs.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of `packed-refs` files that checks parse at the same time.
 const PARSER_COUNT: usize = 16;
@@ -133,6 +133,7 @@ pub(crate) async fn check(
         let commit_at_start = store.ref_checks.last_commit(id);
         let found = read_checksum(store, source.clone()).await;
         let commit = store.ref_checks.last_commit(id);
+
         let later = commit.filter(|commit| commit.before.version >= expected.version);
         let is_known = |found: &Checksum| {
             *found == expected.checksum
@@ -141,6 +142,7 @@ pub(crate) async fn check(
         if found.as_ref().is_ok_and(is_known) {
             return Ok(());
         }
+
         let overlaps_push = commit != commit_at_start
             || commit.is_some_and(|commit| commit.phase == CommitPhase::UpdatingRefs);
         match found {
@@ -159,6 +161,7 @@ pub(crate) async fn check(
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     };
+
     if error.code == RpcErrorCode::Corrupt && !store.inventory.is_being_written(id) {
         tracing::warn!(repository.id = id.0, %error, "refusing to list refs; replica flagged");
         store.inventory.flag(id);

@@ -2,8 +2,8 @@
 
 use super::disk;
 use super::objects::{self, GitContext};
-use std::collections::BTreeMap;
-use std::ffi::OsString;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::Write as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -28,11 +28,13 @@ pub(super) async fn write_initial(
     let repository = context.repository.to_path_buf();
     let desired = refs.clone();
     disk::blocking(move || write_fresh(&repository, &desired)).await?;
+
     if refs.list.iter().any(|(_, target)| matches!(target, RefTarget::Object(_))) {
         // Git adds the peeled values of tags.
         let arguments = ["pack-refs", "--all"].map(OsString::from).to_vec();
         context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;
     }
+
     let repository = context.repository.to_path_buf();
     let desired = refs.clone();
     disk::blocking(move || {
@@ -56,6 +58,7 @@ fn write_fresh(repository: &Path, refs: &RefSnapshot) -> Result<(), RpcError> {
         fs::create_dir_all(&directory)
             .map_err(|error| disk::io_error("cannot create", &directory, &error))?;
     }
+
     for (name, target) in &refs.list {
         if let RefTarget::Symbolic(to) = target {
             write_symbolic(repository, name, to)?;
@@ -63,6 +66,7 @@ fn write_fresh(repository: &Path, refs: &RefSnapshot) -> Result<(), RpcError> {
     }
     let text = format_packed_refs(refs.list.iter().map(|(name, target)| (name, target)));
     write(&repository.join("packed-refs"), &text)?;
+
     let head = match &refs.head {
         RefTarget::Object(oid) => format!("{oid}\n"),
         RefTarget::Symbolic(to) => format!("ref: {to}\n"),
@@ -71,7 +75,7 @@ fn write_fresh(repository: &Path, refs: &RefSnapshot) -> Result<(), RpcError> {
 }
 
 fn write_symbolic(repository: &Path, name: &[u8], to: &str) -> Result<(), RpcError> {
-    let path = repository.join(std::ffi::OsStr::from_bytes(name));
+    let path = repository.join(OsStr::from_bytes(name));
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)
             .map_err(|error| disk::io_error("cannot create", parent, &error))?;
@@ -121,7 +125,7 @@ impl RefDiff {
 
     /// Returns the number of refs created, updated or deleted. A ref that changes kind counts once.
     pub(super) fn count(&self) -> i64 {
-        let changed: std::collections::BTreeSet<&Vec<u8>> = self
+        let changed: BTreeSet<&Vec<u8>> = self
             .deletions
             .iter()
             .chain(self.updates.iter().map(|(name, _)| name))
@@ -144,10 +148,12 @@ impl RefDiff {
             }
             run_update_ref(context, &input).await?;
         }
+
         self.update(context, format).await?;
         for (name, to) in &self.symbolic {
             set_symbolic_ref(context, name, to).await?;
         }
+
         match &self.head {
             Some(RefTarget::Symbolic(to)) => set_symbolic_ref(context, b"HEAD", to).await?,
             Some(RefTarget::Object(oid)) => {
@@ -157,7 +163,7 @@ impl RefDiff {
             }
             None => {}
         }
-        self.sync(context).await
+        sync_refs(context).await
     }
 
     /// Creates and updates direct refs. Large batches go into a new `packed-refs`, because syncing
@@ -175,17 +181,17 @@ impl RefDiff {
         }
         run_update_ref(context, &input).await
     }
+}
 
-    /// Syncs symbolic refs, including HEAD, and the ref directories. Git syncs only direct refs.
-    async fn sync(&self, context: GitContext<'_>) -> Result<(), RpcError> {
-        let repository = context.repository.to_path_buf();
-        disk::blocking(move || {
-            disk::sync_tree(&repository.join("refs"))?;
-            disk::sync(&repository.join("HEAD"))?;
-            disk::sync_directory(&repository)
-        })
-        .await
-    }
+/// Syncs symbolic refs, including HEAD, and the ref directories. Git syncs only direct refs.
+async fn sync_refs(context: GitContext<'_>) -> Result<(), RpcError> {
+    let repository = context.repository.to_path_buf();
+    disk::blocking(move || {
+        disk::sync_tree(&repository.join("refs"))?;
+        disk::sync(&repository.join("HEAD"))?;
+        disk::sync_directory(&repository)
+    })
+    .await
 }
 
 fn by_name(list: &[RefEntry]) -> BTreeMap<&[u8], &RefTarget> {
@@ -223,6 +229,7 @@ fn rewrite_packed_refs(
     let mut all: BTreeMap<Vec<u8>, RefTarget> =
         RefSnapshot::read(repository, format)?.list.into_iter().collect();
     all.extend(updates.iter().map(|(name, oid)| (name.clone(), RefTarget::Object(oid.clone()))));
+
     let lock = repository.join("packed-refs.lock");
     let replace = || -> std::io::Result<()> {
         let mut file = fs::File::create_new(&lock)?;
@@ -232,8 +239,9 @@ fn rewrite_packed_refs(
     };
     replace().map_err(|error| disk::io_error("cannot write", &lock, &error))?;
     disk::sync_directory(repository)?;
+
     for (name, _) in updates {
-        let loose = repository.join(std::ffi::OsStr::from_bytes(name));
+        let loose = repository.join(OsStr::from_bytes(name));
         if fs::symlink_metadata(&loose).is_ok_and(|metadata| !metadata.is_dir()) {
             fs::remove_file(&loose)
                 .map_err(|error| disk::io_error("cannot remove", &loose, &error))?;

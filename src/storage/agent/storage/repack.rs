@@ -15,6 +15,7 @@ pub(super) mod geometric;
 use super::objects::{self, GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
 use super::packs::{self, ObjectListing};
 use super::{derived, disk, is_pinned, pack_moves, replica_dir, sanitize};
+use crate::pins::DeletionGuard;
 use crate::store::{OperationContext, ReplicaStore};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -41,6 +42,8 @@ const READER_WAIT_TIMEOUT: Duration =
 const READER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of the final reachability pass, which blocks readers and pushes.
 const FINAL_PASS_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum bytes of output of `pack-objects`, which prints only the names of the new packs.
+const MAX_PACK_OBJECTS_OUTPUT: usize = 1 << 20;
 
 /// Repacks a replica into one pack with a bitmap, a cruft pack and a commit-graph. Nothing that a
 /// reader needs is deleted, and unreachable objects are kept for 30 days.
@@ -113,11 +116,13 @@ impl<'a> Repacker<'a> {
         let path = self.path();
         let format = self.format;
         disk::blocking(move || derived::remove_corrupt(&path, format)).await?;
+
         let found = self.scan().await?;
-        let packs = found.packs.len();
-        let loose = found.loose;
+        let initial_packs = found.packs.len();
+        let initial_loose = found.loose;
         let before =
             if self.delete_previously_replaced().await? { self.scan().await? } else { found };
+
         let _reservation = self.store.reserve(before.bytes())?;
         let has_bitmap = before.files.iter().any(|file| file.path.ends_with(".bitmap"));
         let well_packed =
@@ -131,6 +136,7 @@ impl<'a> Repacker<'a> {
             None => self.pack(&before).await?,
         };
         self.write_indexes().await?;
+
         let after = self.scan().await?;
         let path = self.path();
         let bytes = disk::blocking(move || Ok(disk::usage(&path))).await?;
@@ -139,7 +145,7 @@ impl<'a> Repacker<'a> {
             packs: i64::try_from(after.packs.len()).unwrap_or(i64::MAX),
             loose: after.loose,
             indexed: after.indexed || after.packs.is_empty(),
-            message: format_summary(packs, loose, &after, retained),
+            message: format_summary(initial_packs, initial_loose, &after, retained),
         })
     }
 
@@ -187,7 +193,8 @@ impl<'a> Repacker<'a> {
         let old = &before.packs - &(&reachable | &cruft);
         let count = old.len();
         self.replace(old).await?;
-        Ok(if self.delete_replaced(&tips, Vec::new()).await? { 0 } else { count })
+        let deleted = self.delete_replaced(&tips, Vec::new()).await?;
+        Ok(if deleted { 0 } else { count })
     }
 
     /// Packs the history of the refs and of `keep`, and deletes all other objects of `before`.
@@ -195,9 +202,12 @@ impl<'a> Repacker<'a> {
         // Git trusts a commit-graph, so it would accept a push whose parent was deleted.
         let path = self.path();
         disk::blocking(move || derived::remove_commit_graph(&path)).await?;
+
         let mut tips = self.tips().await?;
         tips.extend(self.complete_histories(keep).await?);
+        // `pack_newly_reachable` looks up known tips by binary search.
         tips.sort_unstable();
+
         let old = &before.packs - &self.pack_reachable(&tips).await?;
         self.replace(old).await?;
         let loose = before.loose_paths().map(|path| self.path().join(path)).collect();
@@ -283,6 +293,8 @@ impl<'a> Repacker<'a> {
             "--cruft".to_owned(),
             format!("--cruft-expiration={UNDO_RETENTION_DAYS}.days.ago"),
         ];
+        // Git omits the objects of the listed packs. A leading `-` marks a pack that will be
+        // deleted.
         let kept_packs = reachable.iter().map(|stem| format!("{stem}.pack\n"));
         let discarded_packs = before.difference(reachable).map(|stem| format!("-{stem}.pack\n"));
         let input: String = kept_packs.chain(discarded_packs).collect();
@@ -308,8 +320,9 @@ impl<'a> Repacker<'a> {
             Ok(&packs::scan(&path)?.packs - &pack_moves::replaced(&directory)?)
         })
         .await?;
-        let kept_packs = kept_packs.iter().map(|stem| format!("--keep-pack={stem}.pack"));
-        let arguments = std::iter::once("--revs".to_owned()).chain(kept_packs).collect();
+
+        let keep_options = kept_packs.iter().map(|stem| format!("--keep-pack={stem}.pack"));
+        let arguments = std::iter::once("--revs".to_owned()).chain(keep_options).collect();
         let mut input = lines(&new);
         input.extend(known.iter().map(|tip| format!("^{tip}\n")));
         self.pack_objects(arguments, &input, "packing newly reachable objects", timeout).await?;
@@ -321,7 +334,7 @@ impl<'a> Repacker<'a> {
     /// speed if a timeout is given.
     async fn pack_objects(
         &self,
-        arguments: Vec<String>,
+        options: Vec<String>,
         input: &str,
         phase: &str,
         timeout: Option<Duration>,
@@ -333,13 +346,12 @@ impl<'a> Repacker<'a> {
                 .map_err(|error| disk::io_error("cannot create", &directory, &error))
         })
         .await?;
-        let fixed =
-            ["pack-objects", "--non-empty", "--delta-base-offset", "-q"].map(OsString::from);
-        let base_name = format!("{}/pack/pack", pack_moves::REPACK_TMP_DIR);
-        let arguments = fixed
-            .into_iter()
-            .chain(arguments.into_iter().chain([base_name]).map(OsString::from))
-            .collect();
+
+        let mut arguments = ["pack-objects", "--non-empty", "--delta-base-offset", "-q"]
+            .map(OsString::from)
+            .to_vec();
+        arguments.extend(options.into_iter().map(OsString::from));
+        arguments.push(format!("{}/pack/pack", pack_moves::REPACK_TMP_DIR).into());
         let command = self.context.git.command(Some(self.context.repository), arguments);
         // This command must see the previous pack, which is not installed yet.
         let command = command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", temp_dir.into());
@@ -347,6 +359,7 @@ impl<'a> Repacker<'a> {
             Some(lock) => command.inherit_lock(lock.to_path_buf()),
             None => command,
         };
+
         self.work.report(phase);
         let input = input.as_bytes();
         let cancel = self.context.cancel;
@@ -354,7 +367,7 @@ impl<'a> Repacker<'a> {
             self.work.report(format!("{phase}, {state}: {} s", run_time.as_secs()));
         };
         let output = if let Some(timeout) = timeout {
-            command.run(input, 1 << 20, timeout, cancel).await
+            command.run(input, MAX_PACK_OBJECTS_OUTPUT, timeout, cancel).await
         } else {
             let git = command.spawn().map_err(|error| process_error(&error))?;
             git.finish_throttled(input, self.throttle, GIT_TIMEOUT, cancel, on_progress).await
@@ -386,12 +399,15 @@ impl<'a> Repacker<'a> {
         if objects.packs.is_empty() {
             return Ok(());
         }
-        let all: Vec<String> = objects.packs.iter().map(|stem| format!("{stem}.idx\n")).collect();
+
+        let index_names: Vec<String> =
+            objects.packs.iter().map(|stem| format!("{stem}.idx\n")).collect();
         let arguments =
             ["multi-pack-index", "write", "--no-progress", "--stdin-packs"].map(OsString::from);
         self.context
-            .run_checked(arguments.to_vec(), all.concat().as_bytes(), RpcErrorCode::Corrupt)
+            .run_checked(arguments.to_vec(), index_names.concat().as_bytes(), RpcErrorCode::Corrupt)
             .await?;
+
         let arguments =
             ["commit-graph", "write", "--reachable", "--no-progress"].map(OsString::from);
         self.context.run_checked(arguments.to_vec(), b"", RpcErrorCode::Corrupt).await?;
@@ -399,7 +415,7 @@ impl<'a> Repacker<'a> {
     }
 
     /// Waits for permission to delete replaced packs. Returns `None` after [`READER_WAIT_TIMEOUT`].
-    async fn wait_for_readers(&self) -> Result<Option<crate::pins::DeletionGuard>, RpcError> {
+    async fn wait_for_readers(&self) -> Result<Option<DeletionGuard>, RpcError> {
         let deadline = Instant::now() + READER_WAIT_TIMEOUT;
         loop {
             if let Some(guard) = self.store.pins.delete(self.id).await
@@ -430,6 +446,7 @@ impl<'a> Repacker<'a> {
         // Repeat for the pushes that arrived meanwhile. Later pushes are blocked, and very little
         // work remains.
         self.pack_newly_reachable(&known, Some(FINAL_PASS_TIMEOUT)).await?;
+
         let directory = self.pack_dir();
         // List these only now: packs are named by content, so a replaced pack may have been written
         // or pushed again.
@@ -442,6 +459,7 @@ impl<'a> Repacker<'a> {
         disk::blocking(move || pack_moves::clean_up(&directory)).await?;
         disk::blocking(move || disk::remove_files(&loose)).await?;
         drop(deletion);
+
         let arguments = ["prune-packed", "-q"].map(OsString::from).to_vec();
         self.context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;
         Ok(true)

@@ -47,6 +47,7 @@ pub(super) async fn open(store: &ReplicaStore, id: RepositoryId) -> Result<OpenR
             Err(error) => return Err(disk::io_error("cannot inspect", &path, &error)),
         }
         sanitize::check_layout(&path)?;
+
         let format = if let Some(identity) = identity::try_read(&identity_path)? {
             identity.object_format
         } else {

@@ -57,6 +57,7 @@ pub async fn replicate(
             format!("repository {} already exists on this fileserver", identity.repository),
         ));
     }
+
     let staged = prepare(store, source, identity, request.bytes_per_second, work).await?;
     let message =
         format!("copied {} from {}", format_count(staged.ref_count, "ref"), source.endpoint.name);
@@ -68,7 +69,6 @@ pub(super) async fn publish(
     store: &ReplicaStore,
     identity: &ReplicaIdentity,
     staged: StagedReplica,
-
     message: String,
 ) -> Result<CopyResponse, RpcError> {
     let StagedReplica { staging, checksum, ref_count, transferred } = staged;
@@ -101,6 +101,7 @@ pub(super) async fn prepare(
     let format = identity.object_format;
     let initial_refs = peer.list_refs(id, format).await?;
     let manifest = peer.pin(id, format).await?;
+
     let mut transferred = ByteSize::ZERO;
     let result = loop {
         let (staging, resumed_bytes) =
@@ -118,6 +119,7 @@ pub(super) async fn prepare(
         };
         let result = transfer.run(&initial_refs, &manifest, bytes_per_second).await;
         transferred = ByteSize::new(transfer.transferred.into_inner());
+
         match result {
             Ok(refs) => {
                 let checksum = refs.checksum(&store.key, format);
@@ -141,6 +143,7 @@ pub(super) async fn prepare(
             }
         }
     };
+
     let corrupt = result.as_ref().is_err_and(is_source_corrupt);
     peer.release(id, &manifest.pin, ReleaseQuery { corrupt }).await;
     result
@@ -175,18 +178,21 @@ impl ReplicaTransfer<'_> {
         &self,
         initial_refs: &RefSnapshot,
         manifest: &Manifest,
-        rate: i64,
+        bytes_per_second: i64,
     ) -> Result<RefSnapshot, RpcError> {
         let total: ByteSize = manifest.files.iter().map(|file| file.bytes).sum();
         let reservation =
             self.store.reserve(total.saturating_sub(self.resumed_bytes) + SPACE_MARGIN)?;
-        self.download_files(manifest, total, rate, &reservation).await?;
+        self.download_files(manifest, total, bytes_per_second, &reservation).await?;
+
         self.report("checking packs", total);
         self.check_files().await?;
+
         let final_refs =
             self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
         self.report("checking connectivity", total);
         self.catch_up(initial_refs, &final_refs, total).await?;
+
         self.report("writing refs", total);
         ref_writer::write_initial(self.context(), &final_refs, self.identity.object_format).await?;
         self.staging.sync().await?;
@@ -194,11 +200,10 @@ impl ReplicaTransfer<'_> {
     }
 
     fn context(&self) -> GitContext<'_> {
-        let lock = Some(self.lock.as_path());
         GitContext {
             git: &self.store.git,
             repository: self.staging.path(),
-            lock,
+            lock: Some(&self.lock),
             cancel: &self.work.cancel,
             on_progress: None,
         }
@@ -213,12 +218,12 @@ impl ReplicaTransfer<'_> {
         self.resumed_bytes + ByteSize::new(self.transferred.load(Ordering::Relaxed))
     }
 
-    /// Downloads all files, a few at a time, at no more than `rate` bytes per second.
+    /// Downloads all files, a few at a time, within the bandwidth limits.
     async fn download_files(
         &self,
         manifest: &Manifest,
         total: ByteSize,
-        rate: i64,
+        bytes_per_second: i64,
         reservation: &Reservation,
     ) -> Result<(), RpcError> {
         let started = Instant::now();
@@ -228,7 +233,7 @@ impl ReplicaTransfer<'_> {
             let before = self.transferred.fetch_add(bytes.as_u64(), Ordering::Relaxed);
             let transferred = ByteSize::new(before) + bytes;
             self.report("copying packs", total);
-            let due = earliest_elapsed(transferred, rate);
+            let due = earliest_elapsed(transferred, bytes_per_second);
             async move {
                 if let Some(due) = due {
                     tokio::time::sleep_until(started + due).await;
@@ -236,6 +241,7 @@ impl ReplicaTransfer<'_> {
                 self.store.bandwidth.acquire(count).await;
             }
         };
+
         let files = manifest.files.iter().map(|file| {
             let id = self.identity.repository;
             let on_chunk = &on_chunk;
@@ -243,14 +249,14 @@ impl ReplicaTransfer<'_> {
         });
         // Boxed because the compiler cannot prove through the closures above that the future is
         // `Send`.
-        let streams = futures::stream::iter(files)
+        let downloads = futures::stream::iter(files)
             .buffer_unordered(CONCURRENT_DOWNLOADS)
             .try_collect::<()>()
             .boxed();
         tokio::select! {
             biased;
             () = self.work.cancel.cancelled() => Err(peer::cancelled()),
-            result = streams => result,
+            result = downloads => result,
         }
     }
 
@@ -278,6 +284,7 @@ impl ReplicaTransfer<'_> {
         } else {
             objects::missing(self.context(), &tips).await?
         };
+
         let on_progress =
             self.work.cpu_progress_after("checking connectivity", self.received_bytes(), total);
         let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
@@ -302,9 +309,13 @@ impl ReplicaTransfer<'_> {
     }
 }
 
-/// Returns the time since the start at which this many bytes are within `rate`, or `None` if
+/// Returns the shortest time in which this many bytes may be transferred, or `None` if the rate is
 /// unlimited.
-pub(super) fn earliest_elapsed(transferred: ByteSize, rate: i64) -> Option<Duration> {
-    let rate = u64::try_from(rate).ok()?;
-    transferred.as_u64().saturating_mul(1_000).checked_div(rate).map(Duration::from_millis)
+pub(super) fn earliest_elapsed(transferred: ByteSize, bytes_per_second: i64) -> Option<Duration> {
+    let bytes_per_second = u64::try_from(bytes_per_second).ok()?;
+    transferred
+        .as_u64()
+        .saturating_mul(1_000)
+        .checked_div(bytes_per_second)
+        .map(Duration::from_millis)
 }

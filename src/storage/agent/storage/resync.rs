@@ -5,6 +5,7 @@
 //! built in staging, and the old one is quarantined and replaced only once the new one is complete.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
@@ -19,6 +20,9 @@ use super::ref_backups::back_up_refs;
 use super::ref_writer::RefDiff;
 use super::{derived, disk, identity, packs, quarantine, replicate, sanitize};
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
+
+/// Maximum number of removed files that the summary names.
+const MAX_NAMED_FILES: usize = 5;
 
 /// Makes a replica match the source. Quarantines and rebuilds it if it cannot be repaired in place.
 pub async fn resync(
@@ -39,6 +43,7 @@ pub async fn resync(
         );
         return Err(RpcError::new(RpcErrorCode::DatabaseBehind, message));
     }
+
     if !exists {
         return rebuild(store, source, request, work, "the replica was missing").await;
     }
@@ -69,6 +74,7 @@ async fn rebuild(
         staged.staging.discard().await;
         return Err(peer::cancelled());
     }
+
     let quarantined = quarantine::move_to_quarantine(
         store,
         identity.repository,
@@ -128,6 +134,7 @@ impl InPlaceResync<'_> {
         let InspectedReplica { removed, refs: local_refs } = self.inspect().await?;
         let desired =
             self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
+
         let transferred = match self.fetch_and_check(&desired, &local_refs).await {
             Err(error) if error.code == RpcErrorCode::SourceFailed && !self.incremental => {
                 self.verify_local(&local_refs).await?;
@@ -135,6 +142,7 @@ impl InPlaceResync<'_> {
             }
             result => result?,
         };
+
         self.work.report("updating refs");
         let diff = RefDiff::between(&local_refs, &desired);
         if diff.count() > 0 {
@@ -172,17 +180,17 @@ impl InPlaceResync<'_> {
         let format = self.identity.object_format;
         let incremental = self.incremental;
         let id = self.identity.repository.0;
-        let inventory = std::sync::Arc::clone(&self.store.inventory);
+        let inventory = Arc::clone(&self.store.inventory);
         disk::blocking(move || {
             let mut removed = sanitize::remove_disallowed(&replica_path)?;
             let stale = sanitize::remove_stale(&replica_path)?;
             for path in &stale {
                 tracing::warn!(repository.id = id, path, "removed stale git file");
             }
-            inventory.record_removed_locks(
-                stale.iter().filter(|path| path.as_bytes().ends_with(b".lock")).count(),
-            );
+            let locks = stale.iter().filter(|path| path.as_bytes().ends_with(b".lock")).count();
+            inventory.record_removed_locks(locks);
             removed.extend(stale);
+
             sanitize::check_layout(&replica_path)?;
             if sanitize::restore_config(&replica_path, format)?.is_some() {
                 removed.push("config".to_owned());
@@ -190,6 +198,7 @@ impl InPlaceResync<'_> {
             if !incremental {
                 removed.extend(derived::remove_corrupt(&replica_path, format)?);
             }
+
             let objects = packs::scan(&replica_path)?;
             packs::check_trailers(&replica_path, &objects.packs, format)?;
             Ok(InspectedReplica { removed, refs: RefSnapshot::read(&replica_path, format)? })
@@ -216,16 +225,15 @@ impl InPlaceResync<'_> {
             disk::blocking(move || disk::sync_tree(&replica_path.join("objects"))).await?;
         }
         let transferred = scan_bytes(&self.replica_path).await?.saturating_sub(before);
+
         if self.incremental {
+            // The `^` prefix stops the walk at the history of the current refs.
             tips.extend(current.tips().iter().map(|tip| format!("^{tip}")));
         }
         self.work.report("checking connectivity");
         let on_progress = self.work.cpu_progress("checking connectivity");
-        objects::check_connectivity(
-            GitContext { on_progress: Some(&on_progress), ..self.context() },
-            &tips,
-        )
-        .await?;
+        let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
+        objects::check_connectivity(context, &tips).await?;
         Ok(transferred)
     }
 
@@ -238,6 +246,7 @@ impl InPlaceResync<'_> {
         let needed = source_bytes.saturating_sub(local_bytes) + replicate::SPACE_MARGIN;
         let on_progress = self.work.cpu_progress("fetching objects");
         let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
+        // The pin must be released even if the reservation fails.
         let fetched = match self.store.reserve(needed) {
             Ok(_reservation) => objects::fetch(context, &self.peer, id, missing).await,
             Err(error) => Err(error),
@@ -266,6 +275,7 @@ impl InPlaceResync<'_> {
         })
         .await?;
         let generation = self.store.record_write(self.identity.repository).await;
+
         if found != *desired {
             let message = "the refs still differ from the source after the update";
             return Err(RpcError::new(RpcErrorCode::Corrupt, message));
@@ -288,7 +298,7 @@ fn format_summary(source: &str, changed: i64, removed: &[String]) -> String {
         count => format!("updated {} to match {source}", format_count(count, "ref")),
     };
     if !removed.is_empty() {
-        let shown = &removed[..removed.len().min(5)];
+        let shown = &removed[..removed.len().min(MAX_NAMED_FILES)];
         text.push_str("; removed ");
         text.push_str(&shown.join(", "));
         if shown.len() < removed.len() {

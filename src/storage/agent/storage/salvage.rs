@@ -29,6 +29,8 @@ use trued_model::wire::{CopyResponse, Manifest, RpcError, RpcErrorCode, SalvageR
 const MAX_FAILED_FILES: usize = 8;
 /// Name of the merged pack until git has indexed it.
 const MERGED_PACK: &str = "objects/pack/salvage.pack";
+/// Maximum bytes of output of `index-pack`, which prints only the hash of the pack.
+const MAX_INDEX_PACK_OUTPUT: usize = 1024;
 
 /// Rebuilds the local replica from the valid objects in it and in `sources`, and quarantines the
 /// original.
@@ -77,6 +79,7 @@ pub async fn salvage(
     names.extend(sources.iter().map(|source| source.endpoint.name.as_str()));
     let original = old.path.map(|path| format!("; the original is in {path}")).unwrap_or_default();
     let message = format!("salvaged from the valid objects on {}{original}", names.join(", "));
+
     let transferred = ByteSize::new(salvage.downloaded.into_inner());
     let staged =
         StagedReplica { staging, checksum: request.checksum, ref_count: refs.count(), transferred };
@@ -142,6 +145,8 @@ impl Salvage<'_> {
             replicas.push(directory.clone());
             downloads.push(self.download(peer, directory).boxed());
         }
+
+        // The other replicas may have every object, so a failed source is not fatal.
         let mut errors = Vec::new();
         for result in futures::future::join_all(downloads).await {
             match result {
@@ -209,6 +214,7 @@ impl Salvage<'_> {
                 self.store.bandwidth.acquire(count).await;
             }
         };
+
         let mut failures = Vec::new();
         for file in &manifest.files {
             let id = self.request.identity.repository;
@@ -240,6 +246,7 @@ impl Salvage<'_> {
                 indexed.push((index, pack_paths));
             }
         }
+
         let path = context.repository.join(MERGED_PACK);
         let format = self.request.identity.object_format;
         let work = self.work.clone();
@@ -255,6 +262,7 @@ impl Salvage<'_> {
                 builder.finish()
             };
             let result = write();
+            // The builder reports a cancellation as an I/O error.
             if work.cancel.is_cancelled() {
                 return Err(peer::cancelled());
             }
@@ -279,6 +287,7 @@ impl Salvage<'_> {
                 return Ok(Some(pack.with_extension("idx")));
             }
         }
+
         let output = output.with_extension("idx");
         for pack in pack_paths {
             let mut arguments = ["index-pack", "--no-rev-index", "-o"].map(OsString::from).to_vec();
@@ -312,10 +321,10 @@ impl ObjectFiles {
     /// Skips replicas whose object directory is missing or unreadable.
     fn list(replicas: &[PathBuf]) -> Result<Self, RpcError> {
         let mut files = Self::default();
-        for replica in replicas
-            .iter()
-            .filter(|path| fs::symlink_metadata(path).is_ok_and(|found| found.is_dir()))
-        {
+        for replica in replicas {
+            if !fs::symlink_metadata(replica).is_ok_and(|metadata| metadata.is_dir()) {
+                continue;
+            }
             let objects = match packs::scan(replica) {
                 Err(error) if error.code == RpcErrorCode::Corrupt => continue,
                 result => result?,
@@ -337,12 +346,15 @@ impl ObjectFiles {
 /// Indexes the merged pack and names it after its hash.
 async fn index_merged_pack(context: GitContext<'_>) -> Result<(), RpcError> {
     let merged = context.repository.join(MERGED_PACK);
-    let output = context.output(&["index-pack", "--no-rev-index", MERGED_PACK], b"", 1024).await?;
+    let output = context
+        .output(&["index-pack", "--no-rev-index", MERGED_PACK], b"", MAX_INDEX_PACK_OUTPUT)
+        .await?;
     if !output.ok() {
         return Err(objects::exit_error(RpcErrorCode::Failed, &output));
     }
-    let named =
-        merged.with_file_name(format!("pack-{}", String::from_utf8_lossy(&output.stdout).trim()));
+
+    let hash = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    let named = merged.with_file_name(format!("pack-{hash}"));
     for extension in ["pack", "idx"] {
         let renamed =
             tokio::fs::rename(merged.with_extension(extension), named.with_extension(extension))

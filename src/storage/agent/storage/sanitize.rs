@@ -60,8 +60,8 @@ pub(super) fn restore_config(
 ) -> Result<Option<String>, RpcError> {
     let path = repository.join("config");
     let text = config_text(format);
-    let is_link = fs::symlink_metadata(&path).is_ok_and(|metadata| !metadata.is_file());
-    if !is_link && fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
+    let is_special = fs::symlink_metadata(&path).is_ok_and(|metadata| !metadata.is_file());
+    if !is_special && fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
         return Ok(None);
     }
     disk::write_atomic(&path, text.as_bytes())?;
@@ -107,12 +107,9 @@ pub(super) fn find_disallowed(repository: &Path) -> Vec<String> {
 /// reported like other disallowed files.
 pub(super) fn remove_harmless(repository: &Path) -> Vec<String> {
     let mut removed = Vec::new();
-    for path in HARMLESS_FILES
-        .iter()
-        .map(|name| removal_target(repository, name))
-        .chain(list_hooks(repository))
-    {
-        if remove_file(&path).unwrap_or(false) {
+    let harmless = HARMLESS_FILES.iter().map(|name| removal_target(repository, name));
+    for path in harmless.chain(list_hooks(repository)) {
+        if remove_entry(&path).unwrap_or(false) {
             removed.push(relative_path(repository, &path));
         }
     }
@@ -123,12 +120,12 @@ pub(super) fn remove_harmless(repository: &Path) -> Vec<String> {
 pub(super) fn remove_disallowed(repository: &Path) -> Result<Vec<String>, RpcError> {
     let mut removed = Vec::new();
     for (name, _) in DISALLOWED_FILES {
-        if remove_file(&removal_target(repository, name))? {
+        if remove_entry(&removal_target(repository, name))? {
             removed.push((*name).to_owned());
         }
     }
     for hook in list_hooks(repository) {
-        if remove_file(&hook)? {
+        if remove_entry(&hook)? {
             removed.push(relative_path(repository, &hook));
         }
     }
@@ -159,7 +156,7 @@ pub(super) fn remove_stale_locks(repository: &Path) -> Result<Vec<String>, RpcEr
 /// install only complete packs.
 pub(super) fn remove_temporary(repository: &Path) -> Result<Vec<String>, RpcError> {
     let mut removed = Vec::new();
-    if remove_file(&repository.join(pack_moves::REPACK_TMP_DIR))? {
+    if remove_entry(&repository.join(pack_moves::REPACK_TMP_DIR))? {
         removed.push(pack_moves::REPACK_TMP_DIR.to_owned());
     }
     let is_temporary = |name: &str| name.starts_with("tmp_") || is_lock(name);
@@ -192,7 +189,7 @@ fn remove_matching(
             if depth == Depth::Recursive {
                 remove_matching(repository, &entry.path(), depth, is_stale, removed)?;
             }
-        } else if is_stale(&entry.file_name().to_string_lossy()) && remove_file(&entry.path())? {
+        } else if is_stale(&entry.file_name().to_string_lossy()) && remove_entry(&entry.path())? {
             removed.push(relative_path(repository, &entry.path()));
         }
     }
@@ -224,7 +221,7 @@ fn removal_target(repository: &Path, name: &str) -> PathBuf {
 }
 
 /// Removes a file or directory tree. Returns whether it existed.
-fn remove_file(path: &Path) -> Result<bool, RpcError> {
+fn remove_entry(path: &Path) -> Result<bool, RpcError> {
     match fs::symlink_metadata(path) {
         Err(_) => return Ok(false),
         Ok(metadata) if metadata.is_dir() => disk::remove_tree(path)?,

@@ -21,6 +21,10 @@ use trued_runtime::clock;
 const SCRUB_TIMEOUT: Duration = Duration::from_hours(72);
 /// Maximum bytes of git's output to report.
 const MAX_REPORT_LEN: usize = 2_000;
+/// Maximum lines of git's output to report.
+const MAX_REPORT_LINES: usize = 20;
+/// Maximum bytes of output when git verifies a commit-graph or a multi-pack index.
+const MAX_VERIFY_OUTPUT: usize = 1 << 20;
 /// Fsck message IDs about content, known to all supported git versions. Ignored because they would
 /// hide real errors.
 const IGNORED_FSCK_IDS: &[&str] = &[
@@ -53,6 +57,7 @@ pub async fn scrub(
     if response.checksum.is_none() {
         return Ok(response);
     }
+
     let replica = replica_dir::open(store, id).await?;
     let context = GitContext {
         git: &store.git,
@@ -66,6 +71,7 @@ pub async fn scrub(
         remove_invalid_indexes(context).await?;
         response.indexed &= packs::has_commit_graph(&replica.path.join("objects"));
     }
+
     // Refs may have changed during the check, so report the current checksum.
     response.checksum = Some(super::checksum(store, id).await?.checksum);
     if problem.is_none() {
@@ -107,14 +113,18 @@ async fn check_peeled_refs(context: GitContext<'_>) -> Result<Option<String>, Rp
         Err(error) => Err(disk::io_error("cannot read", &path, &error)),
     })
     .await?;
+
     let input = cached.iter().flat_map(|(oid, _)| [oid.as_str(), "^{}\n"]).collect::<String>();
     let arguments = ["cat-file", "--buffer", "--batch-check=%(objectname)"];
-    let output = context.output(&arguments, input.as_bytes(), 2 * input.len() + 1).await?;
+    // Git prints an object ID for each line, or repeats the line with " missing".
+    let max_output = 2 * input.len() + 1;
+    let output = context.output(&arguments, input.as_bytes(), max_output).await?;
     if !output.ok() {
         return Err(exit_error(RpcErrorCode::Failed, &output));
     }
-    let actual = String::from_utf8_lossy(&output.stdout);
-    for ((oid, peeled), actual) in cached.iter().zip(actual.lines()) {
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    for ((oid, peeled), actual) in cached.iter().zip(stdout.lines()) {
         // An entry that a loose ref overrides may name a pruned object.
         if !actual.ends_with(" missing") && !peeled.eq_ignore_ascii_case(actual) {
             return Ok(Some(format!("packed-refs peels {oid} to {peeled} instead of {actual}")));
@@ -127,15 +137,16 @@ async fn check_peeled_refs(context: GitContext<'_>) -> Result<Option<String>, Rp
 /// or implies.
 fn peeled_values(packed_refs: &str) -> BTreeSet<(String, String)> {
     let mut lines = packed_refs.lines().peekable();
-    let complete = lines
+    let is_fully_peeled = lines
         .next_if(|line| line.starts_with('#'))
         .is_some_and(|header| header.contains(" fully-peeled"));
     let mut values = BTreeSet::new();
     while let Some((oid, _)) = lines.next().and_then(|line| line.split_once(' ')) {
         let peeled = lines.next_if(|line| line.starts_with('^')).map(|line| &line[1..]);
-        values.extend(
-            peeled.or(complete.then_some(oid)).map(|peeled| (oid.to_owned(), peeled.to_owned())),
-        );
+        // In a fully peeled file, an entry without a `^` line peels to itself.
+        if let Some(peeled) = peeled.or(is_fully_peeled.then_some(oid)) {
+            values.insert((oid.to_owned(), peeled.to_owned()));
+        }
     }
     values
 }
@@ -184,14 +195,17 @@ fn classify(output: &GitOutput) -> Result<Option<String>, RpcError> {
     if output.hit_read_error() {
         return Ok(Some("disk read error: git was terminated by SIGBUS".to_owned()));
     }
+
     let stdout = String::from_utf8_lossy(&output.stdout);
     let lines =
         || output.stderr.lines().chain(stdout.lines()).filter(|line| !line.trim().is_empty());
     let mut errors = lines().filter(|line| !is_benign(line)).peekable();
+    // Git also fails for benign complaints. A silent failure is not known to be benign.
     if errors.peek().is_none() && output.code.is_some() && lines().next().is_some() {
         return Ok(None);
     }
-    let mut report: String = errors.take(20).collect::<Vec<_>>().join("; ");
+
+    let mut report: String = errors.take(MAX_REPORT_LINES).collect::<Vec<_>>().join("; ");
     if report.is_empty() {
         report = output.error_message();
     }
@@ -229,6 +243,7 @@ async fn remove_invalid_indexes(context: GitContext<'_>) -> Result<(), RpcError>
         );
         remove(&objects, &["info/commit-graph", "info/commit-graphs"]).await?;
     }
+
     if objects.join("pack/multi-pack-index").is_file()
         && !passes_verification(context, "multi-pack-index").await?
     {
@@ -242,7 +257,8 @@ async fn remove_invalid_indexes(context: GitContext<'_>) -> Result<(), RpcError>
 }
 
 async fn passes_verification(context: GitContext<'_>, command: &str) -> Result<bool, RpcError> {
-    let output = context.output(&[command, "verify", "--no-progress"], b"", 1 << 20).await?;
+    let output =
+        context.output(&[command, "verify", "--no-progress"], b"", MAX_VERIFY_OUTPUT).await?;
     Ok(output.ok())
 }
 

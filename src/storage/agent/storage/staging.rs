@@ -115,6 +115,7 @@ impl StagingDir {
             if fs::symlink_metadata(&to).is_ok() {
                 return Err(exists_error(identity.repository));
             }
+
             identity::record_id(&layout, identity.repository)?;
             identity::write(&layout.identity(identity.repository), &identity)?;
             disk::rename_no_replace(&from, &to).map_err(|error| match error.kind() {
@@ -137,6 +138,7 @@ impl StagingDir {
     pub(super) async fn discard(mut self) {
         self.remove_on_drop = false;
         let path = self.path.clone();
+        // On failure, the repository's next transfer removes it.
         let _ = disk::blocking(move || disk::remove_tree(&path)).await;
     }
 }
@@ -167,10 +169,11 @@ fn init_repository(path: &Path, format: ObjectFormat) -> Result<(), RpcError> {
             .map_err(|error| disk::io_error("cannot create", &directory, &error))?;
     }
     let files = [("HEAD", "ref: refs/heads/main\n"), ("config", sanitize::config_text(format))];
-    files.into_iter().try_for_each(|(name, text)| {
+    for (name, text) in files {
         let file = path.join(name);
-        fs::write(&file, text).map_err(|error| disk::io_error("cannot write", &file, &error))
-    })
+        fs::write(&file, text).map_err(|error| disk::io_error("cannot write", &file, &error))?;
+    }
+    Ok(())
 }
 
 /// Deletes everything except the listed files that do not exceed their listed size. Returns the
@@ -188,6 +191,7 @@ pub(super) fn retain_listed(
             remove(&staging.join(name))?;
         }
     }
+
     for directory in list_names(&staging.join("objects")) {
         let relative = format!("objects/{directory}");
         let path = staging.join(&relative);
@@ -210,7 +214,7 @@ fn retain_file(
     let path = staging.join(name);
     let bytes = fs::symlink_metadata(&path)
         .ok()
-        .filter(std::fs::Metadata::is_file)
+        .filter(fs::Metadata::is_file)
         .map(|metadata| ByteSize::new(metadata.len()));
     let max_bytes = listed.get(name).filter(|_| packs::is_object_path(name)).copied();
     match (bytes, max_bytes) {

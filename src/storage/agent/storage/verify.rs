@@ -5,8 +5,7 @@
 //! changes are usually made to every replica, which would leave no healthy source for a repair.
 
 use super::objects::{self, GitContext};
-use super::packs;
-use super::{derived, disk, identity, replica_dir, sanitize};
+use super::{derived, disk, identity, packs, replica_dir, sanitize};
 use crate::store::{OperationContext, ReplicaStore};
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
@@ -58,6 +57,7 @@ async fn inspect(
     if let Some(fix) = &replica.fix_applied {
         tracing::warn!(repository.id = id.0, detail = fix, "fixed replica configuration");
     }
+
     work.report("measuring");
     let path = replica.path.clone();
     let format = replica.format;
@@ -70,6 +70,7 @@ async fn inspect(
     response.packs = i64::try_from(objects.packs.len()).unwrap_or(i64::MAX);
     response.loose = objects.loose;
     response.indexed = objects.indexed;
+
     work.report("checking packs and refs");
     let path = replica.path.clone();
     let refs = disk::blocking(move || {
@@ -87,6 +88,7 @@ async fn inspect(
         RefSnapshot::read(&path, format)
     })
     .await?;
+
     work.report("checking ref tips");
     let context = GitContext {
         git: &store.git,

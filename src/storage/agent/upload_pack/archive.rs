@@ -5,7 +5,7 @@
 //! request from the options that it knows, in a form that git cannot read differently.
 
 use bytes::BytesMut;
-use trued_git::pktline::{self, MAX_PACKET_SIZE};
+use trued_git::pktline::{self, LENGTH_PREFIX_LEN, MAX_PACKET_SIZE};
 use trued_model::wire::read::{FailureKind, GitFailure};
 
 use crate::fetch_cache::{SpoolReader, SpoolWriter};
@@ -38,14 +38,16 @@ pub(super) fn checked_request(request: &[u8]) -> Result<Vec<u8>, String> {
             _ => operands.push(argument),
         }
     }
+
     // Git's own error would show the replica's location. The first operand is the tree.
     if operands.iter().skip(1).any(|pathspec| may_leave_repository(pathspec)) {
         return Err("an archive path must be relative and must not contain ..".to_owned());
     }
+
     let mut checked = BytesMut::new();
     for argument in options.iter().map(Vec::as_slice).chain([&b"--"[..]]).chain(operands) {
         let line = [b"argument ", argument, b"\n"].concat();
-        if line.len() + 4 > MAX_PACKET_SIZE {
+        if line.len() + LENGTH_PREFIX_LEN > MAX_PACKET_SIZE {
             return Err("an archive argument is too long".to_owned());
         }
         pktline::encode(&mut checked, &line);
@@ -71,7 +73,8 @@ fn parse_arguments(mut request: &[u8]) -> Result<Vec<&[u8]>, String> {
     let mut arguments = Vec::new();
     while !request.starts_with(pktline::FLUSH) {
         let (packet, rest) = pktline::split(request).ok_or_else(malformed)?;
-        let argument = packet[4..].strip_prefix(b"argument ").ok_or_else(malformed)?;
+        let argument =
+            packet[LENGTH_PREFIX_LEN..].strip_prefix(b"argument ").ok_or_else(malformed)?;
         // Git would read only up to a NUL.
         if argument.contains(&0) {
             return Err(malformed());
@@ -98,6 +101,7 @@ fn long_option<'a>(text: &'a [u8], rest: &mut impl Iterator<Item = &'a [u8]>) ->
 }
 
 fn may_leave_repository(pathspec: &[u8]) -> bool {
+    // A pathspec may start with magic in the long form `:(top)` or the short form `:/`.
     let path = match pathspec {
         [b':', b'(', rest @ ..] => rest.splitn(2, |byte| *byte == b')').nth(1).unwrap_or_default(),
         [b':', rest @ ..] => {

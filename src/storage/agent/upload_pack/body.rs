@@ -133,6 +133,7 @@ impl Decoder {
             };
             self.pending = block.map_err(|_| BodyError::Incomplete)?;
         }
+
         let (consumed, plain) = match &mut self.gzip {
             None => (self.pending.len(), self.pending.clone()),
             // One write inflates about 32 KiB, however well the data is compressed.
@@ -144,6 +145,8 @@ impl Decoder {
             },
         };
         self.pending = self.pending.slice(consumed..);
+
+        // The limit applies both before and after decompression.
         let size = plain.len().max(consumed);
         self.remaining = self.remaining.checked_sub(size).ok_or(BodyError::TooLarge)?;
         Ok(plain)

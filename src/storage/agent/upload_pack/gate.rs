@@ -59,6 +59,7 @@ pub(super) fn waiting_packet(
     let cause = cause(quota);
     let seconds = waited.as_secs();
     let text = format!("trued: waiting for capacity ({seconds} s, {ahead} ahead): {cause}\n");
+    // Band 2 carries progress messages.
     pktline::packet(format!("\x02{text}").as_bytes())
 }
 

@@ -1,7 +1,7 @@
 //! Tracks the pkt-line structure of git's output, to determine how far git got before it failed.
 
 use bytes::Bytes;
-use trued_git::pktline;
+use trued_git::pktline::{self, LENGTH_PREFIX_LEN};
 use trued_model::wire::read::{FailureKind, ReadService};
 
 /// Bytes inspected of each packet: the length and the first four bytes of the payload.
@@ -10,6 +10,11 @@ const PREFIX_LEN: usize = 8;
 const MAX_REASON_CHARS: usize = 240;
 /// Bytes kept of the latest messages on the side band.
 const MAX_MESSAGES: usize = 1024;
+
+// The first byte of a side-band packet's payload selects one of these bands.
+const DATA_BAND: u8 = 1;
+const PROGRESS_BAND: u8 = 2;
+const ERROR_BAND: u8 = 3;
 
 /// The furthest stage that git's output has reached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,32 +57,42 @@ impl OutputScanner {
                 self.messages.extend_from_slice(&block[..skipped]);
                 self.messages.drain(..self.messages.len().saturating_sub(MAX_MESSAGES));
             }
+
             let Some((byte, rest)) = block[skipped..].split_first() else { return };
             block = rest;
             self.prefix.push(*byte);
             match pktline::packet_length(&self.prefix) {
-                None if self.prefix.len() == 4 => self.phase = Phase::RawPack,
+                // A raw pack starts with `PACK`, which is not a valid length.
+                None if self.prefix.len() == LENGTH_PREFIX_LEN => self.phase = Phase::RawPack,
                 Some(length) if self.prefix.len() == length.min(PREFIX_LEN) => {
-                    let payload = &self.prefix[4..];
-                    if !self.error_sent && matches!(payload, b"ERR " | [3, ..]) {
-                        self.error_sent = true;
-                        self.since_error = self.prefix.len() + block.len();
-                    }
-                    self.in_message = payload.first() == Some(&2);
-                    if self.in_message {
-                        self.messages.extend_from_slice(&payload[1..]);
-                    }
-                    self.phase = self.phase.max(match payload {
-                        [1, ..] => Phase::Data,
-                        [2 | 3, ..] => Phase::SideBand,
-                        _ => Phase::Negotiation,
-                    });
-                    self.skip = length - self.prefix.len();
-                    self.prefix.clear();
+                    self.begin_packet(length, block.len());
                 }
                 _ => {}
             }
         }
+    }
+
+    /// Interprets the complete prefix of a packet of `packet_len` bytes. `unscanned` bytes of the
+    /// current block follow the prefix.
+    fn begin_packet(&mut self, packet_len: usize, unscanned: usize) {
+        let payload = &self.prefix[LENGTH_PREFIX_LEN..];
+        if !self.error_sent && matches!(payload, b"ERR " | [ERROR_BAND, ..]) {
+            self.error_sent = true;
+            self.since_error = self.prefix.len() + unscanned;
+        }
+
+        self.in_message = payload.first() == Some(&PROGRESS_BAND);
+        if self.in_message {
+            self.messages.extend_from_slice(&payload[1..]);
+        }
+
+        self.phase = self.phase.max(match payload {
+            [DATA_BAND, ..] => Phase::Data,
+            [PROGRESS_BAND | ERROR_BAND, ..] => Phase::SideBand,
+            _ => Phase::Negotiation,
+        });
+        self.skip = packet_len - self.prefix.len();
+        self.prefix.clear();
     }
 
     /// Returns whether git has written an `ERR` packet or a fatal side-band message.
@@ -93,7 +108,8 @@ impl OutputScanner {
     /// Removes git's error packet from `unsent`, the end of the scanned output, so that another
     /// error can replace it. Does nothing if part of the packet was sent.
     pub(super) fn retract_error(&mut self, unsent: &mut Vec<u8>) {
-        if let Some(start) = unsent.len().checked_sub(self.since_error).filter(|_| self.error_sent)
+        if self.error_sent
+            && let Some(start) = unsent.len().checked_sub(self.since_error)
         {
             unsent.truncate(start);
             self.error_sent = false;

@@ -41,6 +41,8 @@ const DIRECT_SEND_TIMEOUT: Duration = Duration::from_secs(8);
 const OUTPUT_TIMEOUT: Duration = Duration::from_mins(10);
 /// Time allowed for git to check whether a failed request was invalid.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum bytes of output of that check, which prints at most one object ID.
+const MAX_VALIDATION_OUTPUT: usize = 1024;
 const BLOCK_SIZE: usize = 64 * 1024;
 /// Bytes of output buffered while the request is still arriving: about 18,000 acknowledgements.
 const MAX_EARLY_OUTPUT: usize = 1024 * 1024;
@@ -102,6 +104,7 @@ impl Producer {
             () = abandoned => None,
             () = shutdown.cancelled() => None,
         };
+
         // This is the last sample if git does not exit by itself.
         self.sample(&git);
         let result = match forwarded {
@@ -114,12 +117,14 @@ impl Producer {
         };
         self.permit = None;
         drop(pin);
+
         if let Some(ticket) = self.ticket.take().filter(|_| result.is_ok()) {
             ticket.complete();
         }
         if result.is_err() || self.progress.output.contains_error() {
             self.spool.stop_caching();
         }
+
         let mut tail = std::mem::take(&mut self.progress.withheld);
         if let Err(failure) = &result {
             self.investigate(failure);
@@ -149,26 +154,29 @@ impl Producer {
             let _ = body.feed(tokio::io::sink()).await;
             return Err(failure);
         }
+
         let mut block = Vec::new();
         if self.summary.operation == Operation::Archive {
             // `upload-archive` has no hook, but it opens the side band before it reads its input.
             self.admit(git, &mut stdout, ARCHIVE_PREAMBLE, &mut block).await?;
         }
+
         let mut feeding = body.feed(stdin).boxed().fuse();
         let mut samples =
             tokio::time::interval_at(Instant::now() + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
         samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut open = true;
+        let mut stdout_open = true;
         let mut last_output = Instant::now();
-        while open || !feeding.is_terminated() {
+
+        while stdout_open || !feeding.is_terminated() {
             block.reserve(BLOCK_SIZE);
             tokio::select! {
                 fed = &mut feeding, if !feeding.is_terminated() => {
                     let kind = FailureKind::BadBody;
                     fed.map_err(|error| GitFailure { kind, reason: error.to_string() })?;
                 }
-                read = stdout.read_buf(&mut block), if open => {
-                    open = read.map_err(|error| interrupted(error.to_string()))? > 0;
+                read = stdout.read_buf(&mut block), if stdout_open => {
+                    stdout_open = read.map_err(|error| interrupted(error.to_string()))? > 0;
                     last_output = Instant::now();
                 }
                 Some(arrived) = async { Some(gate.as_mut()?.arrival().await) } => {
@@ -182,11 +190,12 @@ impl Producer {
                 }
                 _ = samples.tick() => {
                     self.sample(git);
-                    if open && last_output.elapsed() > OUTPUT_TIMEOUT {
+                    if stdout_open && last_output.elapsed() > OUTPUT_TIMEOUT {
                         return Err(interrupted("timed out waiting for output from git"));
                     }
                 }
             }
+
             // Clients send the whole request before reading, but protocols 0 and 1 acknowledge each
             // `have` at once.
             if block.len() >= MAX_EARLY_OUTPUT || (feeding.is_terminated() && !block.is_empty()) {
@@ -220,6 +229,7 @@ impl Producer {
             // Memory peaks when `pack-objects` has found all deltas and starts to write.
             self.sample(git);
         }
+
         let withheld = &mut self.progress.withheld;
         let output = &self.progress.output;
         let is_failing = output.contains_error() || output.reports_failed_allocation();
@@ -231,6 +241,7 @@ impl Producer {
         // Copy, because a cached block must not keep the unused capacity.
         self.spool.append(Bytes::copy_from_slice(block)).await;
         block.clear();
+
         let timeout = match self.options.caller {
             ReadCaller::Router | ReadCaller::Worker => ROUTER_SEND_TIMEOUT,
             ReadCaller::Peer | ReadCaller::Direct => DIRECT_SEND_TIMEOUT,
@@ -250,13 +261,13 @@ impl Producer {
         result
     }
 
-    /// Forwards the next `preamble` bytes of output, and then waits for a slot. Returns the number
-    /// of threads that git may use.
+    /// Forwards the next `preamble_len` bytes of output, and then waits for a slot. Returns the
+    /// number of threads that git may use.
     async fn admit(
         &mut self,
         git: &RunningGit,
         stdout: &mut ChildStdout,
-        preamble: u64,
+        preamble_len: u64,
         block: &mut Vec<u8>,
     ) -> Result<usize, GitFailure> {
         let max_threads = self.options.git(&self.server.store).max_threads();
@@ -264,12 +275,14 @@ impl Producer {
         if self.ticket.is_none() || mode == AdmissionMode::Off {
             return Ok(max_threads);
         }
-        let mut preamble = stdout.take(preamble);
+
+        let mut preamble = stdout.take(preamble_len);
         let read = tokio::time::timeout(OUTPUT_TIMEOUT, preamble.read_to_end(block)).await;
         read.map_err(std::io::Error::from)
             .flatten()
             .map_err(|error| interrupted(error.to_string()))?;
         self.emit(git, block).await?;
+
         let Some(mut decisions) = self.ticket.as_ref().map(Ticket::enqueue) else {
             return Ok(max_threads);
         };
@@ -296,6 +309,7 @@ impl Producer {
             self.permit = None;
             self.spool.enter_queue();
         }
+
         let result = loop {
             match decision {
                 Decision::Start { threads, .. } => break Ok(threads),
@@ -308,6 +322,7 @@ impl Producer {
                 }
                 Decision::Wait { .. } => {}
             }
+
             let next = since + FIRST_MESSAGE + KEEPALIVE_INTERVAL * notices;
             let _ = tokio::time::timeout_at(next, decisions.changed()).await;
             decision = *decisions.borrow_and_update();
@@ -324,6 +339,7 @@ impl Producer {
                 notices += 1;
             }
         };
+
         self.spool.leave_queue();
         self.log_decision(decision);
         if decision.over_quota().is_some() {
@@ -358,9 +374,8 @@ impl Producer {
 
     /// Lets the kernel prefer other work to this over-quota process.
     fn deprioritize(&mut self, git: &RunningGit) {
-        if self.server.admission.mode() == AdmissionMode::Enforce
-            && !std::mem::replace(&mut self.progress.deprioritized, true)
-        {
+        if self.server.admission.mode() == AdmissionMode::Enforce && !self.progress.deprioritized {
+            self.progress.deprioritized = true;
             git.lower_priority();
         }
     }
@@ -454,18 +469,21 @@ async fn is_invalid(git: &Git, replica: &Path, request: &[u8], cancel: &Cancella
     let since =
         lines.iter().rev().find_map(|line| line.strip_prefix("deepen-since ")?.parse::<u64>().ok());
     let Some(since) = since else { return false };
+
     let wants: String = lines
         .iter()
         .filter_map(|line| line.strip_prefix("want ")?.split(' ').next())
         .filter(|id| id.bytes().all(|digit| digit.is_ascii_hexdigit()))
         .flat_map(|id| [id, "\n"])
         .collect();
+
     let max_age = format!("--max-age={since}");
     // A corrupt commit-graph could supply wrong dates.
     let arguments =
         ["-c", "core.commitGraph=false", "rev-list", "--max-count=1", &max_age, "--stdin"];
     let command = git.command(Some(replica), arguments.map(OsString::from).to_vec());
-    let selected = command.run(wants.as_bytes(), 1024, VALIDATION_TIMEOUT, cancel).await;
+    let selected =
+        command.run(wants.as_bytes(), MAX_VALIDATION_OUTPUT, VALIDATION_TIMEOUT, cancel).await;
     selected.is_ok_and(|output| output.ok() && output.stdout.is_empty())
 }
 
@@ -474,7 +492,7 @@ fn text_lines(mut request: &[u8]) -> Option<Vec<&str>> {
     let mut lines = Vec::new();
     while !request.is_empty() {
         let (packet, rest) = pktline::split(request)?;
-        lines.extend(std::str::from_utf8(&packet[4..]).map(str::trim_end));
+        lines.extend(std::str::from_utf8(&packet[pktline::LENGTH_PREFIX_LEN..]).map(str::trim_end));
         request = rest;
     }
     Some(lines)

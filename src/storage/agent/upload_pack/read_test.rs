@@ -88,10 +88,12 @@ async fn find_fault(
     for command in COMMANDS {
         let mut git =
             store.git.command(Some(&path), command.split(' ').map(Into::into).collect()).spawn()?;
+        // `pack-objects` reads revisions until its input is closed.
         git.stdin = None;
         if let Some(mut stdout) = git.stdout.take() {
             tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await?;
         }
+
         let exit = git.finish(EXIT_TIMEOUT, cancel).await?;
         if !exit.ok() {
             anyhow::ensure!(

@@ -4,8 +4,8 @@
 //! parser does not fully understand is served without the cache.
 
 use std::collections::BTreeSet;
-use trued_git::pktline::{self, MAX_PACKET_SIZE};
 
+use trued_git::pktline::{self, LENGTH_PREFIX_LEN, MAX_PACKET_SIZE};
 use trued_model::traffic::Operation;
 
 use crate::fetch_cache::Scope;
@@ -74,6 +74,7 @@ impl RequestSummary {
             rest = after;
         }
         parser.end_section(b"");
+
         let has = |keyword| parser.keywords.contains(keyword);
         let operation = if parser.lists_refs {
             Operation::List
@@ -86,6 +87,7 @@ impl RequestSummary {
         } else {
             Operation::Clone
         };
+
         // Without a command, git accepts only a lone flush. A dropped line would make it fail.
         understood &= version == Version::ZeroOrOne || has("command");
         let canonical =
@@ -128,11 +130,12 @@ impl<'a> Parser<'a> {
 
     /// Adds a pkt-line. Returns whether its effect on the response is known.
     fn packet(&mut self, packet: &'a [u8]) -> bool {
-        let (header, payload) = packet.split_at(4);
+        let (header, payload) = packet.split_at(LENGTH_PREFIX_LEN);
         if payload.is_empty() {
             self.end_section(header);
             return true;
         }
+
         let payload = payload.strip_suffix(b"\n").unwrap_or(payload);
         // Git stops at a NUL and splits capabilities at any white space. With such bytes, text that
         // is dropped here could change the response that other clients receive.
@@ -141,9 +144,11 @@ impl<'a> Parser<'a> {
             return false;
         }
         let Ok(line) = std::str::from_utf8(payload) else { return false };
+
         let is_capability = self.version == Version::Two && !self.in_arguments;
         let (keyword, value) = line.split_once([' ', '=']).unwrap_or((line, ""));
         let scope = match keyword {
+            // These do not affect the response, so they are left out of the hash.
             "agent" | "server-option" => {
                 return is_capability && line.as_bytes().get(keyword.len()) == Some(&b'=');
             }
@@ -185,6 +190,7 @@ impl<'a> Parser<'a> {
             // Keeps capabilities apart from lines with the same text.
             self.hash.update(b"\t");
         }
+
         for capability in capabilities.split(' ').filter(|word| !word.is_empty()) {
             let name = capability.split_once('=').map_or(capability, |(name, _)| name);
             self.side_band |= matches!(name, "side-band" | "side-band-64k");

@@ -41,10 +41,11 @@ impl ReadResponse {
             SpoolItem::Notice(packet) => Frame::Data(packet),
             SpoolItem::Data(block) => {
                 self.bytes_sent = self.bytes_sent.saturating_add(block.len());
-                let pause =
-                    self.pacer.as_ref().map(|pacer| pacer(ByteSize::from_usize(block.len())));
-                if let Some(pause) = pause.filter(|pause| !pause.is_zero()) {
-                    tokio::time::sleep(pause).await;
+                if let Some(pacer) = &self.pacer {
+                    let pause = pacer(ByteSize::from_usize(block.len()));
+                    if !pause.is_zero() {
+                        tokio::time::sleep(pause).await;
+                    }
                 }
                 Frame::Data(block)
             }

@@ -15,6 +15,8 @@ use super::{FileStamp, RefEntry, corrupt_error, parse_oid, unreadable_error};
 const MAX_PACKED_SIZE: u64 = 1024 * 1024 * 1024;
 /// Bytes read at a time. A binary search ends at this size.
 const BLOCK_SIZE: u16 = 4096;
+/// Maximum bytes of an invalid line that an error quotes.
+const MAX_QUOTED_LEN: usize = 120;
 
 type Entries<'a> = Box<dyn Iterator<Item = Result<RefEntry, RpcError>> + 'a>;
 
@@ -47,6 +49,7 @@ impl PackedRefs {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => return Err(unreadable(error)),
         };
+
         // The path may name a newer file by now, so ask the open one.
         let metadata = file.as_ref().map(File::metadata).transpose().map_err(unreadable)?;
         let len = metadata.as_ref().map_or(0, fs::Metadata::len);
@@ -88,10 +91,10 @@ impl PackedRefs {
     pub(super) fn starting_at<'a>(&'a mut self, start: &'a [u8]) -> Result<Entries<'a>, RpcError> {
         let is_before = move |entry: &RefEntry| entry.0.as_slice() < start;
         if let Some(entries) = &self.loaded {
-            return Ok(Box::new(
-                entries[entries.partition_point(is_before)..].iter().cloned().map(Ok),
-            ));
+            let first = entries.partition_point(is_before);
+            return Ok(Box::new(entries[first..].iter().cloned().map(Ok)));
         }
+
         let mut low = 0;
         let mut high = self.len;
         while high - low > u64::from(BLOCK_SIZE) {
@@ -147,6 +150,7 @@ fn parse_packed(content: &[u8], format: ObjectFormat) -> Result<Vec<RefEntry>, S
             _ => list.push(parse_packed_line(line, format)?),
         }
     }
+
     // Git trusts a `sorted` header and would miss misplaced refs. Without the header, it sorts the
     // file first.
     if !has_sorted_header(body) {
@@ -165,7 +169,8 @@ fn has_sorted_header(packed: &[u8]) -> bool {
 }
 
 fn parse_packed_line(line: &[u8], format: ObjectFormat) -> Result<RefEntry, String> {
-    let invalid = || format!("invalid line \"{}\"", line[..line.len().min(120)].escape_ascii());
+    let invalid =
+        || format!("invalid line \"{}\"", line[..line.len().min(MAX_QUOTED_LEN)].escape_ascii());
     let (oid, name) = line.split_at_checked(format.hex_len()).ok_or_else(invalid)?;
     let name =
         name.strip_prefix(b" ").filter(|name| refname::is_valid_ref(name)).ok_or_else(invalid)?;

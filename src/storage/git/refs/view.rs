@@ -21,7 +21,7 @@ use trued_model::refname;
 use trued_model::wire::RpcError;
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
 
-use super::{PackedRefs, RefMap, RefSnapshot, read_head, read_loose, read_target};
+use super::{PackedRefs, RefEntry, RefMap, RefSnapshot, read_head, read_loose, read_target};
 
 /// Consecutive hidden refs to read before searching for the end of their directory.
 const MAX_HIDDEN_RUN: usize = 256;
@@ -68,9 +68,11 @@ impl RefView {
         let head = read_head(repository, format)?;
         let loose = read_loose(repository, format)?;
         let packed = PackedRefs::open(repository, format)?;
+
         let mut builder = ChecksumBuilder::new(key, format);
         builder.add_head(&head);
         for (name, target) in packed.read_all()? {
+            // A loose ref overrides a packed ref of the same name.
             if !loose.contains_key(&name) {
                 builder.add_ref(&name, &target);
             }
@@ -78,6 +80,7 @@ impl RefView {
         for (name, target) in &loose {
             builder.add_ref(name, target);
         }
+
         let repository = repository.to_owned();
         let checksum = builder.finish();
         Ok(Arc::new(Self { repository, format, head, loose, packed: packed.stamp, checksum }))
@@ -152,6 +155,7 @@ impl RefView {
         if found.is_empty() && head == self.head {
             return Ok(Arc::clone(self));
         }
+
         packed.prepare_lookups(found.len())?;
         let old = Some(self.head.clone());
         let new = Some(head.clone());
@@ -163,9 +167,11 @@ impl RefView {
                 Some(target) => view.loose.insert(name.clone(), target),
                 None => view.loose.remove(&name),
             };
+            // Removing a loose ref can uncover a packed one, so look it up again.
             let new = view.get(&name, &mut packed)?;
             changes.push(RefCommand { name: RefName(name), old, new });
         }
+
         match checksum_after(key, &self.checksum, &changes) {
             Some(checksum) => Ok(Arc::new(Self { checksum, ..view })),
             None => Self::read(&self.repository, self.format, key),
@@ -183,6 +189,7 @@ impl RefView {
             Some(hidden) => self.visible(hidden, &mut packed)?,
             None => RefMap::new(),
         };
+
         let mut pending: Vec<_> = selection.names.iter().map(|name| name.0.clone()).collect();
         pending.extend(found.values().chain([&self.head]).filter_map(symbolic_target));
         // Follow symbolic refs, which may form a loop.
@@ -195,6 +202,7 @@ impl RefView {
                 found.insert(name, target);
             }
         }
+
         // A ref above or below a missing name would conflict with its creation.
         let missing: Vec<_> = named.iter().filter(|name| !found.contains_key(*name)).collect();
         let ancestors: BTreeSet<_> =
@@ -209,7 +217,10 @@ impl RefView {
     }
 
     fn get(&self, name: &[u8], packed: &mut PackedRefs) -> Result<Option<RefTarget>, RpcError> {
-        self.loose.get(name).map_or_else(|| packed.get(name), |target| Ok(Some(target.clone())))
+        match self.loose.get(name) {
+            Some(target) => Ok(Some(target.clone())),
+            None => packed.get(name),
+        }
     }
 
     /// Returns any ref below `name` that is not in `named`.
@@ -218,7 +229,7 @@ impl RefView {
         name: &[u8],
         named: &BTreeSet<Vec<u8>>,
         packed: &mut PackedRefs,
-    ) -> Result<Option<super::RefEntry>, RpcError> {
+    ) -> Result<Option<RefEntry>, RpcError> {
         let prefix = [name, b"/"].concat();
         let mut loose =
             self.loose.range(prefix.clone()..).take_while(|(name, _)| name.starts_with(&prefix));
@@ -226,12 +237,12 @@ impl RefView {
             return Ok(Some((name.clone(), target.clone())));
         }
         for entry in packed.starting_at(&prefix)? {
-            let entry = entry?;
-            if !entry.0.starts_with(&prefix) {
+            let (descendant, target) = entry?;
+            if !descendant.starts_with(&prefix) {
                 break;
             }
-            if !named.contains(&entry.0) {
-                return Ok(Some(entry));
+            if !named.contains(&descendant) {
+                return Ok(Some((descendant, target)));
             }
         }
         Ok(None)
@@ -244,15 +255,15 @@ impl RefView {
         while let Some(start) = next.take() {
             let mut hidden_run = 0;
             for entry in packed.starting_at(&start)? {
-                let entry = entry?;
-                if !hidden.hides(&entry.0) {
-                    found.push(entry);
+                let (name, target) = entry?;
+                if !hidden.hides(&name) {
+                    found.push((name, target));
                     hidden_run = 0;
                     continue;
                 }
                 hidden_run += 1;
                 if hidden_run >= MAX_HIDDEN_RUN
-                    && let Some(directory) = hidden.hidden_ancestor(&entry.0)
+                    && let Some(directory) = hidden.hidden_ancestor(&name)
                 {
                     // `0` is the byte after `/`.
                     next = Some([directory, b"0"].concat());
@@ -260,6 +271,7 @@ impl RefView {
                 }
             }
         }
+
         let mut found: RefMap = found.into_iter().collect();
         let loose = self.loose.iter().filter(|(name, _)| !hidden.hides(name));
         found.extend(loose.map(|(name, target)| (name.clone(), target.clone())));

@@ -104,12 +104,14 @@ impl RepositoryCreator {
             replication_factor: fleet_settings::default_replication_factor(db).await?,
             bytes: ByteSize::ZERO,
         };
+
         let fleet = fileservers::all(db).await?;
         let mut creation = Creation::new(repository, &*self.placement, &fleet);
         let chosen = creation.place(Vec::new()).map_err(|no_quorum| {
             let is_full = fleet.iter().any(|server| server.disk_state == DiskState::Full);
             if is_full { CreateError::DiskFull } else { no_quorum.into() }
         })?;
+
         // A failure after this point counts too, because it can leave a plan and replicas behind.
         self.quota.charge(user, name, Instant::now())?;
         let Some(mut import) = unless_exists(creation.begin(db, &chosen).await)? else {
@@ -119,6 +121,7 @@ impl RepositoryCreator {
         if import.bytes > ByteSize::ZERO || import.object_format != object_format {
             return Err(CreateError::ImportInProgress(name.to_owned()));
         }
+
         let replaced =
             creation.replace_unusable(&import, |server| self.placement.accepts_replicas(server))?;
         if let Some(fileservers) = replaced {
@@ -128,6 +131,7 @@ impl RepositoryCreator {
             }
             import.fileservers = fileservers;
         }
+
         match unless_exists(self.create_with_fallback(creation, &import, &fleet).await)? {
             Some(created) => self.finish(&import, &created, user).await,
             None => Ok(()),
@@ -151,11 +155,13 @@ impl RepositoryCreator {
                 return if exists { Ok(()) } else { Err(no_quorum.into()) };
             }
         };
+
         let Agreement { checksum, replicas } = agreement;
         let finished = repositories::finish_import(db, import.id, &checksum, &replicas).await;
         if unless_exists(finished)?.is_none() {
             return Ok(());
         }
+
         let event = audit::AuditEvent {
             actor: user,
             action: "repo.create",
@@ -189,6 +195,7 @@ impl RepositoryCreator {
         if require_quorum(created.len(), import.replication_factor).is_ok() {
             return Ok(created);
         }
+
         let retained: Vec<_> = created.iter().map(|replica| replica.fileserver).collect();
         creation.exclude(|fileserver| {
             import.fileservers.contains(&fileserver.id) && !retained.contains(&fileserver.id)

@@ -42,6 +42,7 @@ impl CreationQuota {
         while creations.front().is_some_and(|oldest| oldest.at + WINDOW <= now) {
             creations.pop_front();
         }
+
         let own = || creations.iter().filter(|creation| creation.user == user);
         if own().any(|creation| creation.repository == repository) {
             return Ok(());
@@ -49,6 +50,7 @@ impl CreationQuota {
         if own().count() >= self.per_hour {
             return Err(CreateError::QuotaExceeded(self.per_hour));
         }
+
         if creations.len() >= MAX_CREATIONS {
             creations.pop_front();
         }

@@ -57,11 +57,12 @@ async fn build_advertisement(
     if let Some(reason) = coordinator.database_unavailable() {
         return Err(PushError::Unavailable(reason.to_owned()));
     }
+
     let selection = RefSelection::visible(coordinator.settings.hidden_refs.clone());
     let account = coordinator.memory.account(client);
     let mut deadline = QueueDeadline::new(coordinator, repository);
     let mut mismatch_since = Instant::now();
-    let mut is_first = true;
+    let mut is_first_try = true;
     loop {
         let snapshot = match PushSnapshot::read(coordinator, repository).await {
             Ok(Some(snapshot)) => snapshot,
@@ -71,6 +72,7 @@ async fn build_advertisement(
                 return Err(PushError::Unavailable(DATABASE_DOWN_MESSAGE.to_owned()));
             }
         };
+
         // Fail now, because the push would be rejected after the upload.
         if let Some(reason) = snapshot.quorum_error() {
             coordinator.metrics.quorum_missed();
@@ -81,22 +83,24 @@ async fn build_advertisement(
                 reason
             }));
         }
+
         let listed = snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await;
-        if let Some(advertised) =
-            listed.map_err(|error| PushError::Unavailable(error.to_string()))?
-        {
+        let listed = listed.map_err(|error| PushError::Unavailable(error.to_string()))?;
+        if let Some(advertised) = listed {
             // Git reports "Everything up-to-date" from this alone, which acknowledges the refs.
             route_leases::wait_for_outdated(&coordinator.database, repository).await;
             let format = snapshot.repository.object_format;
             let hidden_refs = &coordinator.settings.hidden_refs;
             return Ok(encode_advertisement(&advertised.listing, format, version, hidden_refs));
         }
-        if std::mem::take(&mut is_first) && is_database_behind(coordinator, repository).await {
+        if std::mem::take(&mut is_first_try) && is_database_behind(coordinator, repository).await {
             return Err(PushError::Unavailable(DATABASE_BEHIND_MESSAGE.to_owned()));
         }
+
         let previous = waiting::pending_push(coordinator, repository).await.unwrap_or_default();
-        deadline
-            .extend(previous.as_ref().map_or(Duration::ZERO, |previous| previous.recovery_time));
+        if let Some(previous) = &previous {
+            deadline.extend(previous.recovery_time);
+        }
         let blocking_push = previous.map(|previous| previous.description);
         let has_timed_out = if blocking_push.is_some() {
             mismatch_since = Instant::now();
@@ -113,10 +117,12 @@ async fn build_advertisement(
 
 /// Explains why no refs could be advertised. `blocking_push` describes the open push, if any.
 fn timeout_message(blocking_push: Option<String>, waited: Duration) -> String {
-    blocking_push.map_or_else(
-        || "no reachable replica of this repository has the authoritative refs".to_owned(),
-        |blocking_push| format!("waited {} s for {blocking_push}: try again", waited.as_secs()),
-    )
+    match blocking_push {
+        Some(blocking_push) => {
+            format!("waited {} s for {blocking_push}: try again", waited.as_secs())
+        }
+        None => "no reachable replica of this repository has the authoritative refs".to_owned(),
+    }
 }
 
 /// Advertises an empty repository, for a push that will create it.
@@ -146,6 +152,7 @@ fn encode_advertisement(
     if version == 1 {
         encode(&mut text, b"version 1\n");
     }
+
     // The first line carries the capabilities. Without refs, a placeholder does.
     let mut capability_list = Some(server_capabilities(format));
     for (name, oid) in resolved_refs(listing).filter(|(name, _)| !hidden_refs.hides(&name.0)) {

@@ -130,6 +130,7 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
             return false;
         }
     };
+
     let mut batch = PushBatch::default();
     let mut deferred = Vec::new();
     let mut members: Vec<Member> = Vec::new();
@@ -142,6 +143,7 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
             }
         };
         let QueuedPush { request, staged, .. } = &waiter.push;
+        // A batch has one vote, so its members must be staged on the same replicas.
         let same_replicas =
             |first: &Member| first.waiter.push.staged.ready_ids() == staged.ready_ids();
         if members.first().is_none_or(same_replicas)
@@ -153,6 +155,7 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
         }
     }
     queue.put_back(deferred);
+
     let has_members = !members.is_empty();
     if has_members {
         open_and_commit(coordinator, queue, &current, &batch, members).await;
@@ -180,6 +183,7 @@ async fn wait_for_turn(
                 return Err(QueueStep::Blocked(ahead.clone()));
             }
             (Some(ahead), next) => {
+                // Reserve the next turn, so that a busy router cannot starve this one.
                 if next.is_none() {
                     turn::reserve(db, id, &coordinator.router).await?;
                 }
@@ -252,6 +256,7 @@ async fn validate(
     if snapshot.writable.iter().any(|replica| !push.staged.targets.contains(&replica.id)) {
         return Err(QueueStep::NewReplicas(Arc::clone(snapshot)));
     }
+
     let mut rejected = push.rejected.clone();
     if !request.by_server {
         let protected = &coordinator.settings.protected;
@@ -264,6 +269,7 @@ async fn validate(
             return Err(QueueStep::SymrefTargets(symref_targets));
         }
     }
+
     let rules = CommandRules {
         atomic: request.capabilities.atomic,
         by_server: request.by_server,
@@ -305,6 +311,7 @@ async fn open_and_commit(
         }
         Err(step) => Err(step),
     };
+
     let is_shared = members.len() > 1;
     for Member { waiter, validated } in members {
         let step = match &result {
@@ -343,6 +350,7 @@ async fn open(
     let (Some((push, batched)), Some(first)) = (entries.split_first(), members.first()) else {
         return Err(QueueStep::behind_other_pushes());
     };
+
     let participants = members.iter().flat_map(|member| &member.waiter.push.staged.ready);
     let min_epoch = participants.map(|participant| participant.highest_epoch).max().unwrap_or(0);
     let request = OpenPushRequest {
@@ -356,6 +364,7 @@ async fn open(
         lease: coordinator.settings.lease,
         min_epoch,
     };
+
     match pushes::open(&coordinator.database, &request).await? {
         OpenOutcome::Open(open) => Ok(open),
         OpenOutcome::Removed => Err(QueueStep::removed()),
@@ -372,6 +381,7 @@ async fn open(
 
 /// Formats the error for a write-locked repository.
 pub(super) fn write_lock_message(lock: &WriteLock) -> String {
+    // Round up, so that the message never says 0 s.
     let seconds = lock.remaining.as_secs() + 1;
     let reason = if lock.reason.is_empty() { "a repair is in progress" } else { &lock.reason };
     format!("this repository is write-locked for about {seconds} s: {reason}")
@@ -389,7 +399,9 @@ fn validate_commands(
         let results = policy::reject_all(&request.commands, rejected);
         return ValidatedPush { results, commands: Vec::new() };
     }
+
     let validation = decide(&permitted);
+    // There is one decision per permitted command, in the same order.
     let mut decisions = validation.decisions.iter();
     let results = request.commands.iter().map(|command| {
         let reason = match rejected.get(&command.name) {

@@ -149,7 +149,7 @@ struct RequestParser<'a> {
     format: Option<ObjectFormat>,
     limits: RequestLimits,
     memory: &'a mut Reservation,
-    bytes: usize,
+    command_bytes: usize,
     option_bytes: usize,
     is_first_command: bool,
     rejection: Option<Rejection>,
@@ -175,7 +175,7 @@ impl<'a> RequestParser<'a> {
             format,
             limits,
             memory,
-            bytes: 0,
+            command_bytes: 0,
             option_bytes: 0,
             is_first_command: true,
             rejection: None,
@@ -199,7 +199,8 @@ impl<'a> RequestParser<'a> {
         self.count_bytes(line)?;
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         if let Some(oid) = line.strip_prefix(b"shallow ") {
-            if ![40, 64].contains(&oid.len()) || parse_object_id(oid).is_none() {
+            let lengths = [ObjectFormat::Sha1.hex_len(), ObjectFormat::Sha256.hex_len()];
+            if !lengths.contains(&oid.len()) || parse_object_id(oid).is_none() {
                 return Err(CommandsError::Malformed("invalid object ID in a shallow line"));
             }
             // The boundary is not forwarded, so replicas check the full history and never become
@@ -207,6 +208,8 @@ impl<'a> RequestParser<'a> {
             self.request.shallow = true;
             return Ok(());
         }
+
+        // Only the first command carries capabilities, after a NUL byte.
         let (line, capability_list) = match line.iter().position(|byte| *byte == 0) {
             Some(at) if self.is_first_command => (&line[..at], Some(&line[at + 1..])),
             Some(_) => return Err(CommandsError::Malformed("a command contains a NUL byte")),
@@ -220,6 +223,7 @@ impl<'a> RequestParser<'a> {
             self.rejection.get_or_insert(Rejection::Signed);
             return Ok(());
         }
+
         if self.request.commands.len() >= self.limits.commands {
             return Err(CommandsError::TooLarge(format!(
                 "a push may update at most {} refs",
@@ -265,8 +269,8 @@ impl<'a> RequestParser<'a> {
     }
 
     fn count_bytes(&mut self, line: &[u8]) -> Result<(), CommandsError> {
-        self.bytes += line.len();
-        if self.bytes <= self.limits.bytes {
+        self.command_bytes += line.len();
+        if self.command_bytes <= self.limits.bytes {
             return Ok(());
         }
         Err(CommandsError::TooLarge(format!(
@@ -277,16 +281,15 @@ impl<'a> RequestParser<'a> {
 
     fn parse_capabilities(&mut self, capability_list: &[u8], expected: ObjectFormat) {
         let capability_list = String::from_utf8_lossy(capability_list);
-        let capability_list: BTreeSet<&str> = capability_list.split_ascii_whitespace().collect();
+        let requested: BTreeSet<&str> = capability_list.split_ascii_whitespace().collect();
         self.request.capabilities = Capabilities {
-            report: capability_list.contains("report-status")
-                || capability_list.contains("report-status-v2"),
-            side_band: capability_list.contains("side-band-64k"),
-            atomic: capability_list.contains("atomic"),
-            options: capability_list.contains("push-options"),
+            report: requested.contains("report-status") || requested.contains("report-status-v2"),
+            side_band: requested.contains("side-band-64k"),
+            atomic: requested.contains("atomic"),
+            options: requested.contains("push-options"),
         };
-        let format =
-            capability_list.iter().find_map(|keyword| keyword.strip_prefix("object-format="));
+
+        let format = requested.iter().find_map(|keyword| keyword.strip_prefix("object-format="));
         if let Some(other) = format.filter(|format| *format != expected.as_str()) {
             let found = other.to_owned();
             self.rejection.get_or_insert(Rejection::WrongFormat { expected, found });
@@ -328,14 +331,14 @@ fn parse_command(line: &[u8], format: ObjectFormat) -> Result<RefCommand, Comman
 /// Parses an object ID. Returns `None` if it is invalid and `Some(None)` for the null ID.
 #[allow(clippy::option_option, reason = "invalid, null and valid IDs are three distinct cases")]
 fn parse_object_id(digits: &[u8]) -> Option<Option<RefTarget>> {
-    let hex = |byte: &u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(byte);
-    if !digits.iter().all(hex) {
+    let is_hex = |byte: &u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(byte);
+    if !digits.iter().all(is_hex) {
         return None;
     }
     if digits.iter().all(|digit| *digit == b'0') {
         return Some(None);
     }
-    String::from_utf8(digits.to_vec()).ok().map(|name| Some(RefTarget::Object(name)))
+    String::from_utf8(digits.to_vec()).ok().map(|oid| Some(RefTarget::Object(oid)))
 }
 
 #[cfg(test)]

@@ -118,6 +118,7 @@ impl PushTransaction<'_> {
             return Some(self.abort(&ballots, &tally.diverged, quorum_advice(disk_faults)).await);
         };
         self.count_votes(&ballots, agreeing.len(), &tally.diverged);
+
         let committed = self.commit(&agreeing).await;
         if committed.voters.len() < quorum(voter_count) as usize {
             self.coordinator.metrics.quorum_missed();
@@ -243,6 +244,7 @@ impl PushTransaction<'_> {
                     (participant.replica.id, self.prepare(participant).await)
                 })
                 .collect();
+
         let mut stragglers = StragglerWait::new(self.coordinator.settings.straggler_timeout);
         let mut is_decided = false;
         while let Some((id, vote)) = stragglers.next(&mut requests, is_decided).await {
@@ -287,10 +289,12 @@ impl PushTransaction<'_> {
         let needed = quorum(self.open.voter_count);
         self.count_votes(ballots, agreeing, diverged);
         self.coordinator.metrics.quorum_missed();
+
         // No commit was sent, so no replica can have the push even if it misses the abort.
         let closed = self
             .persist_result(|| pushes::abort(&self.coordinator.database, self.handle(), diverged))
             .await;
+
         // A replica that has not prepared the batch would discard objects that the retry needs.
         let prepared: Vec<_> = ballots
             .iter()
@@ -306,6 +310,7 @@ impl PushTransaction<'_> {
             participants.into_iter().map(|participant| self.finish(participant, ABORT)).collect();
         let aborts = requests.for_each(|_| async {});
         let _ = tokio::time::timeout(self.coordinator.settings.straggler_timeout, aborts).await;
+
         let reason = format!(
             "{agreeing} of {} replicas agreed, {needed} required: {advice}",
             self.open.voter_count
@@ -340,6 +345,7 @@ impl PushTransaction<'_> {
                 (id, response)
             })
             .collect();
+
         let mut committed = CommittedReplicas::default();
         let mut stragglers = StragglerWait::new(self.coordinator.settings.straggler_timeout);
         let mut pending_voters = agreeing.len();
@@ -365,6 +371,7 @@ impl PushTransaction<'_> {
                     );
                 }
             }
+
             // Without a quorum, recovery fences the remaining replicas and waits for them itself.
             let needed = quorum(self.open.voter_count) as usize;
             pending_voters -= usize::from(agreeing.contains(&id));

@@ -12,7 +12,7 @@ use trued_model::wire::push::HUNG_DISK_TIMEOUT;
 
 use super::PushCoordinator;
 
-/// Checks of the open push per lease. Its owner renews the lease three times as slowly.
+/// Checks of the open push per lease. Its owner renews the lease after every third check.
 const CHECKS_PER_LEASE: u32 = 9;
 
 /// The deadline of one waiting push or advertisement.
@@ -63,7 +63,8 @@ impl<'a> QueueDeadline<'a> {
             let query = pushes::blockers(&self.coordinator.database, self.id);
             if let Ok(Ok(blockers)) = timeout_at(self.until, Box::pin(query)).await {
                 let earlier = std::mem::replace(&mut self.ahead, blockers.open_push);
-                if earlier.zip(self.ahead.as_ref()).is_some_and(|(old, new)| is_renewal(&old, new))
+                if let (Some(old), Some(new)) = (&earlier, &self.ahead)
+                    && is_renewal(old, new)
                 {
                     self.restart();
                 }

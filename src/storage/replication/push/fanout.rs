@@ -100,6 +100,7 @@ pub(super) async fn fan_out(
             drain_up_to(body, max_size).await;
             return Err(FanoutError::TooLarge(max_size));
         }
+
         while !chunk.is_empty() {
             let piece = chunk.split_to(chunk.len().min(CHUNK_SIZE));
             send_to_all(&mut sinks, &piece, needed, stall_timeout).await;
@@ -129,8 +130,10 @@ async fn send_to_all(
             accepted += usize::from(has_accepted);
         }
     };
+    // A send that either timeout interrupts leaves its sink marked as behind.
     let _ = tokio::time::timeout(HUNG_DISK_TIMEOUT, quorum).await;
     let _ = tokio::time::timeout(stall_timeout, sends.count()).await;
+
     for sink in sinks.iter_mut().filter(|sink| sink.is_behind && sink.sender.is_some()) {
         tracing::info!(fileserver.id = %sink.id, "replica stalled; dropping it from the push");
         sink.abort();

@@ -9,6 +9,10 @@ use trued_model::goal::GoalEvent;
 use trued_model::wire::push::RefName;
 
 const OUTCOME_COMMITTED: &str = "committed";
+/// Metric outcome for a push that was opened and changed no ref.
+const OUTCOME_ABORTED: &str = "aborted";
+/// Metric outcome for a push that was opened and may have committed.
+const OUTCOME_UNKNOWN: &str = "unknown";
 /// Metric outcome for a push that is invalid or not permitted.
 pub(super) const OUTCOME_REJECTED: &str = "refused";
 /// Metric outcome for a push that failed temporarily through no fault of the client.
@@ -78,10 +82,8 @@ impl FinishedPush {
             QueueOutcome::Finished(outcome, refs) => Self::closed(coordinator, outcome, refs),
             QueueOutcome::NoChange(refs) => {
                 let any_accepted = refs.iter().any(|(_, reason)| reason.is_none());
-                Self::with_refs(
-                    if any_accepted { OUTCOME_COMMITTED } else { OUTCOME_REJECTED },
-                    refs,
-                )
+                let label = if any_accepted { OUTCOME_COMMITTED } else { OUTCOME_REJECTED };
+                Self::with_refs(label, refs)
             }
             QueueOutcome::Rejected(reason) => Self::refused(request, Refusal::rejected(reason)),
             QueueOutcome::Unavailable(reason) => {
@@ -103,11 +105,11 @@ impl FinishedPush {
                 Self::with_refs(OUTCOME_COMMITTED, refs)
             }
             CommitOutcome::Aborted(reason) | CommitOutcome::VoteFailed(reason) => {
-                Self::with_refs("aborted", reject_accepted(refs, &reason))
+                Self::with_refs(OUTCOME_ABORTED, reject_accepted(refs, &reason))
             }
             CommitOutcome::Unknown(reason) => {
                 let refs = reject_accepted(refs, "push outcome unknown");
-                Self { message: Some(reason), ..Self::with_refs("unknown", refs) }
+                Self { message: Some(reason), ..Self::with_refs(OUTCOME_UNKNOWN, refs) }
             }
         }
     }

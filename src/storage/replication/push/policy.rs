@@ -44,9 +44,12 @@ pub(super) fn reject_all(
 
 /// Returns the commands that target protected refs, each with its rejection message.
 fn reject_protected(commands: &[RefCommand], protected: &[String]) -> BTreeMap<RefName, String> {
-    let names = commands.iter().map(|command| &command.name);
-    let names = names.filter(|name| is_protected(name, protected));
-    names.map(|name| (name.clone(), "protected ref: pushes may not change it".to_owned())).collect()
+    commands
+        .iter()
+        .map(|command| &command.name)
+        .filter(|name| is_protected(name, protected))
+        .map(|name| (name.clone(), "protected ref: pushes may not change it".to_owned()))
+        .collect()
 }
 
 /// Returns the commands that target hidden refs, each with stock git's rejection message.
@@ -74,11 +77,15 @@ pub(super) fn reject_protected_via_symref(
     current: &RefListing,
     protected: &[String],
 ) -> BTreeMap<RefName, String> {
-    let rejected =
-        symref_targets(commands, current).into_iter().filter(|(_, to)| is_protected(to, protected));
-    let reason =
-        |to: &RefName| format!("protected ref: it points to {to}, which pushes may not change");
-    rejected.map(|(name, to)| (name, reason(&to))).collect()
+    let mut rejected = BTreeMap::new();
+    for (name, target) in symref_targets(commands, current) {
+        if is_protected(&target, protected) {
+            let reason =
+                format!("protected ref: it points to {target}, which pushes may not change");
+            rejected.insert(name, reason);
+        }
+    }
+    rejected
 }
 
 fn is_protected(name: &RefName, protected: &[String]) -> bool {

@@ -127,6 +127,7 @@ impl PushQueue {
             commands += waiter.push.request.commands.len();
             commands <= MAX_BATCH_COMMANDS && !waiter.push.alone
         });
+        // The first push is always taken, so that a push that must run alone does run.
         let count = fitting.count().max(1).min(waiters.len());
         waiters.drain(..count).collect()
     }
@@ -164,6 +165,7 @@ pub(super) async fn submit(
     let (reply, mut replied) = oneshot::channel();
     let ticket = Arc::new(());
     queue.waiters.lock().push_back(Waiter { push, reply, ticket: Arc::clone(&ticket) });
+
     let mut in_batch = false;
     loop {
         let turn = tokio::select! {
@@ -177,6 +179,7 @@ pub(super) async fn submit(
             Err(oneshot::error::TryRecvError::Empty) => {}
             result => return result.ok(),
         }
+
         if turn.is_some() && !in_batch {
             let started = Instant::now();
             let had_members = batch::run(coordinator, &queue).await;
@@ -189,6 +192,7 @@ pub(super) async fn submit(
         if let Some(push) = queue.withdraw(&ticket) {
             return Some((push, QueueStep::behind_other_pushes()));
         }
+        // Another task's batch has taken the push, so wait for that batch to end.
         in_batch = true;
     }
 }

@@ -4,7 +4,6 @@
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::fanout::{self, FanoutError, ReplicaSink, fan_out};
 use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_REJECTED, Refusal, ref_names};
-
 use super::report::StatusReport;
 use super::snapshot::PushSnapshot;
 use super::task::{HookContext, PushTask};
@@ -31,6 +30,8 @@ pub(super) mod first_push;
 
 /// Size budget per command, enough for the packet header, two object IDs and a long name.
 const BYTES_PER_COMMAND: usize = 512;
+/// Lower bound of the size budget of all commands and shallow lines.
+const MIN_COMMAND_BYTES: usize = 64 * BYTES_PER_COMMAND;
 /// Memory in bytes for inflating a request and splitting it into lines.
 const PARSER_MEMORY: usize = 384 * 1024;
 
@@ -78,6 +79,7 @@ async fn receive(
                 .await;
         }
     };
+
     let mut memory = reserve_parser(coordinator, &context.client)?;
     let mut reader = PktLineReader::new(body);
     let format = snapshot.repository.object_format;
@@ -86,6 +88,7 @@ async fn receive(
         Ok(parsed) => parsed,
         Err(error) => return reject_unparsable(coordinator, reader, &error, memory).await,
     };
+
     let memory = Arc::new(memory);
     let result = match parsed {
         ParsedRequest::Probe => Ok(PushResult::complete(FLUSH)),
@@ -142,7 +145,7 @@ pub async fn reject_unavailable(
 
 fn request_limits(coordinator: &PushCoordinator) -> RequestLimits {
     let commands = coordinator.settings.max_ref_updates;
-    RequestLimits { commands, bytes: (commands * BYTES_PER_COMMAND).max(64 * BYTES_PER_COMMAND) }
+    RequestLimits { commands, bytes: (commands * BYTES_PER_COMMAND).max(MIN_COMMAND_BYTES) }
 }
 
 /// Counts and reports a parse error. Drains the body first unless the connection broke.
@@ -157,6 +160,7 @@ async fn reject_unparsable(
     let lacks_memory = matches!(error, CommandsError::Memory(..));
     let outcome = if lacks_memory { OUTCOME_OVERLOADED } else { OUTCOME_REJECTED };
     coordinator.metrics.rejected_early(outcome);
+
     let push_error = match error {
         // Git does not show the body of an HTTP error, so use a status report if possible.
         CommandsError::Memory(_, capabilities) if capabilities.report => {
@@ -216,6 +220,7 @@ async fn push(
     if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
         return Ok(reject_by_policy(coordinator, rest, &request, &rejected, started).await);
     }
+
     let (sinks, upload) = match begin_upload(coordinator, snapshot, client, &permitted).await {
         Ok(begun) => begun,
         Err(refusal) => {
@@ -223,6 +228,7 @@ async fn push(
         }
     };
     drop(permitted);
+
     let _buffers = match coordinator.memory.reserve(client, fanout::memory_for(sinks.len())) {
         Ok(buffers) => buffers,
         Err(error) => {
@@ -245,6 +251,7 @@ async fn push(
             return Ok(PushResult::complete(report.encode(request.capabilities)));
         }
     };
+
     let hook_context = coordinator.pre_receive_hook.is_some().then(|| HookContext {
         repository: snapshot.repository.clone(),
         pusher: client.user.clone(),
@@ -318,6 +325,7 @@ async fn begin_upload(
     if sinks.len() >= quorum(snapshot.repository.voter_count) as usize {
         return Ok((sinks, upload));
     }
+
     let cause = if upload.found_busy { " (agent.max_open_pushes is reached)" } else { "" };
     upload.abort(coordinator);
     let count = sinks.len();

@@ -101,6 +101,7 @@ pub async fn populate(
         Ok(found) => found,
         Err(reason) => return drain_and_reject(Some(pack), reason).await,
     };
+
     let create = |(name, new)| RefCommand { name, old: None, new: Some(new) };
     let mut commands: Vec<RefCommand> = desired.refs.into_iter().map(create).collect();
     if current.head != desired.head {
@@ -205,6 +206,7 @@ async fn push_commands(
     if let Err(refusal) = check_writable(coordinator, snapshot, Pusher::Server).await {
         return drain_and_reject(pack, RefUpdateError::Push(refusal.reason)).await;
     }
+
     // Choosing the initial HEAD changes nothing on the replicas, so only SQL can record the choice.
     let initial = Some(RefTarget::Symbolic(INITIAL_HEAD.to_owned()));
     if commands.iter().any(|command| command.name.0 == HEAD && command.new == initial)
@@ -213,6 +215,7 @@ async fn push_commands(
     {
         return drain_and_reject(pack, RefUpdateError::Push(error.to_string())).await;
     }
+
     let capabilities = Capabilities { atomic, ..Capabilities::default() };
     let request = ReceivePackRequest {
         commands,
@@ -231,6 +234,7 @@ async fn push_commands(
         upload.abort(coordinator);
         return drain_and_reject(pack, RefUpdateError::NoQuorum(sinks.len())).await;
     }
+
     let pack_size = match send_pack(coordinator, sinks, upload.needed, pack).await {
         Ok(size) => size,
         Err(reason) => {
@@ -238,6 +242,7 @@ async fn push_commands(
             return Err(reason);
         }
     };
+
     let task = PushTask {
         coordinator: Arc::clone(coordinator),
         repository: snapshot.repository.id,
@@ -249,13 +254,13 @@ async fn push_commands(
         pack_size,
         started,
     };
-    let (result_tx, result) = oneshot::channel();
+    let (result_tx, result_rx) = oneshot::channel();
     coordinator.tasks.spawn_once(async move {
         let _ = result_tx.send(task.run(CancellationToken::new()).await);
     });
-    let result = result.await.map_err(|_| RefUpdateError::ShuttingDown)?;
+    let result = result_rx.await.map_err(|_| RefUpdateError::ShuttingDown)?;
     match result.message {
-        // The outcome is not yet known.
+        // The replicas rejected the pack, or the outcome is not yet known.
         Some(message) => Err(RefUpdateError::Push(message)),
         None => Ok(result.report.refs),
     }

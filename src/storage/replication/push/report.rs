@@ -16,6 +16,10 @@ const MESSAGE_BAND: u8 = 2;
 
 /// Maximum length in bytes of the reason reported for one ref.
 const MAX_REASON_BYTES: usize = 1_000;
+/// Maximum length of that reason in characters, each of which takes up to four bytes.
+const MAX_REASON_CHARS: usize = MAX_REASON_BYTES / 4;
+/// Maximum length of one line of a message in characters. It always fits in one packet.
+const MAX_MESSAGE_CHARS: usize = MAX_BAND_PAYLOAD / 8;
 /// A name fitted in the client's packet, but may not fit in ours together with a reason.
 const MAX_NAME_BYTES: usize = MAX_BAND_PAYLOAD - MAX_REASON_BYTES - 8;
 
@@ -83,13 +87,13 @@ impl StatusReport {
     }
 }
 
-/// Truncates a reason to one short line. A character takes up to four bytes.
+/// Truncates a reason to one short line.
 pub(super) fn sanitize_reason(reason: &str) -> String {
     reason
         .trim()
         .chars()
         .map(|ch| if ch.is_control() { ' ' } else { ch })
-        .take(MAX_REASON_BYTES / 4)
+        .take(MAX_REASON_CHARS)
         .collect()
 }
 
@@ -109,7 +113,7 @@ pub fn side_band_message(text: &str, capabilities: Capabilities) -> Option<Bytes
     let mut packet = BytesMut::new();
     for line in text.lines() {
         let line: String =
-            line.chars().filter(|ch| !ch.is_control()).take(MAX_BAND_PAYLOAD / 8).collect();
+            line.chars().filter(|ch| !ch.is_control()).take(MAX_MESSAGE_CHARS).collect();
         encode_band(&mut packet, MESSAGE_BAND, format!("{line}\n").as_bytes());
     }
     (!packet.is_empty()).then(|| packet.freeze())

@@ -55,6 +55,7 @@ impl PushSnapshot {
         let db = &coordinator.database;
         let row = repositories::by_id(db, id).await?.filter(|row| row.removed_at.is_none());
         let Some(repository) = row else { return Ok(None) };
+
         let mut writable = pushes::replicas(db, id).await?;
         let readable_count = writable.iter().filter(|replica| replica.is_readable()).count();
         let excluded = writable.extract_if(.., |replica| !replica.accepts_pushes());
@@ -110,6 +111,7 @@ impl PushSnapshot {
         let (offline, others): (Vec<_>, Vec<_>) =
             replicas.partition(|replica| coordinator.is_offline(replica));
         let mut replicas = others.into_iter().chain(offline);
+
         let mut calls = FuturesUnordered::new();
         let mut refusal = None;
         loop {
@@ -122,7 +124,9 @@ impl PushSnapshot {
             match tokio::time::timeout(HEDGE_DELAY, calls.next()).await {
                 Ok(Some(Ok(Some(refs)))) => return Ok(Some(refs)),
                 Ok(Some(Err(error))) => refusal = Some(error),
+                // No call is left.
                 Ok(None) => return refusal.map_or(Ok(None), Err),
+                // The replica failed or is slow, so the next iteration adds another one.
                 Ok(Some(Ok(None))) | Err(_) => {}
             }
         }
@@ -145,6 +149,7 @@ impl PushSnapshot {
             let error = error as &dyn std::error::Error;
             tracing::info!(error, fileserver.name = agent.name, "cannot list refs of replica");
         };
+
         let response = coordinator.agents.request_refs(agent, id, client, selection, timeout).await;
         let Ok(unread) = response.inspect_err(log) else { return Ok(None) };
         let needed = unread.size().saturating_mul(LISTING_OVERHEAD);
@@ -152,6 +157,7 @@ impl PushSnapshot {
         let Ok((base, listing)) = unread.read(format).await.inspect_err(log) else {
             return Ok(None);
         };
+
         let Some(version) = self.version_with(coordinator, base).await else {
             tracing::debug!(fileserver.name = agent.name, "replica is not at the expected version");
             return Ok(None);

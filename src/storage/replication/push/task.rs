@@ -27,6 +27,8 @@ use trued_runtime::memory::Reservation;
 
 /// Extra lifetime of the hook's grant to read objects, to allow for clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(30);
+/// Keepalives and report packets that may wait for a slow client.
+const BUFFERED_PACKETS: usize = 4;
 
 /// A push whose pack has been received.
 pub(super) struct PushTask {
@@ -87,13 +89,14 @@ impl PushTask {
     /// Spawns the task and returns the response stream. The task keeps `memory`, because it
     /// outlives a client that disconnects.
     pub(super) fn start(self, memory: Arc<Reservation>) -> ByteStream {
-        let (sender, receiver) = mpsc::channel::<Bytes>(4);
+        let (sender, receiver) = mpsc::channel::<Bytes>(BUFFERED_PACKETS);
         let coordinator = Arc::clone(&self.coordinator);
         let work = async move {
             let _memory = memory;
             self.run_and_report(&sender).await;
         };
         coordinator.tasks.spawn_once(work.in_current_span());
+
         let body = futures::stream::unfold(receiver, |mut receiver| async move {
             receiver.recv().await.map(|packet| (Ok(packet), receiver))
         });
@@ -118,6 +121,7 @@ impl PushTask {
                 disconnected.cancel();
             }
         };
+
         let message =
             result.message.as_deref().and_then(|text| side_band_message(text, capabilities));
         for packet in message.into_iter().chain([result.report.encode(capabilities)]) {
@@ -164,11 +168,13 @@ impl PushTask {
             started,
             ..
         } = self;
+
         let staged = match upload.await_staged(&coordinator, started, &disconnected).await {
             Ok(staged) => staged,
             Err(error) => return failed_upload(&coordinator, &request, error),
         };
         rejected.extend(staged.rejected_commands.clone());
+
         let hook_context = hook_context.as_ref();
         match check_objects(&coordinator, hook_context, &request, &staged).await {
             Ok(hook_rejections) => rejected.extend(hook_rejections),
@@ -177,6 +183,7 @@ impl PushTask {
                 return FinishedPush::refused(&request, refusal);
             }
         }
+
         let push = QueuedPush {
             request: request.clone(),
             rejected,

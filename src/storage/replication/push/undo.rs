@@ -51,11 +51,13 @@ pub async fn undo(
     if plan.updates.is_empty() {
         return Ok(plan);
     }
+
     let LocatedObjects { source, wanted } =
         locate_objects(coordinator, &snapshot, &plan.updates).await?;
     if order.dry_run {
         return Ok(plan);
     }
+
     let pack = if wanted.is_empty() {
         None
     } else {
@@ -93,6 +95,7 @@ async fn locate_objects<'a>(
         .iter()
         .map(|replica| coordinator.agents.call(calls::Inspect, &replica.endpoint, id, &request));
     let responses = join_all(inspections).await;
+
     let mut source = None;
     let mut wanted = BTreeSet::new();
     let mut responded = 0;
@@ -104,8 +107,10 @@ async fn locate_objects<'a>(
         }
         wanted.extend(response.missing);
     }
+
     match source {
         Some(source) => Ok(LocatedObjects { source, wanted }),
+        // A replica that did not respond may still have the objects.
         None if responded < snapshot.readable_count => Err(UndoError::ReplicaUnreachable),
         None => {
             let gone = updates.iter().filter(|update| {

@@ -158,6 +158,7 @@ impl PackUpload {
         if participants.len() < needed {
             coordinator.metrics.quorum_missed();
         }
+
         let mut sinks = Vec::new();
         let mut calls = JoinSet::new();
         for participant in &participants {
@@ -168,6 +169,7 @@ impl PackUpload {
                 upload_to(Arc::clone(coordinator), repository, participant.clone(), pack, control);
             calls.spawn(sending.in_current_span());
         }
+
         let participants = participants
             .into_iter()
             .map(|participant| (participant.replica.id, participant))
@@ -203,10 +205,10 @@ impl PackUpload {
     ) -> Result<StagedReplicas, UploadError> {
         let mut results = Vec::new();
         let mut failed = Vec::new();
-        let mut until = None;
+        let mut straggler_deadline = None;
         loop {
             let next = async {
-                match until {
+                match straggler_deadline {
                     Some(until) => {
                         tokio::time::timeout_at(until, self.calls.join_next()).await.ok().flatten()
                     }
@@ -224,13 +226,14 @@ impl PackUpload {
             match next {
                 Some(Ok((id, Ok(ready)))) => results.push((id, ready)),
                 Some(Ok((id, Err(error)))) => failed.push((id, error)),
+                // The task panicked, so its replica counts as one that did not respond.
                 Some(Err(_)) => {}
                 None => break,
             }
-            if until.is_none() && results.len() >= self.needed {
-                until = Some(
-                    Instant::now() + started.elapsed().max(coordinator.settings.straggler_timeout),
-                );
+            if straggler_deadline.is_none() && results.len() >= self.needed {
+                let now = Instant::now();
+                let extra_time = started.elapsed().max(coordinator.settings.straggler_timeout);
+                straggler_deadline = Some(now + extra_time);
             }
         }
         self.calls.abort_all();
@@ -248,9 +251,9 @@ impl PackUpload {
             results.iter().any(|(other, _)| *other == id)
                 || failed.iter().any(|(other, _)| *other == id)
         };
-        for participant in
-            self.participants.values().filter(|participant| !responded(participant.replica.id))
-        {
+        let late =
+            self.participants.values().filter(|participant| !responded(participant.replica.id));
+        for participant in late {
             // The replica did respond at first, and a slow disk is not an outage.
             coordinator.record_try(&participant.replica, "late", RequestOutcome::Inconclusive);
         }
@@ -258,6 +261,7 @@ impl PackUpload {
             let error = error as &dyn std::error::Error;
             tracing::info!(error, fileserver.id = %id, "replica excluded from push");
         }
+
         let missing_objects = replicas_missing_objects(&results, failed, self.needed);
         results.retain(|(id, _)| !missing_objects.contains(id));
         flag_for_verification(coordinator, self.repository, missing_objects);
@@ -270,6 +274,7 @@ impl PackUpload {
                 rejected_commands,
             },
         );
+
         let used: Vec<FileserverId> = match &staged {
             Ok(staged) => staged.ready.iter().map(|participant| participant.replica.id).collect(),
             Err(_) => Vec::new(),
@@ -316,6 +321,7 @@ impl StagedReplicas {
             let Ok(participant) = begin_ingest(coordinator, id, replica, &request).await else {
                 continue;
             };
+
             let forwarded = self.forward_pack(coordinator, id, &participant);
             match tokio::time::timeout(coordinator.settings.stall_timeout, forwarded).await {
                 Ok(Ok(ingest)) if self.agrees_with(&ingest) => self.ready.push(participant),
@@ -421,6 +427,7 @@ async fn await_quorum<T>(
         pending.insert(index, straggler_timeout);
         calls.push(async move { (index, call.await) });
     }
+
     let mut successes = Vec::new();
     let mut quorum_at: Option<Instant> = None;
     while let Some(straggler_timeout) = pending.values().max().copied() {
@@ -471,6 +478,7 @@ async fn begin_ingests(
         for replica in late.into_iter().filter_map(|index| snapshot.writable.get(index)) {
             coordinator.record_try(replica, "late", RequestOutcome::Failure);
         }
+
         let errors = std::mem::take(&mut *errors.lock());
         let Some(message) = errors.iter().find_map(CallError::over_share_message) else {
             let found_busy = errors.iter().any(CallError::is_busy);
@@ -586,13 +594,13 @@ fn flag_for_verification(
     }
     let shared = Arc::clone(coordinator);
     coordinator.tasks.spawn_once(async move {
-        for replica in fileservers {
-            let flagged = inventory::request_verification(&shared.database, id, replica).await;
+        for fileserver in fileservers {
+            let flagged = inventory::request_verification(&shared.database, id, fileserver).await;
             if let Err(error) = flagged {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(
                     error,
-                    fileserver.id = %replica,
+                    fileserver.id = %fileserver,
                     "cannot flag a replica with missing objects for verification"
                 );
             }
@@ -611,6 +619,7 @@ fn find_quorum(
     if let Some(message) = failed.iter().find_map(|(_, error)| error.over_share_message()) {
         return Err(UploadError::OverShare(message.to_owned()));
     }
+
     let received = results.len();
     let mut groups: BTreeMap<Vec<RefName>, Vec<(FileserverId, IngestResult)>> = BTreeMap::new();
     for (id, ready) in results {
@@ -622,12 +631,14 @@ fn find_quorum(
     let largest = groups.into_values().max_by_key(Vec::len).unwrap_or_default();
     if largest.len() >= needed {
         let ready = largest.iter().filter_map(|(id, _)| participants.get(id).cloned()).collect();
-        let rejected_commands =
+        // All members reject the same refs, so the first one's reasons stand for the group.
+        let rejections =
             largest.into_iter().next().map(|(_, ready)| ready.rejected).unwrap_or_default();
         let rejected_commands =
-            rejected_commands.into_iter().map(|command| (command.name, command.reason)).collect();
+            rejections.into_iter().map(|command| (command.name, command.reason)).collect();
         return Ok(AgreeingReplicas { ready, rejected_commands });
     }
+
     let rejected =
         failed.iter().filter_map(|(_, error)| rejection_message(error)).collect::<Vec<_>>();
     match rejected.first() {

@@ -47,6 +47,7 @@ pub(super) async fn commit(
     // A push outlasts one barrier even if the queue timeout is shorter.
     let mut barrier_allowance = barrier::LIFETIME;
     let names: Vec<_> = push.request.commands.iter().map(|command| command.name.clone()).collect();
+
     let outcome = loop {
         if push.disconnected.is_cancelled() {
             break QueueOutcome::ClientGone;
@@ -57,6 +58,7 @@ pub(super) async fn commit(
                 "waited {waited} s for {waiting_for}: try again"
             ));
         }
+
         let Some((returned, step)) = queue::submit(coordinator, id, push, &mut deadline).await
         else {
             // The batch panicked, possibly after it had committed.
@@ -64,6 +66,7 @@ pub(super) async fn commit(
             return QueueOutcome::Finished(CommitOutcome::in_doubt(), results);
         };
         push = returned;
+
         let started = Instant::now();
         match step {
             QueueStep::Done(outcome) => break outcome,
@@ -107,6 +110,7 @@ pub(super) async fn commit(
         }
         tokio::time::sleep(coordinator.rng.jitter(POLL_INTERVAL)).await;
     };
+
     if !matches!(outcome, QueueOutcome::Finished(..)) {
         discard_staged(coordinator, id, push.staged.ready);
     }
@@ -176,6 +180,7 @@ async fn wait_for_previous(
         };
         return Ok(PreviousPush { description, recovery_time: Duration::ZERO });
     }
+
     let started = Instant::now();
     let outcome = coordinator.recover_push(id, None).await?;
     // Replicas that recovery did not reach are now out of sync.
@@ -184,6 +189,7 @@ async fn wait_for_previous(
     }
     let is_recovered = matches!(outcome, RecoveryOutcome::Committed | RecoveryOutcome::Aborted);
     let recovery_time = if is_recovered { started.elapsed() } else { Duration::ZERO };
+
     let description = match outcome {
         RecoveryOutcome::Pending(reason) => {
             format!("the previous push, whose router is gone ({reason})")

@@ -10,8 +10,8 @@ use super::{
     is_stale_epoch,
 };
 use futures::future::join_all;
-use trued_db::pushes::{Adoption, PushReplica};
-use trued_db::{pushes, repositories, route_leases};
+use trued_db::pushes::{self, Adoption, PushReplica};
+use trued_db::{repositories, route_leases};
 use trued_model::checksum::Checksum;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::push::{FenceRequest, FenceResponse};
@@ -43,6 +43,7 @@ pub async fn adopt(
     let Some(FencedReplicas { epoch, replicas, responses }) = fence(recovery, id).await? else {
         return rejected("repository not found");
     };
+
     // Check after the fence, when no open push can commit any more. The request may have waited
     // days for its fileserver.
     if pushes::cancel_superseded_adoption(recovery.database, id).await? {
@@ -57,6 +58,7 @@ pub async fn adopt(
     if !replicas.iter().any(|replica| replica.id == from && is_live_or_leaving(replica)) {
         return rejected("that fileserver has no replica to adopt");
     }
+
     let succeeded: Vec<_> = responses
         .iter()
         .filter_map(|(fileserver, response)| {
@@ -72,14 +74,17 @@ pub async fn adopt(
         let reason = if unusable { "has no replica with readable refs" } else { "is unreachable" };
         return Ok(AdoptionOutcome::Rejected(format!("{name} {reason}")));
     };
-    let highest = succeeded.iter().map(|(_, response)| response.journal_version).max().unwrap_or(0);
+
+    let highest_journal_version =
+        succeeded.iter().map(|(_, response)| response.journal_version).max().unwrap_or(0);
     let checksum = chosen.checksum;
-    let version = row.version.max(highest) + 1;
+    let version = row.version.max(highest_journal_version) + 1;
     let in_sync: Vec<FileserverId> = succeeded
         .iter()
         .filter(|(_, response)| response.checksum == checksum)
         .map(|(fileserver, _)| *fileserver)
         .collect();
+
     let decision = Adoption {
         repository: id,
         epoch,
@@ -126,6 +131,7 @@ async fn fence(
             (replica.id, call.await)
         });
         let responses = join_all(requests).await;
+
         let ahead = responses
             .iter()
             .filter(|(_, response)| response.as_ref().is_err_and(is_stale_epoch))

@@ -34,6 +34,7 @@ impl ReadRouter {
                 (replica, self.agents.version(&replica.endpoint, cached.id, client, timeout).await)
             });
         }
+
         let mut until = Instant::now() + timeout;
         let mut reports = Vec::new();
         let mut current = None;
@@ -71,6 +72,7 @@ fn select_current(cached: &Route, reports: &[Report<'_>]) -> Option<Route> {
     let highest = reports.iter().map(|(_, state)| state.version).max()?;
     let unchanged = cached.refs.filter(|refs| refs.version >= highest);
     let refs = unchanged.or_else(|| agreed_state(cached, reports, highest))?;
+
     // Until a later version appears, a replica that was out of sync has not been repaired.
     let is_eligible = |replica| unchanged.is_none() || cached.replicas.contains(replica);
     let replicas: Vec<ReadReplica> = reports

@@ -47,30 +47,32 @@ impl ResponseStream {
     /// Fails if git fails, the connection to the agent breaks, or no data arrives for 90 seconds.
     /// The kind is [`io::ErrorKind::ResourceBusy`] if the agent shed the read.
     pub async fn next_block(&mut self) -> io::Result<Option<Bytes>> {
-        match tokio::time::timeout(IDLE_TIMEOUT, self.frames.next()).await {
-            Ok(Some(Ok(Frame::Data(block)))) => Ok(Some(block)),
-            Ok(Some(Ok(Frame::Exit(Err(failure))))) if failure.kind == FailureKind::Overloaded => {
+        let Ok(Some(frame)) = tokio::time::timeout(IDLE_TIMEOUT, self.frames.next()).await else {
+            let fileserver = &self.replica.endpoint.name;
+            return Err(io::Error::other(format!("{fileserver} stopped sending data")));
+        };
+        match frame {
+            Ok(Frame::Data(block)) => Ok(Some(block)),
+            Ok(Frame::Exit(Ok(()))) => {
+                self.suspects.diagnose(self.id, &self.failures, Served::Elsewhere);
+                Ok(None)
+            }
+            // A shed read says nothing about the replica, so it is not added to the failures.
+            Ok(Frame::Exit(Err(failure))) if failure.kind == FailureKind::Overloaded => {
                 self.suspects.diagnose(self.id, &self.failures, Served::Nowhere);
                 Err(io::Error::new(io::ErrorKind::ResourceBusy, failure.reason))
             }
-            Ok(Some(Ok(Frame::Exit(result)))) => {
-                if let Err(failure) = &result {
-                    self.failures.push(&self.replica, failure.clone());
-                }
-                let served = if result.is_ok() { Served::Elsewhere } else { Served::Nowhere };
-                self.suspects.diagnose(self.id, &self.failures, served);
-                result.map(|()| None).map_err(|failure| io::Error::other(failure.reason))
+            Ok(Frame::Exit(Err(failure))) => {
+                self.failures.push(&self.replica, failure.clone());
+                self.suspects.diagnose(self.id, &self.failures, Served::Nowhere);
+                Err(io::Error::other(failure.reason))
             }
-            Ok(Some(Err(error))) => {
+            Err(error) => {
                 if self.small_request {
                     self.request_guard.record_stream_failure();
                 }
                 Err(io::Error::other(error))
             }
-            Ok(None) | Err(_) => Err(io::Error::other(format!(
-                "{} stopped sending data",
-                self.replica.endpoint.name
-            ))),
         }
     }
 }

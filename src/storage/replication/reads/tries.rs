@@ -85,27 +85,30 @@ impl ReadRouter {
             let snapshot = self.health_tracker.snapshot(replica.fileserver, started);
             snapshot.may_try && !snapshot.busy
         };
+
         let race = if read.tries == 1
             && let Some(hedger) = hedger
             && let Some(next) = round.replicas.front()
             && is_healthy(next)
         {
-            let last = round.replicas.len() == 1;
+            let is_last = round.replicas.len() == 1;
             let read = &mut *read;
             let start_backup = move || {
                 let body = read.replay.as_mut().and_then(ReplayableBody::body);
-                self.open(id, next, read, body, self.try_deadline(read.deadline, last))
+                self.open(id, next, read, body, self.try_deadline(read.deadline, is_last))
             };
             hedger.race(opening, start_backup, |opened| opened.latency.is_some()).await
         } else {
             Race::Primary(opening.await, None)
         };
+
         let mut lost_race = false;
         let OpenedTry { replica, effect, latency, call } = match race {
             Race::Primary(opened, backup) => {
                 if backup.is_some() {
                     self.metrics.count_hedge("lost");
                 }
+                // The backup is still needed only if the primary produced no output.
                 round.backup = backup.filter(|_| opened.latency.is_none());
                 opened
             }
@@ -119,11 +122,13 @@ impl ReadRouter {
                 opened
             }
         };
+
         if let Some(hedger) = hedger
             && let Some(latency) = latency
         {
             hedger.record_latency(latency);
         }
+
         let outcome = if let Some(call) = call {
             self.finish_call(id, &replica, call).await
         } else {
@@ -133,6 +138,7 @@ impl ReadRouter {
         if lost_race && matches!(outcome, TryOutcome::Served(_) | TryOutcome::Streaming(..)) {
             self.health_tracker.record_lost_race(primary.fileserver, Instant::now());
         }
+
         if !effect.rules.is_empty() {
             tracing::info!(
                 rules = ?effect.rules,
@@ -164,6 +170,7 @@ impl ReadRouter {
         if !effect.rules.is_empty() {
             log_debugged_request(id, &replica, read, &effect);
         }
+
         async move {
             let delayed = !effect.delay.is_zero();
             if delayed {
@@ -174,6 +181,7 @@ impl ReadRouter {
             if effect.fails || (delayed && sent >= until) {
                 return OpenedTry { replica, effect, latency: None, call: None };
             }
+
             let request_guard = self.health_tracker.begin(replica.fileserver, &replica.endpoint);
             let small_request = body.as_ref().is_none_or(|body| {
                 body.as_bytes().is_some_and(|bytes| bytes.len() <= SMALL_REQUEST_BYTES)
@@ -190,6 +198,7 @@ impl ReadRouter {
                 Ok::<Frames, CallError>(futures::stream::iter(first).chain(frames).boxed())
             }
             .await;
+
             let call =
                 AgentCall { request_guard, small_request, delayed, timeout, until, response };
             OpenedTry { replica, effect, latency, call: Some(call) }
@@ -206,8 +215,11 @@ impl ReadRouter {
     ) -> TryOutcome {
         let AgentCall { mut request_guard, small_request, delayed, timeout, until, response } =
             call;
-        let buffered = async { buffer_response(response?, until).await };
-        match buffered.await {
+        let buffered = match response {
+            Ok(frames) => buffer_response(frames, until).await,
+            Err(error) => Err(error),
+        };
+        match buffered {
             Ok(Buffered::Exited(head, Ok(()))) => {
                 self.metrics.count_read_attempt("started");
                 request_guard.end(RequestOutcome::Success);

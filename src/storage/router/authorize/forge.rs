@@ -12,7 +12,7 @@ use super::{Access, AuthDecision, AuthTarget, ClientCredentials, ssh_identity};
 use anyhow::Context as _;
 use parking_lot::Mutex;
 use reqwest::StatusCode;
-use reqwest::header::AUTHORIZATION;
+use reqwest::header::{AUTHORIZATION, HeaderValue};
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -89,11 +89,14 @@ impl ForgeAuthorizer {
         if let Some(identity) = ssh_identity(credentials) {
             query.extend(identity.forge_parameters());
         }
+
         let key = cache_key(&query, repository, credentials);
         if let Some(cached) = self.cached(&key, Instant::now()) {
             return cached;
         }
+
         let decision = self.request_decision(&query, credentials).await;
+        // An outage is not cached, so that access resumes as soon as the forge does.
         if decision != AuthDecision::Unavailable {
             self.cache_decision(key, &decision, Instant::now());
         }
@@ -157,10 +160,7 @@ fn decision_for_ssh_key(response: &reqwest::Response, fingerprint: &str) -> Auth
     decision_for_status(status, user)
 }
 
-fn decision_for_status(
-    status: StatusCode,
-    user: Option<&reqwest::header::HeaderValue>,
-) -> AuthDecision {
+fn decision_for_status(status: StatusCode, user: Option<&HeaderValue>) -> AuthDecision {
     match status {
         StatusCode::UNAUTHORIZED => AuthDecision::Unauthenticated,
         StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => AuthDecision::Hidden,
@@ -182,12 +182,13 @@ fn cache_key(
     credentials: Option<&ClientCredentials>,
 ) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    let id = repository.map_or(String::new(), |id| id.0.to_string());
+    let id = repository.map(|id| id.0.to_string()).unwrap_or_default();
     let header = match credentials {
         Some(ClientCredentials::Http { header, .. }) => header.as_str(),
         Some(ClientCredentials::Ssh(_)) | None => "",
     };
     let parameters = query.iter().flat_map(|(name, value)| [*name, *value]);
+
     // Length prefixes keep one field from passing as the start of the next.
     for field in [id.as_str(), header].into_iter().chain(parameters) {
         hasher.update(&field.len().to_le_bytes());

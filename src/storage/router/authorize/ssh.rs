@@ -121,6 +121,7 @@ impl SshIdentity {
         else {
             return Ok(None);
         };
+
         let patterns = trust.authorities.get(ca_fingerprint).ok_or(SshAuthError::UntrustedCa)?;
         if trust.revoked_keys.contains(ca_fingerprint) || trust.revoked_ids.contains(key_id) {
             return Err(SshAuthError::Revoked);
@@ -129,6 +130,7 @@ impl SshIdentity {
         if !validity.contains(&now) {
             return Err(SshAuthError::Expired);
         }
+
         let user = principals.first().ok_or(SshAuthError::InvalidPrincipals)?;
         let Some(patterns) = patterns else { return Ok(None) };
         let permissions = Permissions {
@@ -158,6 +160,7 @@ impl Authorizer {
         let identity = SshIdentity { fingerprint, source: IdentitySource::Database };
         let trust = self.ssh_trust_lists().await;
         identity.check(&trust)?;
+
         let status = match &self.tokens {
             Some(cache) => cache.look_up(&id, Access::Read, address).await,
             None => CredentialStatus::Invalid,
@@ -167,6 +170,7 @@ impl Authorizer {
             CredentialStatus::Invalid => SshAuthError::UnknownKey(identity.fingerprint.clone()),
             CredentialStatus::Unverifiable => SshAuthError::Unavailable,
         };
+
         let identity = SshIdentity { source: IdentitySource::Forge, ..identity };
         self.authenticate_by_forge(identity, error).await
     }
@@ -283,6 +287,7 @@ fn check_strength(key: &KeyData) -> Result<(), SshAuthError> {
 /// Runs the checks whose result cannot change during a connection.
 fn check_certificate(certificate: &Certificate, address: IpAddr) -> Result<(), SshAuthError> {
     check_strength(certificate.public_key())?;
+    // RSA without a named hash is `ssh-rsa`, which signs with SHA-1.
     if matches!(certificate.signature().algorithm(), Algorithm::Rsa { hash: None }) {
         return Err(SshAuthError::Weak);
     }
@@ -290,6 +295,7 @@ fn check_certificate(certificate: &Certificate, address: IpAddr) -> Result<(), S
     if !certificate.cert_type().is_user() {
         return Err(SshAuthError::HostCertificate);
     }
+
     let is_user_name = |name: &String| {
         (1..=MAX_PRINCIPAL_LEN).contains(&name.len())
             && name != ANONYMOUS_USER
@@ -298,20 +304,28 @@ fn check_certificate(certificate: &Certificate, address: IpAddr) -> Result<(), S
     if !certificate.valid_principals().iter().all(is_user_name) {
         return Err(SshAuthError::InvalidPrincipals);
     }
+
     for (name, value) in &certificate.critical_options().0 {
         if name != "source-address" {
             return Err(SshAuthError::UnsupportedOption(name.clone()));
         }
-        let parse = |entry: &str| {
-            entry.parse::<IpNet>().or_else(|_| entry.parse::<IpAddr>().map(IpNet::from)).ok()
-        };
-        // As in OpenSSH, one malformed entry invalidates the list.
-        let networks = value.split(',').map(parse).collect::<Option<Vec<_>>>().unwrap_or_default();
-        if !networks.iter().any(|network| network.contains(&address.to_canonical())) {
+        if !allows_source_address(value, address) {
             return Err(SshAuthError::SourceAddress(address));
         }
     }
     Ok(())
+}
+
+/// Returns whether the comma-separated addresses and networks in `list` include `address`.
+fn allows_source_address(list: &str, address: IpAddr) -> bool {
+    let parse = |entry: &str| {
+        entry.parse::<IpNet>().or_else(|_| entry.parse::<IpAddr>().map(IpNet::from)).ok()
+    };
+    // As in OpenSSH, one malformed entry invalidates the list.
+    let Some(networks) = list.split(',').map(parse).collect::<Option<Vec<_>>>() else {
+        return false;
+    };
+    networks.iter().any(|network| network.contains(&address.to_canonical()))
 }
 
 /// Replaces the placeholder with each principal that matches only itself, as one path component.

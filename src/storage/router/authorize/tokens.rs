@@ -12,18 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use trued_db::credentials::ValidCredential;
-use trued_db::git_tokens;
-use trued_db::{Database, DatabaseError, ssh_keys};
-use trued_model::Millis;
+use trued_db::{Database, DatabaseError, git_tokens, ssh_keys};
 use trued_model::client::Client;
-use trued_model::git_token;
 use trued_model::permissions::{Access, Permissions};
+use trued_model::{Millis, git_token};
 use trued_runtime::fair_share::FairSemaphore;
 
 /// How long a lookup is reused, and so how long a revoked credential remains usable.
 const CACHE_TTL: Duration = Duration::from_secs(5);
 /// How long routers share an SSH key through Redis. Counts towards [`CACHE_TTL`].
 const SSH_KEY_LEASE: Duration = Duration::from_secs(4);
+/// Lookups after which an SSH key is shared through Redis.
+const SSH_KEY_MIN_LOOKUPS: u32 = 1;
 /// Maximum number of cached credentials.
 const CAPACITY: usize = 10_000;
 /// Maximum number of concurrent queries for uncached credentials, which any client can cause.
@@ -122,7 +122,8 @@ impl CredentialCache {
 
     /// Shares SSH keys with other routers through Redis, if the routing map is enabled.
     pub(crate) fn with_leases(self, store: Option<Arc<LeaseStore>>) -> Self {
-        let shared_keys = store.map(|store| LeasedCache::new(store, "ssh-key", SSH_KEY_LEASE, 1));
+        let shared_keys = store
+            .map(|store| LeasedCache::new(store, "ssh-key", SSH_KEY_LEASE, SSH_KEY_MIN_LOOKUPS));
         Self { shared_keys, ..self }
     }
 
@@ -145,6 +146,7 @@ impl CredentialCache {
         address: IpAddr,
     ) -> CredentialStatus {
         let status = self.look_up(id, access, address).await;
+        // Taking the flag makes only one of several concurrent requests record the use.
         let usage_outdated = self
             .entries
             .lock()
@@ -183,9 +185,13 @@ impl CredentialCache {
                 Err(_) => tracing::debug!("credential lookup timed out"),
             }
         }
+
+        // Only reads may rely on an entry that could have been revoked.
+        if access != Access::Read {
+            return CredentialStatus::Unverifiable;
+        }
         // An entry can be up to one TTL older than the route that it was last used with.
         self.cached(id, self.max_stale.saturating_add(CACHE_TTL))
-            .filter(|_| access == Access::Read)
             .map_or(CredentialStatus::Unverifiable, CredentialStatus::Valid)
     }
 
@@ -210,7 +216,9 @@ impl CredentialCache {
             Some(self.uncached_lookups.acquire(&client, LOOKUP_TIMEOUT).await?)
         };
         let found = self.load(id).await?;
+
         let mut entries = self.entries.lock();
+        // A credential that is no longer valid must not remain usable during an outage.
         entries.remove(id);
         let Some(entry) = found else { return Ok(None) };
         if entries.len() >= CAPACITY {
@@ -229,6 +237,7 @@ impl CredentialCache {
         let (CredentialId::SshKey(fingerprint), Some(shared)) = (id, &self.shared_keys) else {
             return self.load_from_database(id).await;
         };
+
         let started = Instant::now();
         let fill = match shared.lookup(fingerprint).await {
             Lookup::Memory(key) | Lookup::Redis(key) => {
@@ -241,10 +250,11 @@ impl CredentialCache {
             }
             Lookup::Miss(fill) => fill,
         };
+
         let found = self.load_from_database(id).await?;
         if let (Some(fill), Some(CacheEntry { credential: key, .. })) = (fill, &found) {
-            let shared = (key.user_name.clone(), key.permissions.0.clone(), key.remaining);
-            fill.store(&Arc::new(shared)).await;
+            let value = (key.user_name.clone(), key.permissions.0.clone(), key.remaining);
+            fill.store(&Arc::new(value)).await;
         }
         Ok(found)
     }
@@ -252,6 +262,7 @@ impl CredentialCache {
     async fn load_from_database(&self, id: &CredentialId) -> anyhow::Result<Option<CacheEntry>> {
         let verified_at = Instant::now();
         let found = match self.query(id).await {
+            // A dropped connection does not imply an outage.
             Err(error) if error.is_connection_lost() => self.query(id).await,
             result => result,
         };

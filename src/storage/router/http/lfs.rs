@@ -5,7 +5,6 @@
 
 use std::net::IpAddr;
 use std::ops::Range;
-use trued_model::ByteSize;
 
 use axum::body::Body;
 use axum::http::request::Parts;
@@ -14,6 +13,7 @@ use axum::response::{IntoResponse as _, Response};
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
 use tower::ServiceExt as _;
+use trued_model::ByteSize;
 use trued_object_store::lfs::LfsObject;
 use trued_runtime::body::{BodyDeadline, ByteStream, into_stream};
 use trued_runtime::memory::{Account, Reservation};
@@ -66,7 +66,10 @@ enum Operation {
 }
 
 /// An error response.
-struct LfsError(StatusCode, String);
+struct LfsError {
+    status: StatusCode,
+    message: String,
+}
 
 /// Git's own endpoints never match, even for a repository with `info/lfs` in its name.
 pub(super) fn parse_path(path: &str) -> Option<LfsTarget> {
@@ -117,24 +120,29 @@ async fn serve(
         // response.
         let _ = read_body(body, &mut memory).await;
         let message = if frontend.serves_lfs { LOCKS_MESSAGE } else { DISABLED_MESSAGE };
-        return Err(LfsError(StatusCode::NOT_IMPLEMENTED, message.to_owned()));
+        return Err(LfsError::new(StatusCode::NOT_IMPLEMENTED, message));
     }
+
     let call = match (endpoint, &parts.method) {
         (LfsEndpoint::Batch, &Method::POST) => parse_batch(&read_body(body, &mut memory).await?)?,
         (LfsEndpoint::Object(object), &Method::PUT) => LfsCall::Upload(object, into_stream(body)),
         (LfsEndpoint::Object(object), &Method::GET) => {
-            LfsCall::Download(object, resume_offset(headers, object.size.as_u64()))
+            // A server may ignore the `Range` header, so an unusable one yields the whole object.
+            let offset = resume_offset(headers, object.size.as_u64()).unwrap_or(0);
+            LfsCall::Download(object, offset)
         }
-        _ => return Err(LfsError(StatusCode::METHOD_NOT_ALLOWED, "method not allowed".to_owned())),
+        _ => return Err(LfsError::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed")),
     };
     let download = match call {
         LfsCall::Download(object, offset) => Some(offset..object.size.as_u64()),
         _ => None,
     };
+
     let Ok(ClientProof { token, credentials }) = ClientProof::parse(headers) else {
         log_denial(address, &name, call.access(), MALFORMED_CREDENTIALS);
         return Err(GitError::Unauthenticated.into());
     };
+
     let call = GitCall::Lfs(LfsRequest { token, base_url: base_url(frontend, headers), call });
     let request = GitRequest {
         name,
@@ -188,7 +196,7 @@ fn download_response(body: ByteStream, range: Range<u64>) -> Response {
 async fn read_body(body: Body, memory: &mut Reservation) -> Result<Vec<u8>, LfsError> {
     let mut chunks = into_stream(body);
     let mut deadline = BodyDeadline::default();
-    let incomplete = || LfsError(StatusCode::BAD_REQUEST, "the request is incomplete".to_owned());
+    let incomplete = || LfsError::new(StatusCode::BAD_REQUEST, "the request is incomplete");
     let mut content = Vec::new();
     while let Some(chunk) = deadline.next(&mut chunks).await.map_err(|_| incomplete())? {
         content.extend_from_slice(&chunk.map_err(|_| incomplete())?);
@@ -202,7 +210,7 @@ async fn read_body(body: Body, memory: &mut Reservation) -> Result<Vec<u8>, LfsE
 
 fn parse_batch(json: &[u8]) -> Result<LfsCall, LfsError> {
     let BatchRequest { operation, objects } = serde_json::from_slice(json).map_err(|error| {
-        LfsError(StatusCode::UNPROCESSABLE_ENTITY, format!("invalid batch request: {error}"))
+        LfsError::new(StatusCode::UNPROCESSABLE_ENTITY, format!("invalid batch request: {error}"))
     })?;
     if objects.len() > MAX_BATCH_OBJECTS {
         return Err(batch_too_large());
@@ -216,19 +224,16 @@ fn parse_batch(json: &[u8]) -> Result<LfsCall, LfsError> {
 
 fn batch_too_large() -> LfsError {
     let message = format!("a batch is limited to {MAX_BATCH_OBJECTS} objects");
-    LfsError(StatusCode::PAYLOAD_TOO_LARGE, message)
+    LfsError::new(StatusCode::PAYLOAD_TOO_LARGE, message)
 }
 
-/// Returns the start of a `Range` that extends to the end of the object. Any other range yields 0,
-/// because a server may ignore the header.
-fn resume_offset(headers: &HeaderMap, size: u64) -> u64 {
-    let offset = || {
-        let (first, last) =
-            header_text(headers, "range")?.strip_prefix("bytes=")?.split_once('-')?;
-        let first = first.parse::<u64>().ok().filter(|first| *first < size)?;
-        (last.is_empty() || last.parse::<u64>().ok()? >= size - 1).then_some(first)
-    };
-    offset().unwrap_or(0)
+/// Returns the start of the requested `Range`, if it extends to the end of the object.
+fn resume_offset(headers: &HeaderMap, size: u64) -> Option<u64> {
+    let range = header_text(headers, "range")?.strip_prefix("bytes=")?;
+    let (first, last) = range.split_once('-')?;
+    let first = first.parse::<u64>().ok().filter(|first| *first < size)?;
+    let reaches_end = last.is_empty() || last.parse::<u64>().ok()? >= size - 1;
+    reaches_end.then_some(first)
 }
 
 /// Returns the URL at which the client reaches the routers. Forged headers misdirect only the
@@ -237,7 +242,8 @@ fn base_url(frontend: &HttpFrontend, headers: &HeaderMap) -> String {
     match header_text(headers, "host").filter(|host| host.len() <= MAX_HOST_BYTES) {
         Some(host) if !frontend.has_public_url => {
             let is_proxied = header_text(headers, "x-forwarded-proto") == Some("https");
-            format!("{}://{host}", if frontend.has_tls || is_proxied { "https" } else { "http" })
+            let scheme = if frontend.has_tls || is_proxied { "https" } else { "http" };
+            format!("{scheme}://{host}")
         }
         _ => frontend.settings.url.clone(),
     }
@@ -248,19 +254,23 @@ impl From<GitError> for LfsError {
         let status = match error {
             GitError::Unauthenticated => StatusCode::UNAUTHORIZED,
             GitError::NotFound => {
-                return Self(StatusCode::NOT_FOUND, "repository or object not found".to_owned());
+                return Self::new(StatusCode::NOT_FOUND, "repository or object not found");
             }
             GitError::Forbidden(_) => StatusCode::FORBIDDEN,
             GitError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
-        Self(status, error.to_string())
+        Self::new(status, error.to_string())
     }
 }
 
 impl LfsError {
+    fn new(status: StatusCode, message: impl Into<String>) -> Self {
+        Self { status, message: message.into() }
+    }
+
     fn response(self) -> Response {
-        let Self(status, message) = self;
+        let Self { status, message } = self;
         let body = serde_json::json!({ "message": message }).to_string();
         let mut response = (status, [(header::CONTENT_TYPE, JSON_TYPE)], body).into_response();
         if status == StatusCode::UNAUTHORIZED {

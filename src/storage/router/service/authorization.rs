@@ -51,7 +51,10 @@ impl Authorization {
         let claim = Arc::clone(&authorized.context.claim);
         // Inner layers know only that the body failed.
         let result = next.oneshot(authorized).await;
-        result.map_err(|rejection| claim.lost.get().map_or(rejection, |lost| (*lost).into()))
+        result.map_err(|rejection| match claim.lost.get() {
+            Some(lost) => Rejection::from(*lost),
+            None => rejection,
+        })
     }
 
     /// Returns the content of a token that is authentic, unexpired and issued for `access`.
@@ -72,6 +75,7 @@ impl Authorization {
             Some(_) => Rejection::refused(GitError::Unauthenticated),
             None => Rejection::uncounted(GitError::Unauthenticated),
         };
+
         let _permit = self.limits.begin_authorization(address)?;
         let token = match &call {
             GitCall::Lfs(LfsRequest { token: Some(token), .. }) => {
@@ -88,6 +92,7 @@ impl Authorization {
         {
             return Err(challenge);
         }
+
         // Access depends on the repository's current name, which only the route has.
         let route = match access {
             Access::Read => self.route_cache.resolve_for_read(&target).await,
@@ -98,6 +103,7 @@ impl Authorization {
             name: found.map_or(target.bare_name(), |route| route.name.as_str()),
             id: found.map(|route| route.id),
         };
+
         let claim = Arc::new(AccessClaim {
             authorizer: Arc::clone(&self.authorizer),
             access,
@@ -110,6 +116,7 @@ impl Authorization {
             Proof::LfsToken(token) if route.is_err() => AuthDecision::Allowed(token.user.clone()),
             _ => claim.decide(auth_target).await,
         };
+
         match decision {
             AuthDecision::Allowed(user) => {
                 let call = guard_body(call, &claim, auth_target);

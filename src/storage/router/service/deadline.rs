@@ -48,6 +48,7 @@ impl Deadline {
             // It waits for `push.queue_timeout`, and may have to recover another push.
             GitCall::AdvertisePush => return next.oneshot(request).await,
         };
+
         let expired = async {
             tokio::time::sleep(self.timeout).await;
             if uploading.is_cancelled() {

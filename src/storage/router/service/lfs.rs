@@ -2,6 +2,7 @@
 
 mod objects;
 
+use axum::http::StatusCode;
 use objects::{Availability, RepositoryObjects};
 use percent_encoding::utf8_percent_encode;
 use serde_json::{Value, json};
@@ -76,15 +77,18 @@ impl Dispatcher {
             let message = "this server has no URL for Git LFS; its operator must set router.url";
             return Err(GitError::Forbidden(message.to_owned()));
         }
+
         let access = call.access();
         let route = self.lfs_repository(context, route, access).await?;
         log_transfer(&context.client, &route, &call);
+
         let now = lfs.clock.now();
         let token = transfer_token(context, route.id, access, now);
         let expires_in = token.expires_at.since(now).as_secs().max(1);
         let token = token.sign(&lfs.key);
         // `.git` is not appended, because `NAME.git` may be another repository.
         let url = format!("{base_url}/{}/info/lfs", utf8_percent_encode(&route.name, NAME_ESCAPES));
+
         let memory = &self.settings.memory;
         let client = &context.client;
         let stored = RepositoryObjects::new(&self.creator.database, &lfs.store, route.id);
@@ -118,8 +122,10 @@ impl Dispatcher {
                 json!({})
             }
         };
+
         // The spare capacity of the string would not be charged.
-        Ok(GitResponse::buffered(response.to_string().into_bytes().into_boxed_slice().into()))
+        let body = response.to_string().into_bytes().into_boxed_slice();
+        Ok(GitResponse::buffered(body.into()))
     }
 
     /// Returns the repository, if it accepts the operation. An upload may create it, because
@@ -134,8 +140,11 @@ impl Dispatcher {
             (Some(route), Access::Read) => Ok(route),
             (Some(route), Access::Write) => {
                 let refusal = mirrors::write_refusal(&self.creator.database, route.id).await;
-                let refusal = refusal.map_err(|error| database_down(&error))?;
-                refusal.map_or(Ok(route), |message| Err(GitError::Forbidden(message)))
+                match refusal {
+                    Ok(None) => Ok(route),
+                    Ok(Some(message)) => Err(GitError::Forbidden(message)),
+                    Err(error) => Err(database_down(&error)),
+                }
             }
             (None, Access::Write) if self.creator.enabled => {
                 self.create(context).await.map_err(|failure| match failure {
@@ -200,31 +209,39 @@ fn batch_entry(
 ) -> Value {
     let oid = object.oid;
     let size = object.size.as_u64();
-    let error = |code: u16, message: &str| {
-        let error = json!({ "code": code, "message": message });
+    let error = |status: StatusCode, message: &str| {
+        let error = json!({ "code": status.as_u16(), "message": message });
         json!({ "oid": oid, "size": size, "error": error })
     };
+
     let operation = match (access, availability) {
-        (_, Availability::Purged) => return error(410, PURGED_MESSAGE),
+        (_, Availability::Purged) => return error(StatusCode::GONE, PURGED_MESSAGE),
         (_, Availability::Stored(stored)) if stored != object.size => {
             let stored = stored.as_u64();
-            return error(422, &format!("the object has {stored} bytes, not {size}"));
+            return error(
+                StatusCode::UNPROCESSABLE_ENTITY,
+                &format!("the object has {stored} bytes, not {size}"),
+            );
         }
-        (Access::Read, Availability::Absent) => return error(404, "the object does not exist"),
+        (Access::Read, Availability::Absent) => {
+            return error(StatusCode::NOT_FOUND, "the object does not exist");
+        }
         (Access::Read, Availability::Damaged) => {
             let message = "the server's copy of the object is missing or corrupt; it is restored \
                            if a backup has it, or by `git lfs push --all`";
-            return error(404, message);
+            return error(StatusCode::NOT_FOUND, message);
         }
         (Access::Read, Availability::Stored(_)) => "download",
+        // An entry without actions tells git-lfs to skip the upload.
         (Access::Write, Availability::Stored(_)) => return json!(object),
         // The size limit is for new objects. An import may have stored a larger one.
         (Access::Write, Availability::Damaged) => "upload",
         (Access::Write, Availability::Absent) => match size_violation(lfs, &object) {
-            Some(message) => return error(422, &message),
+            Some(message) => return error(StatusCode::UNPROCESSABLE_ENTITY, &message),
             None => "upload",
         },
     };
+
     action["href"] = format!("{url}/objects/{oid}/{size}").into();
     json!({ "oid": oid, "size": size, "authenticated": true, "actions": { operation: action } })
 }

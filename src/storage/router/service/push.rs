@@ -80,12 +80,12 @@ impl Dispatcher {
     ) -> Result<Arc<Route>, CreationFailure> {
         let name = context.target.bare_name();
         // The client may have taken long to send the start of its pack.
-        context.claim.recheck(AuthTarget { name, id: None }).await.map_err(
-            |error| match error {
-                AccessError::Revoked => CreationFailure::Rejected(error.to_string()),
-                AccessError::Unavailable => CreationFailure::Unavailable(error.to_string()),
-            },
-        )?;
+        let access = context.claim.recheck(AuthTarget { name, id: None }).await;
+        access.map_err(|error| match error {
+            AccessError::Revoked => CreationFailure::Rejected(error.to_string()),
+            AccessError::Unavailable => CreationFailure::Unavailable(error.to_string()),
+        })?;
+
         self.creator.create(name, &context.client.user).await?;
         self.route_cache.resolve(&context.target).await.ok().flatten().ok_or_else(|| {
             CreationFailure::Unavailable("cannot look up the repository: try again".to_owned())

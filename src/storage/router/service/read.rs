@@ -45,6 +45,7 @@ impl Dispatcher {
             self.metrics.count_read("abandoned");
             Rejection::uncounted(GitError::InvalidRequest(reason.to_string()))
         })?;
+
         if replay.is_probe() {
             self.metrics.count_read("served");
             return Ok(GitResponse::buffered(Bytes::new()));
@@ -81,6 +82,7 @@ impl Dispatcher {
             let resolve = || self.route_cache.resolve(&context.target);
             self.reads.begin(route, resolve, &read_context, options, replay).await
         };
+
         match Box::pin(begin).await {
             Ok(started) => {
                 self.metrics.observe_first_byte(requested_at.elapsed());
@@ -155,6 +157,7 @@ fn response(started: StartedRead, mut guard: ReadGuard) -> GitResponse {
             return GitResponse::streaming(body.boxed());
         }
     };
+
     let buffered: Vec<u8> = head.concat();
     guard.metrics.count_bytes_sent(buffered.len());
     guard.record(outcome);

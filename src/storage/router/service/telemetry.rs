@@ -89,6 +89,7 @@ pub(super) async fn observe(
     let name = request.name.clone();
     let has_credentials = request.credentials.is_some()
         || matches!(&request.call, GitCall::Lfs(lfs) if lfs.token.is_some());
+
     let span = tracing::info_span!(
         "router.request",
         repository.name = name,
@@ -123,8 +124,8 @@ pub(crate) fn log_denial(client: IpAddr, name: &str, access: Access, reason: &st
     }
 }
 
-/// Git sends its credentials only after a challenge, so this is no warning, and it has a limit of
-/// its own that cannot crowd out denials.
+/// Git sends its credentials only after a challenge, so this is not a warning. It has its own
+/// rate limit, so that it cannot crowd out denials.
 fn log_challenge(client: IpAddr, name: &str, access: Access) {
     static CHALLENGES: LogLimit = LogLimit::new();
     if let Some(suppressed) = CHALLENGES.allow(client) {

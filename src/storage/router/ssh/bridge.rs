@@ -139,7 +139,7 @@ impl Bridge<'_> {
                 self.relay(advertisement).await?;
                 self.serve_commands(input).await
             }
-            program => {
+            program @ (Program::UploadPack | Program::ReceivePack) => {
                 self.advertise_refs().await?;
                 if input.is_finished().await? {
                     Ok(())
@@ -173,6 +173,7 @@ impl Bridge<'_> {
         let (body, mut rest) = input.split_request().await?;
         let response = self.read(service, body).await?;
         self.relay(response).await?;
+        // The input is returned only if the service has read the whole request.
         rest.try_recv().map_err(|_| SessionError::Incomplete)
     }
 
@@ -199,6 +200,7 @@ impl Bridge<'_> {
         loop {
             match next_packet(&mut packets).await? {
                 Packet::Data(line) if line.starts_with(b"# service=") => {
+                    // A flush packet ends the preamble.
                     next_packet(&mut packets).await?;
                 }
                 Packet::Data(line) if line.starts_with(b"version ") => {

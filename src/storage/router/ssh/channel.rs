@@ -74,6 +74,7 @@ pub(super) async fn serve(connection: Arc<Connection>, login: Login, channel: Ch
             Exit { status: REFUSAL_STATUS, message: Some(format!("trued: {refusal}")) }
         }
     };
+
     // These calls fail only if the client is gone.
     if let Some(message) = message {
         let line = message + "\n";
@@ -105,6 +106,7 @@ async fn run_session(
         }
     };
     server.metrics.count_command(if exit.status == 0 { "succeeded" } else { "failed" });
+
     // A user whose keys were all rejected may not know that the connection is anonymous.
     let fell_back = login.credentials.is_none() && !login.rejections.is_empty();
     if exit.status != 0 && fell_back {
@@ -138,6 +140,7 @@ async fn read_request(
             _ => {}
         }
     };
+
     if connection.server.tasks.token().is_cancelled() {
         return Some(Err(Refusal::ShuttingDown));
     }

@@ -37,11 +37,15 @@ pub(super) struct GitCommand {
 
 /// Accepts both `git-upload-pack` and `git upload-pack`, as `git-shell` does.
 pub(super) fn parse(command: &[u8]) -> Result<GitCommand, Refusal> {
-    let command = str::from_utf8(command).ok().filter(|text| text.len() <= MAX_COMMAND_BYTES);
-    let command = command.and_then(|text| text.strip_prefix("git")?.strip_prefix(['-', ' ']));
-    let command = command.ok_or(Refusal::Command)?;
-    let (program, argument) = command.split_once(' ').unwrap_or((command, ""));
-    let (program, argument) = match program {
+    if command.len() > MAX_COMMAND_BYTES {
+        return Err(Refusal::Command);
+    }
+    let line = str::from_utf8(command).map_err(|_| Refusal::Command)?;
+    let after_git =
+        line.strip_prefix("git-").or_else(|| line.strip_prefix("git ")).ok_or(Refusal::Command)?;
+    let (subcommand, argument) = after_git.split_once(' ').unwrap_or((after_git, ""));
+
+    let (program, quoted_path) = match subcommand {
         "upload-pack" => (Program::UploadPack, argument),
         "receive-pack" => (Program::ReceivePack, argument),
         "upload-archive" => (Program::UploadArchive, argument),
@@ -53,7 +57,8 @@ pub(super) fn parse(command: &[u8]) -> Result<GitCommand, Refusal> {
         "lfs-transfer" => return Err(Refusal::LfsTransfer),
         _ => return Err(Refusal::Command),
     };
-    let path = unquote(argument.trim_matches(' ')).ok_or(Refusal::Arguments)?;
+
+    let path = unquote(quoted_path.trim_matches(' ')).ok_or(Refusal::Arguments)?;
     match path.trim_matches('/') {
         "" => Err(Refusal::Arguments),
         name => Ok(GitCommand { program, name: name.to_owned() }),

@@ -60,11 +60,12 @@ pub(super) struct Connection {
 
 /// Serves a connection until it closes. Its commands are then cancelled.
 pub(super) async fn serve(server: Arc<Server>, stream: TcpStream, peer: SocketAddr, slot: Slot) {
-    let Some(login) = server.logins.accept_address(peer.ip()) else { return };
+    let Some(login_slot) = server.logins.accept_address(peer.ip()) else { return };
     let memory = slot.open_account(&server.settings.memory, &stream, peer);
     let Ok(_buffers) = memory.reserve(CONNECTION_MEMORY) else { return };
     listener::configure_socket(&stream, Some(server.settings.send_timeout));
     server.metrics.adjust_connections(1);
+
     let connection = Arc::new(Connection {
         server: Arc::clone(&server),
         address: peer.ip().to_canonical(),
@@ -80,11 +81,13 @@ pub(super) async fn serve(server: Arc<Server>, stream: TcpStream, peer: SocketAd
         let (_, session) = russh::server::start_stream(config, stream, handler).await?;
         Box::pin(session).await
     });
+
     let reason = tokio::select! {
         () = connection.slot.displaced() => CloseReason::Displaced,
-        reason = connection.wait_for_expiry(login) => reason,
+        reason = connection.wait_for_expiry(login_slot) => reason,
         result = session => result.err().map_or(CloseReason::Client, CloseReason::Protocol),
     };
+
     tracing::debug!(%peer, %reason, "SSH connection closed");
     if !connection.authenticated.is_cancelled() {
         server.metrics.count_login("failed");
@@ -94,15 +97,16 @@ pub(super) async fn serve(server: Arc<Server>, stream: TcpStream, peer: SocketAd
 
 impl Connection {
     /// Completes when the router must close the connection. Never interrupts a command.
-    async fn wait_for_expiry(&self, login: Slot) -> CloseReason {
+    async fn wait_for_expiry(&self, login_slot: Slot) -> CloseReason {
         let stop = self.server.tasks.token();
         tokio::select! {
             () = self.authenticated.cancelled() => {}
-            () = login.displaced() => return CloseReason::Displaced,
+            () = login_slot.displaced() => return CloseReason::Displaced,
             () = sleep(LOGIN_TIMEOUT) => return CloseReason::LoginTimeout,
             () = stop.cancelled() => return CloseReason::Shutdown,
         }
-        drop(login);
+        drop(login_slot);
+
         let mut commands = self.commands.subscribe();
         loop {
             let is_idle = *commands.borrow_and_update() == 0;

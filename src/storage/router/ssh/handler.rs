@@ -91,6 +91,7 @@ impl ClientHandler {
             tracing::info!(%client, %fingerprint, %error, suppressed, "SSH key rejected");
         }
         if self.login.rejections.len() < MAX_REJECTION_BYTES {
+            // Writing to a `String` cannot fail. An unknown key's error includes the fingerprint.
             let _ = match error {
                 SshAuthError::UnknownKey(_) => writeln!(self.login.rejections, "trued: {error}"),
                 _ => writeln!(self.login.rejections, "trued: {fingerprint}: {error}"),
@@ -153,7 +154,10 @@ impl Handler for ClientHandler {
             return Ok(Auth::Accept);
         }
         let result = server.authorizer.authenticate_ssh_key(offer.public_key, *address).await;
-        Ok(result.map_or_else(|error| self.reject(offer.public_key, &error), |_| Auth::Accept))
+        Ok(match result {
+            Ok(_) => Auth::Accept,
+            Err(error) => self.reject(offer.public_key, &error),
+        })
     }
 
     async fn auth_publickey(
@@ -219,6 +223,7 @@ impl Handler for ClientHandler {
                 return Ok(());
             }
         };
+
         reply.accept().await;
         let id = channel.id();
         let serve = channel::serve(Arc::clone(&self.connection), self.login.clone(), channel);
@@ -244,7 +249,8 @@ impl Handler for ClientHandler {
     }
 
     async fn signal(&mut self, id: ChannelId, signal: Sig, _: &mut Session) -> Result<(), Error> {
-        self.reserve_request(id, if let Sig::Custom(name) = signal { name.len() } else { 0 })
+        let name_length = if let Sig::Custom(name) = signal { name.len() } else { 0 };
+        self.reserve_request(id, name_length)
     }
 
     /// Clients have no use for this stream, and it would let them inflate russh's buffers.

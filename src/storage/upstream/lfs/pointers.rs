@@ -45,16 +45,20 @@ pub async fn find_pointers(
     let mut ids = list.stdout.take().context("git has no pipes")?;
     let mut requests = read.stdin.take().context("git has no pipes")?;
     let blobs = read.stdout.take().context("git has no pipes")?;
+
     let excluded = known.iter().map(|id| format!("^{id}\n"));
     let input: String = tips.iter().map(|id| format!("{id}\n")).chain(excluded).collect();
     let feed = async move {
         // A pipe breaks only if git fails, which its exit status explains.
         let _ = revisions.write_all(input.as_bytes()).await;
+        // `rev-list` starts only at the end of its input.
         drop(revisions);
         let _ = tokio::io::copy(&mut ids, &mut requests).await;
         anyhow::Ok(())
     };
+    // Writing and reading run concurrently, or git would block on a full pipe.
     let ((), found) = tokio::try_join!(feed, read_pointers(blobs, on_progress))?;
+
     for process in [list, read] {
         let output = process.finish(QUERY_TIMEOUT, &CancellationToken::new()).await?;
         ensure!(output.ok(), "cannot search for LFS pointers: {}", output.error_message());
@@ -71,6 +75,7 @@ async fn read_pointers(
     let mut header = String::new();
     let mut found = BTreeSet::<LfsObject>::new();
     while blobs.read_line(&mut header).await? > 0 {
+        // The header is `OID TYPE SIZE`.
         let size = header.split_whitespace().nth(2).and_then(|size| size.parse::<u16>().ok());
         let size = size.with_context(|| format!("cannot read object {}", header.trim()))?;
         // A newline follows the content.
@@ -87,7 +92,10 @@ async fn read_pointers(
 /// Parses a pointer file. Returns `None` for an empty object, which Git LFS never stores.
 fn parse_pointer(blob: &[u8]) -> Option<LfsObject> {
     let text = std::str::from_utf8(blob).ok()?;
-    text.lines().next().filter(|line| POINTER_VERSIONS.contains(line))?;
+    let version = text.lines().next()?;
+    if !POINTER_VERSIONS.contains(&version) {
+        return None;
+    }
     let field = |prefix: &str| text.lines().find_map(|line| line.strip_prefix(prefix));
     let size = ByteSize::new(field("size ")?.parse().ok()?).nonzero()?;
     Some(LfsObject { oid: field("oid sha256:")?.parse().ok()?, size })

@@ -11,6 +11,9 @@ use crate::engine::postgres::is_auth_failure;
 /// Timeout for probing. The role is unusable if the server is unreachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// SQLSTATE `insufficient_privilege`.
+const INSUFFICIENT_PRIVILEGE: &str = "42501";
+
 /// Pairs of a privilege description and a statement that succeeds only with that privilege.
 const PROBES: [(&str, &str); 14] = [
     (
@@ -60,6 +63,7 @@ const PROBES: [(&str, &str); 14] = [
             FROM fleet, components, goals_role
            LIMIT 1",
     ),
+    // Divides by the number of tables with excess privileges, so it succeeds only if there is one.
     (
         "read more than the published tables, or write to them",
         r"/* goals_role::try_unpublished, postgres */
@@ -87,8 +91,7 @@ const IS_PRIVILEGED: &str = r"/* goals_role::is_privileged, postgres */
       FROM pg_roles r
      WHERE rolname = current_user";
 
-/// Returns the role's privileges beyond reading. The last probe divides by the number of tables
-/// with excess privileges, so it succeeds only if there is one.
+/// Returns the role's privileges beyond reading.
 pub async fn extra_privileges(options: &PgConnectOptions) -> Result<Vec<String>, sqlx::Error> {
     let probing = async {
         let mut connection = options.connect().await?;
@@ -102,12 +105,16 @@ pub async fn extra_privileges(options: &PgConnectOptions) -> Result<Vec<String>,
 /// Returns whether the role can log in.
 pub async fn can_log_in(options: &PgConnectOptions) -> Result<bool, sqlx::Error> {
     let login = async { options.connect().await?.close().await };
-    match tokio::time::timeout(PROBE_TIMEOUT, login).await.unwrap_or(Err(sqlx::Error::PoolTimedOut))
-    {
+    let result = tokio::time::timeout(PROBE_TIMEOUT, login).await;
+    match result.unwrap_or(Err(sqlx::Error::PoolTimedOut)) {
         Ok(()) => Ok(true),
         Err(error) if is_auth_failure(&error) => Ok(false),
         // The role lacks `CONNECT` on this database.
-        Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42501") => Ok(false),
+        Err(sqlx::Error::Database(error))
+            if error.code().as_deref() == Some(INSUFFICIENT_PRIVILEGE) =>
+        {
+            Ok(false)
+        }
         Err(error) => Err(error),
     }
 }
@@ -119,7 +126,9 @@ async fn run_probes(connection: &mut PgConnection) -> Result<Vec<String>, sqlx::
         extra_privileges
             .push("has elevated role attributes or is a member of another role".to_owned());
     }
+
     for (description, sql) in PROBES {
+        // Override the role's read-only default, so that only a missing privilege stops a probe.
         sqlx::query("BEGIN READ WRITE").execute(&mut *connection).await?;
         let allowed = sqlx::query(sql).persistent(false).execute(&mut *connection).await.is_ok();
         sqlx::query("ROLLBACK").execute(&mut *connection).await?;

@@ -22,6 +22,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 const CONTEXT: &str = "migrating the database";
 
+/// Values of the `skip` argument of [`Migrator::run_direct`].
+const APPLY: bool = false;
+const MARK_APPLIED: bool = true;
+
+/// SQLSTATE `lock_not_available`, which a lock timeout raises.
+const LOCK_NOT_AVAILABLE: &str = "55P03";
+/// SQLSTATE `deadlock_detected`.
+const DEADLOCK_DETECTED: &str = "40P01";
+
 const SET_LOCK_TIMEOUT: &str =
     "/* schema::lock_timeout, postgres */ SELECT set_config('lock_timeout', '3s', FALSE)";
 
@@ -105,6 +114,7 @@ pub(super) async fn migrate(
     let options = server.address(server.address_index());
     let mut connection = Box::pin(options.connect()).await.sql_context(CONTEXT)?;
     acquire_migration_lock(&mut connection).await?;
+
     let mut attempts = 1;
     loop {
         // An interrupted index build leaves the lock timeout disabled.
@@ -139,29 +149,23 @@ async fn try_migrate(
     migrator: &Migrator,
     has_pending: bool,
 ) -> Result<()> {
-    let relations = PUBLISHED.iter().chain(&PRIVATE).chain(&DASHBOARDS);
-    let relations: Vec<String> = relations.map(|name| (*name).to_owned()).collect();
-    let mut tx = connection.begin().await.sql_context(CONTEXT)?;
-    let ownership_fixes: Vec<(bool, String)> = sqlx::query_as(FIX_OWNERSHIP)
-        .bind(relations)
-        .fetch_all(&mut *tx)
-        .await
-        .sql_context(CONTEXT)?;
-    execute_statements(&mut tx, ownership_fixes).await.sql_context(CONTEXT)?;
-    tx.commit().await.sql_context(CONTEXT)?;
+    fix_ownership(connection).await?;
     if !has_pending {
         return Ok(());
     }
+
     // If switching roles fails, continue as the current role. The server reports any missing
     // privilege.
     if let Err(error) = sqlx::query(AS_OWNER).execute(&mut *connection).await {
         tracing::debug!(%error, "migrating as a role other than the table owner");
     }
+
+    // sqlx runs these migrations in transactions, where no index can be built concurrently.
     for migration in migrator.iter() {
         let Some(index) = IndexMigration::parse(migration.sql.as_str()) else { continue };
         let version = migration.version;
         migrator
-            .run_direct(Some(version - 1), &mut *connection, false)
+            .run_direct(Some(version - 1), &mut *connection, APPLY)
             .await
             .map_err(map_migrate_error)?;
         let applied = connection
@@ -173,12 +177,25 @@ async fn try_migrate(
             // All earlier migrations are applied, so this only marks the index migration as
             // applied.
             migrator
-                .run_direct(Some(version), &mut *connection, true)
+                .run_direct(Some(version), &mut *connection, MARK_APPLIED)
                 .await
                 .map_err(map_migrate_error)?;
         }
     }
-    migrator.run_direct(None, &mut *connection, false).await.map_err(map_migrate_error)
+    migrator.run_direct(None, &mut *connection, APPLY).await.map_err(map_migrate_error)
+}
+
+async fn fix_ownership(connection: &mut PgConnection) -> Result<()> {
+    let names = PUBLISHED.iter().chain(&PRIVATE).chain(&DASHBOARDS);
+    let relations: Vec<String> = names.map(|name| (*name).to_owned()).collect();
+    let mut tx = connection.begin().await.sql_context(CONTEXT)?;
+    let statements: Vec<(bool, String)> = sqlx::query_as(FIX_OWNERSHIP)
+        .bind(relations)
+        .fetch_all(&mut *tx)
+        .await
+        .sql_context(CONTEXT)?;
+    execute_statements(&mut tx, statements).await.sql_context(CONTEXT)?;
+    tx.commit().await.sql_context(CONTEXT)
 }
 
 /// An index that is the only statement of a migration.
@@ -215,6 +232,7 @@ impl<'a> IndexMigration<'a> {
             Some((false, drop_sql)) => Some(drop_sql),
             None => None,
         };
+
         let name = self.name;
         tracing::info!(
             "building index {name} concurrently; this can take minutes on a large fleet"
@@ -238,12 +256,11 @@ async fn execute_raw(connection: &mut PgConnection, statement: String) -> Result
     Ok(())
 }
 
-/// Whether the error is a lock timeout or a deadlock.
 fn is_lock_failure(error: &DatabaseError) -> bool {
     let DatabaseError::Sql { source: sqlx::Error::Database(error), .. } = error else {
         return false;
     };
-    matches!(error.code().as_deref(), Some("55P03" | "40P01"))
+    matches!(error.code().as_deref(), Some(LOCK_NOT_AVAILABLE | DEADLOCK_DETECTED))
 }
 
 async fn log_blocker(connection: &mut PgConnection) -> Result<()> {

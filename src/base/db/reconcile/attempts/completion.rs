@@ -187,9 +187,11 @@ async fn try_finish(
         .await
         .sql_context("finishing an attempt")?;
     let Some((started_at, waited_ms)) = found else { return Ok(false) };
+
     let now = now(&mut tx).await?;
     let transition = if outcome == AttemptState::Cancelled {
-        let added = (now + backoff).since(started_at.unwrap_or(now)).min(MAX_WAIT_PER_ATTEMPT);
+        let retry_at = now + backoff;
+        let added = retry_at.since(started_at.unwrap_or(now)).min(MAX_WAIT_PER_ATTEMPT);
         let reason = truncate(&report.message, MAX_WAIT_REASON_LEN);
         let waited_ms = Millis::from(waited_ms.unwrap_or_default().to_duration() + added);
         FindingTransition::waiting(Deferral::Waiting { reason, waited_ms }, backoff)
@@ -222,8 +224,11 @@ pub(super) async fn archive(tx: &mut Tx, ids: &Ids, ending: &Ending, now: Timest
     if ids.0.is_empty() {
         return Ok(());
     }
+
+    // Both steps look up the attempts, so they must precede the deletion.
     update_findings(tx, ids, &ending.transition, now).await?;
     write_lock::release(tx, ids).await?;
+
     let sql = tx.engine().sql(
         r"/* attempts::insert_history, sqlite */
           INSERT INTO attempt_history
@@ -253,6 +258,7 @@ pub(super) async fn archive(tx: &mut Tx, ids: &Ids, ending: &Ending, now: Timest
         .execute()
         .await
         .sql_context(context)?;
+
     let sql = tx.engine().sql(
         r"/* attempts::delete_finished, sqlite */
           DELETE FROM attempts
@@ -416,6 +422,7 @@ async fn try_reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
     if lost.is_empty() {
         return Ok(Vec::new());
     }
+
     let now = now(&mut tx).await?;
     let ids = Ids(lost.iter().map(|attempt| attempt.id.0).collect());
     let transition = FindingTransition::retry(Duration::ZERO, now);
@@ -541,6 +548,7 @@ async fn cancel_for_reason(db: &Database, limit: i64, reason: ObsoleteReason) ->
     if ids.0.is_empty() {
         return Ok(0);
     }
+
     let now = now(&mut tx).await?;
     let transition = FindingTransition::retry(Duration::ZERO, now);
     let ending = Ending::new(AttemptState::Cancelled, reason.message(), transition);
@@ -571,6 +579,7 @@ async fn try_preempt(db: &Database, id: AttemptId) -> Result<bool> {
     let found: Option<bool> =
         tx.query(sql).bind(id).optional_scalar().await.sql_context("preempting an attempt")?;
     let Some(is_optional) = found else { return Ok(false) };
+
     let now = now(&mut tx).await?;
     let delay = if is_optional { PREEMPTION_DELAY } else { DUE_PREEMPTION_DELAY };
     let transition = FindingTransition::retry(delay, now);
@@ -596,15 +605,18 @@ async fn record_success(server: &PostgresBackend, attempt: &SucceededAttempt) ->
     let write_batch = |batch: Vec<SucceededAttempt>| async move {
         // An attempt that was requeued and claimed again may appear under both epochs. Fall back to
         // individual writes.
-        if batch.iter().map(|attempt| attempt.id).collect::<BTreeSet<_>>().len() < batch.len() {
+        let distinct_ids: BTreeSet<_> = batch.iter().map(|attempt| attempt.id).collect();
+        if distinct_ids.len() < batch.len() {
             return None;
         }
         let recorded = record_batch(server, &batch).await.ok()?;
         Some(batch.iter().map(|attempt| recorded.contains(&(attempt.id, attempt.epoch))).collect())
     };
+
     if let Some(recorded) = server.success_batcher().write(attempt.clone(), write_batch).await {
         return Ok(recorded);
     }
+
     // The batch may have failed because of another entry, or may have committed without reporting a
     // result.
     let recorded = record_batch(server, std::slice::from_ref(attempt)).await?;
@@ -621,6 +633,7 @@ async fn record_batch(
     let epochs = Ids(batch.iter().map(|attempt| attempt.epoch).collect());
     let bytes = Ids(batch.iter().map(|attempt| attempt.bytes.as_i64()).collect());
     let messages = Strings(batch.iter().map(|attempt| attempt.message.clone()).collect());
+
     let handle = server.pool_handle();
     // Forces lookups by ID regardless of planner estimates. Reads only the repositories whose
     // attempts requested a write lock.

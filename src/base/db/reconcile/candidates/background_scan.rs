@@ -61,8 +61,10 @@ pub async fn advance(db: &Database, size: i64, period: Duration) -> Result<Optio
     if current.started_at <= current.now && current.now.since(current.started_at) < period {
         return Ok(None);
     }
+
     let after = if current.until == UNBOUNDED { 0 } else { current.until };
     let until = find_batch_end(db, after, size.max(1)).await?;
+
     let mut corrected = 0;
     for _ in 0..MAX_CORRECTION_BATCHES {
         let incorrect = find_miscounted(db, after, until).await?;
@@ -71,6 +73,7 @@ pub async fn advance(db: &Database, size: i64, period: Duration) -> Result<Optio
         }
         corrected += retry_conflicts(|| correct_counts(db, &incorrect)).await?;
     }
+
     let batch = ScanBatch { after, until, corrected };
     retry_conflicts(|| store_batch(db, batch)).await?;
     Ok(Some(batch))
@@ -88,10 +91,10 @@ struct Position {
 async fn read_position(db: &Database) -> Result<Position> {
     db.read(
         r"/* candidates::position */
-              SELECT (SELECT value FROM counters WHERE name = 'scan_after') AS after,
-                     (SELECT value FROM counters WHERE name = 'scan_until') AS until,
-                     (SELECT value FROM counters WHERE name = 'scan_at') AS started_at,
-                     (SELECT now FROM clock) AS now",
+          SELECT (SELECT value FROM counters WHERE name = 'scan_after') AS after,
+                 (SELECT value FROM counters WHERE name = 'scan_until') AS until,
+                 (SELECT value FROM counters WHERE name = 'scan_at') AS started_at,
+                 (SELECT now FROM clock) AS now",
     )
     .fetch_one()
     .await
@@ -150,6 +153,7 @@ async fn find_miscounted(db: &Database, after: i64, until: i64) -> Result<Ids> {
 async fn correct_counts(db: &Database, incorrect: &Ids) -> Result<i64> {
     let context = "correcting cached replica counts";
     let mut tx = Tx::begin(db).await?;
+    // On SQLite, the transaction already holds the database's write lock.
     if tx.engine() == Engine::Postgres {
         tx.query(
             r"/* candidates::lock, postgres */
@@ -164,6 +168,7 @@ async fn correct_counts(db: &Database, incorrect: &Ids) -> Result<i64> {
         .await
         .sql_context(context)?;
     }
+
     let sql = tx.engine().sql(
         r"/* candidates::correct_counts, sqlite */
           UPDATE repositories

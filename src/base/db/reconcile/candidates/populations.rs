@@ -49,6 +49,7 @@ pub async fn find_mismatches(db: &Database) -> Result<Vec<CounterMismatch>> {
           FROM counted n
           LEFT JOIN counters c ON c.name = n.name
          WHERE n.value <> COALESCE(c.value, 0)";
+
     let context = "verifying population counters";
     if db.engine() == Engine::Sqlite {
         // A transaction would hold the write lock.
@@ -67,7 +68,8 @@ pub async fn find_mismatches(db: &Database) -> Result<Vec<CounterMismatch>> {
 pub async fn correct_all(db: &Database, mismatches: &[CounterMismatch]) -> Result<i64> {
     let mut corrected = 0;
     for mismatch in mismatches {
-        if !retry_conflicts(|| correct(db, mismatch, mismatch.corrections + corrected)).await? {
+        let expected_corrections = mismatch.corrections + corrected;
+        if !retry_conflicts(|| correct(db, mismatch, expected_corrections)).await? {
             break;
         }
         corrected += 1;
@@ -76,7 +78,7 @@ pub async fn correct_all(db: &Database, mismatches: &[CounterMismatch]) -> Resul
 }
 
 /// Corrects one counter per transaction, because placement changes lock several counters in their
-/// own order.
+/// own order. Returns `false` if the number of corrections so far is not `corrections`.
 async fn correct(db: &Database, mismatch: &CounterMismatch, corrections: i64) -> Result<bool> {
     let context = "correcting population counters";
     let mut tx = Tx::begin(db).await?;

@@ -139,11 +139,12 @@ impl FindingMerge {
         if rows.is_empty() {
             return Ok(());
         }
+
         let goal = self.params.goal.clone();
         let last_replicas = self.params.last_replicas;
         let existing_in_goal = (keep == Keep::ExistingFindings).then_some(goal.as_str());
-        let added =
-            incoming::add(self.open().await?, rows, last_replicas, existing_in_goal).await?;
+        let tx = self.open().await?;
+        let added = incoming::add(tx, rows, last_replicas, existing_in_goal).await?;
         self.count.returned += i64::try_from(rows.len()).unwrap_or(i64::MAX);
         self.count.stored += i64::try_from(added).unwrap_or(i64::MAX);
         Ok(())
@@ -194,6 +195,7 @@ impl FindingMerge {
         {
             return Ok(merged);
         }
+
         self.open().await?;
         let Self { params, count, tx, permit, .. } = self;
         let Some(mut tx) = tx else {
@@ -201,14 +203,17 @@ impl FindingMerge {
                 "the evaluation has no temporary table".to_owned(),
             ));
         };
+
+        // Index before the write phase, whose locks block other writers.
         incoming::index(&mut tx, count.stored).await?;
         tx.start_writing().await?;
-        let (mut merged, deferred) =
+        let (mut merged, flood) =
             apply::merge_with_retries(&mut tx, &params, count, duration).await?;
-        if let Some(deferred) = deferred {
+
+        if let Some(open_context) = flood {
             tx.commit_and_chain().await?;
             // Boxed to keep the future small; this path is rare.
-            merged.opened += Box::pin(open_remaining(tx, &params, &deferred)).await;
+            merged.opened += Box::pin(open_remaining(tx, &params, &open_context)).await;
         } else {
             incoming::discard(&mut tx).await?;
             tx.commit().await?;
@@ -279,33 +284,40 @@ impl OpenContext {
     }
 }
 
-/// Opens the findings that belong in the merge transaction. Returns their number and whether all
-/// that fit were opened. Existing findings take precedence over new ones.
+/// The findings that the merge transaction opened.
+struct FirstBatch {
+    opened: i64,
+    /// Whether a second transaction must open the rest.
+    is_flood: bool,
+}
+
+/// Opens the findings that belong in the merge transaction. Existing findings take precedence over
+/// new ones.
 async fn open_first_batch(
     tx: &mut Tx,
     params: &MergeParams,
     count: RowCounts,
     open_context: &OpenContext,
-) -> Result<(i64, bool)> {
+) -> Result<FirstBatch> {
     let open = count_open(tx, params).await?;
     // Missing subjects are already closed, so equal counts imply equal sets.
     if !count.truncated && open == count.stored {
-        return Ok((0, true));
+        return Ok(FirstBatch { opened: 0, is_flood: false });
     }
-    let remaining = params.max_findings - open;
 
-    let flood = remaining.min(count.stored - open) > FLOOD_THRESHOLD
+    let remaining = params.max_findings - open;
+    let is_flood = remaining.min(count.stored - open) > FLOOD_THRESHOLD
         && open_context.initial_state(params).state == FindingState::Ready
         && tx.engine() == Engine::Postgres;
-    let opened = if flood {
+    let opened = if is_flood {
         insert(tx, params, open_context, INSERT_MOST_URGENT, FIRST_BATCH_SIZE).await?
     } else {
         insert(tx, params, open_context, INSERT_ANY, remaining).await?
     };
-    if flood || opened >= ANALYZE_THRESHOLD {
+    if is_flood || opened >= ANALYZE_THRESHOLD {
         analyze_if_stale(tx, opened).await?;
     }
-    Ok((opened, !flood))
+    Ok(FirstBatch { opened, is_flood })
 }
 
 /// Analyzes the findings table if its statistics are far too low. Statements prepared for a small
@@ -350,7 +362,7 @@ async fn open_remaining(mut tx: Tx, params: &MergeParams, open_context: &OpenCon
     opened
 }
 
-/// Cleanup that runs after the new findings are committed.
+/// Runs after the new findings are committed, so that its failure cannot roll them back.
 async fn clean_up(mut tx: Tx, opened: i64) -> Result<()> {
     analyze_if_stale(&mut tx, opened).await?;
     incoming::discard(&mut tx).await?;
@@ -451,7 +463,7 @@ async fn insert(
     }
     let InitialState { state, deferral, eligible_evaluation, next_at } =
         open_context.initial_state(params);
-    let held_by = open_context.breaker.as_ref().filter(|_| state == FindingState::Blocked);
+    let held_by = if state == FindingState::Blocked { open_context.breaker.as_ref() } else { None };
     let opened = tx
         .query(sql)
         .bind(&params.goal)

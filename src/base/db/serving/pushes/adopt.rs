@@ -182,6 +182,7 @@ async fn try_fence_all(db: &Database, repository: RepositoryId) -> Result<Option
     Ok(Some(epoch))
 }
 
+/// The state that an adoption makes authoritative, and the state that it expects to replace.
 #[derive(Debug, Clone)]
 pub struct Adoption<'a> {
     pub repository: RepositoryId,
@@ -239,6 +240,7 @@ pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> 
     .execute()
     .await
     .sql_context(context)?;
+
     close_batched(tx, *repository, ClosedState::Aborted, Some(by)).await?;
     tx.query(
         r"/* pushes::delete_adoption */
@@ -249,6 +251,7 @@ pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> 
     .execute()
     .await
     .sql_context(context)?;
+
     tx.query(
         r"/* pushes::clear_replicas_ahead */
           DELETE FROM replicas_ahead
@@ -258,6 +261,7 @@ pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> 
     .execute()
     .await
     .sql_context(context)?;
+
     let matching = Ids::of(matching);
     let sql = tx.engine().sql(
         r"/* pushes::mark_adopted_in_sync, sqlite */
@@ -286,6 +290,8 @@ pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> 
         .execute()
         .await
         .sql_context(context)?;
+
+    // A size of zero keeps the recorded sizes.
     advance_version(tx, *repository, *next_version_number, checksum, &matching, ByteSize::ZERO)
         .await
 }

@@ -13,6 +13,7 @@ use crate::{Database, DatabaseError, Result, SqlContext};
 /// Maximum number of ref updates returned per push of a page. A push may have 100,000.
 const MAX_LISTED_COMMANDS: i64 = 20;
 
+/// An entry of the push log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PushRecord {
     pub id: i64,
@@ -151,30 +152,14 @@ pub async fn search_log(
 /// Returns the IDs of the selected pushes, the most recently closed first. Reads only one range of
 /// an index, however many repositories and pushes exist.
 pub async fn search_fleet_log(db: &Database, filter: &FleetLogFilter<'_>) -> Result<Vec<i64>> {
-    let context = "searching the push log";
     // The exclusive upper bound on `(closed_at, id)`.
     let mut end = (filter.until, 0_i64);
     if let Some(before) = filter.before {
-        let closed_at: Option<Timestamp> = db
-            .read(
-                r"/* pushes::log_position */
-                  SELECT closed_at
-                    FROM pushes
-                   WHERE id = $1
-                     AND closed_at IS NOT NULL",
-            )
-            .bind(before)
-            .optional_scalar()
-            .await
-            .sql_context(context)?;
-        let Some(closed_at) = closed_at else {
-            return Err(DatabaseError::Rejected(format!(
-                "cannot list the pushes before {before}: the log has no such finished push"
-            )));
-        };
+        let closed_at = closing_time(db, before).await?;
         end = end.min((closed_at, before));
     }
     let (end_closed_at, end_id) = end;
+
     let ids = match filter.pusher {
         Some(pusher) => {
             db.read(
@@ -213,7 +198,28 @@ pub async fn search_fleet_log(db: &Database, filter: &FleetLogFilter<'_>) -> Res
             .await
         }
     };
-    ids.sql_context(context)
+    ids.sql_context("searching the push log")
+}
+
+/// Returns when the push `before`, which is a page's cursor, was closed.
+async fn closing_time(db: &Database, before: i64) -> Result<Timestamp> {
+    let closed_at: Option<Timestamp> = db
+        .read(
+            r"/* pushes::log_position */
+              SELECT closed_at
+                FROM pushes
+               WHERE id = $1
+                 AND closed_at IS NOT NULL",
+        )
+        .bind(before)
+        .optional_scalar()
+        .await
+        .sql_context("searching the push log")?;
+    closed_at.ok_or_else(|| {
+        DatabaseError::Rejected(format!(
+            "cannot list the pushes before {before}: the log has no such finished push"
+        ))
+    })
 }
 
 /// Returns the pushes with these IDs in the same order, omitting unknown IDs.
@@ -260,15 +266,19 @@ pub async fn read(db: &Database, ids: &[i64], commands: &CommandFilter) -> Resul
 }
 
 fn decode_row(row: PushRecordRow) -> Result<PushRecord> {
-    let commands = serde_json::from_str(row.commands.as_deref().unwrap_or("[]"));
-    let invalid = |error| {
+    // PostgreSQL's `jsonb_agg` returns NULL if no update was selected.
+    let json = row.commands.as_deref().unwrap_or("[]");
+    let commands = serde_json::from_str(json).map_err(|error| {
         DatabaseError::InvalidData(format!("invalid ref updates in push {}: {error}", row.id))
-    };
+    })?;
+    // The other pushes of a batch are open for as long as its first push is.
+    let state = if row.state == "batched" { "open".to_owned() } else { row.state };
+
     Ok(PushRecord {
-        commands: commands.map_err(invalid)?,
+        commands,
         id: row.id,
         repository_id: row.repository_id,
-        state: if row.state == "batched" { "open".to_owned() } else { row.state },
+        state,
         base_version: row.base_version,
         router: row.router,
         pusher: row.pusher,

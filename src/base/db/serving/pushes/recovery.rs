@@ -95,6 +95,7 @@ async fn try_take_over(
     let Some(row) = lock_live(&mut tx, repository).await? else {
         return Ok(None);
     };
+
     // No push has a negative ID.
     let own = own.unwrap_or(OwnPush { id: -1, epoch: -1 });
     let open: Option<OpenPushRow> = tx
@@ -116,6 +117,7 @@ async fn try_take_over(
         .await
         .sql_context(context)?;
     let Some(open) = open else { return Ok(None) };
+
     let epoch = next_epoch(&mut tx, repository, 0).await?;
     tx.query(
         r"/* pushes::take_over */
@@ -132,11 +134,13 @@ async fn try_take_over(
     .execute()
     .await
     .sql_context(context)?;
+
     let replicas = replicas_in_tx(&mut tx, repository).await?;
     let new = open.new_checksum.ok_or_else(|| {
         DatabaseError::InvalidData(format!("push {} has no new checksum", open.id))
     })?;
     tx.commit().await?;
+
     let handle = PushHandle { repository, id: open.id, epoch, base_version: open.base_version };
     Ok(Some(ClaimedPush { handle, new, voters: open.voters.0, repository: row, replicas }))
 }
@@ -177,6 +181,7 @@ async fn try_close(
 }
 
 /// Records why a push cannot be recovered automatically. It stays open for an operator.
+/// Returns `false` if the push was closed or taken over.
 pub async fn mark_undecided(db: &Database, push: PushHandle, reason: &str) -> Result<bool> {
     let updated = db
         .write(

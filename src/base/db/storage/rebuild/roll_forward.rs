@@ -60,9 +60,10 @@ async fn try_roll_forward(
 async fn apply(tx: &mut Tx, row: &Repository, change: &RollForward, actor: &str) -> Result<()> {
     let found = &change.found;
     let tracked = track_replicas(tx, found).await?;
-    let checksum = found.checksum.filter(|_| change.agreed);
+    let checksum = if change.agreed { found.checksum } else { None };
     let version = if checksum.is_some() { found.version.max(row.version) } else { row.version };
     let fileservers: Vec<_> = found.replicas.iter().map(|replica| replica.fileserver_id).collect();
+
     if let Some(checksum) = checksum {
         catch_up(tx, found, &fileservers).await?;
         let adoption = Adoption {
@@ -83,8 +84,12 @@ async fn apply(tx: &mut Tx, row: &Repository, change: &RollForward, actor: &str)
     } else if tracked == 0 {
         return Ok(());
     }
+
     let detail = serde_json::json!({
-        "id": found.id, "was": row.version, "is": version, "fileserver_ids": fileservers,
+        "id": found.id,
+        "was": row.version,
+        "is": version,
+        "fileserver_ids": fileservers,
     });
     let event =
         AuditEvent { actor, action: "repo.roll-forward", subject: &row.name, reason: None, detail };
@@ -136,6 +141,7 @@ async fn track_replicas(tx: &mut Tx, found: &RestoredRepository) -> Result<u64> 
             .await
             .sql_context("recording a replica found on disk")?;
     }
+
     tx.query(
         r"/* rebuild::clear_tracked */
           DELETE FROM inventory_drift
@@ -183,7 +189,8 @@ async fn catch_up(
     .execute()
     .await
     .sql_context(context)?;
-    let replicas = tx.engine().sql(
+
+    let delete_replicas = tx.engine().sql(
         r"/* rebuild::forget_absent, sqlite */
           DELETE FROM replicas
            WHERE repository_id = $1 AND fileserver_id NOT IN (SELECT value FROM json_each($2))",
@@ -191,7 +198,7 @@ async fn catch_up(
           DELETE FROM replicas
            WHERE repository_id = $1 AND fileserver_id <> ALL($2)",
     );
-    let flags = tx.engine().sql(
+    let delete_flags = tx.engine().sql(
         r"/* rebuild::clear_absent, sqlite */
           DELETE FROM inventory_drift
            WHERE repository_id = $1
@@ -204,7 +211,7 @@ async fn catch_up(
              AND fileserver_id <> ALL($2)",
     );
     let present = Ids::of(fileservers);
-    for sql in [replicas, flags] {
+    for sql in [delete_replicas, delete_flags] {
         tx.query(sql).bind(found.id).bind(&present).execute().await.sql_context(context)?;
     }
     Ok(())

@@ -61,6 +61,7 @@ pub async fn plan_import(
     check_replication_factor(replication_factor)?;
     let context = "planning an import";
     let mut tx = Tx::begin(db).await?;
+
     // Comes first, because its row lock serializes concurrent imports of one name.
     let id = allocate_id(&mut tx).await?;
     let existing: Option<Import> = tx
@@ -77,6 +78,7 @@ pub async fn plan_import(
     if let Some(import) = existing {
         return Ok(import);
     }
+
     ensure_name_unused(&mut tx, name).await?;
     tx.query(
         r"/* repositories::plan_import */
@@ -95,14 +97,14 @@ pub async fn plan_import(
     .await
     .sql_context(context)?;
     tx.commit().await?;
-    let fileservers = fileservers.to_vec();
+
     Ok(Import {
         id,
         name: name.to_owned(),
         object_format: format,
         replication_factor,
         bytes,
-        fileservers,
+        fileservers: fileservers.to_vec(),
     })
 }
 
@@ -138,6 +140,7 @@ async fn allocate_id(tx: &mut Tx) -> Result<RepositoryId> {
         .scalar()
         .await
         .sql_context(context)?;
+
     // If the ID is ahead of the clock, the origin follows it. Otherwise IDs would be consecutive
     // until the clock caught up, and a restore in that time would repeat them.
     tx.query(
@@ -195,7 +198,10 @@ pub async fn replan_import(
         .execute()
         .await
         .sql_context("updating an import's fileservers")?;
-    if changed == 1 { tx.commit().await } else { Err(import_not_found(id)) }
+    if changed != 1 {
+        return Err(import_not_found(id));
+    }
+    tx.commit().await
 }
 
 fn import_not_found(id: RepositoryId) -> DatabaseError {
@@ -286,6 +292,7 @@ async fn try_finish(
         .await
         .sql_context(context)?;
     let import = row.ok_or_else(|| import_not_found(id))?;
+
     let needed = quorum(import.replication_factor);
     if replica_sizes.len() < needed as usize {
         return Err(DatabaseError::Rejected(format!(
@@ -295,7 +302,9 @@ async fn try_finish(
             import.name
         )));
     }
+    // Another repository may have taken the name since the import was planned.
     ensure_name_unused(&mut tx, &import.name).await?;
+
     let bytes = replica_sizes.values().copied().max().unwrap_or_default();
     tx.query(
         r"/* repositories::create */
@@ -316,6 +325,7 @@ async fn try_finish(
     .await
     .sql_context(context)?;
     insert_replicas(&mut tx, id, checksum, replica_sizes).await?;
+
     let created = lock(&mut tx, id).await?.ok_or_else(|| import_not_found(id))?;
     tx.commit().await?;
     Ok(created)
@@ -329,9 +339,9 @@ async fn insert_replicas(
     replica_sizes: &BTreeMap<FileserverId, ByteSize>,
 ) -> Result<()> {
     let context = "finishing an import";
-    let replica_sizes: Vec<_> = replica_sizes
+    let rows: Vec<_> = replica_sizes
         .iter()
-        .map(|(id, bytes)| serde_json::json!({ "id": id, "bytes": bytes }))
+        .map(|(fileserver, bytes)| serde_json::json!({ "id": fileserver, "bytes": bytes }))
         .collect();
     let sql = tx.engine().sql(
         r"/* repositories::initial_replicas, sqlite */
@@ -349,12 +359,13 @@ async fn insert_replicas(
     );
     tx.query(sql)
         .bind(id)
-        .bind(Json(&replica_sizes))
+        .bind(Json(&rows))
         .bind(checksum.sum.to_vec())
         .bind(checksum.key)
         .execute()
         .await
         .sql_context(context)?;
+
     tx.query(
         r"/* repositories::clear_flags */
           DELETE FROM inventory_drift

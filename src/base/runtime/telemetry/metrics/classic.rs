@@ -21,22 +21,38 @@ pub fn to_classic(openmetrics: &str) -> String {
         .lines()
         .filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter"))
         .collect();
+
     let mut text = String::with_capacity(openmetrics.len());
-    for line in openmetrics.lines().filter(|line| *line != "# EOF" && !line.starts_with("# UNIT "))
-    {
-        let counter_metadata = line.strip_prefix("# ").and_then(|rest| {
-            let (kind, rest) = rest.split_once(' ')?;
-            let (name, rest) = rest.split_once(' ')?;
-            counters.contains(&name).then_some((kind, name, rest))
-        });
-        let _ = match counter_metadata {
-            Some((kind, name, rest)) => writeln!(text, "# {kind} {name}_total {rest}"),
-            None if line.starts_with('#') => writeln!(text, "{line}"),
+    for line in openmetrics.lines() {
+        if line == "# EOF" || line.starts_with("# UNIT ") {
+            continue;
+        }
+        // Writing to a string cannot fail.
+        let _ = match Metadata::parse(line) {
+            Some(Metadata { keyword, metric, value }) if counters.contains(&metric) => {
+                writeln!(text, "# {keyword} {metric}_total {value}")
+            }
+            _ if line.starts_with('#') => writeln!(text, "{line}"),
             // No timestamps are written, so only an exemplar can follow a value.
-            None => writeln!(text, "{}", line.split(" # {").next().unwrap_or(line)),
+            _ => writeln!(text, "{}", line.split(" # {").next().unwrap_or(line)),
         };
     }
     text
+}
+
+/// A line such as `# TYPE trued_pushes counter`.
+struct Metadata<'a> {
+    keyword: &'a str,
+    metric: &'a str,
+    value: &'a str,
+}
+
+impl<'a> Metadata<'a> {
+    fn parse(line: &'a str) -> Option<Self> {
+        let (keyword, rest) = line.strip_prefix("# ")?.split_once(' ')?;
+        let (metric, value) = rest.split_once(' ')?;
+        Some(Self { keyword, metric, value })
+    }
 }
 
 #[cfg(test)]

@@ -54,12 +54,14 @@ pub fn layer(endpoint: &str, roots: &TrustedRoots, program: &str) -> anyhow::Res
         .with_timeout(EXPORT_TIMEOUT)
         .build()
         .with_context(context)?;
+
     let name = std::env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| program.to_owned());
     let provider = SdkTracerProvider::builder()
         .with_id_generator(PresetIdGenerator::default())
         .with_resource(Resource::builder().with_service_name(name).build())
         .with_batch_exporter(LoggingExporter { inner: exporter, failing: AtomicBool::new(false) })
         .build();
+
     let layer = tracing_opentelemetry::layer::<Registry>()
         .with_tracer(provider.tracer("trued"))
         .with_location(false)
@@ -88,11 +90,11 @@ fn blocking_client(
 pub fn current() -> Option<TraceParent> {
     let context = Context::current();
     let span = context.span();
-    let span = span.span_context();
-    span.is_valid().then(|| TraceParent {
-        trace: u128::from_be_bytes(span.trace_id().to_bytes()),
-        span: u64::from_be_bytes(span.span_id().to_bytes()),
-        sampled: span.is_sampled(),
+    let ids = span.span_context();
+    ids.is_valid().then(|| TraceParent {
+        trace: u128::from_be_bytes(ids.trace_id().to_bytes()),
+        span: u64::from_be_bytes(ids.span_id().to_bytes()),
+        sampled: ids.is_sampled(),
     })
 }
 
@@ -122,11 +124,12 @@ pub fn emit_attempt_root(fleet: &str, attempt: AttemptId, finding: &Finding) {
         KeyValue::new("subject", finding.subject.to_string()),
         KeyValue::new("repair", finding.repair.clone().unwrap_or_default()),
     ];
+
     let tracer = provider.tracer("trued");
-    let wait =
+    let builder =
         tracer.span_builder("finding.wait").with_start_time(opened_at).with_attributes(attributes);
     PRESET_IDS.set(Some(TraceParent::for_attempt(fleet, attempt)));
-    let mut wait = wait.start_with_context(&tracer, &Context::new());
+    let mut wait = builder.start_with_context(&tracer, &Context::new());
     PRESET_IDS.set(None);
     wait.end();
 }
@@ -150,11 +153,17 @@ struct PresetIdGenerator(RandomIdGenerator);
 
 impl IdGenerator for PresetIdGenerator {
     fn new_trace_id(&self) -> TraceId {
-        PRESET_IDS.get().map_or_else(|| self.0.new_trace_id(), |parent| TraceId::from(parent.trace))
+        match PRESET_IDS.get() {
+            Some(preset) => TraceId::from(preset.trace),
+            None => self.0.new_trace_id(),
+        }
     }
 
     fn new_span_id(&self) -> SpanId {
-        PRESET_IDS.get().map_or_else(|| self.0.new_span_id(), |parent| SpanId::from(parent.span))
+        match PRESET_IDS.get() {
+            Some(preset) => SpanId::from(preset.span),
+            None => self.0.new_span_id(),
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use crate::change::Change;
 use crate::error::AdminError;
 use crate::lookup::find_active_repository;
 use crate::state::Admin;
-use combined::CombinedPushes;
+use combined::{CombinedPushes, PushEffect};
 use futures::StreamExt as _;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,9 +58,11 @@ pub async fn one(
         let hint = format!("`trued repo log` lists the pushes of {UNDO_RETENTION_DAYS} days");
         return Err(AdminError::not_found(message).hint(hint));
     };
+
     let undo = Undo { admin, operator: &operator, skip_moved, reason: reason.as_deref(), dry_run };
     let pushes = std::slice::from_ref(&row);
     let plan = undo.revert(&repository, pushes, &CombinedPushes::new(pushes)).await?;
+
     let subject = describe(&repository, pushes);
     let count = format_count(plan.updates.len(), "ref");
     let message = match (plan.updates.is_empty(), dry_run) {
@@ -92,6 +94,7 @@ pub async fn many(
         let limit = UndoPushesRequest::MAX_PUSHES;
         return Err(AdminError::bad_request(format!("select between 1 and {limit} pushes")));
     }
+
     // The pushes to a repository commit in the order of their IDs.
     let newest_first: Vec<_> = unknown.iter().rev().copied().collect();
     let without_updates = CommandFilter { limit: 0, ..CommandFilter::ALL };
@@ -105,6 +108,7 @@ pub async fn many(
             names.len()
         )));
     }
+
     let mut by_repository: BTreeMap<RepositoryId, Vec<PushRecord>> = BTreeMap::new();
     for row in rows {
         unknown.remove(&row.id);
@@ -126,15 +130,18 @@ pub async fn many(
                 response.changed |= done.changed;
                 response.pushes.extend(done.pushes);
             }
-            Err(error) => response.pushes.extend(pushes.iter().map(|push| PushUndoResult {
-                push: push.id,
-                repository: names.get(id).cloned(),
-                outcome: UndoOutcome::Failed,
-                message: match &error.hint {
+            Err(error) => {
+                let message = match &error.hint {
                     Some(hint) => format!("{error}; {hint}"),
                     None => error.to_string(),
-                },
-            })),
+                };
+                response.pushes.extend(pushes.iter().map(|push| PushUndoResult {
+                    push: push.id,
+                    repository: names.get(id).cloned(),
+                    outcome: UndoOutcome::Failed,
+                    message: message.clone(),
+                }));
+            }
         }
     }
     response.pushes.extend(unknown.into_iter().map(|push| PushUndoResult {
@@ -161,27 +168,19 @@ impl Undo<'_> {
                 describe(&repository, selected)
             )));
         }
+
         let ids: Vec<_> = selected.iter().map(|push| push.id).collect();
         let pushes = pushes::read(&self.admin.db, &ids, &CommandFilter::ALL).await?;
         if pushes.len() < ids.len() {
             return Err(AdminError::not_found("some of the pushes have just expired from the log"));
         }
+
         let combined = CombinedPushes::new(&pushes);
         let plan = self.revert(&repository, &pushes, &combined).await?;
-        let results = pushes.iter().zip(combined.effects(&plan)).map(|(push, effect)| {
-            let mut parts = Vec::new();
-            let mut outcome = UndoOutcome::Unchanged;
-            if !effect.reverted.is_empty() {
-                parts.push(name_list(&effect.reverted));
-                outcome = UndoOutcome::Reverted;
-            }
-            if !effect.skipped.is_empty() {
-                parts.push(format!("moved since and left alone: {}", name_list(&effect.skipped)));
-                outcome = UndoOutcome::Skipped;
-            }
-            let repository = Some(repository.name.clone());
-            PushUndoResult { push: push.id, repository, outcome, message: parts.join("; ") }
-        });
+        let results = pushes
+            .iter()
+            .zip(combined.effects(&plan))
+            .map(|(push, effect)| push_result(&repository, push, &effect));
         let changed = !self.dry_run && !plan.updates.is_empty();
         Ok(UndoPushesResponse { changed, pushes: results.collect() })
     }
@@ -203,10 +202,12 @@ impl Undo<'_> {
         if !skip_moved && !interrupted.is_empty() {
             return Err(explain(&subject, UndoError::Moved(interrupted)));
         }
+
         let actor = operator.name.clone();
         let order = UndoOrder { actor, pushed: combined.net_updates(), skip_moved, dry_run };
         let result = admin.storage.undo(repository.id, order).await;
         let result = result.map_err(|error| explain(&subject, error));
+
         let change = Change::new(&admin.db, &operator.name, reason, dry_run);
         let record = async {
             // Audit failures too: the update may have been committed despite the error.
@@ -220,6 +221,26 @@ impl Undo<'_> {
         };
         change.unless_dry_run(record).await?;
         result
+    }
+}
+
+/// Reports what the undo did to one push. A single skipped ref makes the push count as skipped.
+fn push_result(repository: &Repository, push: &PushRecord, effect: &PushEffect) -> PushUndoResult {
+    let mut parts = Vec::new();
+    let mut outcome = UndoOutcome::Unchanged;
+    if !effect.reverted.is_empty() {
+        parts.push(name_list(&effect.reverted));
+        outcome = UndoOutcome::Reverted;
+    }
+    if !effect.skipped.is_empty() {
+        parts.push(format!("moved since and left alone: {}", name_list(&effect.skipped)));
+        outcome = UndoOutcome::Skipped;
+    }
+    PushUndoResult {
+        push: push.id,
+        repository: Some(repository.name.clone()),
+        outcome,
+        message: parts.join("; "),
     }
 }
 

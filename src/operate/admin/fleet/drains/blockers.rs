@@ -49,6 +49,7 @@ pub(super) async fn repair_obstacles(
         .values()
         .filter(|repair| repair.is_relocation() || repair.step == Step::SetReplication);
     let ignored: Vec<&str> = unrelated.map(|repair| repair.name.as_str()).collect();
+
     let found = admin.snapshot.blockers(&admin.db, id, &ignored, MAX_FINDINGS_SCANNED).await?;
     let bottleneck =
         forecasts::bottleneck_limit(found.iter().filter_map(|finding| finding.deferral.as_ref()));
@@ -59,14 +60,17 @@ pub(super) async fn repair_obstacles(
 /// Returns a blocker if the finding needs an operator. Limits and cooldowns clear by themselves;
 /// repeated failures do not.
 fn finding_blocker(found: drains::DrainBlocker) -> Option<DrainBlocker> {
-    let fails = found.failure.map(|last_error| {
-        let colon = if last_error.is_empty() { "" } else { ": " };
-        format!("attempts are failing{colon}{last_error}")
+    let failure = found.failure.map(|last_error| {
+        if last_error.is_empty() {
+            "attempts are failing".to_owned()
+        } else {
+            format!("attempts are failing: {last_error}")
+        }
     });
     let cause = match found.deferral {
-        Some(cause) if cause.is_transient() && found.state != "stuck" => fails?,
+        Some(cause) if cause.is_transient() && found.state != "stuck" => failure?,
         Some(cause) => cause.to_string(),
-        None => fails.unwrap_or_else(|| format!("{} ({})", found.state, found.goal)),
+        None => failure.unwrap_or_else(|| format!("{} ({})", found.state, found.goal)),
     };
     Some(DrainBlocker { subject: format!("repository {}", found.repository), reason: cause })
 }

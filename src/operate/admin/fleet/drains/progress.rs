@@ -41,6 +41,7 @@ fn forecast_end(
     if !is_reachable || now.since(drain.moved_at) > max_idle {
         return None;
     }
+
     let mut estimate = forecast(samples, now, Duration::ZERO)?;
     for outlook in outlooks.iter().filter(|outlook| outlook.serves_drains) {
         if outlook.forecast.blocked.is_some() {

@@ -158,7 +158,7 @@ async fn waits_for_an_unreachable_replica() {
     let db = scratch.database();
     let disks = [on_disk(1, "old", &[(1, 2), (2, 2)]), on_disk(2, "new", &[(1, 1), (2, 1)])];
     let unscanned = Unscanned { names: ["fs-3".to_owned()].into(), ids: [FileserverId(3)].into() };
-    assert_eq!(commands(&run(db, &disks, unscanned, false).await), [REPEAT, REPEAT]);
+    assert_eq!(commands(&run(db, &disks, unscanned, false).await), [RETRY_COMMAND, RETRY_COMMAND]);
     assert_eq!(rows(db).await, ["old v1"]);
     scratch.close().await;
 }

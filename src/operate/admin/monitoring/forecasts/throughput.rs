@@ -60,26 +60,33 @@ impl Transfer<'_> {
         self.end.since(self.start)
     }
 
+    /// Returns the bytes per second that the transfer gets halfway through. An agent divides its
+    /// cap among the transfers that run at the same time.
+    fn share_of(&self, cap: &AgentCap, all: &[Self]) -> i64 {
+        let middle = self.start + self.duration() / 2;
+        let concurrent = all.iter().filter(|other| {
+            (other.start..=other.end).contains(&middle)
+                && other.fileservers().any(|id| id == cap.id)
+        });
+        let count = i64::try_from(concurrent.count()).unwrap_or(1).max(1);
+        (cap.bytes_per_second / count).max(1)
+    }
+
     /// Returns the name of the cap that explains how long the transfer takes, if any.
     fn binding_cap(&self, all: &[Self], caps: &Caps) -> Option<String> {
         let duration = self.duration();
         if duration < MIN_DURATION {
             return None;
         }
-        let name = format!("{}.bytes_per_second", self.attempt.repair);
-        let own = caps.repairs.get(&name).filter(|rate| **rate > 0).map(|rate| (*rate, name));
-        // An agent divides its cap among the transfers that run at the same time.
-        let middle = self.start + duration / 2;
-        let shares = self.fileservers().filter_map(|id| caps.agents.get(&id)).map(|cap| {
-            let concurrent = all.iter().filter(|other| {
-                (other.start..=other.end).contains(&middle)
-                    && other.fileservers().any(|id| id == cap.id)
-            });
-            let share =
-                cap.bytes_per_second / i64::try_from(concurrent.count()).unwrap_or(1).max(1);
-            (share.max(1), format!("agent.bytes_per_second on {}", cap.name))
+
+        let repair_cap_name = format!("{}.bytes_per_second", self.attempt.repair);
+        let repair_rate = caps.repairs.get(&repair_cap_name).filter(|rate| **rate > 0);
+        let repair_cap = repair_rate.map(|rate| (*rate, repair_cap_name));
+        let agent_caps = self.fileservers().filter_map(|id| caps.agents.get(&id)).map(|cap| {
+            (self.share_of(cap, all), format!("agent.bytes_per_second on {}", cap.name))
         });
-        let (rate, name) = shares.chain(own).min()?;
+        let (rate, name) = agent_caps.chain(repair_cap).min()?;
+
         let millis_at_cap = self.attempt.bytes.as_i64().saturating_mul(1_000) / rate;
         (millis_at_cap >= Millis::from(duration / 2).0).then_some(name)
     }
@@ -94,12 +101,14 @@ fn by_goal(attempts: &[AttemptSample], caps: &Caps, now: Timestamp) -> BTreeMap<
             Some(Transfer { attempt, start: attempt.started_at?, end })
         })
         .collect();
+
     let mut limits = BTreeMap::new();
     for attempt in attempts {
         if attempt.started_at.is_none() && now.since(attempt.queued_at) > CLAIM_TIME {
             limits.insert(attempt.goal.clone(), "worker.concurrency".to_owned());
         }
     }
+
     // For each goal, the time that its transfers took, by the cap that explains it.
     let mut times: BTreeMap<&str, BTreeMap<Option<String>, Duration>> = BTreeMap::new();
     for transfer in &transfers {
@@ -109,8 +118,10 @@ fn by_goal(attempts: &[AttemptSample], caps: &Caps, now: Timestamp) -> BTreeMap<
     for (goal, mut by_cap) in times {
         let unexplained = by_cap.remove(&None).unwrap_or_default();
         let is_capped = by_cap.values().sum::<Duration>() >= unexplained;
-        let longest = by_cap.into_iter().max_by_key(|(_, time)| *time).and_then(|(cap, _)| cap);
-        limits.extend(longest.filter(|_| is_capped).map(|cap| (goal.to_owned(), cap)));
+        let longest = by_cap.into_iter().max_by_key(|(_, time)| *time);
+        if is_capped && let Some((Some(cap), _)) = longest {
+            limits.insert(goal.to_owned(), cap);
+        }
     }
     limits
 }

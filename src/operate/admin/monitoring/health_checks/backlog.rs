@@ -9,14 +9,16 @@ use trued_model::humanize::format_count;
 
 pub(super) fn repository_stuck(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let stuck = inputs.backlog.of(FindingState::Stuck);
+    if stuck <= 0 {
+        return None;
+    }
     let need = if stuck == 1 {
         "needs manual intervention: its repair has"
     } else {
         "need manual intervention: their repairs have"
     };
     let message = format!("{} {need} no effect", format_count(stuck, "finding"));
-    (stuck > 0)
-        .then(|| Problem::new(message, "trued backlog --state stuck, then trued why SUBJECT"))
+    Some(Problem::new(message, "trued backlog --state stuck, then trued why SUBJECT"))
 }
 
 /// Reports findings whose attempts keep failing. This includes routine work, which raises no other
@@ -43,13 +45,13 @@ pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Probl
     };
     let names = summarize_names(tripped().map(|breaker| breaker.name.as_str()))?;
     let first = tripped().next()?;
-    let how = match first.goal() {
+    let command = match first.goal() {
         Some(goal) => format!("trued goal approve {goal} --reason …"),
         None => format!("trued goal approve --breaker {} --reason …", first.name),
     };
     Some(Problem::new(
         format!("circuit breaker {names} is blocking repairs: {}", first.reason),
-        format!("if this is expected: {how}"),
+        format!("if this is expected: {command}"),
     ))
 }
 
@@ -67,6 +69,7 @@ pub(super) fn backlog_stalled(inputs: &HealthInputs<'_>) -> Option<Problem> {
         (None, 1) => "; its 1 attempt has not finished".to_owned(),
         (None, count) => format!("; its {count} attempts have not finished"),
     };
+
     let goals = inputs.backlog.goals.iter().filter(|entry| entry.repair == largest.repair);
     let limit = goals
         .filter_map(|entry| inputs.forecasts.iter().find(|forecast| forecast.goal == entry.goal))
@@ -78,6 +81,7 @@ pub(super) fn backlog_stalled(inputs: &HealthInputs<'_>) -> Option<Problem> {
         largest.repair,
         format_count(minutes, "minute"),
     );
+
     let hint = match largest.in_flight {
         0 => "run trued limits show, then check the controller logs",
         _ => "check that a worker is running; trued attempts shows each attempt's worker and age",

@@ -4,21 +4,17 @@ use super::{HealthInputs, Problem, is_retired_or_lost, summarize_names};
 use trued_model::fleet::{DiskState, Fileserver, Health};
 
 pub(super) fn nearly_full(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let affected = names(&in_state(inputs, DiskState::NearlyFull))?;
     Some(Problem::new(
-        format!(
-            "{}: less than 10% of the disk's bytes or inodes is free",
-            names(&in_state(inputs, DiskState::NearlyFull))?
-        ),
+        format!("{affected}: less than 10% of the disk's bytes or inodes is free"),
         "free some space or add fileservers; docs/runbook/DISK_NEARLY_FULL.md",
     ))
 }
 
 pub(super) fn full(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let affected = names(&in_state(inputs, DiskState::Full))?;
     Some(Problem::new(
-        format!(
-            "{}: the disk is full (no bytes or no inodes left)",
-            names(&in_state(inputs, DiskState::Full))?
-        ),
+        format!("{affected}: the disk is full (no bytes or no inodes left)"),
         "free some space or add fileservers; docs/runbook/DISK_FULL.md",
     ))
 }

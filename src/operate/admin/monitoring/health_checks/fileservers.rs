@@ -9,16 +9,21 @@ use trued_model::humanize::{format_count, format_list_with};
 
 pub(super) fn fileserver_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let offline = offline(inputs);
+    let first = offline.first()?;
+
+    let mut messages = Vec::new();
     let silent = offline.iter().filter(|fileserver| fileserver.self_test_error.is_none());
-    let silent = summarize_names(silent.map(|fileserver| fileserver.name.as_str()));
-    let unhealthy = offline.iter().filter_map(|fileserver| {
-        Some(format!("{} reported: {}", fileserver.name, fileserver.self_test_error.as_ref()?))
-    });
-    let silent = silent.map(|names| format!("no response from {names}"));
-    let messages: Vec<String> = silent.into_iter().chain(unhealthy).collect();
+    if let Some(names) = summarize_names(silent.map(|fileserver| fileserver.name.as_str())) {
+        messages.push(format!("no response from {names}"));
+    }
+    for fileserver in &offline {
+        if let Some(error) = &fileserver.self_test_error {
+            messages.push(format!("{} reported: {error}", fileserver.name));
+        }
+    }
     Some(Problem::new(
         format_list_with(&messages, MAX_NAMES, "; "),
-        format!("run trued fileserver show {}, then check the agent's log", offline.first()?.name),
+        format!("run trued fileserver show {}, then check the agent's log", first.name),
     ))
 }
 
@@ -53,12 +58,12 @@ pub(super) fn keys_outdated(inputs: &HealthInputs<'_>) -> Option<Problem> {
 
 /// Raised when replicas remain, none has moved for ten minutes, and no attempt is working on them.
 pub(super) fn drain_stalled(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let stalled = |drain: &&Drain| {
+    let is_stalled = |drain: &&Drain| {
         drain.left > 0 && !drain.working && inputs.now.since(drain.moved_at) > STALLED_AFTER
     };
-    let all: Vec<&Drain> = inputs.drains.iter().filter(stalled).collect();
-    let names = summarize_names(all.iter().map(|drain| drain.name.as_str()))?;
-    let left: i64 = all.iter().map(|drain| drain.left).sum();
+    let stalled: Vec<&Drain> = inputs.drains.iter().filter(is_stalled).collect();
+    let names = summarize_names(stalled.iter().map(|drain| drain.name.as_str()))?;
+    let left: i64 = stalled.iter().map(|drain| drain.left).sum();
     let message =
         format!("{names}: {} remaining, none moved for ten minutes", format_count(left, "replica"));
     Some(Problem::new(message, "trued fileserver evacuate NAME --watch lists the blockers"))

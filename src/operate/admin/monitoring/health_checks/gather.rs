@@ -27,20 +27,23 @@ pub(crate) async fn stalled(
     backlog: &BacklogCounts,
     now: Timestamp,
 ) -> Result<Vec<StalledRepair>> {
-    let mut old = Vec::new();
+    let mut idle = Vec::new();
     for entry in backlog.ready.iter().filter(|ready| now.since(ready.since) > STALLED_AFTER) {
         if !tally::is_progressing(db, &entry.repair, now - STALLED_AFTER).await? {
-            old.push(entry);
+            idle.push(entry);
         }
     }
-    if old.is_empty() {
+    if idle.is_empty() {
         return Ok(Vec::new());
     }
-    let in_flight = activity::in_flight(db).await?;
+
+    let in_flight_by_repair = activity::in_flight(db).await?;
     let mut stalled = Vec::new();
-    for ReadyBacklog { repair, count: ready, since } in old {
-        let in_flight =
-            in_flight.iter().find(|(name, _)| name == repair).map_or(0, |(_, count)| *count);
+    for ReadyBacklog { repair, count: ready, since } in idle {
+        let in_flight = in_flight_by_repair
+            .iter()
+            .find(|(name, _)| name == repair)
+            .map_or(0, |(_, count)| *count);
         let deferral_reason = report::backlog::top_deferral(db, repair).await?;
         stalled.push(StalledRepair {
             repair: repair.clone(),

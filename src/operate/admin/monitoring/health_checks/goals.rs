@@ -30,6 +30,7 @@ pub(super) fn goal_stale(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let overdue = summarize_names(inputs.overdue_goals.iter().map(String::as_str)).map(|names| {
         format!("{names}: missed several scheduled evaluations; its state is out of date")
     });
+
     let example = failing().find(|status| status.error.is_some()).or_else(|| failing().next());
     let hint = match example {
         Some(status) => error_hint(status, status.error.as_deref(), "GOAL_STALE"),
@@ -48,6 +49,7 @@ pub(super) fn goal_invalid(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let first = invalid().next()?;
     let idle = invalid().filter(|status| status.digest.is_none());
     let edited = invalid().filter(|status| status.digest.is_some());
+
     let mut messages = Vec::new();
     if let Some(names) = summarize_names(idle.map(|status| status.goal.as_str())) {
         messages.push(format!("{names}: invalid file; no version is running"));
@@ -64,10 +66,10 @@ pub(super) fn goal_invalid(inputs: &HealthInputs<'_>) -> Option<Problem> {
 /// `config check` rejects invalid overrides, but startup only reports them, so that a controller
 /// can always start.
 pub(super) fn invalid_overrides(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let first = format_list_with(inputs.invalid_overrides, MAX_NAMES, "; ");
+    let message = format_list_with(inputs.invalid_overrides, MAX_NAMES, "; ");
     let hint = "the override has no effect: fix or remove it (trued config check, trued goal set \
          NAME --unset KEY)";
-    (!first.is_empty()).then(|| Problem::new(first, hint))
+    (!message.is_empty()).then(|| Problem::new(message, hint))
 }
 
 /// Builds a hint from the error, the command that shows details and the runbook page.

@@ -96,7 +96,9 @@ fn is_all_healthy(inputs: &HealthInputs<'_>) -> bool {
 pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
     Some(match code {
         "ROUTERS_DOWN" => "every clone, fetch and push fails".to_owned(),
-        "COMPONENT_DOWN" => outage(inputs, Role::Worker).map(|_| "no repair can run".to_owned())?,
+        "COMPONENT_DOWN" if outage(inputs, Role::Worker).is_some() => {
+            "no repair can run".to_owned()
+        }
         "LFS_STORE_DOWN" => "these components cannot transfer or back up LFS objects".to_owned(),
         "BACKUP_STORE_DOWN" => "these workers write and verify no backups".to_owned(),
         "DISK_FULL" => {
@@ -106,10 +108,8 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
         }
         "KEYS_OUTDATED" => "the agent rejects new components and trusts revoked ones".to_owned(),
         "NO_REPLICA" => {
-            format!(
-                "no intact copy of {}",
-                format_goal_examples(inputs, GoalHealthCode::NoReplica)?
-            )
+            let names = format_goal_examples(inputs, GoalHealthCode::NoReplica)?;
+            format!("no intact copy of {names}")
         }
         "LAST_REPLICA" => {
             let names = format_goal_examples(inputs, GoalHealthCode::LastReplica)?;
@@ -130,7 +130,10 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
             "no repository is affected".to_owned()
         }
         "FILESERVER_DOWN" | "FILESERVER_EMPTY" | "DISK_FAILING" => {
-            let degraded = Some(&inputs.repositories?.degraded).filter(|group| group.count > 0)?;
+            let degraded = &inputs.repositories?.degraded;
+            if degraded.count <= 0 {
+                return None;
+            }
             // An in-doubt push can block a repository that counts as degraded.
             let writable =
                 if inputs.ahead_of_database.is_empty() { " but still writable" } else { "" };
@@ -174,14 +177,17 @@ fn restoration(inputs: &HealthInputs<'_>) -> Option<String> {
     if entries.is_empty() {
         return None;
     }
+
     let total: i64 = entries.iter().map(|entry| entry.count).sum();
     let running = entries.iter().filter(|entry| entry.state == FindingState::Running);
     let running: i64 = running.map(|entry| entry.count).sum();
+
     let forecasts: Vec<_> = entries
         .iter()
         .map(|entry| inputs.forecasts.iter().find(|forecast| forecast.goal == entry.goal))
         .collect();
     let blocked = forecasts.iter().flatten().find_map(|forecast| forecast.blocked.as_deref());
+    // There is an overall estimate only if every goal has one.
     let times: Option<Vec<i64>> = forecasts.iter().map(|forecast| (*forecast)?.seconds).collect();
     let outlook = match (blocked, times.and_then(|all| all.into_iter().max())) {
         (Some(cause), _) => format!("; blocked: {cause}"),
@@ -190,6 +196,7 @@ fn restoration(inputs: &HealthInputs<'_>) -> Option<String> {
         }
         (None, None) => String::new(),
     };
+
     let queued = format_count(total - running, "repair");
     Some(format!("restoring replicas: {queued} queued, {running} running{outlook}"))
 }
@@ -205,13 +212,13 @@ pub(super) fn database_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
 ///
 /// Each client only sees its own retry message, so widespread failures must be reported here.
 pub(super) fn pushes_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let RecentPushCounts { closed: ended, aborted } = inputs.recent_pushes;
+    let RecentPushCounts { closed, aborted } = inputs.recent_pushes;
     let message = format!(
-        "{aborted} of the last {ended} pushes were aborted: too few replicas voted or committed"
+        "{aborted} of the last {closed} pushes were aborted: too few replicas voted or committed"
     );
     let hint = "run trued fileserver list, then check the router logs for replicas that fail to \
          vote or commit";
-    (aborted >= MIN_ABORTED_PUSHES && aborted * ABORTED_PUSH_RATIO >= ended)
+    (aborted >= MIN_ABORTED_PUSHES && aborted * ABORTED_PUSH_RATIO >= closed)
         .then(|| Problem::new(message, hint))
 }
 

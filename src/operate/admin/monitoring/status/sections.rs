@@ -45,6 +45,7 @@ pub(super) async fn recent_traffic(db: &Database) -> trued_db::Result<TrafficSum
     let pushes = tally::pushes_since(db, since).await?;
     let mut sum =
         TrafficSummary { period_ms: now.since(since).into(), pushes, ..TrafficSummary::default() };
+
     let filter = TrafficFilter { since, fileserver: None, sort: TrafficSort::Requests };
     for entry in traffic::heaviest(db, TrafficGroup::Operation, filter, MAX_OPERATIONS).await? {
         sum.requests = sum.requests.saturating_add(entry.totals.requests);
@@ -59,7 +60,6 @@ pub(super) async fn recent_traffic(db: &Database) -> trued_db::Result<TrafficSum
 pub(super) fn backpressure(admin: &Admin) -> Option<BackpressureStatus> {
     let rate_percent = admin.rate_percent.load(Ordering::Relaxed);
     let db_health = admin.db.health();
-
     (rate_percent < 100).then(|| BackpressureStatus {
         name: "sql".to_owned(),
         rate_percent,

@@ -7,28 +7,27 @@ use trued_api_types::FindingDetails;
 use trued_model::Timestamp;
 use trued_model::report::{AttemptRow, BacklogRow, ClosedFindingRow};
 
-pub fn render(timeline: &FindingDetails) -> String {
-    let mut text = match (&timeline.open, &timeline.closed) {
-        (Some(row), _) => render_open(row, timeline.now),
-        (None, Some(row)) => render_closed(row, timeline.now),
+pub fn render(finding: &FindingDetails) -> String {
+    let mut text = match (&finding.open, &finding.closed) {
+        (Some(row), _) => render_open(row, finding.now),
+        (None, Some(row)) => render_closed(row, finding.now),
         (None, None) => String::new(),
     };
-    if let Some(evidence) = timeline.evidence.as_object().filter(|all| !all.is_empty()) {
+
+    if let Some(evidence) = finding.evidence.as_object().filter(|columns| !columns.is_empty()) {
         let _ = writeln!(text, "EVIDENCE");
         for (name, value) in evidence {
             let _ = writeln!(text, "  {} = {value}", single_line(name));
         }
     }
-    let _ = writeln!(
-        text,
-        "ATTEMPTS    {}",
-        match timeline.attempts.len() {
-            0 => "none yet".to_owned(),
-            count => format!("{}, latest first", counted(count, "attempt")),
-        }
-    );
-    for attempt in &timeline.attempts {
-        let _ = writeln!(text, "  {}", format_attempt(attempt, timeline.now));
+
+    let attempts = match finding.attempts.len() {
+        0 => "none yet".to_owned(),
+        count => format!("{}, latest first", counted(count, "attempt")),
+    };
+    let _ = writeln!(text, "ATTEMPTS    {attempts}");
+    for attempt in &finding.attempts {
+        let _ = writeln!(text, "  {}", format_attempt(attempt, finding.now));
     }
     text
 }
@@ -54,8 +53,10 @@ fn render_open(row: &BacklogRow, now: Timestamp) -> String {
     );
     let _ = writeln!(text, "REASON      {}", single_line(row.reason.as_deref().unwrap_or("-")));
     let _ = writeln!(text, "OPENED      {}", format_timestamp(row.opened_at, now));
-    let repair = row.repair.as_ref().map(|repair| format!("{repair}, {}", row.state));
-    let repair = repair.unwrap_or_else(|| "none (report only)".to_owned());
+    let repair = match &row.repair {
+        Some(repair) => format!("{repair}, {}", row.state),
+        None => "none (report only)".to_owned(),
+    };
     let _ = writeln!(text, "REPAIR      {repair}, priority {}", row.priority);
     if let Some(wait_description) = wait_description(row, now) {
         let _ = writeln!(text, "WAITING FOR {}", single_line(&wait_description));

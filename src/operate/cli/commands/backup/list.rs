@@ -91,22 +91,23 @@ pub(super) async fn repositories(
         let ids = trued_backup::repositories(&source.store, fleet).await?;
         let remaining = limit.saturating_sub(total);
         total += ids.len();
+
         let read = |id| {
             History::read(RepositoryBackup::new(source.store.clone(), fleet, id), Timestamp::MAX)
         };
         let mut histories = stream::iter(ids).take(remaining).map(read).buffered(CONCURRENT_READS);
         while let Some(history) = histories.try_next().await? {
-            if let Some(history) = history {
-                let newest = history.newest;
-                let state = if history.corrupt {
-                    PointState::of_unreadable(newest)
-                } else {
-                    PointState::of_intact(newest)
-                };
-                rows.push(Row::new(&history, newest, history.name.clone(), state));
-            }
+            let Some(history) = history else { continue };
+            let newest = history.newest;
+            let state = if history.corrupt {
+                PointState::of_unreadable(newest)
+            } else {
+                PointState::of_intact(newest)
+            };
+            rows.push(Row::new(&history, newest, history.name.clone(), state));
         }
     }
+
     if total > limit {
         eprintln!("showing {limit} of {total} repositories; raise --limit to see more");
     }
@@ -122,18 +123,12 @@ pub(super) async fn points(
     let mut rows = Vec::new();
     for history in source.find(name, Timestamp::MAX).await? {
         for &point in &history.points {
-            rows.push(match history.backup.manifest(point.id).await {
-                Ok(manifest) => Row::new(
-                    &history,
-                    point,
-                    Some(manifest.info.name),
-                    PointState::of_intact(point),
-                ),
-                Err(BackupError::Corrupt { .. }) => {
-                    Row::new(&history, point, None, PointState::of_unreadable(point))
-                }
+            let (name_at_point, state) = match history.backup.manifest(point.id).await {
+                Ok(manifest) => (Some(manifest.info.name), PointState::of_intact(point)),
+                Err(BackupError::Corrupt { .. }) => (None, PointState::of_unreadable(point)),
                 Err(error) => return Err(error.into()),
-            });
+            };
+            rows.push(Row::new(&history, point, name_at_point, state));
         }
     }
     if rows.is_empty() {
@@ -163,9 +158,7 @@ fn print(global: &GlobalArgs, rows: &[Row]) -> anyhow::Result<Exit> {
         let columns = ["FLEET", "ID", "NAME", "REMOVED", "POINT", "TIME", "SIZE", "STATE"];
         output::table(&columns, rows.iter().map(cells))
     })?;
-    Ok(if rows.iter().any(|row| row.state == PointState::Corrupt) {
-        Exit::Failed
-    } else {
-        Exit::Done
-    })
+
+    let has_corruption = rows.iter().any(|row| row.state == PointState::Corrupt);
+    Ok(if has_corruption { Exit::Failed } else { Exit::Done })
 }

@@ -176,6 +176,7 @@ async fn restore_all(
         let Some(report) = report? else { continue };
         total += 1;
         nothing_matches &= report.too_early;
+
         let id = report.repository_id;
         let name = report.name.clone().unwrap_or_else(|| format!("repository {id}"));
         let outcome = format!("{:?}", report.outcome).to_lowercase();
@@ -190,6 +191,7 @@ async fn restore_all(
             reports.push(report);
         }
     }
+
     if nothing_matches {
         return Err(restorer.source.not_found("any repository").into());
     }
@@ -207,7 +209,12 @@ async fn restore_all(
 /// Lists the removals that the backup may not know: recent ones, and those in a restored fleet.
 async fn removed_names(client: &ApiClient, args: &RestoreArgs) -> anyhow::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
-    let mut next = (!args.include_removed && args.name.is_none()).then(|| "0".to_owned());
+    if args.include_removed || args.name.is_some() {
+        return Ok(names);
+    }
+
+    // Removed repositories are paginated by ID.
+    let mut next = Some("0".to_owned());
     while let Some(after) = next {
         let limit = Some(MAX_PAGE_SIZE);
         let query = RepositoryQuery { after, limit, removed: true, under_replicated: false };
@@ -234,6 +241,52 @@ fn describe_too_early<'a>(points: impl Iterator<Item = &'a ListedPoint>) -> Opti
     Some(format!("--at is earlier than its oldest point, {oldest} of {time}"))
 }
 
+/// Describes the restore of `point`. `damage` says why a later point was not used. Lost LFS objects
+/// make the outcome partial.
+fn conclude(
+    outcome: Outcome,
+    id: RepositoryId,
+    point: PointId,
+    damage: Option<&str>,
+    lost: &BTreeSet<LfsOid>,
+) -> Conclusion {
+    let time = output::format_timestamp(point.created_at, trued_runtime::clock::now());
+    let fallback = damage.map(|why| format!("; fell back because {why}")).unwrap_or_default();
+    let message = format!("repository {id}, point {point} of {time}{fallback}");
+    if lost.is_empty() {
+        return Conclusion { outcome, message };
+    }
+
+    let oids = lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
+    let message = format!("{message}; push these missing or damaged LFS objects again: {oids}");
+    Conclusion { outcome: Outcome::Partial, message }
+}
+
+/// Returns the repositories that have had `name` and match `--id` and `--point`. Fails if there are
+/// none only because `--at` is too early.
+async fn find_requested(
+    source: &Source,
+    args: &RestoreArgs,
+    name: &str,
+    until: Timestamp,
+) -> anyhow::Result<Vec<History>> {
+    let matches_id = |history: &History| args.id.is_none_or(|id| id == history.backup.id.0);
+    let mut found = source.find(name, until).await?;
+    found.retain(|history| {
+        matches_id(history) && args.point.is_none_or(|point| point == history.newest.id)
+    });
+
+    if found.is_empty() && args.at.is_some() {
+        let mut later = source.find(name, Timestamp::MAX).await?;
+        later.retain(matches_id);
+        if let Some(why) = describe_too_early(later.iter().flat_map(|history| &history.points)) {
+            let message = format!("no matching backup of {name}: {why}");
+            return Err(CliError::usage(message).hint(LIST_HINT).into());
+        }
+    }
+    Ok(found)
+}
+
 impl Restorer<'_> {
     /// Narrows the source to one fleet, and chooses among its repositories.
     async fn select(&mut self) -> anyhow::Result<Selection> {
@@ -241,27 +294,16 @@ impl Restorer<'_> {
         let source = &mut self.source;
         let mut chosen = None;
         if let Some(name) = &args.repository {
-            let mut found = source.find(name, self.until).await?;
-            found.retain(|history| {
-                args.id.is_none_or(|id| id == history.backup.id.0)
-                    && args.point.is_none_or(|point| point == history.newest.id)
-            });
-            if found.is_empty() && args.at.is_some() {
-                let mut later = source.find(name, Timestamp::MAX).await?;
-                later.retain(|history| args.id.is_none_or(|id| id == history.backup.id.0));
-                if let Some(why) = describe_too_early(later.iter().flat_map(|found| &found.points))
-                {
-                    let message = format!("no matching backup of {name}: {why}");
-                    return Err(CliError::usage(message).hint(LIST_HINT).into());
-                }
-            }
+            let found = find_requested(source, args, name, self.until).await?;
             source.fleets.retain(|fleet| found.iter().any(|other| other.backup.fleet == *fleet));
-            chosen = Some(holder_of(name, found).ok_or_else(|| source.not_found(name))?.backup.id);
+            let holder = holder_of(name, found).ok_or_else(|| source.not_found(name))?;
+            chosen = Some(holder.backup.id);
         } else if source.fleets.len() > 1 {
             // The new fleet may already be writing its own backups to this store.
             let status = self.client.call(GetStatus).await?;
             source.fleets.retain(|fleet| *fleet != status.fleet_id);
         }
+
         let fleet = match source.fleets.as_slice() {
             [] => return Err(source.not_found("any repository").into()),
             [fleet] => fleet.clone(),
@@ -273,9 +315,11 @@ impl Restorer<'_> {
             }
         };
         eprintln!("restoring from the backups of fleet {fleet} in {}", source.store.url());
+
         if let Some(id) = chosen {
             return Ok(Selection { fleet, ids: vec![id] });
         }
+        // The name index also reveals repositories whose points were lost.
         self.indexed = trued_backup::indexed(&source.store, &fleet).await?;
         let mut ids = self.indexed.clone();
         ids.extend(trued_backup::repositories(&source.store, &fleet).await?);
@@ -327,6 +371,7 @@ impl Restorer<'_> {
             }
             Err(error) => Err(error.into()),
         };
+
         let Conclusion { mut outcome, message } = match result {
             Ok(conclusion) => conclusion,
             Err(error) if exit_code_of(&error) == Exit::Unreachable => return Err(error),
@@ -349,6 +394,7 @@ impl Restorer<'_> {
         if history.removed && !args.include_removed {
             return Ok(skip_removed());
         }
+
         let name = name.context("none of its backup points is complete and intact")?;
         if args.all
             && let Some(holder) = holder_of(name, self.source.find(name, self.until).await?)
@@ -358,14 +404,17 @@ impl Restorer<'_> {
             let id = backup.id;
             bail!("repository {holder} took its name; restore it alone, with --id {id} and --name");
         }
+
         let existing = match self.client.call(GetRepository::new(name)).await {
             Ok(existing) => Some(existing),
+            // The client reports `not-found` as a usage error.
             Err(error) if exit_code_of(&error) == Exit::Usage => None,
             Err(error) => return Err(error),
         };
         if existing.is_none() && self.removed_names.contains(name) {
             return Ok(skip_removed());
         }
+
         // A rerun does not download the repositories that it has already imported.
         let assembled = if existing.is_none() || args.fall_back || !history.newest.complete {
             Some(self.assemble(history).await?)
@@ -394,6 +443,7 @@ impl Restorer<'_> {
                 if args.change.dry_run { Outcome::Verified } else { Outcome::Restored }
             }
         };
+
         let PointLfs { mut objects, missing } = backup.point_lfs(point).await?;
         let mut lost: BTreeSet<LfsOid> = missing.into_iter().collect();
         let is_lfs_verified = assembled.is_some() && !args.skip_damaged_lfs;
@@ -406,16 +456,9 @@ impl Restorer<'_> {
                 self.complete(backup, manifest, name, existing.as_ref(), &objects).await;
             completed.context("its refs are restored, but its labels or LFS objects are not")?;
         }
-        let time = output::format_timestamp(point.created_at, trued_runtime::clock::now());
+
         let damage = assembled.and_then(|assembled| assembled.damage);
-        let damage = damage.map_or_else(String::new, |why| format!("; fell back because {why}"));
-        let message = format!("repository {}, point {point} of {time}{damage}", backup.id);
-        if lost.is_empty() {
-            return Ok(Conclusion { outcome, message });
-        }
-        let lost = lost.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-        let message = format!("{message}; push these missing or damaged LFS objects again: {lost}");
-        Ok(Conclusion { outcome: Outcome::Partial, message })
+        Ok(conclude(outcome, backup.id, point, damage.as_deref(), &lost))
     }
 
     /// Assembles the newest point. If it is damaged, finds the newest intact one, and returns that
@@ -427,9 +470,11 @@ impl Restorer<'_> {
         let mut corrupt: Option<PointId> = None;
         for point in history.points.iter().rev().filter(|point| point.complete) {
             let point = point.id;
+            // A point depends on all earlier points of its chain.
             if corrupt.is_some_and(|corrupt| corrupt.chain == point.chain && corrupt <= point) {
                 continue;
             }
+
             let directory = tempfile::tempdir().context("creating a temporary directory")?;
             let mut checked = history.backup.assemble_git(&self.git, point, directory.path()).await;
             let mut hint = "";
@@ -437,26 +482,25 @@ impl Restorer<'_> {
                 checked = history.backup.check_lfs(point).await;
                 hint = " (--skip-damaged-lfs restores everything else)";
             }
-            match checked {
-                Ok(()) => match damage {
-                    Some(damage) if !self.args.fall_back => {
-                        let now = trued_runtime::clock::now();
-                        let time = output::format_timestamp(point.created_at, now);
-                        bail!(
-                            "{damage}; the newest intact point is {point} of {time}: restore it \
-                             with --point or --fall-back"
-                        );
-                    }
-                    damage => return Ok(Assembled { point, directory, damage }),
-                },
-                Err(error) => {
-                    let BackupError::Corrupt { point, .. } = error else {
-                        return Err(error.into());
-                    };
-                    damage.get_or_insert_with(|| format!("{error}{hint}"));
-                    corrupt = Some(point);
-                }
+
+            if let Err(error) = checked {
+                let BackupError::Corrupt { point: corrupt_point, .. } = error else {
+                    return Err(error.into());
+                };
+                damage.get_or_insert_with(|| format!("{error}{hint}"));
+                corrupt = Some(corrupt_point);
+                continue;
             }
+            if let Some(damage) = &damage
+                && !self.args.fall_back
+            {
+                let time = output::format_timestamp(point.created_at, trued_runtime::clock::now());
+                bail!(
+                    "{damage}; the newest intact point is {point} of {time}: restore it with \
+                     --point or --fall-back"
+                );
+            }
+            return Ok(Assembled { point, directory, damage });
         }
         bail!("{}; no earlier point is intact", damage.unwrap_or_default())
     }
@@ -498,6 +542,7 @@ impl Restorer<'_> {
             };
             self.client.call_with(LabelRepositories, &request).await?;
         }
+
         for (object, _) in objects {
             let body = backup.lfs_object(object).await?;
             lfs::upload(&self.client, name, object, Some(backup.id), body).await?;

@@ -12,6 +12,7 @@ use anyhow::Context as _;
 use clap::Args;
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use trued_admin::access::components::rotate_in;
 use trued_api_types::{ChangeResponse, FleetMembership, RotateKey, RotateKeyRequest};
 use trued_db::Database;
 use trued_db::fleet::FleetIdentity;
@@ -46,15 +47,19 @@ pub(super) async fn run(global: &GlobalArgs, args: RotateArgs) -> anyhow::Result
         }
         None => None,
     };
+
     // Replace the target of a symbolic link, not the link.
     let path = path.canonicalize().or_else(|_| std::path::absolute(&path))?;
     let _lock = lock_directory(&path)?;
+
     let new_key = credentials::new_key()?;
     let public_key = new_key.public_key;
     let reason = change.reason;
+    // The dry run returns the registered keys, which the plan needs.
     let preview = RotateKeyRequest { public_key, revoke_old, reason, dry_run: true };
     let before = register(global, direct.as_ref(), name, &preview).await?;
     let rotation = Rotation::plan(&path, name, &before, revoke_old, new_key)?;
+
     let Component { role, public_key, .. } = rotation.credentials.component;
     let file = path.display();
     let message = if change.dry_run {
@@ -84,15 +89,7 @@ async fn register(
     let Some((db, FleetIdentity { fleet_id, checksum_key, .. })) = direct else {
         return ApiClient::new(global)?.call_with(RotateKey::new(name), request).await;
     };
-    Ok(trued_admin::access::components::rotate_in(
-        db,
-        fleet_id,
-        checksum_key,
-        Operator::LOCAL,
-        name,
-        request,
-    )
-    .await?)
+    Ok(rotate_in(db, fleet_id, checksum_key, Operator::LOCAL, name, request).await?)
 }
 
 /// Waits for other rotations in the file's directory, which could overwrite a registered key.
@@ -131,6 +128,7 @@ impl Rotation {
         pending_path.push(".pending");
         let path = path.to_owned();
         let pending_path = PathBuf::from(pending_path);
+
         let existing = read_own(&path, &membership.fleet, registered)?;
         let pending = read_own(&pending_path, &membership.fleet, registered)?;
         let is_next =
@@ -143,6 +141,7 @@ impl Rotation {
         if let Some(credentials) = unfinished {
             return Ok(Self { path, pending_path, credentials });
         }
+
         let previous_secret_key = if registered.role == Role::Controller {
             let file = existing.filter(|file| is_current(file, registered)).ok_or_else(|| {
                 CliError::usage(format!(
@@ -159,6 +158,7 @@ impl Rotation {
         } else {
             None
         };
+
         let KeyPair { public_key, secret_key } = new_key;
         let credentials = Credentials {
             fleet: membership.fleet.clone(),

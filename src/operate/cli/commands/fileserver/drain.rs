@@ -30,6 +30,11 @@ use trued_runtime::clock;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+const MILLIS_PER_MINUTE: i64 = 60_000;
+
+/// The shortest period over which a rate is computed. It prevents a division by zero.
+const MIN_RATE_PERIOD: Duration = Duration::from_secs(1);
+
 #[derive(Debug, Args)]
 pub struct EvacuateArgs {
     /// Fileserver names or IDs. Either all are evacuated or none.
@@ -113,6 +118,7 @@ pub async fn evacuate(global: &GlobalArgs, args: EvacuateArgs) -> anyhow::Result
     if dry_run {
         return output::print_change(global.output, &changed);
     }
+
     let format_command = |arguments: &str| command(global, arguments);
     if !args.watch {
         output::print_value(global.output, &changed, || {
@@ -135,11 +141,8 @@ fn started_message(
     let mut text =
         format!("{message}\n{}\n`{watch}` shows its progress", schedule_hint(format_command));
     for name in names {
-        let _ = write!(
-            text,
-            "\n`{}` cancels the evacuation",
-            format_command(&format!("fileserver serve {name}"))
-        );
+        let cancel = format_command(&format!("fileserver serve {name}"));
+        let _ = write!(text, "\n`{cancel}` cancels the evacuation");
     }
     text
 }
@@ -160,11 +163,13 @@ async fn watch(
     deadline: Deadline,
 ) -> anyhow::Result<Exit> {
     let mut printer = ProgressPrinter::default();
+    // An argument may be an ID, so each is queried separately to learn its name.
     let mut pending: BTreeSet<String> = BTreeSet::new();
     for name in names {
         let list = client.call_with(ListDrains, &DrainQuery { fileservers: name.clone() }).await?;
         pending.extend(initial_pending_drains(name, &list)?);
     }
+
     loop {
         let list =
             client.call_with(ListDrains, &DrainQuery { fileservers: names.join(",") }).await?;
@@ -209,8 +214,11 @@ fn pending_drains(
 /// Like [`pending_drains`], for the first poll of one fileserver. `name` may be an ID, and an empty
 /// list means that the evacuation was already cancelled.
 fn initial_pending_drains(name: &str, list: &DrainList) -> Result<BTreeSet<String>, CliError> {
-    let cancelled = list.drains.is_empty().then(|| name.to_owned());
-    pending_drains(&cancelled.into_iter().collect(), list)
+    let mut expected = BTreeSet::new();
+    if list.drains.is_empty() {
+        expected.insert(name.to_owned());
+    }
+    pending_drains(&expected, list)
 }
 
 /// Prints only what changed since the previous poll.
@@ -229,6 +237,7 @@ impl ProgressPrinter {
             self.print_if_changed(json.clone(), &json);
             return Ok(());
         }
+
         let now = clock::now();
         let mut state = String::new();
         let mut lines = Vec::new();
@@ -237,6 +246,7 @@ impl ProgressPrinter {
             lines.push(format_progress(drain, now));
         }
         self.print_if_changed(state, &lines.join("\n"));
+
         for DrainDetails { name, blockers, .. } in &list.drains {
             for blocker in blockers {
                 let line = format!("{name}  blocked by {}: {}", blocker.subject, blocker.reason);
@@ -270,22 +280,26 @@ pub fn format_progress(row: &DrainDetails, now: Timestamp) -> String {
         };
         return format!("{}  evacuating ({description})", row.name);
     }
+
     let moved = (row.replicas - row.left).max(0);
-    let elapsed_ms = Millis::from(now.since(row.since)).0.max(1_000);
-    let eta = row
-        .seconds_left
-        .map_or_else(String::new, |seconds| format!(", {}", format_estimate(seconds)));
-    let bottleneck =
-        row.bottleneck.as_ref().map_or_else(String::new, |limit| format!("; limited by {limit}"));
-    format!(
-        "{}  {} %  {} of {} replicas left ({}), {}/min{eta}{bottleneck}",
+    let percent = moved * 100 / row.replicas.max(1);
+    let Millis(elapsed_ms) = Millis::from(now.since(row.since).max(MIN_RATE_PERIOD));
+    let per_minute = moved.saturating_mul(MILLIS_PER_MINUTE) / elapsed_ms;
+
+    let mut text = format!(
+        "{}  {percent} %  {} of {} replicas left ({}), {per_minute}/min",
         row.name,
-        moved * 100 / row.replicas.max(1),
         format_number(row.left),
         format_number(row.replicas),
         format_rounded_size(row.bytes),
-        moved.saturating_mul(60_000) / elapsed_ms,
-    )
+    );
+    if let Some(seconds) = row.seconds_left {
+        let _ = write!(text, ", {}", format_estimate(seconds));
+    }
+    if let Some(limit) = &row.bottleneck {
+        let _ = write!(text, "; limited by {limit}");
+    }
+    text
 }
 
 pub async fn quiesce(global: &GlobalArgs, args: QuiesceArgs) -> anyhow::Result<Exit> {
@@ -297,13 +311,15 @@ pub async fn quiesce(global: &GlobalArgs, args: QuiesceArgs) -> anyhow::Result<E
     if dry_run || !args.wait {
         return Ok(Exit::Done);
     }
+
     let deadline = Deadline::after(args.timeout);
-    let mut first = None;
+    let mut first_status_at = None;
     loop {
         let fileserver = client.call(GetFileserver::new(&args.name)).await?;
         ensure_still_quiesced(&fileserver.row.name, fileserver.row.intent)?;
+
         // Ignore a status from before the change, since a read may have started after it.
-        let first_seen_at = *first.get_or_insert(fileserver.seen_at);
+        let first_seen_at = *first_status_at.get_or_insert(fileserver.seen_at);
         let is_fresh =
             fileserver.seen_at > first_seen_at && fileserver.row.health == Health::Online;
         if is_fresh && fileserver.long_reads == 0 {
@@ -338,6 +354,7 @@ pub async fn lost(global: &GlobalArgs, args: LostArgs) -> anyhow::Result<Exit> {
     let consequence =
         "it will never be contacted again, and its replicas are dropped once enough others exist";
     confirm_by_name(&args.name, consequence, args.yes || dry_run)?;
+
     let client = ApiClient::new(global)?;
     let body = ChangeRequest { reason: args.change.reason, dry_run };
     let changed = client.call_with(MarkLost::new(&args.name), &body).await?;

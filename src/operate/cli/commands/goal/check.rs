@@ -35,9 +35,10 @@ pub async fn run(
 ) -> anyhow::Result<Exit> {
     let database_url =
         database_url.map(|url| settings::database_url(global, Some(&url))).transpose()?;
-    let (paths, _directory) = files::resolve_arguments(global, files)?;
+    let resolved = files::resolve_arguments(global, files)?;
+
     let mut outcomes = Vec::new();
-    for file in &paths {
+    for file in &resolved.paths {
         let text = read(file).await?;
         let checked = if let Some(url) = &database_url {
             check_on_database(global, url, file, &text).await?
@@ -49,6 +50,7 @@ pub async fn run(
             eprintln!("note: skipped {}: {} uses another variant", file.display(), checked.engine);
             continue;
         }
+
         print_diagnostics(&checked);
         let builtin = is_builtin(file);
         let valid = checked.problem.is_none();
@@ -62,21 +64,27 @@ pub async fn run(
             checked,
         });
     }
+
     if outcomes.is_empty() {
         eprintln!("no goals were checked");
     }
+    print_outcomes(global.output, &outcomes)?;
+
     let failed = outcomes.is_empty() || outcomes.iter().any(|outcome| !outcome.valid);
-    if global.output == OutputFormat::Table {
-        for outcome in outcomes.iter().filter(|outcome| outcome.valid) {
-            let cost =
-                outcome.checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
-            let builtin = if outcome.builtin { " (built-in)" } else { "" };
-            output::line(&format!("{}: ok{cost}{builtin}", outcome.file));
-        }
-    } else {
-        output::print_value(global.output, &serde_json::json!({ "files": outcomes }), String::new)?;
-    }
     Ok(if failed { Exit::Failed } else { Exit::Done })
+}
+
+fn print_outcomes(format: OutputFormat, outcomes: &[GoalCheckOutcome]) -> anyhow::Result<()> {
+    if format != OutputFormat::Table {
+        return output::print_value(format, &serde_json::json!({ "files": outcomes }), String::new);
+    }
+    // The errors of invalid files are already on stderr.
+    for outcome in outcomes.iter().filter(|outcome| outcome.valid) {
+        let cost = outcome.checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
+        let builtin = if outcome.builtin { " (built-in)" } else { "" };
+        output::line(&format!("{}: ok{cost}{builtin}", outcome.file));
+    }
+    Ok(())
 }
 
 /// Whether the file has the name of a built-in goal. Built-in and custom goals share a directory.
@@ -86,7 +94,9 @@ fn is_builtin(file: &Path) -> bool {
 
 /// Prints the error and lint warnings to stderr.
 pub fn print_diagnostics(checked: &CheckGoalResponse) {
-    checked.problem.iter().for_each(|problem| eprintln!("{problem}"));
+    if let Some(problem) = &checked.problem {
+        eprintln!("{problem}");
+    }
     for warning in &checked.warnings {
         eprintln!("{}", format_warning(warning));
     }
@@ -130,16 +140,18 @@ async fn check_on_database(
 ) -> anyhow::Result<CheckGoalResponse> {
     let config = settings::load(global, &[])?;
     let db = database::open_existing(url).await?;
-    let source = goal_evaluator::build(&config, &db).await?;
+    let evaluator = goal_evaluator::build(&config, &db).await?;
     let repairs = settings::repairs(global)?;
     let repair_subjects = repairs.subjects();
-    let result = match library::check(file, text, &source, &repair_subjects).await {
+
+    let result = match library::check(file, text, &evaluator, &repair_subjects).await {
+        // Such an error says nothing about the file, so it must not mark the file as invalid.
         Err(problem) if !problem.is_definition_error => {
             return Err(CliError::new(Exit::Unreachable, problem.message).into());
         }
         result => result.map_err(|problem| problem.message),
     };
-    Ok(check_response(&source, result))
+    Ok(check_response(&evaluator, result))
 }
 
 #[cfg(test)]

@@ -39,11 +39,13 @@ impl GoalOverrideArgs {
         reason: String,
         dry_run: bool,
     ) -> Result<SetOverridesRequest, CliError> {
+        let settings =
+            [("mode", self.mode), ("schedule", self.schedule), ("breaker", self.breaker)];
         let mut set = Vec::new();
-        for (key, value) in
-            [("mode", self.mode), ("schedule", self.schedule), ("breaker", self.breaker)]
-        {
-            set.extend(value.map(|value| (key.to_owned(), value)));
+        for (key, value) in settings {
+            if let Some(value) = value {
+                set.push((key.to_owned(), value));
+            }
         }
         set.extend(parse_params(&self.params)?);
         Ok(SetOverridesRequest { set, unset: self.unset, reason, dry_run })
@@ -51,7 +53,7 @@ impl GoalOverrideArgs {
 }
 
 fn validate_param(text: &str) -> Result<String, String> {
-    text.split_once('=').map(|_| text.to_owned()).ok_or_else(|| "expected NAME=VALUE".to_owned())
+    if text.contains('=') { Ok(text.to_owned()) } else { Err("expected NAME=VALUE".to_owned()) }
 }
 
 /// Parses `--param` values into override keys and values, rejecting duplicates.
@@ -105,10 +107,8 @@ pub(super) async fn resume(
     change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
     let request = ResumeGoalRequest { reason: change.reason, dry_run: change.dry_run };
-    output::print_change(
-        global.output,
-        &ApiClient::new(global)?.call_with(ResumeGoal::new(name), &request).await?,
-    )
+    let changed = ApiClient::new(global)?.call_with(ResumeGoal::new(name), &request).await?;
+    output::print_change(global.output, &changed)
 }
 
 pub(super) async fn set(

@@ -40,6 +40,7 @@ pub(super) async fn run_query(
     let run =
         ApiClient::new(global)?.with_long_timeout().call_with(RunGoal::new(name), &query).await?;
     let duration_ms = Millis::from(started.elapsed());
+
     // A table header without rows would look like truncated output.
     if global.output != OutputFormat::Table || !run.rows.is_empty() {
         output::print_value(global.output, &TimedGoalRun { run: &run, duration_ms }, || {
@@ -47,6 +48,12 @@ pub(super) async fn run_query(
             output::table(&columns, run.rows.iter().map(|row| table_row(row, &run)))
         })?;
     }
+    print_run_notes(name, &run, duration_ms);
+    Ok(if run.total > 0 { Exit::Open } else { Exit::Done })
+}
+
+/// Prints the row count, the overrides and any warnings to stderr.
+fn print_run_notes(name: &str, run: &GoalRun, duration_ms: Millis) {
     let more = if run.more { "at least " } else { "" };
     let rows =
         if run.total == 0 { "no violations".to_owned() } else { output::counted(run.total, "row") };
@@ -54,7 +61,10 @@ pub(super) async fn run_query(
     for line in format_overrides(&run.settings) {
         eprintln!("{line}");
     }
-    run.warnings.iter().for_each(|warning| eprintln!("{}", check::format_warning(warning)));
+
+    for warning in &run.warnings {
+        eprintln!("{}", check::format_warning(warning));
+    }
     if let Some(subject) = first_duplicate_subject(&run.rows).map(ToString::to_string) {
         let subject = run.names.get(&subject).unwrap_or(&subject);
         eprintln!(
@@ -63,7 +73,6 @@ pub(super) async fn run_query(
         );
     }
     warn_version_mismatch(name, run.other_version.as_ref());
-    Ok(if run.total > 0 { Exit::Open } else { Exit::Done })
 }
 
 /// Returns the first subject that appears more than once.
@@ -99,6 +108,7 @@ pub(super) async fn evaluate(
     let client = ApiClient::new(global)?;
     let accepted =
         client.call_with(EvaluateGoals, &EvaluateGoalsRequest { goals: names.to_vec() }).await?;
+
     let deadline = Deadline::after(Some(timeout));
     let goals = loop {
         let status = client.call(GetStatus).await?;
@@ -112,27 +122,26 @@ pub(super) async fn evaluate(
             break requested;
         }
         if deadline.has_passed() {
-            return Err(CliError::new(
-                Exit::TimedOut,
-                "timed out waiting for the evaluation, which continues",
-            )
-            .hint("`trued status` shows when it has finished")
-            .into());
+            let message = "timed out waiting for the evaluation, which continues";
+            let hint = "`trued status` shows when it has finished";
+            return Err(CliError::new(Exit::TimedOut, message).hint(hint).into());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
+
     let list = serde_json::json!({ "goals": goals });
     output::print_value(global.output, &list, || goals_table(goals.iter()))?;
     for name in names {
         // The evaluation has finished, so failing to fetch the overrides must not fail the command.
-        let shown = client.call(GetGoal::new(name.as_str())).await.ok();
-        for line in shown.map(|shown| format_overrides(&shown.settings)).unwrap_or_default() {
+        let Ok(goal) = client.call(GetGoal::new(name.as_str())).await else { continue };
+        for line in format_overrides(&goal.settings) {
             eprintln!("{name}: {line}");
         }
     }
     if let Some(found) = goals.iter().find(|goal| goal.findings > 0) {
         eprintln!("`{}` shows its findings", command(global, &format!("goal run {}", found.name)));
     }
+
     // The user probably wants to test an edit. The table truncates errors, so print the file error
     // in full.
     let invalid_files: Vec<_> =

@@ -39,6 +39,7 @@ pub fn directory(global: &GlobalArgs) -> anyhow::Result<GoalDirectory> {
     if let Some(path) = config.goals.directory.or(data_goals) {
         return Ok(GoalDirectory::Local(path));
     }
+
     let copy = TempDir::with_prefix("built-in-goals-").context("creating a temporary directory")?;
     library::write_builtin(copy.path()).context("copying the built-in goals")?;
     Ok(GoalDirectory::Builtin(copy))
@@ -52,11 +53,11 @@ pub fn editable_directory(global: &GlobalArgs) -> anyhow::Result<PathBuf> {
 
 /// Returns the goal files in a directory, sorted by path.
 pub fn list(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let mut all: Vec<_> = std::fs::read_dir(directory)
-        .map_err(|error| match error.kind() {
-            std::io::ErrorKind::NotFound => missing_directory_error(directory),
-            _ => CliError::usage(format!("goals directory {}: {error}", directory.display())),
-        })?
+    let entries = std::fs::read_dir(directory).map_err(|error| match error.kind() {
+        std::io::ErrorKind::NotFound => missing_directory_error(directory),
+        _ => CliError::usage(format!("goals directory {}: {error}", directory.display())),
+    })?;
+    let mut all: Vec<_> = entries
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| !path.is_dir() && library::is_goal_file(path))
         .collect();
@@ -129,6 +130,7 @@ pub fn resolve(directory: &Path, goal: &str) -> anyhow::Result<PathBuf> {
         validate_path(path)?;
         return Ok(path.to_owned());
     }
+
     if !directory.is_dir() {
         return Err(missing_directory_error(directory).into());
     }
@@ -138,24 +140,33 @@ pub fn resolve(directory: &Path, goal: &str) -> anyhow::Result<PathBuf> {
     })
 }
 
-/// Resolves arguments that may each be a file or a goal name; no arguments mean all goals. The
-/// paths are valid for as long as the returned directory is.
-pub fn resolve_arguments(
-    global: &GlobalArgs,
-    files: &[PathBuf],
-) -> anyhow::Result<(Vec<PathBuf>, Option<GoalDirectory>)> {
-    fn as_name(file: &Path) -> Option<&str> {
-        file.to_str().filter(|name| !name.contains(['/', '.']) && !file.exists())
+/// The goal files that a command's arguments name.
+pub struct ResolvedFiles {
+    pub paths: Vec<PathBuf>,
+    /// Keeps a temporary copy of the built-in goals for as long as `paths` may point into it.
+    _directory: Option<GoalDirectory>,
+}
+
+/// Resolves arguments that may each be a file or a goal name. No arguments mean all goals.
+pub fn resolve_arguments(global: &GlobalArgs, files: &[PathBuf]) -> anyhow::Result<ResolvedFiles> {
+    if !files.is_empty() && files.iter().all(|file| as_goal_name(file).is_none()) {
+        return Ok(ResolvedFiles { paths: files.to_vec(), _directory: None });
     }
-    if !files.is_empty() && files.iter().all(|file| as_name(file).is_none()) {
-        return Ok((files.to_vec(), None));
-    }
+
     let goals = directory(global)?;
     let mut paths = if files.is_empty() { list(&goals)? } else { Vec::new() };
     for file in files {
-        paths.push(as_name(file).map_or_else(|| Ok(file.clone()), |name| resolve(&goals, name))?);
+        match as_goal_name(file) {
+            Some(name) => paths.push(resolve(&goals, name)?),
+            None => paths.push(file.clone()),
+        }
     }
-    Ok((paths, Some(goals)))
+    Ok(ResolvedFiles { paths, _directory: Some(goals) })
+}
+
+/// Returns the argument as a goal name, unless it looks like a path or names an existing file.
+fn as_goal_name(argument: &Path) -> Option<&str> {
+    argument.to_str().filter(|name| !name.contains(['/', '.']) && !argument.exists())
 }
 
 /// Checks that `path` is an existing goal file.
@@ -211,12 +222,13 @@ fn reject_path(name: &str) -> Result<(), CliError> {
     }
     Err(CliError::usage(format!("{name} is a path; pass the goal name instead")).hint(
         "this command works on goals that the fleet has loaded; `trued goal check` and `diff` \
-             take files",
+         take files",
     ))
 }
 
 /// Returns the sorted names of the goals in a directory.
 fn goal_names(directory: &Path) -> Vec<String> {
+    // The names only serve a hint, so an unreadable directory is not an error.
     let files = list(directory).unwrap_or_default();
     let mut names: Vec<_> =
         files.iter().filter_map(|path| Some(stem(path)?.0.to_owned())).collect();

@@ -10,6 +10,7 @@ use crate::{output, settings};
 use anyhow::Context as _;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use trued_db::scratch;
 use trued_goals::fixture::{self, Fixture, FixtureDatabase};
@@ -37,6 +38,7 @@ pub async fn run(
 ) -> anyhow::Result<Exit> {
     let directory = files::directory(global)?;
     let files = resolve_goal_files(&directory, goals)?;
+
     let mut outcomes = Vec::new();
     let sqlite = scratch::ScratchDatabase::create(None).await?;
     run_fixtures(global, &sqlite, &files, &mut outcomes).await?;
@@ -46,16 +48,14 @@ pub async fn run(
         run_fixtures(global, &postgres_scratch, &files, &mut outcomes).await?;
         postgres_scratch.close().await;
     }
+
     if global.output == OutputFormat::Table {
         for entry in &outcomes {
             output::line(&format_outcome(entry));
         }
     } else {
-        output::print_value(
-            global.output,
-            &serde_json::json!({ "results": outcomes }),
-            String::new,
-        )?;
+        let json = serde_json::json!({ "results": outcomes });
+        output::print_value(global.output, &json, String::new)?;
     }
     eprintln!("{}", format_summary(&outcomes));
     Ok(if outcomes.iter().all(|entry| entry.passed) { Exit::Done } else { Exit::Failed })
@@ -87,18 +87,20 @@ fn validate_postgres_url(url: &str) -> Result<(), CliError> {
     }
     Err(CliError::usage("--postgres (or TRUED_TEST_POSTGRES_URL) is not a PostgreSQL URL").hint(
         "use a URL such as postgres://user@localhost/postgres, with a role that can create \
-             databases",
+         databases",
     ))
 }
 
 fn format_outcome(entry: &FixtureCaseOutcome) -> String {
     let status = if entry.passed { "ok    " } else { "FAILED" };
-    let case = entry.case.as_ref().map_or(String::new(), |case| format!(": {case}"));
-    let diff = entry
-        .diff
-        .as_ref()
-        .map_or(String::new(), |diff| format!("\n  {}", diff.replace('\n', "\n  ")));
-    format!("{status} {} on {}{case}{diff}", entry.goal, entry.engine)
+    let mut text = format!("{status} {} on {}", entry.goal, entry.engine);
+    if let Some(case) = &entry.case {
+        let _ = write!(text, ": {case}");
+    }
+    if let Some(diff) = &entry.diff {
+        let _ = write!(text, "\n  {}", diff.replace('\n', "\n  "));
+    }
+    text
 }
 
 fn resolve_goal_files(directory: &Path, goals: &[String]) -> anyhow::Result<Vec<PathBuf>> {
@@ -114,25 +116,27 @@ async fn run_fixtures(
     files: &[PathBuf],
     outcomes: &mut Vec<FixtureCaseOutcome>,
 ) -> anyhow::Result<()> {
-    let source =
+    let evaluator =
         GoalEvaluator::new(scratch.url()).map_err(|problem| anyhow::anyhow!(problem.message))?;
     let mut writer = FixtureDatabase::connect(scratch.url())
         .await
         .context("connecting to a scratch database")?;
     let repairs = settings::repairs(global)?.subjects();
-    for path in files.iter().filter(|path| files::applies_to_engine(path, source.engine().as_str()))
-    {
+    let engine = evaluator.engine();
+
+    for path in files.iter().filter(|path| files::applies_to_engine(path, engine.as_str())) {
         let name = file::stem(path).map_or_else(String::new, |(name, _)| name.to_owned());
         let outcome = |case: Option<&str>, diff: Option<String>| FixtureCaseOutcome {
             goal: name.clone(),
-            engine: source.engine().as_str(),
+            engine: engine.as_str(),
             case: case.map(ToOwned::to_owned),
             fixture: None,
             passed: diff.is_none(),
             diff,
         };
+
         let text = check::read(path).await?;
-        let goal = match library::check(path, &text, &source, &repairs).await {
+        let goal = match library::check(path, &text, &evaluator, &repairs).await {
             Ok(checked) => checked.goal,
             Err(problem) => {
                 outcomes.push(outcome(None, Some(problem.message)));
@@ -146,20 +150,21 @@ async fn run_fixtures(
                 continue;
             }
         };
-        let before = outcomes.len();
+
+        let first_case = outcomes.len();
         for case in &fixture.case {
-            let diff = match fixture::run(&mut writer, &source, &goal, case).await {
-                Ok(diff) => diff.map(|diff| diff + &lint_warnings(&goal, source.engine())),
+            let diff = match fixture::run(&mut writer, &evaluator, &goal, case).await {
+                Ok(diff) => diff.map(|diff| diff + &lint_warnings(&goal, engine)),
                 Err(error) => Some(format_chain(&error.into())),
             };
             outcomes.push(outcome(Some(&case.name), diff));
         }
-        outcomes.extend(
-            missing_case_message(&fixture, goal.subject)
-                .map(|message| outcome(None, Some(message))),
-        );
+        if let Some(message) = missing_case_message(&fixture, goal.subject) {
+            outcomes.push(outcome(None, Some(message)));
+        }
+
         let location = fixture_path(path, &name).display().to_string();
-        for entry in outcomes.iter_mut().skip(before) {
+        for entry in outcomes.iter_mut().skip(first_case) {
             entry.fixture = Some(location.clone());
         }
     }
@@ -192,10 +197,13 @@ fn load_fixture(path: &Path, name: &str, kind: SubjectKind) -> Result<Fixture, S
 /// Describes the kind of case that the fixture lacks. With only one kind, a goal that returns
 /// everything or nothing would pass.
 fn missing_case_message(fixture: &Fixture, kind: SubjectKind) -> Option<String> {
-    let has_case = |is_met: bool| fixture.case.iter().any(|case| case.expect.is_empty() == is_met);
-    if !has_case(true) {
+    if !fixture.case.iter().any(|case| case.expect.is_empty()) {
         return Some("the fixture needs a [[case]] without violations: expect = []".to_owned());
     }
+    if fixture.case.iter().any(|case| !case.expect.is_empty()) {
+        return None;
+    }
+
     let example = match kind {
         SubjectKind::Repository => "expect = [\"p\"], where p is a repository in the case",
         SubjectKind::Replica => {
@@ -204,8 +212,7 @@ fn missing_case_message(fixture: &Fixture, kind: SubjectKind) -> Option<String> 
         SubjectKind::Fileserver => "expect = [\"a\"], where a is a fileserver in the case",
         SubjectKind::Key => "expect = [\"…\"], with a key that the goal returns",
     };
-    let message = || format!("the fixture needs a [[case]] with a violation: {example}");
-    (!has_case(false)).then(message)
+    Some(format!("the fixture needs a [[case]] with a violation: {example}"))
 }
 
 #[cfg(test)]

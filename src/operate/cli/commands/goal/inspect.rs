@@ -25,6 +25,7 @@ pub async fn diff(global: &GlobalArgs, file: &Path, limit: usize) -> anyhow::Res
     if diff.checked.problem.is_some() {
         return Ok(Exit::Failed);
     }
+
     output::print_value(global.output, &diff, || render(&diff))?;
     if diff.same_text {
         eprintln!(
@@ -45,6 +46,7 @@ fn render(diff: &GoalDiff) -> String {
     for row in &diff.rows {
         let _ = writeln!(text, "{}", format_diff_row(row, diff));
     }
+
     let approx_prefix = if diff.more { "about " } else { "" };
     let before = match (diff.before, &diff.unfinished) {
         (Some(rows), _) => format_row_count(rows),
@@ -67,6 +69,7 @@ fn render(diff: &GoalDiff) -> String {
             "all rows count as added because the active version did not finish: {reason}"
         );
     }
+
     match &diff.repair {
         None => text.push_str("no repair: findings would only be reported\n"),
         Some(repair) => {
@@ -101,7 +104,10 @@ fn format_diff_row(row: &GoalDiffRow, diff: &GoalDiff) -> String {
 pub async fn explain(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
     let plan = ApiClient::new(global)?.call(ExplainGoal::new(name)).await?;
     output::print_value(global.output, &plan, || plan.plan.lines.join("\n"))?;
-    plan.warnings.iter().for_each(|warning| eprintln!("{}", check::format_warning(warning)));
+
+    for warning in &plan.warnings {
+        eprintln!("{}", check::format_warning(warning));
+    }
     for entry in &plan.ignored {
         eprintln!("{}: ignored: {}", entry.message, entry.reason);
     }

@@ -41,7 +41,6 @@ struct NewFile<'a> {
     text: &'a str,
 }
 
-/// Generates and writes the goal file and fixture.
 pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow::Result<Exit> {
     let template = GoalTemplate::new(name, args.subject).ok_or_else(|| {
         CliError::usage("there is no template for goals about keys; write the goal by hand")
@@ -49,6 +48,7 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
     })?;
     let files::NewGoalPaths { file, fixture } =
         files::paths_for_new_goal(&files::editable_directory(global)?, name)?;
+
     let request =
         CheckGoalRequest { path: file.display().to_string(), text: template.goal.clone() };
     let client = ApiClient::new(global)?;
@@ -58,22 +58,24 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
         eprintln!("nothing was written");
         return Ok(Exit::Failed);
     }
+
     // A lookup failure is expected for a new name.
-    let old = client.call(GetGoal::new(name)).await.ok();
-    if let Some(leftover) =
-        old.and_then(|old| leftover_overrides_warning(global, name, &old.settings))
+    if let Ok(deleted) = client.call(GetGoal::new(name)).await
+        && let Some(warning) = leftover_overrides_warning(global, name, &deleted.settings)
     {
-        eprintln!("warning: {leftover}");
+        eprintln!("warning: {warning}");
     }
+
     if !args.dry_run {
         // The fleet loads a goal as soon as its file appears, so write the fixture first.
         write(&fixture, &template.fixture)?;
         write(&file, &template.goal)?;
     }
-    let new = |path: &Path, text| NewFile { path: path.display().to_string(), text };
+
+    let new_file = |path: &Path, text| NewFile { path: path.display().to_string(), text };
     let outcome = NewGoalOutcome {
         written: !args.dry_run,
-        files: [new(&file, &template.goal), new(&fixture, &template.fixture)],
+        files: [new_file(&file, &template.goal), new_file(&fixture, &template.fixture)],
         warnings: &checked.warnings,
     };
     output::print_value(global.output, &outcome, || render(&outcome))?;

@@ -29,31 +29,34 @@ pub(super) async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
 pub(super) fn goals_table<'a>(goals: impl Iterator<Item = &'a GoalSummary>) -> String {
     let now = clock::now();
     let columns = ["GOAL", "STATE", "FINDINGS", "EVALUATED", "DURATION", "ERROR"];
-    let mut truncated = false;
-    let rows: Vec<_> = goals
-        .map(|goal| {
-            let error = goal.error.clone().unwrap_or_default();
-            let short = truncate(&error, ERROR_WIDTH);
-            truncated |= short != error;
-            vec![
-                goal.name.clone(),
-                if goal.is_paused() {
-                    format!("{} (paused)", goal.state)
-                } else {
-                    goal.state.to_string()
-                },
-                format_finding_count(goal),
-                goal.evaluated_at.map_or("never".to_owned(), |at| {
-                    format!("{} ago", format_duration(now.since(at)))
-                }),
-                goal.duration_ms
-                    .map_or("-".to_owned(), |Millis(duration)| format!("{duration} ms")),
-                short,
-            ]
-        })
-        .collect();
-    let more = if truncated { "\n…: trued goal show GOAL prints the full error" } else { "" };
-    output::table(&columns, rows) + more
+    let mut rows = Vec::new();
+    let mut is_truncated = false;
+    for goal in goals {
+        let error = goal.error.as_deref().unwrap_or_default();
+        let short_error = truncate(error, ERROR_WIDTH);
+        is_truncated |= short_error != error;
+
+        let pause = if goal.is_paused() { " (paused)" } else { "" };
+        let evaluated = match goal.evaluated_at {
+            Some(at) => format!("{} ago", format_duration(now.since(at))),
+            None => "never".to_owned(),
+        };
+        let duration = match goal.duration_ms {
+            Some(Millis(duration)) => format!("{duration} ms"),
+            None => "-".to_owned(),
+        };
+        rows.push(vec![
+            goal.name.clone(),
+            format!("{}{pause}", goal.state),
+            format_finding_count(goal),
+            evaluated,
+            duration,
+            short_error,
+        ]);
+    }
+
+    let note = if is_truncated { "\n…: trued goal show GOAL prints the full error" } else { "" };
+    output::table(&columns, rows) + note
 }
 
 /// Formats the number of findings, with `at least` if it is a lower bound.
@@ -80,6 +83,7 @@ fn render(goal: &GoalDetails, now: Timestamp) -> String {
         Some(schedule) => format!("{schedule}, the default"),
         None => "the default".to_owned(),
     };
+
     let mut lines = vec![
         format!("goal      {}", goal.row.name),
         format!("summary   {}", goal.summary.clone().unwrap_or_else(dash)),
@@ -99,12 +103,11 @@ fn render(goal: &GoalDetails, now: Timestamp) -> String {
         ),
         format!("file      {}", goal.path.clone().unwrap_or_else(dash)),
     ];
+
     lines.extend(goal.population.iter().map(|population| format!("covers    {population}")));
-    lines.extend(
-        goal.params
-            .iter()
-            .map(|param| format!("param     {}", format_effective_param(param, &goal.settings))),
-    );
+    for param in &goal.params {
+        lines.push(format!("param     {}", format_effective_param(param, &goal.settings)));
+    }
     lines.extend(goal.row.paused.iter().map(|pause| format_pause(pause, now)));
     for setting in &goal.settings {
         let error =
@@ -114,18 +117,22 @@ fn render(goal: &GoalDetails, now: Timestamp) -> String {
             setting.name, setting.value, setting.origin
         ));
     }
-    // Show the file error only once, even if the evaluation reports it too.
-    let GoalSummary { error, file_error, .. } = &goal.row;
-    lines.extend(error.iter().map(|error| format!("ERROR     {error}")));
-    let file_errors = file_error.iter().filter(|message| error.as_ref() != Some(*message));
-    lines.extend(file_errors.map(|error| format!("ERROR     {error}")));
-    lines.extend(goal.other_version.iter().map(|other| {
-        let already_shown =
-            [error, file_error].into_iter().flatten().any(|message| *message == other.reason);
-        format!("ACTIVE    {}", describe_version_mismatch(other, !already_shown, now))
-    }));
+    lines.extend(problem_lines(goal, now));
     lines.extend(goal.text.iter().map(|text| format!("\n{}", text.trim_end())));
     lines.join("\n")
+}
+
+/// Lists the errors and any version mismatch. They can share one cause, which is shown only once.
+fn problem_lines(goal: &GoalDetails, now: Timestamp) -> Vec<String> {
+    let mut errors: Vec<&String> = goal.row.error.iter().chain(&goal.row.file_error).collect();
+    errors.dedup();
+
+    let mut lines: Vec<_> = errors.iter().map(|error| format!("ERROR     {error}")).collect();
+    if let Some(other) = &goal.other_version {
+        let include_reason = !errors.contains(&&other.reason);
+        lines.push(format!("ACTIVE    {}", describe_version_mismatch(other, include_reason, now)));
+    }
+    lines
 }
 
 fn format_pause(pause: &GoalPause, now: Timestamp) -> String {

@@ -11,14 +11,17 @@ use trued_model::report::LaggingReplicaRow;
 /// Prints up to `limit` lagging replicas.
 pub(super) async fn list(global: &GlobalArgs, limit: usize) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
+    // The empty cursor selects the first page.
     let mut all = LaggingReplicaList { replicas: Vec::new(), next: Some(String::new()) };
-    while let Some(after) = all.next.take_if(|_| all.replicas.len() < limit) {
+    while all.replicas.len() < limit {
+        let Some(after) = all.next.take() else { break };
         let size = PAGE_SIZE.min(limit - all.replicas.len());
         let query = PageQuery { after, limit: Some(size.try_into()?) };
         let page = client.call_with(ListLaggingReplicas, &query).await?;
         all.replicas.extend(page.replicas);
         all.next = page.next;
     }
+
     output::print_value(global.output, &all, || {
         let columns = ["REPOSITORY", "FILESERVER", "HEALTH", "VERSION", "BEHIND", "LAG"];
         output::table(&columns, all.replicas.iter().map(table_row))

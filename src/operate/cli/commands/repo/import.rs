@@ -39,6 +39,10 @@ use trued_rpc::{CallError, Importer};
 use trued_upstream::lfs::find_pointers;
 use trued_upstream::{Upstream, UpstreamUrl};
 
+/// Maximum wait for git processes at the end of an import. It is limited because a persistent SSH
+/// connection can keep git's stderr open.
+const GIT_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
 #[derive(Debug, Args)]
 pub struct ImportArgs {
     /// HTTP, HTTPS or SSH URLs, local repositories, or directories that contain them. Symlinks
@@ -109,8 +113,7 @@ pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> 
         }
         result = Box::pin(import_all(global, &args, &git, &paths, &urls)) => result,
     };
-    // The wait is limited because a persistent SSH connection can keep git's stderr open.
-    let _ = tokio::time::timeout(Duration::from_secs(5), git.git().wait_for_reaper()).await;
+    let _ = tokio::time::timeout(GIT_EXIT_TIMEOUT, git.git().wait_for_reaper()).await;
     result
 }
 
@@ -122,22 +125,10 @@ async fn import_all(
     urls: &[UpstreamUrl],
 ) -> anyhow::Result<Exit> {
     let find::FoundRepositories { repositories, skipped } = find::search(paths)?;
-    let local = repositories.iter().cloned();
-    let remote = urls.iter().map(|url| find::NamedSource {
-        path: PathBuf::from(url.as_str()),
-        name: url.default_name().to_owned(),
-    });
-    let full_name = |name| format!("{}{}", args.prefix, args.name.clone().unwrap_or(name));
-    let named: Vec<_> = local
-        .chain(remote)
-        .map(|source| find::NamedSource { path: source.path, name: full_name(source.name) })
-        .collect();
-    if args.name.is_some() && named.len() > 1 {
-        let message =
-            format!("--name requires a single repository, but {} were found", named.len());
-        return Err(CliError::usage(message).into());
-    }
-    let imports = ImportSession {
+    let local_count = repositories.len();
+    let named = name_sources(args, repositories, urls)?;
+
+    let session = ImportSession {
         client: ApiClient::new(global)?,
         importer: Importer::new()?,
         git,
@@ -145,8 +136,9 @@ async fn import_all(
         change: &args.change,
         skip_lfs: args.skip_lfs,
     };
-    let access = (!urls.is_empty()).then(|| RemoteAccess::new(global, args, git)).transpose()?;
+    let access = if urls.is_empty() { None } else { Some(RemoteAccess::new(global, args, git)?) };
     let collisions = find::name_collisions(&named);
+
     let mut outcomes = Vec::new();
     for find::SkippedPath { path, reason } in skipped {
         let outcome =
@@ -156,18 +148,19 @@ async fn import_all(
         }
         outcomes.push(outcome);
     }
+
     let mut api_error = None;
     for (index, find::NamedSource { path, name }) in named.iter().enumerate() {
         // `named` lists the local repositories first, and then the URLs.
-        let url = index.checked_sub(repositories.len()).and_then(|index| urls.get(index));
+        let url = index.checked_sub(local_count).and_then(|index| urls.get(index));
         let outcome = if let Some(other) = collisions.get(path.as_path()) {
             Err(name_collision_error(name, other).into())
         } else if let Some(url) = url
             && let Some(access) = &access
         {
-            imports.import_url(url, name, access).await
+            session.import_url(url, name, access).await
         } else {
-            imports.import_path(path, name, None).await
+            session.import_path(path, name, None).await
         };
         let outcome = match outcome {
             Ok(outcome) => outcome,
@@ -186,6 +179,30 @@ async fn import_all(
     report(global, &outcomes, api_error)
 }
 
+/// Lists the local repositories and then the URLs, with `--name` and `--prefix` applied.
+fn name_sources(
+    args: &ImportArgs,
+    local: Vec<find::NamedSource>,
+    urls: &[UpstreamUrl],
+) -> Result<Vec<find::NamedSource>, CliError> {
+    let mut sources = local;
+    sources.extend(urls.iter().map(|url| find::NamedSource {
+        path: PathBuf::from(url.as_str()),
+        name: url.default_name().to_owned(),
+    }));
+    if args.name.is_some() && sources.len() > 1 {
+        let message =
+            format!("--name requires a single repository, but {} were found", sources.len());
+        return Err(CliError::usage(message));
+    }
+
+    for source in &mut sources {
+        let name = args.name.as_ref().unwrap_or(&source.name);
+        source.name = format!("{}{name}", args.prefix);
+    }
+    Ok(sources)
+}
+
 /// Prints the summary and chooses the exit code. `api_error` is what ended the imports early.
 fn report(
     global: &GlobalArgs,
@@ -195,12 +212,10 @@ fn report(
     let failed = outcomes.iter().filter(|entry| entry.outcome == OutcomeKind::Refused).count();
     // Report the completed imports even if the API became unreachable afterwards.
     if global.output != OutputFormat::Table && (api_error.is_none() || !outcomes.is_empty()) {
-        output::print_value(
-            global.output,
-            &serde_json::json!({ "imports": outcomes }),
-            String::new,
-        )?;
+        let json = serde_json::json!({ "imports": outcomes });
+        output::print_value(global.output, &json, String::new)?;
     }
+
     if let Some(error) = api_error {
         return Err(error);
     }
@@ -237,36 +252,32 @@ pub(crate) async fn create_empty(
     let client = ApiClient::new(global)?;
     let importer = Importer::new()?;
     let content = RefSnapshot::empty(format);
-    let name = name.to_owned();
-    let dry_run = change.dry_run;
+
     let request = PlanImportRequest {
-        name,
+        name: name.to_owned(),
         object_format: format,
         replication_factor,
         bytes: ByteSize::ZERO,
         client_key: importer.public_key(),
         full: Vec::new(),
-        dry_run,
+        dry_run: change.dry_run,
     };
     let mut plan = client.call_with(PlanImport, &request).await?;
-    if dry_run {
-        output::print_message(
-            global.output,
-            &format!("{} would be created on {}", request.name, format_planned_fileservers(&plan)),
-        )?;
+    if change.dry_run {
+        let message = format!("{name} would be created on {}", format_planned_fileservers(&plan));
+        output::print_message(global.output, &message)?;
         return Ok(None);
     }
+
     let mut retry_state = ImportRetryState::from(request);
-    let repository = loop {
-        let all: Vec<_> = plan.replicas.iter().collect();
-        match publish_and_finish(&client, &importer, &plan, &content, &all, change.reason.clone())
-            .await
-        {
-            Ok(repository) => break repository,
+    loop {
+        let targets: Vec<_> = plan.replicas.iter().collect();
+        let reason = change.reason.clone();
+        match publish_and_finish(&client, &importer, &plan, &content, &targets, reason).await {
+            Ok(repository) => return Ok(Some(repository)),
             Err(error) => plan = replan(&client, &mut retry_state, error).await?,
         }
-    };
-    Ok(Some(repository))
+    }
 }
 
 impl ImportSession<'_> {
@@ -279,6 +290,7 @@ impl ImportSession<'_> {
         // Report an unreachable API or a rejected API token before a long download.
         let empty = RefSnapshot::empty(ObjectFormat::Sha1);
         self.compare(name, &empty).await?;
+
         eprintln!("{name}: cloning {url}");
         let (upstream, clone) = access.clone_mirror(url).await?;
         let outcome = self.import_path(clone.path(), name, Some(&upstream)).await?;
@@ -298,6 +310,7 @@ impl ImportSession<'_> {
         if self.skip_lfs || self.change.dry_run {
             return Ok(imported);
         }
+
         let copied = self.copy_lfs(name, source.directory(), &content.tips, upstream).await;
         let warning = copied.err().map(|error| {
             format!(
@@ -319,8 +332,8 @@ impl ImportSession<'_> {
         tips: &[String],
         upstream: Option<&Upstream>,
     ) -> anyhow::Result<()> {
-        let objects = find_pointers(self.git.git(), directory, tips, &[], &|| {}).await?;
-        let objects = crate::lfs::missing(&self.client, name, &objects).await?;
+        let referenced = find_pointers(self.git.git(), directory, tips, &[], &|| {}).await?;
+        let objects = crate::lfs::missing(&self.client, name, &referenced).await?;
         if !objects.is_empty() {
             eprintln!("{name}: copying {}", format_count(objects.len(), "LFS object"));
         }
@@ -342,6 +355,7 @@ impl ImportSession<'_> {
             }
             ExistingRepository::Empty => return self.populate(path, name, source, content).await,
         }
+
         let request = PlanImportRequest {
             name: name.to_owned(),
             object_format: content.format,
@@ -362,6 +376,7 @@ impl ImportSession<'_> {
         if self.change.dry_run {
             return Ok(planned);
         }
+
         let mut retry_state = ImportRetryState::from(request);
         let progress = ImportProgress::new(name, source.bytes());
         let repository = loop {
@@ -436,6 +451,7 @@ impl ImportSession<'_> {
         if self.change.dry_run {
             return Ok(planned);
         }
+
         let progress = ImportProgress::new(name, source.bytes());
         let call =
             async |chunks: BoxStream<'static, stream::Chunk>| -> anyhow::Result<ChangeResponse> {
@@ -450,6 +466,7 @@ impl ImportSession<'_> {
             };
         stream::to_one(source, content, &progress, call).await?;
         progress.finish();
+
         let repository = self.client.call(GetRepository::new(name)).await?;
         Ok(ImportOutcome {
             outcome: OutcomeKind::Populated,
@@ -477,16 +494,18 @@ impl ImportSession<'_> {
         if !compared.exists {
             return Ok(ExistingRepository::Absent);
         }
-        if !compared.same {
-            return match compared.object_format {
-                Some(existing_format) if compared.is_empty && existing_format != content.format => {
-                    Err(format_mismatch_error(name, existing_format, content.format).into())
-                }
-                _ if compared.is_empty => Ok(ExistingRepository::Empty),
-                _ => Err(content_mismatch_error(name).into()),
-            };
+        if compared.same {
+            return Ok(ExistingRepository::Same);
         }
-        Ok(ExistingRepository::Same)
+        if !compared.is_empty {
+            return Err(content_mismatch_error(name).into());
+        }
+        if let Some(existing_format) = compared.object_format
+            && existing_format != content.format
+        {
+            return Err(format_mismatch_error(name, existing_format, content.format).into());
+        }
+        Ok(ExistingRepository::Empty)
     }
 }
 

@@ -58,16 +58,19 @@ pub(super) async fn run(global: &GlobalArgs, args: PurgeUnreachableArgs) -> anyh
         let Some(reason) = args.change.reason.filter(|reason| !reason.trim().is_empty()) else {
             return Err(CliError::missing_reason("purging objects requires --reason").into());
         };
+        // The prompt shows the message of a dry run.
         let mut request = PurgeUnreachableRequest { reason, dry_run: true };
         let preview = client.call_with(PurgeUnreachable::new(name), &request).await?;
         if args.change.dry_run {
             return output::print_change(global.output, &preview);
         }
         confirm_by_name(name, &preview.message, args.yes)?;
+
         request.dry_run = false;
         let response = client.call_with(PurgeUnreachable::new(name), &request).await?;
         eprintln!("{}", response.message);
     }
+
     let deadline = Deadline::after(args.timeout);
     let mut progress = client.call(GetPurgeProgress::new(name)).await?;
     while args.wait && progress.remaining.iter().any(can_progress) {
@@ -79,6 +82,7 @@ pub(super) async fn run(global: &GlobalArgs, args: PurgeUnreachableArgs) -> anyh
         tokio::time::sleep(POLL_INTERVAL).await;
         progress = client.call(GetPurgeProgress::new(name)).await?;
     }
+
     output::print_value(global.output, &progress, || render(name, &progress))?;
     let is_open = !is_complete(&progress) && (args.wait || args.status);
     Ok(if is_open { Exit::Open } else { Exit::Done })
@@ -88,6 +92,7 @@ pub(super) async fn run_lfs(global: &GlobalArgs, args: PurgeLfsArgs) -> anyhow::
     let Some(reason) = args.change.reason.filter(|reason| !reason.trim().is_empty()) else {
         return Err(CliError::missing_reason("purging objects requires --reason").into());
     };
+
     let client = ApiClient::new(global)?;
     let mut request = PurgeLfsRequest { oids: args.oids, reason, dry_run: true };
     let mut response = client.call_with(PurgeLfs::new(&args.name), &request).await?;
@@ -111,23 +116,26 @@ fn is_complete(progress: &PurgeProgress) -> bool {
 fn render(name: &str, progress: &PurgeProgress) -> String {
     let (copies, others): (Vec<_>, Vec<_>) =
         progress.remaining.iter().partition(|pending| pending.has_copy);
-    let mut lines = vec![if is_complete(progress) {
+    let summary = if is_complete(progress) {
         format!("{name}: unreachable objects were deleted from every known copy")
     } else {
         format!("{name}: not finished; check with `trued repo purge-unreachable {name} --status`")
-    }];
+    };
+
+    let mut lines = vec![summary];
     lines.extend(copies.iter().map(|copy| format!("  {}: {}", copy.fileserver, copy.state)));
     if !others.is_empty() {
         let others = format_count(others.len(), "fileserver");
         lines.push(format!("  {others} without a known copy will be checked for leftovers"));
     }
-    lines.push(if progress.backup_chains.is_empty() {
-        "no recorded backup chain predates the purge".to_owned()
+
+    if progress.backup_chains.is_empty() {
+        lines.push("no recorded backup chain predates the purge".to_owned());
     } else {
         let chains: Vec<_> =
             progress.backup_chains.iter().map(|chain| chain.as_millis().to_string()).collect();
-        format!("backup chains that may still hold the objects: {}", chains.join(", "))
-    });
+        lines.push(format!("backup chains that may still hold the objects: {}", chains.join(", ")));
+    }
     lines.push("not changed: LFS objects, clones, a mirror's upstream and worker cache".to_owned());
     lines.join("\n")
 }

@@ -18,6 +18,9 @@ use trued_runtime::clock;
 /// Digits of an object ID that a table shows.
 const SHORT_ID_LEN: usize = 12;
 
+/// Position of the column that only the log of all repositories has.
+const REPOSITORY_COLUMN: usize = 2;
+
 #[derive(Debug, Args)]
 pub struct PushLogArgs {
     /// Repository name or ID. Defaults to all repositories.
@@ -110,6 +113,7 @@ pub(super) async fn log(global: &GlobalArgs, args: PushLogArgs) -> anyhow::Resul
             break;
         }
     }
+
     output::print_value(global.output, &all, || render_log(&all, &args))?;
     if let Some(next) = all.next {
         eprintln!("use --before {next} to show older pushes");
@@ -133,19 +137,21 @@ fn render_log(list: &PushList, args: &PushLogArgs) -> String {
     let is_filtered = args.ref_name.is_some() || args.selection.forced;
     let mut columns = vec!["PUSH", "TIME", "PUSHER", "STATE", "CHANGE", "REF", "OLD", "NEW"];
     if args.name.is_none() {
-        columns.insert(2, "REPOSITORY");
+        columns.insert(REPOSITORY_COLUMN, "REPOSITORY");
     }
+
     let mut rows = Vec::new();
     for push in &list.pushes {
         let time = format_timestamp(push.closed_at.unwrap_or(push.opened_at), list.now);
         let mut heading = vec![push.id.to_string(), time, push.pusher.clone(), push.state.clone()];
         if args.name.is_none() {
-            heading.insert(2, push.repository.clone());
+            heading.insert(REPOSITORY_COLUMN, push.repository.clone());
         }
         for change in &push.refs {
+            // Only the first row of a push shows the heading; `take` leaves empty cells.
             let mut row: Vec<_> = heading.iter_mut().map(std::mem::take).collect();
             row.extend([describe(change).to_owned(), change.name.clone()]);
-            row.extend([short(change.old.as_deref()), short(change.new.as_deref())]);
+            row.extend([abbreviate(change.old.as_deref()), abbreviate(change.new.as_deref())]);
             rows.push(row);
         }
         let more = usize::try_from(push.changes).unwrap_or(0).saturating_sub(push.refs.len());
@@ -169,7 +175,7 @@ fn describe(change: &LoggedRefChange) -> &'static str {
 }
 
 /// Abbreviates an object ID. The target of a symbolic ref is kept whole.
-fn short(value: Option<&str>) -> String {
+fn abbreviate(value: Option<&str>) -> String {
     match value {
         None => "-".to_owned(),
         Some(name) if name.starts_with("refs/") => name.to_owned(),
@@ -179,16 +185,20 @@ fn short(value: Option<&str>) -> String {
 
 pub(super) async fn undo(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<Exit> {
     let PushSelectionArgs { user, since, until, forced } = &args.selection;
-    if let (Some(user), Some(_)) = (user, since) {
+    if let Some(user) = user
+        && since.is_some()
+    {
         return undo_many::run(global, &args, user).await;
     }
-    let is_selected = user.is_some() || since.is_some() || until.is_some() || *forced;
+
+    let has_selection_flag = user.is_some() || since.is_some() || until.is_some() || *forced;
     let UndoArgs { name, push, skip_moved, yes, change, .. } = args;
-    let Some(name) = name.filter(|_| !is_selected) else {
+    let Some(name) = name.filter(|_| !has_selection_flag) else {
         return Err(
             CliError::usage("undoing several pushes requires both --user and --since").into()
         );
     };
+
     // Writing 100,000 refs takes longer than the default timeout.
     let client = ApiClient::new(global)?.with_long_timeout();
     let request = UndoPushRequest { push, skip_moved, reason: change.reason, dry_run: true };
@@ -198,6 +208,7 @@ pub(super) async fn undo(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<
         output::print_value(global.output, &preview, render)?;
         return Ok(Exit::Done);
     }
+
     eprintln!("{}", escape_control_chars(&render_preview(&preview)));
     confirm_by_name(&name, &preview.message, yes)?;
     // A later push may have arrived during the prompt.
@@ -209,7 +220,11 @@ pub(super) async fn undo(global: &GlobalArgs, args: UndoArgs) -> anyhow::Result<
 
 fn render_preview(preview: &UndoPushResponse) -> String {
     let reverted = preview.refs.iter().map(|change| {
-        vec![change.name.clone(), short(change.old.as_deref()), short(change.new.as_deref())]
+        vec![
+            change.name.clone(),
+            abbreviate(change.old.as_deref()),
+            abbreviate(change.new.as_deref()),
+        ]
     });
     let skipped =
         preview.skipped.iter().map(|name| vec![name.clone(), "moved".into(), "unchanged".into()]);

@@ -39,17 +39,21 @@ pub(super) async fn run(global: &GlobalArgs, args: ScrubArgs) -> anyhow::Result<
     let name = name.as_str();
     let client = ApiClient::new(global)?;
     let deadline = Deadline::after(timeout);
+
     let repository = client.call(GetRepository::new(name)).await?;
     let subject = SubjectQuery { subject: format!("repository:{}", repository.id) };
+    // Use the server's time, because it is compared with the times of attempts.
     let requested_at = client.call_with(ExplainSubject, &subject).await?.now;
+
     let request = ScrubRequest { reason: change.reason, dry_run: change.dry_run };
     let mut response = client.call_with(ScrubRepository::new(name), &request).await?;
+
     let mut exit = Exit::Done;
     if wait && response.changed {
         let results = loop {
             let history = client.call_with(ExplainSubject, &subject).await?;
-            if let Some(report) = scrub_results(&history, requested_at) {
-                break report;
+            if let Some(results) = scrub_results(&history, requested_at) {
+                break results;
             }
             if deadline.has_passed() {
                 let message =
@@ -83,6 +87,7 @@ fn scrub_results(history: &SubjectReport, requested_at: Timestamp) -> Option<Scr
             Some(ExclusionReason::Offline | ExclusionReason::RootChanged)
         )
     };
+
     // An attempt updates its replica shortly before it records its own result.
     let is_running = history
         .attempts
@@ -100,6 +105,7 @@ fn scrub_results(history: &SubjectReport, requested_at: Timestamp) -> Option<Scr
     if !salvage_failed && (is_running || unfinished.iter().any(is_reachable)) {
         return None;
     }
+
     let attempts =
         history.attempts.iter().rev().filter(|attempt| attempt.finished_at >= Some(requested_at));
     let rows = attempts.map(|attempt| {

@@ -39,6 +39,7 @@ impl BreakerMonitor {
                 last_evaluated.insert(breaker.name.clone(), at);
             }
         }
+
         let reachability = shared.reachability();
         let input = BreakerInput {
             reachability: reachability.as_ref(),
@@ -48,11 +49,13 @@ impl BreakerMonitor {
             last_evaluated: &last_evaluated,
             now: db.now().await?,
         };
+
         let checks = checks(&input, &rows);
         if !checks.is_empty() {
             stored_breakers::observe(db, &checks).await?;
             rows = stored_breakers::all(db).await?;
         }
+
         if rows.iter().any(|breaker| !breaker.tripped) {
             stored_breakers::release(db, RELEASE_BATCH_SIZE).await?;
         }
@@ -62,10 +65,12 @@ impl BreakerMonitor {
 
     /// Logs once when a breaker trips and once when it resets.
     fn log_transitions(&mut self, shared: &ControllerContext, rows: &[CircuitBreaker]) {
-        let tripped: Vec<&CircuitBreaker> = rows.iter().filter(|breaker| breaker.tripped).collect();
-        for CircuitBreaker { name, reason, .. } in
-            tripped.iter().filter(|breaker| !self.tripped.contains(&breaker.name))
-        {
+        let mut tripped = BTreeSet::new();
+        for CircuitBreaker { name, reason, .. } in rows.iter().filter(|breaker| breaker.tripped) {
+            tripped.insert(name.clone());
+            if self.tripped.contains(name) {
+                continue;
+            }
             if name == START {
                 // Every startup briefly waits for the agents, so this is not an event.
                 tracing::info!("repairs are waiting for the first agent heartbeats");
@@ -76,15 +81,14 @@ impl BreakerMonitor {
                 );
             }
         }
-        for name in
-            self.tripped.iter().filter(|name| !tripped.iter().any(|breaker| breaker.name == **name))
-        {
+        for name in self.tripped.difference(&tripped) {
             tracing::info!(
                 target: "trued::event", kind = "breaker", name,
                 "circuit breaker {name} reset",
             );
         }
-        self.tripped = tripped.iter().map(|breaker| breaker.name.clone()).collect();
+        self.tripped = tripped;
+
         let blocks_all = self.tripped.iter().any(|name| name == START || name == PARTITIONED);
         set(&shared.metrics.all_repairs_blocked, u64::from(blocks_all));
         set(&shared.metrics.tripped_breakers, self.tripped.len() as u64);
@@ -118,6 +122,7 @@ pub(crate) async fn hold_blocked(
             None => unblocked.push(finding),
         }
     }
+
     let mut held_count = 0;
     for (name, findings) in held {
         held_count += stored_breakers::hold(&shared.database, &name, &findings).await?;

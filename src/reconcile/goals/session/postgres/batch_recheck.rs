@@ -3,9 +3,13 @@
 //! Each batch runs in its own transaction, after which the session is reset. It therefore sees
 //! current data and leaves no settings or advisory locks behind.
 
-use super::super::{
-    GoalError, dynamic_sql, numbered_placeholder, recheck_statement, recheck_values,
-};
+use std::time::{Duration, Instant};
+
+use sqlx::postgres::PgArguments;
+use sqlx::{Arguments as _, PgConnection};
+use trued_model::Timestamp;
+use trued_model::finding::Subject;
+
 use super::pool::reset;
 use super::{
     BackendHandle, PgConnector, SessionError, add_argument, begin, close, open, query_now,
@@ -13,12 +17,10 @@ use super::{
 };
 use crate::Goal;
 use crate::session::bindings::WrappedQuery;
+use crate::session::{
+    GoalError, dynamic_sql, numbered_placeholder, recheck_statement, recheck_values,
+};
 use crate::value::ParamValue;
-use sqlx::postgres::PgArguments;
-use sqlx::{Arguments as _, PgConnection};
-use std::time::{Duration, Instant};
-use trued_model::Timestamp;
-use trued_model::finding::Subject;
 
 /// Maximum session age. The host name may resolve to another server while the old one still
 /// responds.
@@ -54,7 +56,8 @@ pub async fn recheck(
     {
         old.close().await;
     }
-    let query = async {
+
+    let rechecking = async {
         let mut session = match cached.take() {
             Some(mut session) => {
                 begin(&mut session.connection, timeout).await?;
@@ -66,6 +69,7 @@ pub async fn recheck(
                 opened: Instant::now(),
             },
         };
+
         let now = query_now(&mut session.connection).await?;
         let (text, arguments) = batch_query(goal, subjects, now)?;
         let query = sqlx::query_scalar_with(dynamic_sql(text), arguments).persistent(false);
@@ -74,7 +78,7 @@ pub async fn recheck(
         *cached = Some(session);
         Ok(found)
     };
-    query.await.map_err(|failed| match failed {
+    rechecking.await.map_err(|failed| match failed {
         SessionError::Problem(problem) => problem,
         SessionError::Sql { error, .. } => unavailable_error(&error),
     })
@@ -92,19 +96,21 @@ fn batch_query(
         .iter()
         .map(|subject| recheck_values(goal, subject, now))
         .collect::<Result<_, _>>()?;
+
     let mut arguments = PgArguments::default();
-    let mut arrays = Vec::new();
+    let mut array_placeholders = Vec::new();
     for (index, first) in per_subject.first().into_iter().flatten().enumerate() {
         let values: Vec<_> = per_subject.iter().map(|values| values.get(index)).collect();
         if values.iter().all(|value| *value == Some(first)) {
             add_argument(&mut arguments, first)?;
         } else {
             add_array(&mut arguments, &values)?;
-            arrays.push(index + 1);
+            array_placeholders.push(index + 1);
         }
     }
+
     let WrappedQuery { text: single, .. } = recheck_statement(goal, |number| {
-        if arrays.contains(&number) {
+        if array_placeholders.contains(&number) {
             format!("(${number}[trued_asked.n])")
         } else {
             numbered_placeholder(number)
@@ -137,6 +143,6 @@ fn add_array(
             _ => return Err(sqlx::Error::Encode("the subjects have mixed types".into())),
         }
     }
-    if texts.is_empty() { arguments.add(numbers) } else { arguments.add(texts) }
-        .map_err(sqlx::Error::Encode)
+    let added = if texts.is_empty() { arguments.add(numbers) } else { arguments.add(texts) };
+    added.map_err(sqlx::Error::Encode)
 }

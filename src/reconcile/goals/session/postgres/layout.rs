@@ -98,10 +98,7 @@ impl RowLayout {
 
     /// Decodes a row of that statement, or returns an error message.
     pub fn cells(&self, row: &PgRow) -> Result<Cells<'_>, String> {
-        let given = |index| row.try_get_raw(index).ok().filter(|value| !value.is_null());
-        let lengths =
-            (0..row.len()).filter_map(given).map(|value| value.as_bytes().map_or(0, <[u8]>::len));
-        let bytes: usize = lengths.sum();
+        let bytes = row_size(row);
         if bytes > MAX_ROW_BYTES {
             let message = format!("{bytes} bytes exceed the limit of {MAX_ROW_BYTES}");
             return Err(sqlstate::message(
@@ -110,15 +107,23 @@ impl RowLayout {
                 "return only the columns that operators need",
             ));
         }
+
         let mut cells = Vec::with_capacity(self.0.len());
         for (index, (name, encoding)) in self.0.iter().enumerate() {
             let value =
                 row.try_get_raw(index).map_err(Into::into).and_then(|value| encoding.read(value));
-            cells.push((
-                name.as_str(),
-                value.map_err(|error| format!("column \"{name}\": {error}"))?,
-            ));
+            let value = value.map_err(|error| format!("column \"{name}\": {error}"))?;
+            cells.push((name.as_str(), value));
         }
         Ok(cells)
     }
+}
+
+/// Returns the total size of a row's values in bytes, as transferred.
+fn row_size(row: &PgRow) -> usize {
+    (0..row.len())
+        .filter_map(|index| row.try_get_raw(index).ok())
+        .filter(|value| !value.is_null())
+        .map(|value| value.as_bytes().map_or(0, <[u8]>::len))
+        .sum()
 }

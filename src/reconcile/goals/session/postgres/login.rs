@@ -9,6 +9,9 @@ use sqlx::{ConnectOptions as _, PgConnection};
 
 use crate::session::evaluator::LoginProvider;
 
+/// SQLSTATE class `invalid_authorization_specification`.
+const AUTH_ERROR_CLASS: &str = "28";
+
 /// Connection options with refreshable credentials. Clones share the latest credentials.
 #[derive(Clone)]
 pub struct PgLogin {
@@ -43,10 +46,12 @@ impl PgLogin {
             Err(error) if is_auth_error(&error) => error,
             result => return result,
         };
+
         let Some(login) = &self.login else { return Err(auth_error) };
         let Some((role, password)) = login().await else { return Err(auth_error) };
         let options = self.options().username(&role).password(&password);
         let connection = Box::pin(with_address(options.clone()).connect()).await?;
+        // Keep the new credentials only after the server has accepted them.
         *self.options.lock() = options;
         Ok(connection)
     }
@@ -55,5 +60,5 @@ impl PgLogin {
 /// Whether the server rejected the role or its password.
 pub fn is_auth_error(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
-    code.is_some_and(|code| code.starts_with("28"))
+    code.is_some_and(|code| code.starts_with(AUTH_ERROR_CLASS))
 }

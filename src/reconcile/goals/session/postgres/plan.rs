@@ -1,6 +1,11 @@
 //! Query plans on PostgreSQL: the actual plan and cost, plus a plan with sequential scans disabled
 //! that predicts behaviour on a larger fleet.
 
+use serde_json::Value as Json;
+use sqlx::PgConnection;
+use trued_model::Timestamp;
+use trued_model::goal_check::QueryPlan;
+
 use super::{
     BackendHandle, PgConnector, SessionError, arguments, bindings, close, dummy_subject,
     dynamic_sql, explain_error, open, tune_planner,
@@ -10,10 +15,6 @@ use crate::session::statement::Statement;
 use crate::session::{CHECK_TIMEOUT, GoalError};
 use crate::value::ParamValue;
 use crate::{Goal, SqlEngine};
-use serde_json::Value as Json;
-use sqlx::PgConnection;
-use trued_model::Timestamp;
-use trued_model::goal_check::QueryPlan;
 
 /// Makes each row cost more than any page, as in a large fleet. Otherwise scanning a table of a few
 /// pages is as cheap as two index lookups.
@@ -42,6 +43,7 @@ async fn read_plan(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPl
     tune_planner(connection, goal).await?;
     let Statement { text: query, values, prefix_len } =
         Statement::evaluation(goal, Timestamp::EPOCH, SqlEngine::Postgres)?;
+
     let head = "EXPLAIN ";
     let text = dynamic_sql(format!("{head}{query}"));
     let lines = sqlx::query_scalar_with(text, arguments(&values)?).persistent(false);
@@ -50,17 +52,21 @@ async fn read_plan(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPl
     })?;
     let actual = explain_json(connection, &query, &values).await?;
     let cost = actual["Total Cost"].as_f64();
+
+    // A scan that remains now has no index to use, so a large fleet would need it too.
     sqlx::query("/* goal.disable_seqscan */ SET LOCAL enable_seqscan = off")
         .execute(&mut *connection)
         .await?;
-    let grown = explain_json(connection, &query, &values).await?;
+    let at_scale = explain_json(connection, &query, &values).await?;
     let text = r"/* goal.partial_indexes */
         SELECT c.relname::text
           FROM pg_index i
           JOIN pg_class c ON c.oid = i.indexrelid
          WHERE i.indpred IS NOT NULL";
-    let partial: Vec<String> = sqlx::query_scalar(text).fetch_all(&mut *connection).await?;
-    let mut scans = large_table_scans(&grown, &partial);
+    let partial_indexes: Vec<String> = sqlx::query_scalar(text).fetch_all(&mut *connection).await?;
+    let mut scans = large_table_scans(&at_scale, &partial_indexes);
+
+    // A table that is already large also counts if only the actual plan scans it.
     let text = r"/* goal.counters */
         SELECT name, value
           FROM counters";
@@ -68,19 +74,23 @@ async fn read_plan(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPl
     let is_large = |table: &String| {
         counters.iter().any(|(name, rows)| name == table && *rows >= LARGE_ROW_COUNT)
     };
-    scans.extend(full_scans(&actual, &partial).into_iter().filter(is_large));
+    scans.extend(full_scans(&actual, &partial_indexes).into_iter().filter(is_large));
+
     let mut population_scans = Vec::new();
     if let Some(query) = goal.population_query() {
         let values = bindings(goal, query, Timestamp::EPOCH, &dummy_subject(goal))?;
         let plan = explain_json(connection, &query.text, &values).await?;
-        population_scans = large_table_scans(&plan, &partial);
+        population_scans = large_table_scans(&plan, &partial_indexes);
     }
+
     let mut recheck_scans = Vec::new();
     if let Some(recheck) = recheck_query(goal)? {
+        // This lasts until the transaction ends, so the recheck is planned last.
         sqlx::raw_sql(SET_HIGH_TUPLE_COST).execute(&mut *connection).await?;
         let plan = explain_json(connection, &recheck.text, &recheck.values).await?;
-        recheck_scans = large_table_scans(&plan, &partial);
+        recheck_scans = large_table_scans(&plan, &partial_indexes);
     }
+
     Ok(QueryPlan {
         lines,
         cost,

@@ -18,7 +18,7 @@ use crate::session::GoalError;
 const MAX_AGE: Duration = Duration::from_mins(1);
 /// Timeout for reusing or resetting a session. On expiry the session is discarded.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Makes the server close sessions that are never reused.
+/// Makes the server close sessions that are never reused. It is longer than [`MAX_AGE`].
 const SET_IDLE_TIMEOUT: &str = "/* goal.idle_timeout */ SET idle_session_timeout = '70s'";
 
 /// The connection of one evaluation.
@@ -66,6 +66,8 @@ pub async fn acquire(
             return Ok(session);
         }
     }
+
+    // A pooled session that did not respond has been dropped, and a new one replaces it.
     Ok(PooledSession {
         connection: open(connector, timeout, backend).await?,
         address,

@@ -3,13 +3,15 @@
 //! One limit on SQLite's heap covers every way to build large values. It is process-wide, so a goal
 //! can make other queries fail while it runs; see `docs/decisions/0002-goals-role.md`.
 
-use super::dynamic_sql;
-use crate::sqlstate::{self, LIMIT};
+use std::task::{Poll, ready};
+
 use futures::{Stream, StreamExt as _, stream};
 use sqlx::error::DatabaseError;
 use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
 use sqlx::{Either, Executor as _, SqliteConnection};
-use std::task::{Poll, ready};
+
+use super::dynamic_sql;
+use crate::sqlstate::{self, LIMIT};
 
 /// Maximum size of SQLite's heap. It must hold several copies of trued's largest value: the ref
 /// updates of one push, which take up to 50 MB with the default `push.max_ref_updates`.
@@ -18,7 +20,7 @@ const SQLITE_NOMEM: &str = "7";
 
 /// Makes the connection set the limit when it opens.
 pub fn with_limit(options: SqliteConnectOptions) -> SqliteConnectOptions {
-    options.pragma("hard_heap_limit", (HEAP_LIMIT_MIB << 20).to_string())
+    options.pragma("hard_heap_limit", (HEAP_LIMIT_MIB * 1024 * 1024).to_string())
 }
 
 /// Streams the rows of a statement, and fails if they end before the statement does.
@@ -35,15 +37,14 @@ pub fn fetch(
     let mut is_complete = false;
     stream::poll_fn(move |context| {
         loop {
-            return Poll::Ready(match ready!(steps.poll_next_unpin(context)) {
-                Some(Ok(Either::Left(_))) => {
-                    is_complete = true;
-                    continue;
-                }
-                Some(Ok(Either::Right(row))) => Some(Ok(row)),
-                Some(Err(error)) => Some(Err(error)),
-                None => (!is_complete).then_some(Err(sqlx::Error::WorkerCrashed)),
-            });
+            match ready!(steps.poll_next_unpin(context)) {
+                // The statement's result follows its last row.
+                Some(Ok(Either::Left(_))) => is_complete = true,
+                Some(Ok(Either::Right(row))) => return Poll::Ready(Some(Ok(row))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                None if is_complete => return Poll::Ready(None),
+                None => return Poll::Ready(Some(Err(sqlx::Error::WorkerCrashed))),
+            }
         }
     })
 }

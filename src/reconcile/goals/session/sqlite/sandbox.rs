@@ -4,16 +4,20 @@
 //! only published tables. The bytecode refers to tables by root page. Pages
 //! are resolved in the same transaction, so that both are consistent.
 
-use super::memory;
-use crate::sqlstate::{self, FORBIDDEN, READ_ONLY};
+use std::collections::BTreeMap;
+
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{Row as _, SqliteConnection};
-use std::collections::BTreeMap;
+
+use super::memory;
+use crate::sqlstate::{self, FORBIDDEN, READ_ONLY};
 
 /// Maximum number of queries in [`AcceptedQueries`].
 const MAX_ACCEPTED: usize = 256;
+
+const SCHEMA_HINT: &str = "use the tables in docs/reference/schema.md";
 
 /// Opcodes that write or otherwise act on the file.
 const WRITE_OPCODES: [&str; 14] = [
@@ -45,6 +49,12 @@ pub struct SandboxViolation {
     pub table: Option<String>,
 }
 
+impl SandboxViolation {
+    fn new(problem: &str, code: &str, hint: &str) -> Self {
+        Self { message: sqlstate::message(problem, code, hint), table: None }
+    }
+}
+
 /// Queries that passed the sandbox, with the schema version at that time.
 /// Reading a query's bytecode costs more than most evaluations.
 #[derive(Default)]
@@ -65,6 +75,7 @@ impl AcceptedQueries {
         if self.0.lock().get(text) == Some(&version) {
             return Ok(None);
         }
+
         let violation = inspect(connection, text, published).await?;
         if violation.is_none() {
             let mut accepted = self.0.lock();
@@ -86,10 +97,9 @@ async fn inspect(
     let program = explain(connection, text).await?;
     if reads_engine_internals(connection, &program).await? {
         let problem = "the query reads a table that is internal to the database engine";
-        let hint = "use the tables in docs/reference/schema.md";
-        let message = sqlstate::message(problem, FORBIDDEN, hint);
-        return Ok(Some(SandboxViolation { message, table: None }));
+        return Ok(Some(SandboxViolation::new(problem, FORBIDDEN, SCHEMA_HINT)));
     }
+
     let text = r"/* goal.root_pages */
         SELECT rootpage, lower(tbl_name)
           FROM sqlite_schema
@@ -156,51 +166,36 @@ impl Instruction {
         pages: &BTreeMap<i64, String>,
         published: &[&str],
     ) -> Option<SandboxViolation> {
-        let writes = WRITE_OPCODES.contains(&self.name.as_str())
-            || (self.name == "Transaction" && self.p2 != 0);
-        if writes {
+        // In `Transaction`, `p1` is the database, 0 for the main one, and `p2` requests writing.
+        let is_transaction = self.name == "Transaction";
+        if WRITE_OPCODES.contains(&self.name.as_str()) || (is_transaction && self.p2 != 0) {
             let problem = "the query would write, but goals are read-only";
-            let message = sqlstate::message(
-                problem,
-                READ_ONLY,
-                "return the violations with a SELECT and let a repair fix them",
-            );
-            return Some(SandboxViolation { message, table: None });
+            let hint = "return the violations with a SELECT and let a repair fix them";
+            return Some(SandboxViolation::new(problem, READ_ONLY, hint));
         }
         if self.function().is_some_and(|name| EXTERNAL_FUNCTIONS.contains(&name)) {
             let problem = format!("{} is not allowed: goals may only read tables", self.p4);
-            let message = sqlstate::message(
-                &problem,
-                FORBIDDEN,
-                "use the tables in docs/reference/schema.md",
-            );
-            return Some(SandboxViolation { message, table: None });
+            return Some(SandboxViolation::new(&problem, FORBIDDEN, SCHEMA_HINT));
         }
-        let opens = matches!(self.name.as_str(), "OpenRead" | "ReopenIdx");
-        let other_database = self.name == "Transaction" && self.p1 != 0;
-        if !opens && !other_database {
+        if is_transaction && self.p1 != 0 {
+            let problem = "the query would access another database";
+            return Some(SandboxViolation::new(problem, FORBIDDEN, SCHEMA_HINT));
+        }
+        if !matches!(self.name.as_str(), "OpenRead" | "ReopenIdx") {
             return None;
         }
-        let table = (self.p3 == 0).then(|| pages.get(&self.p2)).flatten();
-        match table {
-            _ if other_database => {
-                let hint = "use the tables in docs/reference/schema.md";
-                let message =
-                    sqlstate::message("the query would access another database", FORBIDDEN, hint);
-                Some(SandboxViolation { message, table: None })
-            }
-            Some(table) if published.contains(&table.as_str()) => None,
-            table => {
-                let name = table.map_or("(engine internal)", String::as_str);
-                let hint = format!(
-                    "tables and views: {}; see docs/reference/schema.md",
-                    published.join(", ")
-                );
-                let message =
-                    sqlstate::message(&format!("table {name} is not published"), FORBIDDEN, &hint);
-                Some(SandboxViolation { message, table: table.cloned() })
-            }
+
+        // In these opcodes, `p2` is the root page and `p3` is the database.
+        let table = if self.p3 == 0 { pages.get(&self.p2) } else { None };
+        if table.is_some_and(|table| published.contains(&table.as_str())) {
+            return None;
         }
+        let name = table.map_or("(engine internal)", String::as_str);
+        let hint =
+            format!("tables and views: {}; see docs/reference/schema.md", published.join(", "));
+        let message =
+            sqlstate::message(&format!("table {name} is not published"), FORBIDDEN, &hint);
+        Some(SandboxViolation { message, table: table.cloned() })
     }
 
     /// Identifies the virtual table that the instruction opens. The bytecode has no name for it,
@@ -212,7 +207,7 @@ impl Instruction {
     /// Returns the name of the function that the instruction calls. `p4` is `name(arity)`.
     fn function(&self) -> Option<&str> {
         let is_call = matches!(self.name.as_str(), "Function" | "PureFunc" | "AggStep");
-        self.p4.split('(').next().filter(|_| is_call)
+        if is_call { self.p4.split('(').next() } else { None }
     }
 }
 

@@ -41,6 +41,7 @@ pub(super) async fn read(
     let first = usize::try_from(repository.id.0 + i64::from(attempt.number)).unwrap_or(0);
     let first = first.checked_rem(replicas.len()).unwrap_or(0);
     replicas.rotate_left(first);
+
     let mut failure = StepOutcome::Unavailable("no healthy replica is reachable".into());
     for replica in &replicas {
         match Box::pin(read_replica(worker, &replica.endpoint, repository, haves)).await {
@@ -65,6 +66,7 @@ async fn read_replica(
     let rpc_error = |error| StepOutcome::from_rpc_error(error, None);
     let listed = worker.agents.select_refs(agent, id, format, &client, &all, timeout).await;
     let (checksum, listing) = listed.map_err(rpc_error)?;
+
     let Some(version) = version_of(worker, repository, &checksum).await? else {
         if pushes::blockers(&worker.database, id).await?.open_push.is_some() {
             return Err(StepOutcome::Unavailable("a push is still in progress".into()));
@@ -72,6 +74,7 @@ async fn read_replica(
         let message = format!("{} does not have the authoritative checksum", agent.name);
         return Err(StepOutcome::failed(message));
     };
+
     let list = listing.refs.into_iter().map(|(name, target)| (name.0, target)).collect();
     let refs = RefSnapshot { head: listing.head, list };
     let mut wants = refs.tips();
@@ -79,6 +82,7 @@ async fn read_replica(
     if wants.is_empty() {
         return Ok(Content { version, refs, pack: None });
     }
+
     let request = fetch_request(format, &wants, haves);
     let response = worker.agents.fetch_for_repair(agent, id, request, timeout).await;
     Ok(Content { version, refs, pack: Some(pack_stream(response.map_err(rpc_error)?)) })

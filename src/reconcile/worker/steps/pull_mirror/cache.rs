@@ -35,6 +35,8 @@ const MAX_AGE: Duration = Duration::from_hours(7 * 24);
 const MAX_OUTPUT: usize = 320 << 20;
 /// Bytes of a pack that are read at a time.
 const READ_SIZE: usize = 128 << 10;
+/// The unit of `st_blocks` in bytes, whatever the block size of the file system.
+const BLOCK_SIZE: u64 = 512;
 
 /// Git's messages for an HTTP request that failed. They say nothing about the copy.
 const HTTP_ERRORS: [&str; 2] = ["The requested URL returned error", "unable to access 'http"];
@@ -79,6 +81,7 @@ impl MirrorCache {
             let metadata = fs::symlink_metadata(&root)?;
             let is_private = metadata.uid() == user && metadata.mode() & 0o777 == 0o700;
             ensure!(is_private, "it must be a directory with mode 0700 that this user owns");
+
             let directory = root.join("copies").join(name);
             fs::create_dir_all(&directory)?;
             let lock = try_lock(&directory).context("another attempt is using it")?;
@@ -127,8 +130,12 @@ impl MirrorCache {
             }
             return Err(error);
         }
+
+        // 6700 loose objects is Git's default threshold. Repack in the foreground, while this
+        // attempt holds the lock.
         let gc = self.spawn("-c gc.auto=6700 -c gc.autoDetach=false gc --auto --quiet")?;
         self.finish(gc, "repacking the cache", "").await?;
+
         let directory = self.directory.clone();
         let repository = self.repository();
         let snapshot = spawn_blocking(move || {
@@ -149,6 +156,7 @@ impl MirrorCache {
         let git = self.spawn("cat-file --batch-check=%(objectname) --buffer")?;
         let output = self.finish(git, "comparing", &lines("", ids)).await?;
         let output = String::from_utf8(output)?;
+        // Git prints `ID missing` for an object that it does not have.
         Ok(output.lines().filter(|line| !line.contains(' ')).map(str::to_owned).collect())
     }
 
@@ -274,6 +282,7 @@ fn evict(copies: &Path, max_size: ByteSize) -> std::io::Result<()> {
         entries.push(StoredCopy::read(entry?.path()));
     }
     entries.sort();
+
     let mut total = ByteSize::ZERO;
     for StoredCopy { fetched_at, size, directory } in entries.into_iter().rev() {
         let is_old = fetched_at.elapsed().is_ok_and(|age| age > MAX_AGE);
@@ -306,7 +315,7 @@ fn remove_leftovers(directory: &Path) {
 fn disk_usage(directory: &Path) -> u64 {
     let size = |entry: fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => disk_usage(&entry.path()),
-        metadata => metadata.map_or(0, |metadata| metadata.blocks() * 512),
+        metadata => metadata.map_or(0, |metadata| metadata.blocks() * BLOCK_SIZE),
     };
     fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
 }

@@ -23,12 +23,12 @@ use trued_model::wire::read::RefState;
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
-use super::super::{disk, identity, replica_dir};
 use super::prepare::{PreparedPush, RecoveryRecord};
 use super::transaction::{self, RefUpdateTarget};
 use crate::fetch_cache::Scope;
 use crate::inventory::ChangedFiles;
 use crate::storage::objects::{self, GitContext};
+use crate::storage::{disk, identity, replica_dir};
 use crate::store::ReplicaStore;
 
 impl PreparedPush {
@@ -42,6 +42,7 @@ impl PreparedPush {
         let moves_tag = commands.iter().any(|command| command.name.0.starts_with(b"refs/tags/"));
         let scope = if moves_tag { Scope::Tags } else { Scope::Refs };
         let _uncached = store.cache.begin_write(self.target.id, scope);
+
         let names = commands.iter().map(|command| OsStr::from_bytes(&command.name.0));
         let files = names.map(PathBuf::from).chain(["packed-refs".into()]).collect();
         let change = match store.begin_change(self.target.id, ChangedFiles::Listed(files)).await {
@@ -51,6 +52,7 @@ impl PreparedPush {
                 return Err(error);
             }
         };
+
         let before = RefState { version: self.record.base_version, checksum: self.record.before };
         let progress = store.ref_checks.begin_commit(self.target.id, before, self.record.after);
         failpoint("push.committing");
@@ -68,6 +70,7 @@ impl PreparedPush {
         }
         progress.refs_updated();
         failpoint("push.committed");
+
         let Self { target, refs, record, identity, .. } = self;
         let id = target.id;
         let checksum = record.after;
@@ -127,6 +130,7 @@ pub async fn recover_push(store: &ReplicaStore, id: RepositoryId) -> Result<(), 
         }
         opened => opened?,
     };
+
     let target = RefUpdateTarget { id, repository: replica.path, lock: store.layout.lock(id) };
     let identity_path = store.layout.identity(id);
     let identity = disk::blocking(move || identity::try_read(&identity_path)).await?;
@@ -134,6 +138,7 @@ pub async fn recover_push(store: &ReplicaStore, id: RepositoryId) -> Result<(), 
     let Some(identity) = identity.filter(|identity| identity.version <= record.base_version) else {
         return RecoveryRecord::remove(store, id).await;
     };
+
     let final_checksum = roll_forward(store, &target, replica.format, &record).await?;
     if final_checksum == record.after {
         tracing::info!(
@@ -162,6 +167,7 @@ async fn roll_forward(
     let Some(remaining) = remaining_commands(store, &refs, &found, record) else {
         return Ok(found);
     };
+
     let RefTransactions { first, second } = push::split_transactions(&remaining);
     transaction::run(store, target, &first).await?;
     transaction::run(store, target, &second).await?;
@@ -215,6 +221,7 @@ pub async fn pack_loose_refs(
         on_progress: None,
     };
     let packed = objects::pack_refs(context).await;
+
     let cache = Arc::clone(&store.refs);
     let source = replica.ref_source(store, id);
     disk::blocking(move || {

@@ -4,10 +4,10 @@
 //! A walk may stop at the history of any existing refs: using fewer of them only lengthens it. Most
 //! pushes need one walk that stops at HEAD and at the refs that they update.
 
-use super::super::disk;
-use super::super::objects::{GIT_TIMEOUT, exit_error, process_error};
 use super::ingest::StagedObjects;
 use crate::ref_cache::RefSource;
+use crate::storage::disk;
+use crate::storage::objects::{GIT_TIMEOUT, exit_error, process_error};
 use crate::store::ReplicaStore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,9 +22,11 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 /// Maximum history walks per push. Values that are unresolved at the limit are rejected unchecked.
 const MAX_WALKS: usize = 200;
 /// Maximum bytes of the object list of a short walk: about 15,000 objects.
-const MAX_SHORT_WALK: usize = 1 << 20;
+const MAX_SHORT_WALK_BYTES: usize = 1 << 20;
 /// Maximum size of a pack for which a short walk is tried.
 const MAX_SHORT_PACK: ByteSize = ByteSize::mib(16);
+/// Bytes allowed after the object ID in a line of `cat-file --batch-check`.
+const MAX_TYPE_SUFFIX_LEN: usize = 32;
 /// Git's message for a value with missing objects.
 const INCOMPLETE: &str = "missing necessary objects";
 
@@ -40,17 +42,22 @@ pub(super) async fn rejected_commands(
     if oids.is_empty() {
         return Ok(Vec::new());
     }
+
     let tips = current_tips(store, id, staged, commands).await?;
     let check = ConnectivityCheck { store, staged, tips, cancel };
     let new_commits = check.short_walk(&oids).await?;
     let is_new_commit = |oid: &&str| new_commits.as_ref().is_some_and(|new| new.contains(*oid));
+    // Every ref may point to a commit, so the types need no check.
     if oids.iter().all(is_new_commit) {
         return Ok(Vec::new());
     }
+
     let kinds = check.object_types(&oids).await?;
     let present: Vec<&str> = oids.into_iter().filter(|oid| kinds.contains_key(*oid)).collect();
+    // A successful short walk has already shown that every value is connected.
     let unchecked = if new_commits.is_some() { &[][..] } else { &present };
     let disconnected = check.find_disconnected(unchecked).await?;
+
     let rejected_commands = commands.iter().filter_map(|command| {
         let oid = new_object(command)?;
         let reason = match kinds.get(oid) {
@@ -112,7 +119,7 @@ impl ConnectivityCheck<'_> {
         oids: &BTreeSet<&str>,
     ) -> Result<BTreeMap<String, String>, RpcError> {
         let arguments = ["cat-file", "--batch-check=%(objectname) %(objecttype)"];
-        let max_output = oids.iter().map(|oid| oid.len() + 32).sum();
+        let max_output = oids.iter().map(|oid| oid.len() + MAX_TYPE_SUFFIX_LEN).sum();
         let command = self.staged.git(self.store, &arguments);
         let output = command
             .run(&format_lines(oids.iter().copied()), max_output, GIT_TIMEOUT, self.cancel)
@@ -189,7 +196,7 @@ impl ConnectivityCheck<'_> {
         input.extend(self.tips.iter().flat_map(|tip| format!("^{tip}\n").into_bytes()));
         let arguments = [&["rev-list", "--objects", "--stdin"], options].concat();
         let command = self.staged.git(self.store, &arguments);
-        command.run(&input, MAX_SHORT_WALK, GIT_TIMEOUT, self.cancel).await
+        command.run(&input, MAX_SHORT_WALK_BYTES, GIT_TIMEOUT, self.cancel).await
     }
 }
 

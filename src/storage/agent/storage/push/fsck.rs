@@ -11,6 +11,8 @@ use crate::layout::RootLayout;
 
 /// Time allowed for git to validate the `agent.fsck` setting.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum bytes of output of that validation.
+const MAX_VALIDATION_OUTPUT: usize = 4_096;
 
 /// Formatting faults that old tools left in published histories. They cannot affect a checkout, and
 /// removing them would mean rewriting history. Every name must be known to the oldest supported
@@ -45,6 +47,7 @@ pub(super) fn with_setting_hint(mut error: RpcError) -> RpcError {
         let (_oid, rest) = line.strip_prefix("error: object ")?.split_once(": ")?;
         Some(rest.split_once(": ")?.0)
     });
+
     let hint = match fault {
         None => return error,
         Some(fault @ ("nulInHeader" | "unterminatedHeader")) => {
@@ -83,6 +86,7 @@ pub async fn severities(
     if entries.is_empty() {
         return Ok(String::new());
     }
+
     let is_alphanumeric = |entry: &str| entry.bytes().all(|byte| byte.is_ascii_alphanumeric());
     let is_well_formed = |entry: &&str| {
         entry
@@ -94,13 +98,14 @@ pub async fn severities(
         return Err(SeverityError::Invalid(form));
     }
     let severities = entries.join(",");
+
     // Git parses the option before it opens the pack, which does not exist.
     let missing_pack = layout.root().join("no-such.pack");
     let arguments =
         vec!["index-pack".into(), strict_option(&severities).into(), missing_pack.into()];
     let result = git
         .command(None, arguments)
-        .run(b"", 4_096, VALIDATION_TIMEOUT, &CancellationToken::new())
+        .run(b"", MAX_VALIDATION_OUTPUT, VALIDATION_TIMEOUT, &CancellationToken::new())
         .await;
     let message = result.map_err(|error| SeverityError::Git(error.to_string()))?.error_message();
     if message.contains("no-such.pack") {

@@ -27,15 +27,17 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::push::{IngestLimits, IngestRequest, IngestResult, RefCommand, RefName};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
-use super::super::objects::{GIT_TIMEOUT, exit_error, process_error};
-use super::super::{disk, pack_moves, peer, replica_dir};
 use super::fsck::{strict_option, with_setting_hint};
 use super::object_sizes::ObjectSizeCheck;
 use super::{connectivity, limit_exceeded, rejected};
 use crate::durable;
 use crate::pins::PackPin;
 use crate::space::ballast;
+use crate::storage::objects::{GIT_TIMEOUT, exit_error, process_error};
+use crate::storage::{disk, pack_moves, peer, replica_dir};
 use crate::store::{OperationContext, ReplicaStore, Reservation};
+
+const RECEIVE_BUFFER_SIZE: usize = 128 * 1024;
 
 /// The staged objects of a push. Dropping this deletes their directory.
 #[derive(Debug)]
@@ -80,16 +82,18 @@ pub async fn ingest(
     work: &OperationContext,
 ) -> Result<(StagedObjects, IngestResult), RpcError> {
     let mut staged = begin(store, id, name, request).await?;
-    let objects = staged.receive_pack(store, request, pack, work).await?;
+    let object_count = staged.receive_pack(store, request, pack, work).await?;
+
     work.report_bytes("checking connectivity", staged.bytes, ByteSize::ZERO);
     let rejected =
         connectivity::rejected_commands(store, id, &staged, &request.commands, &work.cancel)
             .await?;
-    if objects == 0 {
+
+    if object_count == 0 {
         staged.discard().await?;
     }
-    let ready = IngestResult { bytes: staged.bytes, objects, rejected };
-    Ok((staged, ready))
+    let result = IngestResult { bytes: staged.bytes, objects: object_count, rejected };
+    Ok((staged, result))
 }
 
 async fn begin(
@@ -112,6 +116,7 @@ async fn begin(
         reservation: store.reserve(ByteSize::ZERO)?,
         pin: Some(pin),
     };
+
     let deletes_only = request.commands.iter().all(|command| command.new.is_none());
     let deleted_refs = deletes_only.then_some(request.commands.len());
     let packed_refs = staged.repository.join("packed-refs");
@@ -203,6 +208,7 @@ impl StagedObjects {
             header = read_pack_header(&mut pack) => header?,
         };
         let Some(header) = header else { return Ok(0) };
+
         let max_bytes = request.max_bytes;
         let size_limit = format!("--max-input-size={}", max_bytes.as_i64());
         let strict = strict_option(&store.fsck);
@@ -213,6 +219,7 @@ impl StagedObjects {
         }
         let command = self.git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
         let mut git = command.spawn().map_err(|error| process_error(&error))?;
+
         let feed_result = tokio::select! {
             biased;
             () = work.cancel.cancelled() => Err(peer::cancelled()),
@@ -222,6 +229,7 @@ impl StagedObjects {
             git.terminate().await;
             return Err(failure);
         }
+
         work.report_bytes("indexing", self.bytes, ByteSize::ZERO);
         let output =
             git.finish(GIT_TIMEOUT, &work.cancel).await.map_err(|error| process_error(&error))?;
@@ -233,6 +241,7 @@ impl StagedObjects {
         }
     }
 
+    /// Copies the pack to git, and enforces the size limits before git receives each block.
     async fn feed(
         &mut self,
         git: &mut RunningGit,
@@ -242,14 +251,15 @@ impl StagedObjects {
         work: &OperationContext,
     ) -> Result<(), RpcError> {
         let Some(mut stdin) = git.stdin.take() else { return Ok(()) };
-        let mut buffer = vec![0; 128 * 1024];
+        let mut buffer = vec![0; RECEIVE_BUFFER_SIZE];
         buffer[..PackHeader::LEN].copy_from_slice(&header.encode());
         let mut count = PackHeader::LEN;
         let limits = self.limits;
         let has_size_limit =
             limits.max_object_size > ByteSize::ZERO || limits.max_inflated_size > ByteSize::ZERO;
-        let mut sizes =
+        let mut size_check =
             has_size_limit.then(|| ObjectSizeCheck::new(limits, self.format, header.objects));
+
         while count > 0 {
             let received = ByteSize::from_usize(count);
             self.bytes += received;
@@ -259,19 +269,22 @@ impl StagedObjects {
                     max_bytes.as_u64()
                 )));
             }
+            // An empty pack is discarded, so it does not grow the repository.
             if header.objects > 0 {
                 self.check_repository_size()?;
             }
             self.reservation.reserve_and_record(received)?;
+
             if stdin.write_all(&buffer[..count]).await.is_err() {
                 // Git has exited. Its exit status carries the reason.
                 return Ok(());
             }
             work.report_bytes("receiving", self.bytes, ByteSize::ZERO);
+
             count = pack.read(&mut buffer).await.map_err(|error| upload_error(&error))?;
             // The check may block, so it takes the buffer to another thread and returns it.
-            if let Some(mut check) = sizes.take_if(|_| count > 0) {
-                (sizes, buffer) = disk::blocking(move || {
+            if let Some(mut check) = size_check.take_if(|_| count > 0) {
+                (size_check, buffer) = disk::blocking(move || {
                     check.update(&buffer[..count])?;
                     Ok((Some(check), buffer))
                 })
@@ -306,6 +319,7 @@ pub(super) async fn install(
         pin
     };
     let pin = cancel.run_until_cancelled(blocked).await.ok_or_else(peer::cancelled)?;
+
     for staged in batch.iter().filter(|staged| staged.may_lack_objects()) {
         // An update through a symbolic ref has another name than the client's command.
         let is_own = |command: &&RefCommand| {
@@ -318,11 +332,13 @@ pub(super) async fn install(
             return Err(rejected(format!("{}: {}", command.name, command.reason)));
         }
     }
+
     let directories: Vec<_> = batch.iter().filter_map(|staged| staged.objects.clone()).collect();
     if !directories.is_empty() {
         let packs = directories.iter().map(|objects| objects.join("pack")).collect();
         pack_moves::install(store, id, packs).await?;
     }
+
     // One pin is enough for the whole batch.
     let mut pin = Some(pin);
     for staged in batch {

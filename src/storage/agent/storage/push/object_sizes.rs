@@ -17,6 +17,9 @@ use trued_model::humanize::{format_size, format_size_pair};
 use trued_model::wire::RpcError;
 use trued_model::wire::push::IngestLimits;
 
+/// Size of the buffer that receives inflated data, which is then discarded.
+const SCRATCH_SIZE: usize = 32 * 1024;
+
 /// Checks the size of every object in a pack and their total, in constant memory.
 pub(super) struct ObjectSizeCheck {
     limits: IngestLimits,
@@ -44,7 +47,7 @@ impl ObjectSizeCheck {
             entry: None,
             prefix: Vec::new(),
             inflater: Decompress::new(true),
-            scratch: vec![0; 32 * 1024],
+            scratch: vec![0; SCRATCH_SIZE],
         }
     }
 
@@ -60,12 +63,7 @@ impl ObjectSizeCheck {
                     break;
                 }
                 if !matches!(entry.kind, EntryKind::Object(_)) {
-                    let sizes = DeltaSizes::parse(&self.prefix).ok_or_else(malformed)?;
-                    self.check(ByteSize::new(sizes.result))?;
-                    if matches!(entry.kind, EntryKind::RefDelta { .. }) {
-                        // Git completes a thin pack by appending a full copy of each base.
-                        self.add_to_total(ByteSize::new(sizes.base))?;
-                    }
+                    self.check_delta(&entry.kind)?;
                 }
                 self.remaining -= 1;
                 self.prefix.clear();
@@ -78,6 +76,17 @@ impl ObjectSizeCheck {
                     self.entry = Some(entry);
                 }
             }
+        }
+        Ok(())
+    }
+
+    /// Checks the sizes that the current entry, a delta, declares at the start of its data.
+    fn check_delta(&mut self, kind: &EntryKind) -> Result<(), RpcError> {
+        let sizes = DeltaSizes::parse(&self.prefix).ok_or_else(malformed)?;
+        self.check(ByteSize::new(sizes.result))?;
+        if matches!(kind, EntryKind::RefDelta { .. }) {
+            // Git completes a thin pack by appending a full copy of each base.
+            self.add_to_total(ByteSize::new(sizes.base))?;
         }
         Ok(())
     }
@@ -98,6 +107,8 @@ impl ObjectSizeCheck {
             if self.inflater.total_out() > declared_size {
                 return Err(malformed());
             }
+
+            // Only the two sizes at the start of a delta are needed.
             let wanted = written.min(2 * MAX_NUMBER_LEN - self.prefix.len());
             self.prefix.extend_from_slice(&self.scratch[..wanted]);
             if status == Status::StreamEnd {

@@ -18,10 +18,10 @@ use trued_model::wire::push::{FinishResponse, PrepareRequest, RefCommand, RefSel
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
-use super::super::{disk, identity, replica_dir};
 use super::ingest::{self, StagedObjects};
 use super::transaction::{self, RefTransaction, RefUpdateTarget};
 use crate::ref_cache::LockedRefs;
+use crate::storage::{disk, identity, replica_dir};
 use crate::store::ReplicaStore;
 
 /// A ref update that awaits a decision. End it with [`PreparedPush::commit`] or
@@ -55,8 +55,10 @@ pub async fn prepare(
     let replica = replica_dir::open(store, id).await?;
     validate_commands(&request.commands, replica.format)?;
     let identity = checked_identity(store, id, request.base_version).await?;
+
     ingest::install(store, id, staged, &request.commands, cancel).await?;
     failpoint("push.objects-installed");
+
     if request.reread_refs {
         store.refs.expire(id);
     }
@@ -69,6 +71,7 @@ pub async fn prepare(
         Ok((refs, matches, commands))
     })
     .await?;
+
     let before = refs.view.checksum();
     let journal_version = identity.version;
     if !matches {
@@ -77,6 +80,7 @@ pub async fn prepare(
     let after = push::checksum_after(&store.key, &before, &commands).ok_or_else(|| {
         RpcError::new(RpcErrorCode::Failed, "the checksum key changed during the push")
     })?;
+
     let target = RefUpdateTarget { id, repository: replica.path, lock: store.layout.lock(id) };
     let batches = push::split_transactions(&commands);
     let transaction = transaction::prepare(store, &target, &batches.first, cancel).await?;
@@ -104,9 +108,9 @@ impl PreparedPush {
 async fn abort_transaction(
     store: &ReplicaStore,
     target: &RefUpdateTarget,
-    opened_transaction: Option<RefTransaction>,
+    transaction: Option<RefTransaction>,
 ) {
-    if let Some(transaction) = opened_transaction {
+    if let Some(transaction) = transaction {
         transaction.abort(store, target).await;
     }
 }
@@ -155,6 +159,7 @@ fn validate_commands(commands: &[RefCommand], format: ObjectFormat) -> Result<()
         }
         RefTarget::Symbolic(to) => refname::is_valid_symref_target(to.as_bytes()),
     };
+
     let mut names = BTreeSet::new();
     for command in commands {
         let is_head = command.name.0 == HEAD && command.old.is_some() && command.new.is_some();

@@ -7,9 +7,8 @@
 //! the file system is synced once. Git never syncs symbolic refs or directories, so this module
 //! does that after the commit.
 
-use super::super::objects::{exit_error, process_error};
-use super::super::sanitize;
-use super::super::{disk, peer};
+use crate::storage::objects::{exit_error, process_error};
+use crate::storage::{disk, peer, sanitize};
 use crate::store::ReplicaStore;
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -33,6 +32,8 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 const SYNCFS_THRESHOLD: usize = 64;
 /// Time allowed for git to abort a transaction.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum bytes of output of `git symbolic-ref`.
+const MAX_SYMBOLIC_REF_OUTPUT: usize = 64 * 1024;
 
 /// The replica that a ref update applies to.
 #[derive(Debug, Clone)]
@@ -103,7 +104,7 @@ pub(super) async fn write_symbolic_refs(
         let never = CancellationToken::new();
         let output = git
             .inherit_lock(target.lock.clone())
-            .run(b"", 64 * 1024, HUNG_DISK_TIMEOUT, &never)
+            .run(b"", MAX_SYMBOLIC_REF_OUTPUT, HUNG_DISK_TIMEOUT, &never)
             .await;
         let output = output.map_err(|error| process_error(&error))?;
         if !output.ok() {
@@ -136,10 +137,12 @@ async fn begin(
     // Deletions write only `packed-refs`, however many there are.
     let written = commands.iter().filter(|command| command.new.is_some()).count();
     let use_syncfs = written > SYNCFS_THRESHOLD;
+    // A conflicting lock file is stale, so waiting for it is pointless.
     let no_lock_wait = ["-c", "core.filesRefLockTimeout=0", "-c", "core.packedRefsTimeout=0"];
     let unsynced: &[&str] = if use_syncfs { &["-c", "core.fsync=none"] } else { &[] };
     let verb = ["update-ref", "--no-deref", "--stdin", "-z"];
     let arguments = no_lock_wait.iter().chain(unsynced).chain(&verb).map(OsString::from).collect();
+
     let command = store.git.command(Some(&target.repository), arguments);
     let mut git =
         command.inherit_lock(target.lock.clone()).spawn().map_err(|error| process_error(&error))?;
@@ -147,6 +150,7 @@ async fn begin(
         return Err(process_error(&GitError::Start(std::io::Error::other("git has no pipes"))));
     };
     let mut transaction = RefTransaction { git, stdin, stdout: BufReader::new(stdout) };
+
     let input = format_input(commands);
     let exchange = transaction.send_and_expect(&input, "prepare: ok");
     let acknowledged = tokio::select! {
@@ -156,6 +160,7 @@ async fn begin(
             result.map_err(|_| process_error(&GitError::TimedOut))
         }
     };
+
     let synced = match acknowledged {
         Ok(true) if use_syncfs => sync_file_system(&target.repository).await.map(|()| true),
         acknowledged => acknowledged,

@@ -50,6 +50,7 @@ pub async fn merge_small_packs(
     let replica = replica_dir::open(store, id).await?;
     let lock = store.layout.lock(id);
     let repacker = Repacker::new(store, id, &replica, &lock, work);
+
     let directory = repacker.pack_dir();
     let temp_dir = replica.path.join(pack_moves::REPACK_TMP_DIR);
     let leftovers = temp_dir.clone();
@@ -58,11 +59,13 @@ pub async fn merge_small_packs(
         plan(&directory)
     });
     let Some(plan) = planned.await? else { return Ok(()) };
+
     let result = merge(&repacker, plan).await;
     if let Err(error) = &result {
         if error.code == RpcErrorCode::Corrupt {
             store.inventory.flag(id);
         }
+        // On failure, the next merge removes the directory.
         let _ = disk::blocking(move || disk::remove_tree(&temp_dir)).await;
     }
     result
@@ -72,13 +75,15 @@ async fn merge(repacker: &Repacker<'_>, plan: MergePlan) -> Result<(), RpcError>
     // The replica's next push tries again.
     let Ok(permit) = repacker.store.merge_permits.try_acquire() else { return Ok(()) };
     let _reservation = repacker.store.reserve(plan.bytes)?;
+
     let included = plan.merged.iter().map(|stem| format!("{stem}.pack\n"));
-    let input: String =
-        included.chain(plan.kept.iter().map(|stem| format!("^{stem}.pack\n"))).collect();
+    let excluded = plan.kept.iter().map(|stem| format!("^{stem}.pack\n"));
+    let input: String = included.chain(excluded).collect();
     let arguments = vec!["--stdin-packs".to_owned()];
     let written =
         repacker.pack_objects(arguments, &input, "merging packs", Some(MERGE_TIMEOUT)).await?;
     drop(permit);
+
     repacker.install().await?;
     repacker.redirect_readers().await?;
     // If readers remain, the old packs stay and are part of the next merge.
@@ -95,17 +100,20 @@ fn plan(directory: &Path) -> Result<Option<MergePlan>, RpcError> {
     if packs.len() <= MAX_PACKS {
         return Ok(None);
     }
+
     // The objects of these packs expire, or the packs are about to be deleted.
     for extension in ["mtimes", pack_moves::REPLACED, pack_moves::MOVING] {
         packs = &packs - &packs_with(extension);
     }
-    let fixed = &packs_with("bitmap") | &packs_with("keep");
-    let size = |stem: &String| {
+
+    let unmergeable = &packs_with("bitmap") | &packs_with("keep");
+    let with_size = |stem: &String| {
         let metadata = std::fs::metadata(directory.join(format!("{stem}.pack"))).ok()?;
         Some((metadata.len(), stem.clone()))
     };
-    let mut mergeable: Vec<_> = packs.difference(&fixed).filter_map(size).collect();
+    let mut mergeable: Vec<_> = packs.difference(&unmergeable).filter_map(with_size).collect();
     mergeable.sort_unstable();
+
     let sizes: Vec<u64> = mergeable.iter().map(|(size, _)| *size).collect();
     let count = count_to_merge(&sizes);
     let merged: BTreeSet<_> = mergeable.into_iter().take(count).map(|(_, stem)| stem).collect();

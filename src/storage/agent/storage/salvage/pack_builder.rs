@@ -19,6 +19,9 @@ use trued_model::fleet::ObjectFormat;
 
 /// Limits memory use, which is roughly 200 bytes per object.
 const MAX_OBJECTS: usize = 20_000_000;
+/// Exceeds the length of any loose object header, `<type> <size>\0`.
+const MAX_LOOSE_HEADER_LEN: u64 = 32;
+const HASH_BUFFER_SIZE: usize = 64 * 1024;
 
 type Oid = Box<[u8]>;
 
@@ -83,14 +86,16 @@ impl<'a> PackBuilder<'a> {
         if self.written.contains(&oid) || !expected.eq(oid.iter().copied()) {
             return Ok(());
         }
+
         let mut content = open()?;
-        let mut header = Vec::new();
-        content.by_ref().take(32).read_until(0, &mut header)?;
-        let Some(header) = pack_header(&header) else { return Ok(()) };
+        let mut loose_header = Vec::new();
+        content.by_ref().take(MAX_LOOSE_HEADER_LEN).read_until(0, &mut loose_header)?;
+        let Some(header) = pack_header(&loose_header) else { return Ok(()) };
         self.output.write_all(&header.encode())?;
         let mut encoder = ZlibEncoder::new(&mut self.output, Compression::default());
         io::copy(&mut content, &mut encoder)?;
         encoder.finish()?;
+
         let deltas = self.mark_written(oid);
         self.write_entries(deltas)
     }
@@ -200,6 +205,8 @@ fn read_index(path: &Path, hash_len: usize) -> io::Result<Vec<IndexEntry>> {
     input.seek_relative(255 * 4)?;
     let count = u32::from_be_bytes(read_array(&mut input)?) as usize;
     check_limit(count)?;
+
+    // The IDs, the CRCs and the offsets are three consecutive tables.
     let mut entries = Vec::with_capacity(count);
     for _ in 0..count {
         entries.push(IndexEntry { oid: read_oid(&mut input, hash_len)?, offset: 0, crc: 0 });
@@ -210,6 +217,8 @@ fn read_index(path: &Path, hash_len: usize) -> io::Result<Vec<IndexEntry>> {
     for entry in &mut entries {
         entry.offset = u32::from_be_bytes(read_array(&mut input)?).into();
     }
+
+    // An offset with its highest bit set is a position in the table of 64-bit offsets.
     let large_offsets = input.stream_position()?;
     for entry in entries.iter_mut().filter(|entry| entry.offset >= LARGE_OFFSET) {
         input.seek(SeekFrom::Start(large_offsets + (entry.offset - LARGE_OFFSET) * 8))?;
@@ -249,10 +258,11 @@ fn read_entry<'a>(
     let mut input = open_range(pack, &(*offset..end))?;
     let mut header = read_header(&mut input, oid.len())?;
     if let EntryKind::OffsetDelta { distance } = header.kind {
-        let base = offset.checked_sub(distance).ok_or_else(corrupt)?;
-        let base =
-            entries.binary_search_by_key(&base, |entry| entry.offset).map_err(|_| corrupt())?;
-        header.kind = EntryKind::RefDelta { base: entries[base].oid.clone() };
+        let base_offset = offset.checked_sub(distance).ok_or_else(corrupt)?;
+        let base_position = entries
+            .binary_search_by_key(&base_offset, |entry| entry.offset)
+            .map_err(|_| corrupt())?;
+        header.kind = EntryKind::RefDelta { base: entries[base_position].oid.clone() };
     }
     Ok(PackEntry { oid: oid.clone(), header, pack, data: end - input.limit()..end })
 }
@@ -300,7 +310,7 @@ fn hash(format: ObjectFormat, input: impl Read) -> io::Result<Oid> {
 
 fn digest<D: sha1::Digest>(mut input: impl Read) -> io::Result<Oid> {
     let mut hasher = D::new();
-    let mut buffer = vec![0; 64 * 1024];
+    let mut buffer = vec![0; HASH_BUFFER_SIZE];
     loop {
         match input.read(&mut buffer)? {
             0 => return Ok(hasher.finalize()[..].into()),

@@ -111,10 +111,12 @@ impl PreReceiveHook {
         reaper: TaskTracker,
     ) -> anyhow::Result<Option<Self>> {
         let text = settings.pre_receive_hook.as_str();
-        let timeout = settings.pre_receive_timeout;
-        let kind = if text.is_empty() {
+        if text.is_empty() {
             return Ok(None);
-        } else if text.starts_with('/') {
+        }
+
+        let timeout = settings.pre_receive_timeout;
+        let kind = if text.starts_with('/') {
             subprocess::check_executable(text)
                 .map_err(|reason| anyhow::anyhow!("push.pre_receive_hook: {reason}"))?;
             let max_memory = settings.pre_receive_max_memory.nonzero();
@@ -154,22 +156,23 @@ impl PreReceiveHook {
             commands: request.commands.iter().map(hook_command).collect(),
             objects,
         };
-        let text = match serde_json::to_vec(&input) {
-            Ok(text) => [text, b"\n".to_vec()].concat(),
+        let json = match serde_json::to_vec(&input) {
+            Ok(json) => [json, b"\n".to_vec()].concat(),
             Err(error) => return hook_unavailable(&error.to_string()),
         };
+
         match &self.kind {
             HookKind::Program { path, max_memory, reaper } => {
-                self.run_program(path, &text, request, *max_memory, reaper).await
+                self.run_program(path, &json, request, *max_memory, reaper).await
             }
-            HookKind::Url(http, url) => post_to_hook(http, url, text, request).await,
+            HookKind::Url(http, url) => post_to_hook(http, url, json, request).await,
         }
     }
 
     async fn run_program(
         &self,
         path: &str,
-        text: &[u8],
+        input: &[u8],
         request: &ReceivePackRequest,
         max_memory: Option<ByteSize>,
         reaper: &TaskTracker,
@@ -179,23 +182,26 @@ impl PreReceiveHook {
             Ok(path) => path,
             Err(error) => return hook_unavailable(&error.to_string()),
         };
-        match subprocess::run(&path, &[], text, self.timeout, max_memory, reaper).await {
-            Ok(exit) => match exit.termination {
-                Termination::Exit(0) => match &exit.line {
-                    Some(line) => parse_output(line, request),
-                    None => hook_unavailable("last output line is too long"),
-                },
-                Termination::Exit(code) if exit.message.is_empty() => {
-                    HookResult::Rejected(format!("rejected by the pre-receive hook ({code})"))
-                }
-                Termination::Exit(_) => HookResult::Rejected(exit.message),
-                Termination::Signal => hook_unavailable("killed by a signal"),
-                Termination::TimedOut => {
-                    hook_unavailable(&format!("timed out after {} s", self.timeout.as_secs()))
-                }
-                Termination::OutputLimit => hook_unavailable("output is too large"),
+        let exit = match subprocess::run(&path, &[], input, self.timeout, max_memory, reaper).await
+        {
+            Ok(exit) => exit,
+            Err(error) => return hook_unavailable(&error.to_string()),
+        };
+
+        match exit.termination {
+            Termination::Exit(0) => match &exit.line {
+                Some(line) => parse_output(line, request),
+                None => hook_unavailable("last output line is too long"),
             },
-            Err(error) => hook_unavailable(&error.to_string()),
+            Termination::Exit(code) if exit.message.is_empty() => {
+                HookResult::Rejected(format!("rejected by the pre-receive hook ({code})"))
+            }
+            Termination::Exit(_) => HookResult::Rejected(exit.message),
+            Termination::Signal => hook_unavailable("killed by a signal"),
+            Termination::TimedOut => {
+                hook_unavailable(&format!("timed out after {} s", self.timeout.as_secs()))
+            }
+            Termination::OutputLimit => hook_unavailable("output is too large"),
         }
     }
 }
@@ -203,15 +209,16 @@ impl PreReceiveHook {
 async fn post_to_hook(
     http: &reqwest::Client,
     url: &reqwest::Url,
-    text: Vec<u8>,
+    input: Vec<u8>,
     request: &ReceivePackRequest,
 ) -> HookResult {
     let sent =
-        http.post(url.clone()).header("content-type", "application/json").body(text).send().await;
+        http.post(url.clone()).header("content-type", "application/json").body(input).send().await;
     let mut response = match sent {
         Ok(response) => response,
         Err(error) => return hook_unavailable(&describe_error(error)),
     };
+
     let status = response.status();
     let mut body = Vec::new();
     loop {
@@ -224,15 +231,16 @@ async fn post_to_hook(
             Err(error) => return hook_unavailable(&describe_error(error)),
         }
     }
+
     let text = String::from_utf8_lossy(&body);
     if status.is_success() {
         parse_output(&text, request)
     } else if status.is_client_error() {
-        let last = text.lines().map(str::trim).rfind(|line| !line.is_empty());
-        HookResult::Rejected(last.map_or_else(
-            || format!("rejected by the pre-receive hook ({status})"),
-            sanitize_reason,
-        ))
+        let reason = match text.lines().map(str::trim).rfind(|line| !line.is_empty()) {
+            Some(last_line) => sanitize_reason(last_line),
+            None => format!("rejected by the pre-receive hook ({status})"),
+        };
+        HookResult::Rejected(reason)
     } else {
         hook_unavailable(&format!("returned status {status}"))
     }
@@ -248,6 +256,7 @@ fn parse_output(text: &str, request: &ReceivePackRequest) -> HookResult {
         Ok(output) => output.refused.unwrap_or_default(),
         Err(error) => return hook_unavailable(&format!("cannot parse the hook's output: {error}")),
     };
+
     // Match on the name sent to the hook, which is a lossy conversion if the real name is not
     // UTF-8.
     let names = request.commands.iter().map(|command| &command.name);

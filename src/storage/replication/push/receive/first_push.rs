@@ -56,6 +56,7 @@ pub async fn receive_first_push(
         }
         Err(error) => return reject_unparsable(coordinator, reader, &error, memory).await,
     };
+
     let memory = Arc::new(memory);
     let mut rest = reader.rest();
     let created = if let Some(reason) = rejection {
@@ -80,15 +81,18 @@ pub async fn receive_first_push(
             return Ok(result.holding(memory));
         }
     };
+
     let id = snapshot.repository.id;
     let span = tracing::info_span!("router.push", repository.id = %id, pusher = client.user);
     let context =
         PushContext { repository: id, client: client.clone(), access_check: Some(access_check) };
-    let result = push(coordinator, &snapshot, request, rest, &context, started, &memory);
-    result.instrument(span).await.map(|result| result.holding(memory))
+    let result = push(coordinator, &snapshot, request, rest, &context, started, &memory)
+        .instrument(span)
+        .await;
+    result.map(|result| result.holding(memory))
 }
 
-/// Reads the repository that a first push has created, or that another creation beat it to.
+/// Reads the repository that a first push has created, or that was created concurrently.
 async fn read_created(
     coordinator: &PushCoordinator,
     created: Result<RepositoryId, CreationFailure>,

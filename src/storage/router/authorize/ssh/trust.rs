@@ -34,6 +34,7 @@ pub(super) struct TrustLists {
 }
 
 impl TrustLists {
+    /// Adds a CA from a line with optional `read=` and `write=` words and then a public key.
     fn add_authority(&mut self, line: &str) -> anyhow::Result<()> {
         let mut patterns = Permissions::default();
         let mut rest = line;
@@ -45,6 +46,7 @@ impl TrustLists {
             }
             rest = after.trim_start();
         }
+
         let key = ssh_key::parse(rest)?;
         let patterns = (patterns != Permissions::default()).then_some(patterns);
         if let Some(patterns) = &patterns {
@@ -132,6 +134,7 @@ impl SshTrust {
         if loaded.checked_at.elapsed() >= RELOAD_INTERVAL {
             let paths = self.paths.clone();
             let started = Instant::now();
+            // If the task fails, both files count as unreadable.
             let contents = tokio::task::spawn_blocking(move || read_files(&paths, read_file))
                 .await
                 .unwrap_or_else(|error| read_files(&self.paths, |_| bail!("{error}")));
@@ -171,6 +174,7 @@ fn read_files(
 }
 
 fn read_file(path: &Path) -> anyhow::Result<String> {
+    // The extra byte distinguishes a file at the limit from a larger one.
     let mut file = File::open(path)?.take(MAX_FILE_SIZE + 1);
     let mut bytes = Vec::new();
     file.read_to_end(&mut bytes)?;
@@ -209,6 +213,7 @@ fn parse_lines(
         Ok(text) => text,
         Err(error) => return vec![format!("cannot read {}: {error}", path.display())],
     };
+
     let mut errors = Vec::new();
     for (index, line) in text.lines().map(str::trim).enumerate() {
         if line.is_empty() || line.starts_with('#') {

@@ -100,6 +100,7 @@ impl RepositoryObjects {
         });
         let lookups: Vec<Lookup> =
             lookups.buffered(concurrent_lookups(access)).try_collect().await?;
+
         let recording = self.record_discoveries(&lookups, records);
         match access {
             Access::Read => best_effort(recording).await.unwrap_or_default(),
@@ -117,8 +118,9 @@ impl RepositoryObjects {
     ) -> Result<Lookup, StoreError> {
         let found = |availability, discovery| Ok(Lookup { object, availability, discovery });
         let damaged = |state| found(Availability::Damaged, Some(Discovery::Damage(state)));
+
         let size = self.store.size(self.id, &object.oid).await?;
-        // A purge deletes the copy, so a recorded object that is still stored needs no second look.
+        // A purge deletes the copy, so a recorded object that is still stored is not purged.
         let is_live = size.is_some() && record.is_some_and(|record| !record.state.is_purged());
         if !is_live && self.is_purged(&object.oid, record).await? {
             return found(Availability::Purged, None);
@@ -129,13 +131,16 @@ impl RepositoryObjects {
                 None => found(Availability::Absent, None),
             };
         };
+
         let stored = Availability::Stored(size);
         let Some(deadline) = check_until else {
+            // A size that matches the record means that the client is wrong, not the copy.
             if size != object.size && record.is_some_and(|record| record.size != size) {
                 return damaged(LfsState::Corrupt);
             }
             return found(stored, None);
         };
+
         let is_trusted = record.is_some_and(|record| record.state == LfsState::Intact);
         let directory = self.store.directory(self.id);
         let check = async {
@@ -152,6 +157,7 @@ impl RepositoryObjects {
             Some(Ok(LfsCondition::Corrupt)) => damaged(LfsState::Corrupt),
             // An upload also replaces a copy that the disk cannot read.
             Some(Err(_)) => found(Availability::Damaged, None),
+            // The copy was not read in time. If there is any doubt, the client uploads it again.
             None if size != object.size || (record.is_some() && !is_trusted) => {
                 found(Availability::Damaged, None)
             }
@@ -169,7 +175,11 @@ impl RepositoryObjects {
         for Lookup { object, discovery, .. } in lookups {
             let record = records.get(&object.oid).filter(|record| record.state == LfsState::Intact);
             match *discovery {
-                Some(Discovery::Damage(state)) => damage.extend(record.map(|found| (found, state))),
+                Some(Discovery::Damage(state)) => {
+                    if let Some(record) = record {
+                        damage.push((record, state));
+                    }
+                }
                 Some(Discovery::Intact(size)) => {
                     lfs::record_stored(&self.db, self.id, &object.oid.to_string(), size).await?;
                 }
@@ -179,6 +189,7 @@ impl RepositoryObjects {
                 None => {}
             }
         }
+
         damage.truncate(MAX_REPORTS);
         if !damage.is_empty() {
             lfs::record_states(&self.db, self.id, &damage).await?;
@@ -199,6 +210,7 @@ impl RepositoryObjects {
         if record.as_ref().is_some_and(|record| record.state.is_purged()) {
             return Err(GitError::NotFound);
         }
+
         let (size, body) = match self.store.download(self.id, &object.oid, offset).await {
             Err(StoreError::NotFound(_)) => {
                 self.report(record.as_ref(), LfsState::Missing).await;
@@ -211,6 +223,7 @@ impl RepositoryObjects {
             self.report(record.as_ref(), LfsState::Corrupt).await;
             return Err(GitError::NotFound);
         }
+
         let body = body.or_else(move |error| {
             let objects = self.clone();
             let record = record.clone();
@@ -249,8 +262,8 @@ impl RepositoryObjects {
         self.store.upload(self.id, &object, body).await?;
         let oid = object.oid.to_string();
         let recorded = lfs::record_stored(&self.db, self.id, &oid, object.size).await;
-        // The object may have been purged during the upload.
         let is_recorded = recorded.map_err(|error| database_down(&error))?;
+        // The object may have been purged during the upload.
         if is_recorded { Ok(()) } else { Err(purged()) }
     }
 

@@ -136,6 +136,7 @@ impl RequestReader {
         match block {
             Ok(RequestBlock { packets, is_last: false }) => (Ok(packets), Some(self)),
             Ok(RequestBlock { packets, is_last: true }) => {
+                // The receiver is gone only if the session has ended.
                 let _ = self.rest.send(self.input);
                 (Ok(packets), None)
             }

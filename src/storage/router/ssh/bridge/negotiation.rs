@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
 use trued_git::pktline::{self, Packet, PacketError, PktLineReader};
+use trued_model::fleet::ObjectFormat;
 use trued_model::wire::read::ReadService;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::Reservation;
@@ -19,6 +20,9 @@ use crate::service::GitResponse;
 
 /// Bytes of memory per byte of a line: the line, its place in a set, and its copy in a request.
 const LINE_OVERHEAD: usize = 4;
+
+/// Bytes in the length prefix of a packet.
+const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// The state of a negotiation.
 struct Negotiation {
@@ -56,9 +60,11 @@ pub(super) async fn serve(bridge: &mut Bridge<'_>, mut input: Input) -> Result<(
         received: 0,
         memory: bridge.session.memory.empty(),
     };
-    if negotiation.read_wants(&mut input).await? {
+    let deepens = negotiation.read_wants(&mut input).await?;
+    if deepens {
         negotiation.send_shallow_list(bridge).await?;
     }
+
     let mut rounds = 0;
     loop {
         let round = negotiation.read_round(&mut input).await?;
@@ -86,7 +92,7 @@ impl Negotiation {
             Packet::Data(line) => Some(line),
             Packet::Flush => None,
         };
-        let length = 4 + line.as_ref().map_or(0, Bytes::len);
+        let length = LENGTH_PREFIX_BYTES + line.as_ref().map_or(0, Bytes::len);
         self.memory.grow(LINE_OVERHEAD * length)?;
         self.received += length;
         if self.received > MAX_STATE_BYTES {
@@ -122,7 +128,7 @@ impl Negotiation {
             if text == b"done" {
                 return Ok(Round { haves, done: true });
             }
-            let oid = text.strip_prefix(b"have ").filter(|oid| matches!(oid.len(), 40 | 64));
+            let oid = text.strip_prefix(b"have ").filter(|oid| has_object_id_length(oid));
             let Some(oid) = oid else {
                 return Err(SessionError::InvalidRequest("expected `have` or `done`".to_owned()));
             };
@@ -138,6 +144,7 @@ impl Negotiation {
             bridge.read(ReadService::UploadPack, request).await?;
         let mut response = PktLineReader::new(body);
         let list = read_shallow_list(bridge, &mut response, &mut self.memory).await?;
+
         let mut reply = BytesMut::new();
         for line in &list {
             pktline::encode(&mut reply, line);
@@ -159,12 +166,15 @@ impl Negotiation {
         let GitResponse { body, failed, .. } =
             bridge.read(ReadService::UploadPack, request).await?;
         let mut response = PktLineReader::new(body);
+
+        // The client has already received the shallow list, so the repeated one must match it.
         if let Some(expected) = &self.shallow_list {
             let mut memory = bridge.session.memory.empty();
             if *expected != read_shallow_list(bridge, &mut response, &mut memory).await? {
                 return Err(SessionError::ShallowListChanged);
             }
         }
+
         let mut reply = BytesMut::new();
         let mut common = Vec::new();
         let is_error = loop {
@@ -189,6 +199,7 @@ impl Negotiation {
                 _ => return Err(SessionError::Incomplete),
             }
         };
+
         bridge.send(&reply).await?;
         let failed = failed || is_error;
         bridge.relay(GitResponse { body: response.rest(), length: None, failed }).await
@@ -232,6 +243,10 @@ impl Negotiation {
         }
         true
     }
+}
+
+fn has_object_id_length(text: &[u8]) -> bool {
+    text.len() == ObjectFormat::Sha1.hex_len() || text.len() == ObjectFormat::Sha256.hex_len()
 }
 
 fn is_acknowledgement(line: &[u8]) -> bool {

@@ -21,6 +21,7 @@ const SCANNER_MEMORY: usize = 96 * 1024;
 pub(super) async fn serve(bridge: &mut Bridge<'_>, mut input: Input) -> Result<(), SessionError> {
     let _scanner_memory = bridge.session.memory.reserve(SCANNER_MEMORY)?;
     let mut scanner = Box::new(PushScanner::new(bridge.session.max_inflated_size));
+
     // Git compresses objects after it has sent the commands. Starting the request only with the
     // pack keeps that pause from holding a permit and an upload on each replica.
     let mut head = Vec::new();
@@ -33,10 +34,12 @@ pub(super) async fn serve(bridge: &mut Bridge<'_>, mut input: Input) -> Result<(
         head.extend_from_slice(&block);
         head_memory.grow_to(head.capacity())?;
     }
+
     // A shallow clone lists its shallow commits even if it has nothing to push.
     if scanner.is_complete() && !scanner.has_commands() {
         return Ok(());
     }
+
     let failure = Arc::new(OnceLock::new());
     let request = request_body(head_memory.attach(head), scanner, input, Arc::clone(&failure));
     match bridge.call(GitCall::Push(request)).await {

@@ -8,9 +8,13 @@ use flate2::{Decompress, FlushDecompress, Status};
 use trued_git::pack::{EntryHeaderParser, PackHeader};
 use trued_git::pktline::{self, Packet, PacketError};
 use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
 
 /// Size of the buffer for discarded output.
 const SCRATCH_SIZE: usize = 32 * 1024;
+
+/// Tells the inflater that each object starts with a zlib header.
+const HAS_ZLIB_HEADER: bool = true;
 
 /// Why the end of a request cannot be found.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +75,7 @@ impl PushScanner {
             has_pack: false,
             objects: 0,
             headers: EntryHeaderParser::new(0),
-            inflater: Decompress::new(true),
+            inflater: Decompress::new(HAS_ZLIB_HEADER),
             scratch: vec![0; SCRATCH_SIZE],
             inflated: 0,
             max_inflated: max_inflated.as_u64(),
@@ -142,11 +146,15 @@ impl PushScanner {
             return;
         }
         let mut parts = line.splitn(2, |byte| *byte == 0);
-        let new = parts.next().and_then(|command| command.split(|byte| *byte == b' ').nth(1));
-        let new = new.unwrap_or_default();
-        self.has_pack |= new.iter().any(|digit| *digit != b'0');
+        let command = parts.next().unwrap_or_default();
+        let new_id = command.split(|byte| *byte == b' ').nth(1).unwrap_or_default();
+        // A push that only deletes refs has no pack.
+        self.has_pack |= new_id.iter().any(|digit| *digit != b'0');
+
         if !self.has_commands() {
-            self.hash_len = if new.len() == 64 { 32 } else { 20 };
+            let is_sha256 = new_id.len() == ObjectFormat::Sha256.hex_len();
+            let format = if is_sha256 { ObjectFormat::Sha256 } else { ObjectFormat::Sha1 };
+            self.hash_len = format.hex_len() / 2;
             self.headers = EntryHeaderParser::new(self.hash_len);
             let mut capabilities = parts.next().unwrap_or_default().split(u8::is_ascii_whitespace);
             self.has_options = capabilities.any(|word| word == b"push-options");
@@ -169,7 +177,7 @@ impl PushScanner {
             return State::Trailer(self.hash_len);
         };
         self.objects = remaining;
-        self.inflater.reset(true);
+        self.inflater.reset(HAS_ZLIB_HEADER);
         State::ObjectHeader
     }
 
@@ -188,6 +196,7 @@ impl PushScanner {
         let consumed =
             usize::try_from(self.inflater.total_in() - read_before).unwrap_or(bytes.len());
         let produced = self.inflater.total_out() - written_before;
+
         self.inflated += produced;
         if self.max_inflated > 0 && self.inflated > self.max_inflated {
             return Err(ScanError::TooLarge(self.max_inflated));

@@ -10,7 +10,7 @@ use trued_model::id::EvaluationId;
 use trued_model::{Millis, Timestamp};
 
 use super::{
-    MergeParams, MergeSummary, OpenContext, RowCounts, breakers, count_open, incoming,
+    FirstBatch, MergeParams, MergeSummary, OpenContext, RowCounts, breakers, count_open, incoming,
     open_first_batch,
 };
 use crate::engine::transaction::Tx;
@@ -57,6 +57,7 @@ pub(super) async fn merge_empty(
     if count_open(&mut tx, params).await? > 0 {
         return Ok(None);
     }
+
     let evaluation = begin_evaluation(&mut tx, params, RowCounts::default(), duration).await?;
     // Breakers count this evaluation towards their reset. Without rows, they read no `incoming`.
     breakers::check(&mut tx, params, 0, now).await?;
@@ -76,6 +77,7 @@ async fn merge(
     let (now, sequence) = lock_goal(tx, params).await?;
     backdate_repairs(tx, params, now).await?;
     let evaluation = begin_evaluation(tx, params, count, duration).await?;
+
     let closed = close(tx, params, count, now).await?;
     // Must run before the old evidence is overwritten.
     credit_progress(tx, params, now).await?;
@@ -83,13 +85,17 @@ async fn merge(
     let changed = update_changed(tx, params).await?;
     record_ineffective(tx, params, now).await?;
     promote_confirmed(tx, params, sequence).await?;
+
+    // Runs before findings are opened, so that a tripped breaker holds them from the start.
     let breaker = breakers::check(tx, params, count.returned, now).await?;
     let open_context = OpenContext { evaluation, now, sequence, breaker };
-    let (opened, complete) = open_first_batch(tx, params, count, &open_context).await?;
+    let FirstBatch { opened, is_flood } =
+        open_first_batch(tx, params, count, &open_context).await?;
+
     let RowCounts { returned, truncated, .. } = count;
     let merged = MergeSummary { evaluation, returned, truncated, opened, closed, changed };
     end_evaluation(tx, params, &merged, duration).await?;
-    Ok((merged, (!complete).then_some(open_context)))
+    Ok((merged, is_flood.then_some(open_context)))
 }
 
 /// Locks the goal's row to serialize merges, and rejects an evaluation older than the last merged
@@ -123,6 +129,7 @@ async fn backdate_repairs(tx: &mut Tx, params: &MergeParams, now: Timestamp) -> 
              AND repaired_at > (SELECT now FROM clock) + $3",
     )
     .bind(&params.goal)
+    // Just before this evaluation, which checks only repairs that precede its start.
     .bind(params.started_at - Duration::from_millis(1))
     .bind(Millis::from(CLOCK_STEP_THRESHOLD))
     .execute()
@@ -189,6 +196,7 @@ async fn close(tx: &mut Tx, params: &MergeParams, count: RowCounts, now: Timesta
         // The common case, which needs no second join of both sets.
         return Ok(0);
     }
+
     let deleted = tx
         .query(
             r"/* findings::close_live */
@@ -400,6 +408,7 @@ async fn record_ineffective(tx: &mut Tx, params: &MergeParams, now: Timestamp) -
         .scalars()
         .await
         .sql_context(context)?;
+
     for count in counts {
         let StateAfterAttempt { state, deferral, next_at } =
             state_after_ineffective(params, count + 1, now);
@@ -453,8 +462,9 @@ fn state_after_ineffective(
             next_at: now,
         };
     }
-    let step = usize::try_from(ineffective - 1).unwrap_or_default();
-    let wait = params.backoff.get(step).or(params.backoff.last()).copied().unwrap_or_default();
+
+    let index = usize::try_from(ineffective - 1).unwrap_or_default();
+    let wait = params.backoff.get(index).or(params.backoff.last()).copied().unwrap_or_default();
     let next_at = now + wait;
     StateAfterAttempt {
         state: FindingState::Waiting,
@@ -508,6 +518,7 @@ async fn end_evaluation(
     .execute()
     .await
     .sql_context(context)?;
+
     let state =
         if merged.returned == 0 && !merged.truncated { GoalState::Met } else { GoalState::Unmet };
     tx.query(

@@ -124,6 +124,7 @@ async fn goal_trip_reason(
     if returned <= limit {
         return Ok(None);
     }
+
     let explaining_fileservers = explaining_fileservers(tx).await?;
     let recovering_fileserver = recovering_fileserver(tx).await?;
     let adds_replicas = params.step == Some(Step::Replicate);
@@ -212,6 +213,7 @@ async fn count_unexplained(
     recovering_fileserver: Option<i64>,
     adds_replicas: bool,
 ) -> Result<i64> {
+    // The unary plus stops SQLite from probing every fileserver for each row.
     let sql = tx.engine().sql(
         r"/* findings::count_unexplained, sqlite */
           SELECT count(*)
@@ -320,6 +322,7 @@ async fn lowering_trip_reason(
     if returned == 0 {
         return Ok(None);
     }
+
     let limit = circuit_breaker::max_lowered(counter_value(tx, "repositories").await?);
     // A subquery looks up each repository. A join would read them all, because a merge disables
     // nested loops.
@@ -343,6 +346,7 @@ async fn lowering_trip_reason(
     if lowered == 0 {
         return Ok(None);
     }
+
     let recent: i64 = tx
         .query(
             r"/* findings::recently_lowered */
@@ -362,14 +366,16 @@ async fn lowering_trip_reason(
         .scalar()
         .await
         .sql_context("counting recently lowered replication factors")?;
+
     // Rows beyond `max-rows` were discarded, so they are assumed to lower a factor too.
-    let lowered = recent + lowered + (returned - stored);
-    Ok((lowered > limit)
-        .then(|| format!("{lowered} lowered replication factors exceed the limit of {limit}")))
+    let total = recent + lowered + (returned - stored);
+    Ok((total > limit)
+        .then(|| format!("{total} lowered replication factors exceed the limit of {limit}")))
 }
 
 /// Holds the findings that could start. Running attempts continue.
 async fn hold(tx: &mut Tx, params: &MergeParams, name: &str) -> Result<()> {
+    // Last-replica findings have a negative priority class and are never held.
     tx.query(
         r"/* findings::hold_goal */
           UPDATE findings

@@ -13,6 +13,10 @@ use crate::{DatabaseError, Engine, Result, SqlContext};
 /// Row count from which the query planner needs statistics for the table.
 const ANALYZE_THRESHOLD: i64 = 1_000;
 
+/// SQLSTATE `unique_violation`.
+const POSTGRES_UNIQUE_VIOLATION: &str = "23505";
+const SQLITE_CONSTRAINT_UNIQUE: &str = "2067";
+
 /// A violation as stored in the temporary table.
 #[derive(serde::Serialize)]
 struct IncomingRow<'a> {
@@ -29,10 +33,10 @@ struct IncomingRow<'a> {
 impl<'a> IncomingRow<'a> {
     fn new(row: &'a Violation, last_replicas: bool) -> Self {
         let fileserver = row.subject.fileserver();
-        let class = match fileserver {
-            _ if last_replicas => PriorityClass::LastReplica,
-            Some(id) => PriorityClass::Fileserver(id),
-            None => PriorityClass::Common,
+        let class = if last_replicas {
+            PriorityClass::LastReplica
+        } else {
+            fileserver.map_or(PriorityClass::Common, PriorityClass::Fileserver)
         };
         Self {
             subject: row.subject.to_string(),
@@ -217,6 +221,7 @@ fn dedup_consecutive<T: PartialEq>(values: impl Iterator<Item = T>) -> (Vec<T>, 
 /// Creates the unique index, which detects duplicate subjects, and analyzes the table if it is
 /// large.
 pub(super) async fn index(tx: &mut Tx, row_count: i64) -> Result<()> {
+    // On PostgreSQL, a failure aborts the transaction, but the duplicate must still be looked up.
     tx.savepoint("SAVEPOINT indexing").await?;
     let indexed = tx
         .query(
@@ -230,6 +235,7 @@ pub(super) async fn index(tx: &mut Tx, row_count: i64) -> Result<()> {
         return Err(duplicate_error(tx).await?);
     }
     indexed.sql_context("indexing an evaluation's rows")?;
+
     let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
     if row_count < ANALYZE_THRESHOLD {
         return Ok(());
@@ -258,10 +264,9 @@ pub(super) async fn configure_planner(tx: &mut Tx) -> Result<()> {
     Ok(())
 }
 
-/// Whether the error is a unique violation on PostgreSQL or SQLite.
 fn is_unique_violation(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
-    matches!(code.as_deref(), Some("23505" | "2067"))
+    matches!(code.as_deref(), Some(POSTGRES_UNIQUE_VIOLATION | SQLITE_CONSTRAINT_UNIQUE))
 }
 
 /// Builds an error that names a duplicate subject.

@@ -23,9 +23,10 @@ pub(super) async fn copy(
     local: &Path,
     upstream: Option<&Upstream>,
 ) -> anyhow::Result<()> {
-    let (sender, receiver) = std::sync::mpsc::channel();
+    // `store` cannot return the unreadable objects, because an error would end the whole copy.
+    let (unreadable_sender, unreadable) = std::sync::mpsc::channel();
     let store = |object: LfsObject, body: ByteStream| {
-        let sender = sender.clone();
+        let sender = unreadable_sender.clone();
         async move {
             if let Some(reason) = upload(client, name, &object, body).await? {
                 eprintln!("{name}: cannot read LFS object {}: {reason}", object.oid);
@@ -34,6 +35,7 @@ pub(super) async fn copy(
             anyhow::Ok(())
         }
     };
+
     let mut missing = Vec::new();
     if let Some(upstream) = upstream {
         missing = upstream.download_lfs(objects, store).await?;
@@ -45,10 +47,11 @@ pub(super) async fn copy(
             }
         }
     }
+
     for object in &missing {
         eprintln!("{name}: the source lacks LFS object {}", object.oid);
     }
-    let failed = missing.len() + receiver.try_iter().count();
+    let failed = missing.len() + unreadable.try_iter().count();
     let remedy = if upstream.is_none() { "; run `git lfs fetch --all` there" } else { "" };
     ensure!(
         failed == 0,
@@ -65,6 +68,7 @@ async fn upload(
     object: &LfsObject,
     body: ByteStream,
 ) -> anyhow::Result<Option<String>> {
+    // A failed request does not tell which side failed, so record errors of the source here.
     let source_error = Arc::new(OnceLock::new());
     let slot = Arc::clone(&source_error);
     let body = verify(body, object.digest()).inspect_err(move |error| {
@@ -79,6 +83,7 @@ async fn upload(
 
 async fn open_local(repository: &Path, object: &LfsObject) -> anyhow::Result<Option<ByteStream>> {
     let oid = object.oid.to_string();
+    // Git LFS stores an object as `lfs/objects/ab/cd/abcd…`.
     let path = repository.join("lfs/objects").join(&oid[..2]).join(&oid[2..4]).join(&oid);
     match tokio::fs::File::open(&path).await {
         Ok(file) => Ok(Some(ReaderStream::with_capacity(file, CHUNK_SIZE).boxed())),

@@ -41,6 +41,7 @@ impl ImportProgress {
 
 impl UploadProgress for ImportProgress {
     fn set_sent(&self, bytes: u64) {
+        // The total is only an estimate, so the upload can exceed it.
         if self.bar.length().is_some_and(|length| length < bytes) {
             self.bar.set_length(bytes);
         }

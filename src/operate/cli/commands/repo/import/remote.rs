@@ -25,15 +25,18 @@ pub(super) struct Sources {
 /// Separates local paths from URLs. An existing path is never a URL.
 pub(super) fn split_sources(sources: &[PathBuf]) -> Result<Sources, CliError> {
     let mut paths = Vec::new();
-    let mut urls = Vec::<UpstreamUrl>::new();
+    let mut urls = Vec::new();
     for source in sources {
-        match source.to_str().filter(|text| UpstreamUrl::is_url(text) && !source.exists()) {
-            Some(text) => urls.push(text.parse().map_err(|error| {
-                CliError::usage(format!("{error}"))
-                    .hint("pass credentials with --source-user and --source-token-file")
-            })?),
-            None => paths.push(source.clone()),
-        }
+        let url = source.to_str().filter(|text| UpstreamUrl::is_url(text) && !source.exists());
+        let Some(url) = url else {
+            paths.push(source.clone());
+            continue;
+        };
+        let url = url.parse::<UpstreamUrl>().map_err(|error| {
+            CliError::usage(error.to_string())
+                .hint("pass credentials with --source-user and --source-token-file")
+        })?;
+        urls.push(url);
     }
     Ok(Sources { paths, urls })
 }
@@ -62,6 +65,7 @@ impl RemoteAccess {
             inherit_ssh: true,
             ..Credentials::default()
         };
+
         let options = UpstreamOptions {
             git: git.git().clone(),
             scratch: git.scratch().to_owned(),

@@ -11,7 +11,8 @@ use crate::failure::{CliError, Exit};
 use crate::output::{self, escape_control_chars};
 use std::collections::BTreeMap;
 use trued_api_types::{
-    PushLogQuery, PushUndoResult, UndoOutcome, UndoPushes, UndoPushesRequest, UndoPushesResponse,
+    PushDetails, PushLogQuery, PushUndoResult, UndoOutcome, UndoPushes, UndoPushesRequest,
+    UndoPushesResponse,
 };
 use trued_model::id::RepositoryId;
 
@@ -46,6 +47,7 @@ pub(super) async fn run(global: &GlobalArgs, args: &UndoArgs, user: &str) -> any
     if args.change.dry_run || !has_work {
         return report(global, &preview, Pass::Preview);
     }
+
     eprintln!("{}", escape_control_chars(&render(&preview, Pass::Preview)));
     confirm_by_name(user, &summarize(&preview, Pass::Preview), args.yes)?;
     let results = send(&client, args, &selection, Pass::Apply).await?;
@@ -64,20 +66,12 @@ async fn select(client: &ApiClient, args: &UndoArgs) -> anyhow::Result<Selection
             count += 1;
             let is_forced =
                 push.refs.iter().any(|change| change.new.is_none() || change.forced == Some(true));
+            // The filter also returns pushes that could not be checked.
             if args.selection.forced && !is_forced {
-                let message = if push.repository == format!("@{}", push.repository_id) {
-                    "the repository was removed; run `trued repo undelete` first"
-                } else {
-                    "no replica could tell whether it was forced; try again, or omit --forced"
-                };
-                selection.failed.push(PushUndoResult {
-                    push: push.id,
-                    repository: Some(push.repository),
-                    outcome: UndoOutcome::Failed,
-                    message: message.to_owned(),
-                });
+                selection.failed.push(unchecked_push_result(push));
                 continue;
             }
+
             let ids = selection.pushes.entry(push.repository_id).or_default();
             ids.push(push.id);
             if ids.len() > UndoPushesRequest::MAX_PUSHES {
@@ -85,6 +79,7 @@ async fn select(client: &ApiClient, args: &UndoArgs) -> anyhow::Result<Selection
                 return Err(too_many(&format!("{limit} pushes to {}", push.repository)));
             }
         }
+
         if count > MAX_SELECTED_PUSHES {
             return Err(too_many(&format!("{MAX_SELECTED_PUSHES} pushes")));
         }
@@ -92,6 +87,23 @@ async fn select(client: &ApiClient, args: &UndoArgs) -> anyhow::Result<Selection
         if before.is_none() {
             return Ok(selection);
         }
+    }
+}
+
+/// Explains why `--forced` skips a push for which the API could not check the ref updates.
+fn unchecked_push_result(push: PushDetails) -> PushUndoResult {
+    // The log names a removed repository `@ID`.
+    let is_removed = push.repository == format!("@{}", push.repository_id);
+    let message = if is_removed {
+        "the repository was removed; run `trued repo undelete` first"
+    } else {
+        "no replica could tell whether it was forced; try again, or omit --forced"
+    };
+    PushUndoResult {
+        push: push.id,
+        repository: Some(push.repository),
+        outcome: UndoOutcome::Failed,
+        message: message.to_owned(),
     }
 }
 
@@ -131,14 +143,14 @@ async fn send(
 ) -> anyhow::Result<UndoPushesResponse> {
     let mut all = UndoPushesResponse::default();
     for pushes in batches(&selection.pushes) {
-        let reason = args.change.reason.clone();
         let request = UndoPushesRequest {
             pushes,
             skip_moved: args.skip_moved,
-            reason,
+            reason: args.change.reason.clone(),
             dry_run: pass == Pass::Preview,
         };
         let response = client.call_with(UndoPushes, &request).await;
+        // Earlier batches may already be applied, so show their results before failing.
         let response = response.inspect_err(|_| {
             if pass == Pass::Apply {
                 eprintln!("{}", escape_control_chars(&render(&all, pass)));
