@@ -28,15 +28,13 @@ const LOCKED: &str = "its replicas are being resynchronized";
 /// Part of the message of an attempt that concurrent pushes invalidated.
 const INVALIDATED: &str = "the next evaluation will recheck";
 
-/// A client that pushes commits continuously.
+/// A client that pushes about once a second, and without pausing while a checksum is delayed.
 struct PushLoop<'a> {
     work_dir: PathBuf,
     /// Repository URLs, used in rotation.
     urls: Vec<String>,
     /// Notified after each push.
     proxy: Option<&'a FaultProxy>,
-    /// If set, pushes without pausing; otherwise about once a second.
-    no_pause: AtomicBool,
     stopped: AtomicBool,
     pushes: Mutex<PushLog>,
 }
@@ -91,8 +89,11 @@ impl PushLoop<'_> {
             if let Some(proxy) = self.proxy {
                 proxy.push_ended();
             }
-            if !self.no_pause.load(Ordering::Relaxed) {
-                std::thread::sleep(Duration::from_millis(700));
+            let paused = Instant::now();
+            while paused.elapsed() < Duration::from_millis(700)
+                && !self.proxy.is_some_and(FaultProxy::is_delaying_checksum)
+            {
+                std::thread::sleep(Duration::from_millis(25));
             }
         }
     }
@@ -155,7 +156,6 @@ fn resync_under_load_falls_back_to_short_write_lock() {
         work_dir: clone_with_commit(&clients_dir, &url, "one"),
         urls: vec![url],
         proxy: Some(&proxy),
-        no_pause: AtomicBool::new(false),
         stopped: AtomicBool::new(false),
         pushes: Mutex::default(),
     };
@@ -186,7 +186,6 @@ fn resync_under_load_falls_back_to_short_write_lock() {
         });
 
         // Simulate so many refs that a push lands during every checksum.
-        client.no_pause.store(true, Ordering::Relaxed);
         let before = invalidated_attempts(&fleet);
         miss_a_push(&fleet, &proxy, ProxyMode::DelayChecksums);
         wait_until("pushes are rejected and then accepted again", secs(600), || {
@@ -343,7 +342,6 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
         work_dir: small(directory.path(), "here", 1),
         urls: (0..REPOSITORY_COUNT).map(|n| format!("http://{router}/r{n}.git")).collect(),
         proxy: None,
-        no_pause: AtomicBool::new(false),
         stopped: AtomicBool::new(false),
         pushes: Mutex::default(),
     };

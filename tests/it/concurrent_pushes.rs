@@ -67,7 +67,10 @@ fn push_until_stopped(
 
 #[test]
 fn replicas_added_during_pushes_become_voters() {
-    let up = LocalFleet::start(&["--fileservers", "6"]);
+    let up = LocalFleet::quiet(&["--fileservers", "6"]);
+    for goal in ["replicas-suffice", "replicas-match"] {
+        up.run_ok(&["goal", "set", goal, "--schedule", "*/5 * * * * *", "--reason", "a test"]);
+    }
     let source = small(&up.sources(), "thing", 3);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     let dir = up.directory.path().join("clients");

@@ -12,7 +12,7 @@ use cases::{CASES, Case, Pack, STRICTER};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Output;
-use trued_testkit::git::{git, git_command};
+use trued_testkit::git::{git, git_command, git_with_input};
 use trued_testkit::process::output_with_input;
 use trued_testkit::up::LocalFleet;
 use wire::{PushReport, packet};
@@ -26,6 +26,7 @@ struct ConformanceEnv {
     stock: PathBuf,
     url: String,
     known: BTreeMap<&'static str, String>,
+    empty_pack: Vec<u8>,
 }
 
 #[test]
@@ -100,11 +101,16 @@ impl EncodedPush {
     fn new(env: &ConformanceEnv, number: usize, case: &'static Case) -> Self {
         let mut labels = env.known.clone();
         for (label, parent) in [("N", "C"), ("P", "N"), ("S", "A")] {
-            let parent = labels[parent].clone();
-            labels.insert(label, env.commit(&parent, &format!("{label} {number}")));
+            if case.needs(label) {
+                let parent = labels[parent].clone();
+                labels.insert(label, env.commit(&parent, &format!("{label} {number}")));
+            }
         }
-        let bad = format!("tree {}\nauthor nobody\ncommitter nobody\n\n{number}\n", labels["tree"]);
-        labels.insert("bad", env.hash(&["-t", "commit", "--literally"], bad.as_bytes()));
+        if case.needs("bad") {
+            let tree = &labels["tree"];
+            let bad = format!("tree {tree}\nauthor nobody\ncommitter nobody\n\n{number}\n");
+            labels.insert("bad", env.hash(&["-t", "commit", "--literally"], bad.as_bytes()));
+        }
         for (name, label) in pairs(case.seeds, '=') {
             let command =
                 format!("{} {} {}", labels["0"], labels[label], full_ref_name(number, name));
@@ -157,11 +163,13 @@ impl ConformanceEnv {
         let source = up.sources().join("thing");
         std::fs::create_dir_all(&source).expect("create directory");
         git(&source, &["init", "-q", "-b", "main"]);
+        let empty_pack = git_with_input(&source, &["pack-objects", "--stdout", "-q"], b"");
         let mut env = Self {
             source,
             stock: up.directory.path().join("plain.git"),
             url: String::new(),
             known: BTreeMap::new(),
+            empty_pack,
         };
         env.known.insert("0", "0".repeat(40));
         env.known.insert("gone", "de".repeat(20));
@@ -222,8 +230,8 @@ impl ConformanceEnv {
 
     /// Creates a ref in both repositories before the push under test, without sending objects.
     fn seed(&self, command: &str) {
-        let nothing = try_git(&self.source, &["pack-objects", "--stdout", "-q"], b"").stdout;
-        let body = [wire::commands(&[command.to_owned()], "report-status"), nothing].concat();
+        let mut body = wire::commands(&[command.to_owned()], "report-status");
+        body.extend_from_slice(&self.empty_pack);
         let name = command.rsplit(' ').next().expect("missing ref name");
         let expected = self.receive(&body);
         let actual = wire::post(&self.url, &body);
@@ -256,7 +264,7 @@ impl ConformanceEnv {
         match pack {
             Pack::Thin => thin(),
             Pack::FullHistory => pack_objects(&["--revs"], &all),
-            Pack::Empty => pack_objects(&[], ""),
+            Pack::Empty => self.empty_pack.clone(),
             Pack::Nothing | Pack::Raw(_) => Vec::new(),
             Pack::Truncated => {
                 let mut bytes = thin();

@@ -8,6 +8,7 @@ use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git, git_succeeds};
 use trued_testkit::source::{references, small, try_references};
+use trued_testkit::up::QUIET_SCHEDULE;
 use trued_testkit::{secs, wait_until};
 
 const FILES: [&str; 14] = [
@@ -29,8 +30,12 @@ const FILES: [&str; 14] = [
 const FAULTS: [&str; 4] = ["truncate", "zero", "flip", "delete"];
 
 fn start(directory: &Path) -> TestFleet {
-    let settings = "[goals]\nschedule = \"*/5 * * * * *\"\n";
-    TestFleet::start(directory, &TestDatabase::sqlite(directory).url, 3, settings)
+    let schedules =
+        ["replicas-scrubbed", "replicas-verified", "inventory-matches", "replicas-match"]
+            .map(|goal| format!("[goal.{goal}]\nschedule = \"*/5 * * * * *\"\n"))
+            .concat();
+    let settings = format!("[goals]\nschedule = \"{QUIET_SCHEDULE}\"\n{schedules}");
+    TestFleet::start(directory, &TestDatabase::sqlite(directory).url, 3, &settings)
 }
 
 /// Returns the path of a file of this kind, first creating it if a new replica has none.

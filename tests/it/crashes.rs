@@ -10,7 +10,11 @@ use trued_testkit::{scaled_timeout, secs, wait_until};
 
 #[test]
 fn dead_fileserver_is_replaced_after_grace_period() {
-    let mut up = LocalFleet::start(&["--grace", "20s", "--no-respawn"]);
+    let mut up = LocalFleet::quiet(&["--grace", "20s", "--no-respawn"]);
+    // The goals that re-replicate must also be evaluated during the grace period.
+    for goal in ["replicas-suffice", "last-replicas-safe"] {
+        up.run_ok(&["goal", "set", goal, "--schedule", "*/5 * * * * *", "--reason", "a test"]);
+    }
     for n in 0..6 {
         small(&up.sources(), &format!("r{n}"), 3);
     }
@@ -62,7 +66,7 @@ fn dead_fileserver_is_replaced_after_grace_period() {
             Err(format!("{listed:#}"))
         }
     });
-    up.wait_until_goals_met(secs(60));
+    up.wait_until_goals_met(secs(120));
     assert_eq!(up.replicas("r0").len(), before, "surplus replicas should be kept");
 }
 

@@ -14,6 +14,7 @@ use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;
 use crate::traffic::operation_log;
 use http_backend::HttpBackend;
+use std::cell::RefCell;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use trued_model::traffic::{self, CacheResult};
@@ -23,9 +24,20 @@ use trued_testkit::up::LocalFleet;
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential");
 
+/// On a busy machine, a push may finish without its slowest replica. No other goal has work to do.
+const SETTINGS: &str = "[goal.replicas-match]\nschedule = '*/15 * * * * *'\n\
+     [goal.pushes-finish]\nschedule = '*/15 * * * * *'\n";
+
+fn start_fleet(config: &Path) -> LocalFleet {
+    std::fs::write(config, SETTINGS).unwrap();
+    let config = config.to_str().unwrap();
+    LocalFleet::start(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *", "--config", config])
+}
+
 #[test]
 fn client_operations_match_stock_git_over_http() {
-    let up = LocalFleet::quiet(&["--fileservers", "3"]);
+    let config = tempfile::NamedTempFile::new().unwrap();
+    let up = start_fleet(config.path());
     let stock = HttpBackend::start(&up.sources());
     up.run_ok(&["repo", "create", "probe"]);
     let router = clone_url(&up, "probe");
@@ -38,7 +50,8 @@ fn client_operations_match_stock_git_over_ssh() {
     if !require_openssh() {
         return;
     }
-    let up = LocalFleet::quiet(&["--fileservers", "3"]);
+    let config = tempfile::NamedTempFile::new().unwrap();
+    let up = start_fleet(config.path());
     let client = SshClient::generate(up.directory.path(), "tester");
     up.run_ok(&["ssh-key", "add", "tester", &client.public_key(), "--write", "**"]);
     up.run_ok(&["repo", "create", "probe"]);
@@ -161,7 +174,8 @@ fn compare(
         assert!(copied.unwrap().success());
         up.run_ok(&["repo", "import", repository.to_str().unwrap()]);
     }
-    let initial_refs = references(&repository);
+    let is_limit = matches!(operation.expected, Expected::Limit(_));
+    let initial_refs = is_limit.then(|| references(&repository));
     let run_at = |base: &str| {
         run(operation.script, fixtures, &format!("{base}/{name}.git"), transport.environment)
     };
@@ -188,14 +202,18 @@ fn compare(
         }
     }
     if writes {
-        let is_limit = matches!(operation.expected, Expected::Limit(_));
-        let expected = if is_limit { initial_refs } else { references(&repository) };
-        let actual = wait_for_identical_refs(|| up.replicas(&name), 3);
+        let expected = initial_refs.unwrap_or_else(|| references(&repository));
+        let replicas = RefCell::new(Vec::new());
+        let list_replicas = || {
+            replicas.replace(up.replicas(&name));
+            replicas.borrow().clone()
+        };
+        let actual = wait_for_identical_refs(list_replicas, 3);
+        let replicas = replicas.into_inner();
         if actual != expected {
             return Err(format!("expected refs:\n{expected}\nreplica refs:\n{actual}"));
         }
-        if let Some(replica) =
-            up.replicas(&name).iter().find(|replica| replica.path.join("shallow").exists())
+        if let Some(replica) = replicas.iter().find(|replica| replica.path.join("shallow").exists())
         {
             return Err(format!("the replica on {} became shallow", replica.fileserver));
         }

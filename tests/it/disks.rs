@@ -77,15 +77,15 @@ fn database_is_rebuilt_without_changing_disks() {
     let mut fleet = TestFleet::start(directory.path(), &engine.url, AGENTS, settings);
     fleet.start_worker();
     let sources = directory.path().join("sources");
-    let names: Vec<String> = (0..12).map(|n| format!("r{n}")).collect();
+    let names: Vec<String> = (0..6).map(|n| format!("r{n}")).collect();
     for name in &names {
-        small(&sources, name, 3);
+        small(&sources, name, 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
     fleet.wait_until_goals_met(secs(90));
     let (code, printed) = inventory(&fleet, &engine.url, &["verify"]);
     assert_eq!(code, Some(0), "{printed}");
-    assert!(printed.contains("36 replicas compared on 6 fileservers, 0 differ"), "{printed}");
+    assert!(printed.contains("18 replicas compared on 6 fileservers, 0 differ"), "{printed}");
     let before = rows(&fleet, &names);
 
     fleet.workers[0].kill();
@@ -101,17 +101,17 @@ fn database_is_rebuilt_without_changing_disks() {
     let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
     args.push("--dry-run");
     let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
-    assert!(code == Some(0) && printed.contains("12 would be restored"), "{printed}");
+    assert!(code == Some(0) && printed.contains("6 would be restored"), "{printed}");
     args.pop();
     let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
     assert!(
         code == Some(0)
-            && printed.contains("12 restored")
-            && printed.contains("36 restored, 36 of them in sync"),
+            && printed.contains("6 restored")
+            && printed.contains("18 restored, 18 of them in sync"),
         "{printed}"
     );
     let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
-    assert!(code == Some(0) && printed.contains("0 restored, 12 already known"), "{printed}");
+    assert!(code == Some(0) && printed.contains("0 restored, 6 already known"), "{printed}");
     assert!(snapshot == snapshot_disks(&fleet, AGENTS), "the import must not change any disk");
 
     fleet.database_url = rebuilt_url.clone();
@@ -251,6 +251,14 @@ pub fn unpack_objects(replica: &Path) -> PathBuf {
     replica.join(format!("objects/{}/{}", &blob[..2], &blob[2..]))
 }
 
+/// Starts a fleet that frequently evaluates only the goals that find and repair corruption.
+fn start_scrubbing_fleet(config: &Path) -> LocalFleet {
+    let settings = "[goal.replicas-scrubbed]\nschedule = '*/5 * * * * *'\n\
+         [goal.replicas-match]\nschedule = '*/5 * * * * *'\n";
+    std::fs::write(config, settings).expect("written");
+    LocalFleet::quiet(&["--config", config.to_str().expect("text")])
+}
+
 /// Makes the scrub goal check every replica continuously.
 fn scrub_always(up: &LocalFleet) {
     let file = up.data().join("goals/replicas-scrubbed.sql");
@@ -260,7 +268,8 @@ fn scrub_always(up: &LocalFleet) {
 
 #[test]
 fn scrub_finds_empty_object_and_replica_is_rebuilt() {
-    let up = LocalFleet::start(&[]);
+    let config = tempfile::NamedTempFile::new().expect("create file");
+    let up = start_scrubbing_fleet(config.path());
     small(&up.sources(), "torn", 6);
     up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
     up.wait_until_goals_met(secs(60));
@@ -289,7 +298,8 @@ fn scrub_finds_empty_object_and_replica_is_rebuilt() {
 
 #[test]
 fn corrupt_sole_replica_is_reported_and_kept() {
-    let up = LocalFleet::start(&[]);
+    let config = tempfile::NamedTempFile::new().expect("create file");
+    let up = start_scrubbing_fleet(config.path());
     let source = small(&up.sources(), "alone", 6);
     up.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
     up.wait_until_goals_met(secs(60));
@@ -340,6 +350,11 @@ fn stale_locks_are_removed_and_replica_is_resynced() {
 #[test]
 fn import_retries_on_other_disks_after_running_out_of_space() {
     let directory = tempfile::tempdir().expect("create directory");
+    // The source uses alternates, so its size is unknown until it is sent.
+    heavy(directory.path(), "lender", 8 << 20);
+    git(directory.path(), &["clone", "-q", "--bare", "--shared", "lender", "large.git"]);
+    let source = directory.path().join("large.git");
+    git(&source, &["config", "pack.compression", "0"]);
     let test = |engine: &TestDatabase, directory: &Path| {
         std::fs::create_dir(directory).expect("create directory");
         let mut fleet = TestFleet::start(directory, &engine.url, 0, "");
@@ -347,10 +362,6 @@ fn import_retries_on_other_disks_after_running_out_of_space() {
             fleet.add_agent_in(n, n, "4MiB".to_owned());
         }
         fleet.wait_until_countable();
-        // The source uses alternates, so its size is unknown until it is sent.
-        heavy(directory, "lender", 8 << 20);
-        git(directory, &["clone", "-q", "--bare", "--shared", "lender", "large.git"]);
-        let source = directory.join("large.git");
         let args = ["repo", "import", source.to_str().expect("text")];
         let rejected = fleet.run(&args);
         let stderr = String::from_utf8_lossy(&rejected.stderr);

@@ -28,7 +28,7 @@ const REPOSITORIES: usize = 6;
 
 fn import_repositories(up: &LocalFleet) {
     for n in 0..REPOSITORIES {
-        small(&up.sources(), &format!("r{n}"), 3);
+        small(&up.sources(), &format!("r{n}"), 1);
     }
     up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
 }
@@ -272,9 +272,11 @@ fn concurrent_drains_wait_for_running_clones() {
     let config = tempfile::NamedTempFile::new().expect("create file");
     std::fs::write(config.path(), "[fetch_cache]\nmax_size = 0\n").expect("written");
     let config_path = config.path().to_str().expect("text");
-    let up = LocalFleet::start(&["--fileservers", "5", "--config", config_path]);
+    let up = LocalFleet::quiet(&["--fileservers", "5", "--config", config_path]);
     import_repositories(&up);
-    let source = heavy(&up.sources(), "heavy", 48 << 20);
+    // The slow clone reads 128 KiB per second, so this outlasts the timeout of the drain.
+    let source = heavy(&up.sources(), "heavy", 32 << 20);
+    trued_testkit::git::git(&source, &["config", "pack.compression", "0"]);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     // This repository's only replica is also evacuated, so it must be the source.
     let lone = small(&up.sources(), "lone", 3);
@@ -423,7 +425,7 @@ fn wait_until_reads_need_no_failover(up: &LocalFleet) {
 // confirms it.
 #[test]
 fn empty_disk_is_rebuilt_only_after_confirmation() {
-    let mut up = LocalFleet::start(&["--fileservers", "4"]);
+    let mut up = LocalFleet::quiet(&["--fileservers", "4"]);
     import_repositories(&up);
     let victim = read_order(&up.json(&["repo", "show", "r0"])).remove(0).fileserver;
     let before = replica_count(&up, &victim);
@@ -445,6 +447,8 @@ fn empty_disk_is_rebuilt_only_after_confirmation() {
             Err(format!("{codes:?}"))
         }
     });
+    // Give every goal the chance to start a premature repair.
+    up.run(&["goal", "evaluate"]);
     wait_until_reads_need_no_failover(&up);
     assert_eq!(replica_count(&up, &victim), before, "replica rows must be kept");
     assert!(

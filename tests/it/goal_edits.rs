@@ -76,7 +76,7 @@ const ENDLESS_GOAL: &str = "-- goal: probe\n-- summary: Endless.\n-- subject: re
 
 #[test]
 fn invalid_edit_keeps_previous_version_and_reports_location() {
-    let up = LocalFleet::quiet(&[]);
+    let up = LocalFleet::quiet(&["--fileservers", "1"]);
     let file = up.data().join("goals/probe.sql");
     std::fs::write(&file, VALID_GOAL).expect("written");
     wait_for_probe(&up, |goal| goal["state"] == "met" && goal["error"].is_null());
@@ -108,7 +108,7 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
 
 #[test]
 fn edit_that_times_out_falls_back_to_previous_version() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::start(&["--fileservers", "1"]);
     let file = up.data().join("goals/probe.sql");
     std::fs::write(&file, VALID_GOAL).expect("written");
     wait_for_probe(&up, |goal| goal["state"] == "met" && goal["error"].is_null());
@@ -146,7 +146,7 @@ fn edit_that_times_out_falls_back_to_previous_version() {
 
 #[test]
 fn goal_show_reflects_current_file() {
-    let up = LocalFleet::quiet(&[]);
+    let up = LocalFleet::quiet(&["--fileservers", "1"]);
     let file = up.data().join("goals/probe.sql");
     std::fs::write(&file, VALID_GOAL).expect("written");
     wait_for_probe(&up, |goal| goal["state"] == "met");

@@ -8,7 +8,7 @@ use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::{is_long, secs, wait_until};
 
-const SETTINGS: &str = "schedule = \"*/2 * * * * *\"\npoll_interval = \"2s\"\n";
+const SETTINGS: &str = "schedule = \"*/2 * * * * *\"\npoll_interval = \"1s\"\n";
 
 /// Always has exactly one finding, which shows that it is still running.
 const VALID_GOAL: &str = "-- goal: probe\n-- summary: The clock stands still.\n-- subject: key\n\

@@ -9,7 +9,7 @@ use trued_testkit::{secs, wait_until};
 
 #[test]
 fn every_kind_of_corruption_is_repaired() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     for (name, _) in CORRUPTIONS {
         small(&up.sources(), name, 8);
     }
@@ -21,11 +21,11 @@ fn every_kind_of_corruption_is_repaired() {
         assert!(corrupt(&replicas[1].path), "{name}");
     }
     // The database is accurate only after the corruption is detected, so check the disks.
-    wait_until("every replica is healthy again", secs(120), || {
-        CORRUPTIONS
-            .iter()
-            .try_for_each(|(name, _)| check_healthy(&up.replicas(name), &up.sources().join(name)))
-    });
+    for (name, _) in CORRUPTIONS {
+        wait_until(&format!("every replica of {name} is healthy again"), secs(120), || {
+            check_healthy(&up.replicas(name), &up.sources().join(name))
+        });
+    }
     up.wait_until_goals_met(secs(60));
     for (name, _) in CORRUPTIONS {
         assert_healthy(&up.replicas(name), &up.sources().join(name), 3);
@@ -103,7 +103,7 @@ fn shallow_and_corrupt_sources_are_rejected() {
 
 #[test]
 fn directory_import_follows_paths_and_reports_skipped_ones() {
-    let up = LocalFleet::start(&[]);
+    let up = LocalFleet::quiet(&[]);
     let sources = up.sources();
     for (inner, name) in [("a", "same.git"), ("a", "same"), ("a", "site.git"), ("b", "site.git")] {
         small(&sources.join(inner), name, 2);

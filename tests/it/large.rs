@@ -40,6 +40,8 @@ fn large_push_and_clone_use_bounded_memory() {
     let router = fleet.add_router("rt-1", &[]).git;
     let url = format!("http://{router}/thing.git");
     let large = heavy(directory.path(), "large", mebibytes << 20);
+    // The content is incompressible, so trying would only cost the client CPU time.
+    git(&large, &["config", "pack.compression", "0"]);
     let assert_streams = |what: &str, work_dir: &Path, arguments: &[&str]| {
         let all: Vec<&Process> = fleet.routers.iter().chain(&fleet.agents).collect();
         for process in &all {

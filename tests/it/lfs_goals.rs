@@ -52,9 +52,19 @@ impl Fixture {
         self.up.json(&["repo", "show", name])["backup"].take()
     }
 
+    /// Requests a backup and waits until it covers the current version. An earlier backup does not
+    /// count, because it may have listed the LFS objects before the last push.
     fn back_up(&self, name: &str, flags: &str) {
+        let before = self.up.json(&["repo", "show", name]);
+        let requested_at = trued_runtime::clock::now().as_millis();
         self.run(&format!("backup now {name}{flags}"));
-        self.wait("the backup is written", || self.backup(name)["backed_up_at"].is_i64());
+        self.wait("the backup covers the current version", || {
+            let backup = self.backup(name);
+            let has_new_chain = backup["chains"].as_u64() > before["backup"]["chains"].as_u64();
+            backup["version"] == before["version"]
+                && backup["backed_up_at"].as_i64().is_some_and(|at| at >= requested_at)
+                && (has_new_chain || !flags.contains("--full"))
+        });
     }
 
     fn oid(&self, file: &str) -> String {
@@ -90,8 +100,9 @@ fn a_destroyed_lfs_store_is_restored_although_the_old_chain_expires() {
     fleet.back_up("site", " --full");
     fleet.run("goal set backups-expire --param retention=1ms --reason test");
     fleet.wait("the old chain expires", || {
-        fleet.up.run(&["goal", "evaluate", "backups-verified"]);
-        fleet.up.run(&["goal", "evaluate", "backups-expire"]);
+        fleet.up.run(&["goal", "evaluate", "backups-verified", "backups-expire"]);
+        // A trial restore that another repair preempted would otherwise wait for a minute.
+        fleet.up.run(&["backlog", "retry", "--goal", "backups-verified", "--reason", "x", "--yes"]);
         !old_chain.exists()
     });
     // Nothing has touched `idle`, but the loss in `site` makes the whole store suspect.

@@ -16,11 +16,11 @@ use trued_testkit::source::{heavy, small};
 use trued_testkit::up::{assert_healthy, check_healthy};
 use trued_testkit::{history, is_long, scaled_timeout, secs, wait_until};
 
-const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[worker]\nlease = \"9s\"\n";
-/// Goal schedule; must match `SETTINGS`.
 const SCHEDULE: &str = "*/5 * * * * *";
+/// Evaluates every goal at least once per long transfer, and so once per clock jump.
+const SKEW_SCHEDULE: &str = "*/10 * * * * *";
 const REPOSITORIES: u64 = 12;
-/// Attempt lease; must match `SETTINGS`.
+/// Attempt lease.
 const LEASE: Duration = secs(9);
 /// How long a worker is paused.
 const PAUSE_DURATION: Duration = secs(12);
@@ -39,8 +39,10 @@ fn seed() -> u64 {
     seed
 }
 
-fn fleet(directory: &Path, engine: &TestDatabase, repositories: u64) -> TestFleet {
-    let mut fleet = TestFleet::start(directory, &engine.url, 6, SETTINGS);
+fn fleet(directory: &Path, engine: &TestDatabase, repositories: u64, schedule: &str) -> TestFleet {
+    let lease = LEASE.as_secs();
+    let settings = format!("[goals]\nschedule = \"{schedule}\"\n[worker]\nlease = \"{lease}s\"\n");
+    let mut fleet = TestFleet::start(directory, &engine.url, 6, &settings);
     fleet.add_controller("ctl-2");
     for _ in 0..3 {
         fleet.start_worker();
@@ -50,7 +52,6 @@ fn fleet(directory: &Path, engine: &TestDatabase, repositories: u64) -> TestFlee
         small(&sources, &format!("r{n}"), 2);
     }
     fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.wait_until_goals_met(secs(90));
     fleet
 }
 
@@ -65,7 +66,8 @@ fn fleet_converges_after_random_kills_and_corruption() {
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "many");
-    let mut fleet = fleet(directory.path(), &engine, REPOSITORIES);
+    let mut fleet = fleet(directory.path(), &engine, REPOSITORIES, SCHEDULE);
+    fleet.wait_until_goals_met(secs(90));
     let sources = directory.path().join("sources");
     let mut rng = TestRng::new(seed());
     let started = Instant::now();
@@ -144,7 +146,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     };
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::postgres(&server, "clocks");
-    let mut fleet = fleet(directory.path(), &engine, 3);
+    let mut fleet = fleet(directory.path(), &engine, 3, SKEW_SCHEDULE);
     let sources = directory.path().join("sources");
     let source = heavy(&sources, "heavy", MEBIBYTES << 20);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -229,7 +231,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
         .filter_map(|attempt| Some(attempt.finished_at.since(attempt.started_at?)))
         .max();
     assert!(longest > Some(LEASE), "no attempt outlasted a lease: {completed:#?}");
-    assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
+    assert_no_duplicate_evaluations(&engine.url, SKEW_SCHEDULE);
 }
 
 /// Returns the environment for a component whose clock offset is read from a file.

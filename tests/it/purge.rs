@@ -8,7 +8,9 @@ use trued_testkit::git::{git, git_client, git_client_ok, git_succeeds};
 use trued_testkit::source::small;
 use trued_testkit::{secs, wait_until};
 
-const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n\
+const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n\
+                        [goal.unreachable-purged]\nschedule = \"*/5 * * * * *\"\n\
+                        [goal.replicas-match]\nschedule = \"*/5 * * * * *\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n";
 
 /// Commits a file with this content and returns the commit's ID.

@@ -13,7 +13,7 @@ use trued_testkit::postgres::PostgresServer;
 use trued_testkit::source::small;
 use trued_testkit::{history, secs, wait_until};
 
-const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"3s\"\n\
+const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[push]\nlease = \"3s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n";
 
 /// A router crash: the failpoint, whether the push should end up committed, and whether another
@@ -42,6 +42,11 @@ fn crash_during_push(engine: &TestDatabase, directory: &Path, crashes: [RouterCr
             git_client_ok(&work_dir, &["push", "-q", "origin", &format!("{tip}:{branch}-next")]);
         } else {
             // Without another push, the goal triggers recovery.
+            wait_until("a worker recovers the push", secs(120), || {
+                let finished = history::attempts(&engine.url);
+                let is_recovered = finished.iter().any(|attempt| attempt.repair == "recover-push");
+                if is_recovered { Ok(()) } else { Err(format!("{finished:?}\n{}", fleet.logs())) }
+            });
             fleet.wait_until_goals_met(secs(60));
         }
         let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
@@ -140,7 +145,7 @@ fn assert_recovered_by_evaluations(
     push: impl FnOnce(&TestFleet, &Path) -> Output,
 ) {
     // Goals are evaluated only on request.
-    let settings = SETTINGS.replace("*/5 * * * * *", "0 0 0 1 1 *");
+    let settings = SETTINGS.replace("*/30 * * * * *", "0 0 0 1 1 *");
     let mut fleet = TestFleet::start(directory, database, 3, &settings);
     fleet.start_worker();
     let source = small(&directory.join("sources"), "thing", 2);

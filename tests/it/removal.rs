@@ -21,6 +21,10 @@ directory = "GOALS"
 lease = "6s"
 "#;
 
+/// The goals that start a removal or repair what an interrupted one leaves behind.
+const REMOVAL_GOALS: &[&str] =
+    &["replicas-not-excess", "changes-finish", "inventory-matches", "replicas-match"];
+
 /// Which process to kill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Victim {
@@ -101,7 +105,12 @@ pub fn goals_with_immediate_trim(directory: &Path) -> PathBuf {
 
 /// Evaluates all goals once. Returns the output as an error unless all are met.
 pub fn evaluate(fleet: &TestFleet) -> Result<(), String> {
-    let output = fleet.run(&["goal", "evaluate"]);
+    evaluate_goals(fleet, &[])
+}
+
+/// Like [`evaluate`], but only for `goals` unless that list is empty.
+fn evaluate_goals(fleet: &TestFleet, goals: &[&str]) -> Result<(), String> {
+    let output = fleet.run(&[&["goal", "evaluate"], goals].concat());
     let result = [output.stdout, output.stderr].concat();
     if output.status.success() {
         Ok(())
@@ -135,7 +144,7 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
         if !fleet.failpoints_file().exists() {
             return Ok(());
         }
-        let result = evaluate(fleet);
+        let result = evaluate_goals(fleet, REMOVAL_GOALS);
         Err(format!("{result:?}\n{}", fleet.logs()))
     });
     let is_stopped = |n: &usize| {
@@ -151,7 +160,11 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
     };
     wait_until(&format!("the removal's target is known, {label}"), secs(30), || {
         agent_number = agent_number.or_else(marked).or_else(|| removal_target(fleet, name));
-        agent_number.map(drop).ok_or_else(|| format!("{:?}\n{}", evaluate(fleet), fleet.logs()))
+        if agent_number.is_some() {
+            return Ok(());
+        }
+        let result = evaluate_goals(fleet, REMOVAL_GOALS);
+        Err(format!("{result:?}\n{}", fleet.logs()))
     });
     let agent_number = agent_number.expect("no attempt found");
     // The surviving process resumes from where it stopped.
@@ -173,7 +186,7 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
     fleet.restart_exited();
     // The dead worker's lease may still be valid during the first evaluation. The second must be
     // enough.
-    let _ = evaluate(fleet);
+    let _ = evaluate_goals(fleet, REMOVAL_GOALS);
     wait_until(&format!("no removal is running, {label}"), secs(60), || {
         removal_target(fleet, name).map_or(Ok(()), |_| Err(fleet.logs()))
     });
@@ -202,7 +215,7 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
         if replicas(&shown).len() == 3 && quarantined_count(fleet, &shown) == 1 {
             return Ok(());
         }
-        let result = evaluate(fleet);
+        let result = evaluate_goals(fleet, REMOVAL_GOALS);
         Err(format!("{result:?}\n{}", fleet.logs()))
     });
 }

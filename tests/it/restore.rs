@@ -14,6 +14,15 @@ use trued_testkit::{secs, wait_until, wait_until_with_diagnostics};
 /// The database file and SQLite's write-ahead log files.
 const DATABASE_FILES: [&str; 3] = ["trued.db", "trued.db-wal", "trued.db-shm"];
 
+/// Starts three fileservers. Only the goals that handle a rollback are evaluated frequently.
+fn start_fleet() -> LocalFleet {
+    let up = LocalFleet::quiet(&["--fileservers", "3"]);
+    for goal in ["inventory-matches", "pushes-finish", "replicas-exist", "replicas-match"] {
+        up.run_ok(&["goal", "set", goal, "--schedule", "*/5 * * * * *", "--reason", "test"]);
+    }
+    up
+}
+
 fn stop(up: &mut LocalFleet) {
     up.process().signal("TERM");
     up.process().wait_for_exit(secs(30));
@@ -31,7 +40,7 @@ fn copy_database(from: &Path, to: &Path) {
 
 #[test]
 fn restored_database_loses_no_push() {
-    let mut up = LocalFleet::start(&["--fileservers", "3"]);
+    let mut up = start_fleet();
     let sources = up.sources();
     for name in ["lost", "kept"] {
         let source = small(&sources, name, 3);
@@ -130,7 +139,7 @@ fn catalog(up: &LocalFleet) -> Vec<String> {
 
 #[test]
 fn one_command_recovers_an_old_or_lost_database() {
-    let mut up = LocalFleet::start(&["--fileservers", "4"]);
+    let mut up = LocalFleet::quiet(&["--fileservers", "4"]);
     up.run_ok(&["fileserver", "retire", "fs-4"]);
     let source = small(&up.sources(), "pushed", 1);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -235,7 +244,7 @@ fn restore_disk(replica: &ReplicaInfo) {
 // Reads may reach the rolled-back replicas until they are checked. A push detects them immediately.
 #[test]
 fn rolled_back_majority_is_resynced_from_current_replica() {
-    let mut up = LocalFleet::start(&["--fileservers", "3"]);
+    let mut up = start_fleet();
     let source = small(&up.sources(), "thing", 3);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     up.wait_until_goals_met(secs(60));
@@ -273,7 +282,7 @@ fn overwritten(replica: &ReplicaInfo) -> String {
 // last acknowledged push.
 #[test]
 fn operator_chooses_when_all_replicas_are_rolled_back() {
-    let mut up = LocalFleet::start(&["--fileservers", "3"]);
+    let mut up = start_fleet();
     let source = small(&up.sources(), "thing", 3);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     let dir = up.directory.path().join("clients");

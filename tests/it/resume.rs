@@ -1,7 +1,7 @@
 //! Interrupted transfers resume from the data already received, and an unresponsive destination is
 //! replaced.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::source::heavy;
@@ -16,14 +16,13 @@ schedule = "*/30 * * * * *"
 lease = "9s"
 "#;
 
-/// Starts a fleet with the given re-replication rate limit and creates a large source repository.
-fn fleet(directory: &Path, agents: usize, rate: &str) -> (TestDatabase, TestFleet, PathBuf) {
+/// Starts a fleet with the given re-replication rate limit.
+fn fleet(directory: &Path, agents: usize, rate: &str) -> (TestDatabase, TestFleet) {
     let engine = TestDatabase::sqlite(directory);
     let mut fleet = TestFleet::start(directory, &engine.url, agents, SETTINGS);
     fleet.set_limit("re-replicate.bytes_per_second", rate);
     fleet.start_worker();
-    let source = heavy(directory, "heavy", usize::try_from(SIZE).expect("small"));
-    (engine, fleet, source)
+    (engine, fleet)
 }
 
 /// Returns the pack bytes staged on a fileserver.
@@ -50,7 +49,8 @@ fn bytes_read(pid: i32) -> u64 {
 #[test]
 fn transfer_resumes_after_worker_and_agent_crashes() {
     let directory = tempfile::tempdir().expect("create directory");
-    let (_engine, mut fleet, source) = fleet(directory.path(), 4, "5MiB");
+    let (_engine, mut fleet) = fleet(directory.path(), 4, "5MiB");
+    let source = heavy(directory.path(), "heavy", usize::try_from(SIZE).expect("small"));
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
     fleet.wait_until_goals_met(secs(60));
     let holders: Vec<String> =
@@ -87,7 +87,9 @@ fn transfer_resumes_after_worker_and_agent_crashes() {
 #[test]
 fn unresponsive_destination_is_replaced() {
     let directory = tempfile::tempdir().expect("create directory");
-    let (_engine, fleet, source) = fleet(directory.path(), 3, "2MiB");
+    let (_engine, fleet) = fleet(directory.path(), 3, "2MiB");
+    // The transfer takes twelve seconds, which leaves time to stop its destination.
+    let source = heavy(directory.path(), "heavy", 24 << 20);
     fleet.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
     fleet.wait_until_goals_met(secs(60));
     fleet.run_ok(&["repo", "set-replicas", "heavy", "2"]);

@@ -51,7 +51,10 @@ fn drop_unreachable(replica: &Path) {
 
 #[test]
 fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica() {
-    let up = LocalFleet::start(&["--fileservers", "6"]);
+    let up = LocalFleet::quiet(&["--fileservers", "6"]);
+    for goal in ["fileservers-evacuate", "replicas-match", "replicas-packed"] {
+        up.run_ok(&["goal", "set", goal, "--schedule", "*/5 * * * * *", "--reason", "test"]);
+    }
     let (source, url) = create_site(&up);
     let branches: Vec<_> = (0..40).map(|n| format!("topic/{n}")).collect();
     let mut delete = vec!["branch", "-qD"];

@@ -37,7 +37,7 @@ pub struct FaultProxy {
     /// The proxy's listen address.
     pub address: String,
     mode: watch::Sender<ProxyMode>,
-    /// Number of finished pushes.
+    /// Number of finished pushes. Only delayed checksum requests subscribe to it.
     pushes: watch::Sender<u64>,
     _runtime: Runtime,
 }
@@ -94,7 +94,8 @@ impl FaultProxy {
         let address = format!("127.0.0.1:{}", free_port());
         let listener = runtime.block_on(TcpListener::bind(&address)).expect("bind port");
         let (mode, mode_rx) = watch::channel(ProxyMode::All);
-        let (pushes, pushes_rx) = watch::channel(0);
+        let pushes = watch::Sender::new(0);
+        let shared_pushes = pushes.clone();
         let server = server.to_owned();
         runtime.spawn(async move {
             let mut connections = JoinSet::new();
@@ -104,7 +105,7 @@ impl FaultProxy {
                     server.clone(),
                     keys.clone(),
                     mode_rx.clone(),
-                    pushes_rx.clone(),
+                    shared_pushes.clone(),
                 ));
                 while connections.try_join_next().is_some() {}
             }
@@ -114,6 +115,11 @@ impl FaultProxy {
 
     pub fn set(&self, mode: ProxyMode) {
         self.mode.send_replace(mode);
+    }
+
+    /// Whether a checksum request is waiting for pushes.
+    pub fn is_delaying_checksum(&self) -> bool {
+        self.pushes.receiver_count() > 0
     }
 
     /// Records that a push finished, successfully or not.
@@ -127,7 +133,7 @@ async fn connection(
     server: String,
     keys: Option<FleetKeys>,
     mode_rx: watch::Receiver<ProxyMode>,
-    pushes: watch::Receiver<u64>,
+    pushes: watch::Sender<u64>,
 ) {
     let mode = *mode_rx.borrow();
     if mode == ProxyMode::Blocked {
@@ -152,7 +158,7 @@ async fn relay(
     server: impl AsyncRead + AsyncWrite,
     is_encrypted: bool,
     mode_rx: watch::Receiver<ProxyMode>,
-    pushes: watch::Receiver<u64>,
+    pushes: watch::Sender<u64>,
 ) {
     let (from_caller, to_caller) = tokio::io::split(caller);
     let (from_server, to_server) = tokio::io::split(server);
@@ -186,7 +192,7 @@ async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     is_encrypted: bool,
-    mut pushes: Option<watch::Receiver<u64>>,
+    pushes: Option<watch::Sender<u64>>,
     mut mode_rx: watch::Receiver<ProxyMode>,
 ) {
     // Encrypted requests cannot be inspected, so the caller has to reconnect.
@@ -207,10 +213,10 @@ async fn forward(
         };
         let Ok(count @ 1..) = read else { return };
         let is_slow = *mode_rx.borrow() == ProxyMode::DelayChecksums;
-        if let Some(pushes) = pushes.as_mut().filter(|_| is_slow)
+        if let Some(pushes) = pushes.as_ref().filter(|_| is_slow)
             && buffer[..count].windows(10).any(|window| window == b"/checksum ")
         {
-            wait_for_pushes(pushes, &mut mode_rx).await;
+            wait_for_pushes(&mut pushes.subscribe(), &mut mode_rx).await;
         }
         let mode = *mode_rx.borrow();
         if mode == ProxyMode::DropResponses && pushes.is_none() {

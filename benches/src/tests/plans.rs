@@ -45,11 +45,23 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("candidates::upper_bound", "finds the end of a batch by reading a fixed number of IDs"),
 ];
 
+/// Statements that only PostgreSQL may plan with a full scan, with the reason.
+const POSTGRES_SCAN_ALLOWLIST: &[(&str, &str)] = &[
+    ("change_probes::goals_affected_by_repairs", "1,000 lookups cost more than this small table"),
+    ("drains::compute_totals", "the generic plan assumes ten fileservers, a tenth of the fleet"),
+    ("report::backlog::list", "reads in order of urgency, up to a limit"),
+    ("report::traffic::heaviest", "the generic plan assumes a window of a third of the table"),
+];
+
 /// A partial index that nevertheless covers almost every row.
 const NEARLY_COMPLETE_INDEX: &str = "findings_by_urgency";
 
 fn may_scan(label: &str) -> bool {
     FULL_SCAN_ALLOWLIST.iter().any(|(prefix, _)| label.starts_with(prefix))
+}
+
+fn may_scan_on_postgres(label: &str) -> bool {
+    may_scan(label) || POSTGRES_SCAN_ALLOWLIST.iter().any(|(prefix, _)| label.starts_with(prefix))
 }
 
 /// Returns the names and aliases under which a statement reads large tables.
@@ -233,6 +245,9 @@ const SEED_HISTORY: &str = r"
     INSERT INTO repository_labels (repository_id, key, value)
     SELECT id, 'team', 't' || id % 100
       FROM repositories;
+    INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+    SELECT 1 + i % 3400, lpad(to_hex(i), 64, '0'), 1, 'intact', now - i * 1000
+      FROM generate_series(1, 34000) i, clock;
     VACUUM ANALYZE";
 
 /// Collects the large tables that a PostgreSQL plan scans fully.
@@ -329,9 +344,8 @@ async fn no_full_scans_on_postgres() {
             continue;
         }
         let mut found = BTreeSet::new();
-        if let Some(plan) =
-            plan(&mut connection, &statement.text).await.filter(|_| !may_scan(&statement.label))
-        {
+        let plan = plan(&mut connection, &statement.text).await;
+        if let Some(plan) = plan.filter(|_| !may_scan_on_postgres(&statement.label)) {
             collect_full_scans(&plan, &partial, &mut found);
         }
         violations.extend(found.iter().map(|table| format!("{}: {table}", statement.label)));

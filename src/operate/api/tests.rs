@@ -35,6 +35,7 @@ mod doubles;
 mod dry_runs;
 mod imports;
 mod join;
+mod lfs;
 mod mutes;
 mod overrides;
 mod pages;
@@ -281,6 +282,19 @@ fn status(name: &str, number: u8) -> AgentStatus {
     }
 }
 
+/// Ignores the grants, whose expiry depends on the time of the request.
+#[track_caller]
+fn assert_same_plan(found: &ImportPlan, expected: &ImportPlan, occasion: &str) {
+    let without_grants = |plan: &ImportPlan| {
+        let mut plan = plan.clone();
+        for target in &mut plan.replicas {
+            target.grant.clear();
+        }
+        plan
+    };
+    assert_eq!(without_grants(found), without_grants(expected), "{occasion} changed the plan");
+}
+
 #[tokio::test]
 async fn import_uses_distinct_racks_and_needs_quorum() {
     let fixture = fixture().await;
@@ -291,7 +305,7 @@ async fn import_uses_distinct_racks_and_needs_quorum() {
     racks.dedup();
     assert_eq!(racks.len(), 3);
     assert_eq!(plan.quorum, 2);
-    assert_eq!(fixture.plan("group/repo").await, plan, "planning again returns the same plan");
+    assert_same_plan(&fixture.plan("group/repo").await, &plan, "planning again");
     let finish = format!("/api/v1/imports/{}/finish", plan.id);
     let (status, response) =
         fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 8, 9]))).await;

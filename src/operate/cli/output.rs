@@ -10,7 +10,7 @@ use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table};
 use formats::{FlatTable, OrderedJson};
 use serde::Serialize;
-use std::io::{ErrorKind, Write as _};
+use std::io::{ErrorKind, Write};
 use std::sync::OnceLock;
 use std::time::Duration;
 use trued_api_types::ChangeResponse;
@@ -32,10 +32,16 @@ pub fn line(text: &str) {
 
 /// Writes a line without escaping control characters.
 pub fn raw_line(text: &str) {
-    let write_error = writeln!(std::io::stdout().lock(), "{text}").err();
-    if let Some(error) = write_error.filter(|error| error.kind() != ErrorKind::BrokenPipe) {
+    write_line(&mut std::io::stdout().lock(), text);
+}
+
+/// Like [`raw_line`], but returns whether the line was written.
+pub(crate) fn write_line(stdout: &mut impl Write, text: &str) -> bool {
+    let Err(error) = writeln!(stdout, "{text}") else { return true };
+    if error.kind() != ErrorKind::BrokenPipe {
         let _ = WRITE_ERROR.set(error.to_string());
     }
+    false
 }
 
 /// Checks that all output was written. Otherwise a file could be truncated, or a secret that is

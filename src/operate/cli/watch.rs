@@ -5,7 +5,7 @@ use crate::failure::Exit;
 use crate::output;
 use clap::Args;
 use serde::Serialize;
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write};
 use std::time::Duration;
 use trued_model::settings::value;
 
@@ -25,27 +25,57 @@ pub struct WatchArgs {
     pub interval: Duration,
 }
 
-/// Fetches and prints a value repeatedly until interrupted.
+/// Fetches and prints a value repeatedly until interrupted, or until a write to stdout fails.
 pub async fn watch<T: Serialize>(
     global: &GlobalArgs,
+    args: &WatchArgs,
+    fetch: impl AsyncFnMut() -> anyhow::Result<T>,
+    render: impl Fn(&T) -> String,
+) -> anyhow::Result<Exit> {
+    let redraw = global.output == OutputFormat::Table && std::io::stdout().is_terminal();
+    print_updates(std::io::stdout(), redraw, args, fetch, render).await
+}
+
+async fn print_updates<T: Serialize>(
+    mut stdout: impl Write,
+    redraw: bool,
     args: &WatchArgs,
     mut fetch: impl AsyncFnMut() -> anyhow::Result<T>,
     render: impl Fn(&T) -> String,
 ) -> anyhow::Result<Exit> {
     let interval = args.interval.max(MIN_INTERVAL);
-    let redraw = global.output == OutputFormat::Table && std::io::stdout().is_terminal();
     loop {
         let response = fetch().await?;
-        if redraw {
+        let line = if redraw {
             // Only the text is escaped, because `REDRAW` consists of control sequences.
             let text = render(&response);
-            output::raw_line(&format!("{REDRAW}{}", output::escape_control_chars(&text)));
+            format!("{REDRAW}{}", output::escape_control_chars(&text))
         } else {
-            output::line(&serde_json::to_string(&response)?);
+            let json = serde_json::to_string(&response)?;
+            output::escape_control_chars(&json).into_owned()
+        };
+        if !output::write_line(&mut stdout, &line) {
+            // `output::check_written` reports any failure other than a closed pipe.
+            return Ok(Exit::Done);
         }
         tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(Exit::Done),
             () = tokio::time::sleep(interval) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn ends_when_pipe_closes() {
+        let (reader, writer) = std::io::pipe().unwrap();
+        drop(reader);
+        let args = WatchArgs { watch: true, interval: MIN_INTERVAL };
+        let updates = print_updates(writer, false, &args, async || Ok(1_u8), u8::to_string);
+        let exit = tokio::time::timeout(Duration::from_secs(10), updates).await.unwrap();
+        assert_eq!(exit.unwrap(), Exit::Done);
     }
 }

@@ -47,6 +47,16 @@ pub struct Case {
     pub capabilities: &'static str,
 }
 
+impl Case {
+    /// Whether the push needs one of the new objects: `N`, `P`, `S` or `bad`.
+    pub fn needs(&self, label: &str) -> bool {
+        let is_named = |label: &str| self.commands.split([' ', ';']).any(|word| word == label);
+        is_named(label)
+            || (label == "N" && is_named("P"))
+            || (label == "S" && matches!(self.pack, Pack::ExtraObjects))
+    }
+}
+
 const PLAIN: &str = "report-status";
 const ATOMIC: &str = "report-status atomic";
 

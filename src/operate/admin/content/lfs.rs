@@ -19,7 +19,7 @@ use trued_model::operator::Operator;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsObject, LfsOid, LfsStore};
 use trued_runtime::body::{ByteStream, drain};
-use trued_runtime::memory::MemoryBudget;
+use trued_runtime::memory::{MemoryBudget, Reservation};
 
 /// How long an upload waits for others to release memory.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,42 +38,24 @@ pub async fn upload(
     query: LfsUploadQuery,
     body: ByteStream,
 ) -> Result<ChangeResponse, AdminError> {
-    let UploadTarget { store, repository, object } = match validate(admin, &name, &query).await {
-        Ok(target) => target,
+    let admitted = match admit(admin, &name, &query).await {
+        Ok(admitted) => admitted,
         Err(problem) => {
             drain(body).await;
             return Err(problem);
         }
     };
 
-    let needed = store.url().upload_memory(object.size);
-    let _buffers = MemoryBudget::process()
-        .reserve_within(&Client::default(), needed, MEMORY_TIMEOUT)
-        .await
-        .map_err(|error| AdminError::unavailable(error.to_string()))?;
-
-    let store_failed = |error: StoreError| {
-        let message = format!("cannot store LFS object {} in {name}: {error}", object.oid);
-        match error {
-            StoreError::Mismatch(_) | StoreError::Source(_) => AdminError::bad_request(message),
-            _ => AdminError::unavailable(message),
-        }
-    };
-    let oid = object.oid.to_string();
+    let oid = parse_oid(&query.oid)?.to_string();
     let message = format!("LFS object {oid} was purged from {name} and is not stored again");
     let skipped = unchanged(message);
-    for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
-        let records = lfs::find(&admin.db, id, vec![oid.clone()]).await?;
-        // The store remembers a purge that a restored database has forgotten.
-        if records.iter().any(|record| record.state.is_purged())
-            || store.is_purged(id, &object.oid).await.map_err(store_failed)?
-        {
-            drain(body).await;
-            return Ok(skipped);
-        }
-    }
+    let Some(UploadTarget { store, repository, object, memory: _memory }) = admitted else {
+        drain(body).await;
+        return Ok(skipped);
+    };
 
-    store.upload(repository, &object, body).await.map_err(store_failed)?;
+    let stored = store.upload(repository, &object, body).await;
+    stored.map_err(|error| store_failed(&name, &object.oid, &error))?;
     // A purge may have started during the upload. It then deletes the new copy too.
     if !lfs::record_stored(&admin.db, repository, &oid, object.size).await? {
         return Ok(skipped);
@@ -119,16 +101,43 @@ struct UploadTarget<'a> {
     store: &'a LfsStore,
     repository: RepositoryId,
     object: LfsObject,
+    memory: Reservation,
 }
 
-async fn validate<'a>(
+/// Does everything that precedes reading the body. Returns `None` if the object was purged.
+async fn admit<'a>(
     admin: &'a Admin,
     name: &str,
     query: &LfsUploadQuery,
-) -> Result<UploadTarget<'a>, AdminError> {
+) -> Result<Option<UploadTarget<'a>>, AdminError> {
     let oid = parse_oid(&query.oid)?;
     let (store, repository) = find_store(admin, name).await?;
-    Ok(UploadTarget { store, repository, object: LfsObject { oid, size: query.size } })
+    let object = LfsObject { oid, size: query.size };
+
+    let needed = store.url().upload_memory(object.size);
+    let memory = MemoryBudget::process()
+        .reserve_within(&Client::default(), needed, MEMORY_TIMEOUT)
+        .await
+        .map_err(|error| AdminError::unavailable(error.to_string()))?;
+
+    for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
+        let records = lfs::find(&admin.db, id, vec![oid.to_string()]).await?;
+        // The store remembers a purge that a restored database has forgotten.
+        if records.iter().any(|record| record.state.is_purged())
+            || store.is_purged(id, &oid).await.map_err(|error| store_failed(name, &oid, &error))?
+        {
+            return Ok(None);
+        }
+    }
+    Ok(Some(UploadTarget { store, repository, object, memory }))
+}
+
+fn store_failed(name: &str, oid: &LfsOid, error: &StoreError) -> AdminError {
+    let message = format!("cannot store LFS object {oid} in {name}: {error}");
+    match error {
+        StoreError::Mismatch(_) | StoreError::Source(_) => AdminError::bad_request(message),
+        _ => AdminError::unavailable(message),
+    }
 }
 
 fn parse_oid(text: &str) -> Result<LfsOid, AdminError> {

@@ -1,6 +1,6 @@
 //! Tests planning, replanning and abandoning imports, and finishing them after a drain.
 
-use super::{ApiFixture, CLIENT_KEY, fixture};
+use super::{ApiFixture, CLIENT_KEY, assert_same_plan, fixture};
 use axum::http::StatusCode;
 use serde_json::json;
 use trued_api_types::ImportPlan;
@@ -28,10 +28,10 @@ async fn replaces_full_fileservers_and_keeps_new_plan() {
     assert_eq!(names(&second).len(), 3);
     assert_eq!(names(&second)[..2], names(&first)[1..], "fileservers with free space are kept");
     assert!(!names(&second).contains(&names(&first)[0]));
-    assert_eq!(fixture.plan("a").await, second, "a later run keeps the new placement");
+    assert_same_plan(&fixture.plan("a").await, &second, "a later run");
     let (status, problem) = replan(&["fs-1", "fs-2", "fs-3", "fs-4"]).await;
     assert_eq!(status, StatusCode::CONFLICT, "{problem}");
-    assert_eq!(fixture.plan("a").await, second);
+    assert_same_plan(&fixture.plan("a").await, &second, "a rejected request");
     fixture.scratch.close().await;
 }
 

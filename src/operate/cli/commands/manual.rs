@@ -45,24 +45,24 @@ pub fn run(command_path: &[String], directory: Option<&Path>) -> anyhow::Result<
         return Ok(Exit::Done);
     }
 
-    let mut name = "trued".to_owned();
+    let mut words = vec!["trued"];
     for word in command_path.iter().flat_map(|argument| argument.split_whitespace()) {
         let Some(subcommand) = command.find_subcommand(word).cloned() else {
-            return Err(unknown_command_error(&command, &name, word).into());
+            return Err(unknown_command_error(&command, &words.join(" "), word).into());
         };
         command = subcommand;
-        name = format!("{name}-{word}");
+        words.push(word);
     }
 
     let mut page = Vec::new();
-    clap_mangen::Man::new(command.name(name)).render(&mut page)?;
+    clap_mangen::Man::new(command.name(words.join("-"))).render(&mut page)?;
     output::raw_line(String::from_utf8_lossy(&page).trim_end());
     Ok(Exit::Done)
 }
 
-/// `page_name` is the name of the parent's manual page, such as `trued-goal`.
-fn unknown_command_error(parent: &clap::Command, page_name: &str, word: &str) -> CliError {
-    let error = CliError::usage(format!("`{}` has no command {word}", page_name.replace('-', " ")));
+/// `parent_path` is the parent as the user types it, such as `trued goal`.
+fn unknown_command_error(parent: &clap::Command, parent_path: &str, word: &str) -> CliError {
+    let error = CliError::usage(format!("`{parent_path}` has no command {word}"));
     let known: Vec<_> = parent.get_subcommands().map(clap::Command::get_name).collect();
     if known.is_empty() {
         return error;
@@ -85,5 +85,11 @@ mod tests {
         }
         let error = run(&["goal chek".to_owned()], None).unwrap_err().to_string();
         assert_eq!(error, "`trued goal` has no command chek");
+    }
+
+    #[test]
+    fn error_keeps_hyphen_in_command_name() {
+        let error = run(&["git-token x".to_owned()], None).unwrap_err().to_string();
+        assert_eq!(error, "`trued git-token` has no command x");
     }
 }

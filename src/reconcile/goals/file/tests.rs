@@ -135,7 +135,7 @@ const MISTAKES: &[(&str, &str, &str)] = &[
     (
         "--\n-- Prose",
         "--\n-- scope: all\n-- Prose",
-        "; the header ends at the empty `--` on line 19",
+        "; the header ends at the empty `--` on line 18",
     ),
     ("-- mode:", "\n-- mode:", "; the header ends at empty line 8: remove that line"),
     ("-- goal: ", "goal: ", ":1:1: this line is missing `--`: write `-- goal:"),

@@ -249,8 +249,8 @@ fn check_name(name: &str) -> Result<(), String> {
         return Ok(());
     }
     Err(format!(
-        "the file name {name:?} must be at most {MAX_NAME_BYTES} lower case letters, digits \
-         and \"-\""
+        "the file name {name:?} must start with a letter and be at most {MAX_NAME_BYTES} lower \
+         case letters, digits and \"-\""
     ))
 }
 

@@ -40,6 +40,12 @@ fn parse_error(from: &str, to: &str) -> String {
 }
 
 #[test]
+fn name_must_start_with_letter() {
+    let error = Repair::parse("2nd-copy", "f", VALID_FILE).unwrap_err().to_string();
+    assert!(error.contains("must start with a letter"), "{error}");
+}
+
+#[test]
 fn parses_every_key() {
     let repair = Repair::parse("re-replicate", "f", VALID_FILE).unwrap();
     assert_eq!(repair.step, Step::Replicate);

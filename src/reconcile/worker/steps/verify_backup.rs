@@ -6,6 +6,8 @@ use super::lfs::RepositoryLfs;
 use super::{StepContext, StepResult};
 use crate::Worker;
 use crate::outcome::StepOutcome;
+use tempfile::TempDir;
+use tokio::task::JoinHandle;
 use trued_backup::{BackupError, PointId, RepositoryBackup};
 use trued_db::backups;
 use trued_git::Git;
@@ -57,7 +59,10 @@ async fn trial_restore(
 ) -> Result<Option<String>, StepOutcome> {
     let (directory, git) = scratch_directory(worker).await?;
     let path = directory.path().join("repository.git");
-    match Box::pin(backup.assemble(&git, point, &path)).await {
+    let directory = ScratchGuard(Some(directory));
+    let assembled = Box::pin(backup.assemble(&git, point, &path)).await;
+    directory.remove().await;
+    match assembled {
         Ok(()) => {}
         Err(corrupt @ BackupError::Corrupt { .. }) => return Ok(Some(corrupt.to_string())),
         // Other errors do not show that the backup is damaged, so no result is recorded.
@@ -86,7 +91,7 @@ async fn find_omitted_lfs(
     Ok(omitted.first().copied())
 }
 
-async fn scratch_directory(worker: &Worker) -> Result<(tempfile::TempDir, Git), StepOutcome> {
+async fn scratch_directory(worker: &Worker) -> Result<(TempDir, Git), StepOutcome> {
     let parent = worker.settings.scratch();
     let git_memory = worker.settings.git_memory.nonzero();
     let created = tokio::task::spawn_blocking(move || {
@@ -97,4 +102,49 @@ async fn scratch_directory(worker: &Worker) -> Result<(tempfile::TempDir, Git), 
         Ok::<_, String>((directory, git.with_memory_limit(git_memory)))
     });
     created.await.map_err(|error| error.to_string()).flatten().map_err(StepOutcome::failed)
+}
+
+/// Deletes a directory on the blocking pool, even if the step is cancelled. Deleting a whole
+/// repository would stall the other tasks of an async thread.
+struct ScratchGuard(Option<TempDir>);
+
+impl ScratchGuard {
+    /// Waits for the deletion, so that the next step has the disk space.
+    async fn remove(mut self) {
+        if let Some(removal) = self.start_removal() {
+            let _ = removal.await;
+        }
+    }
+
+    fn start_removal(&mut self) -> Option<JoinHandle<()>> {
+        let directory = self.0.take()?;
+        Some(tokio::task::spawn_blocking(move || drop(directory)))
+    }
+}
+
+impl Drop for ScratchGuard {
+    fn drop(&mut self) {
+        self.start_removal();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ScratchGuard;
+
+    #[test]
+    fn dropped_directory_is_deleted_on_blocking_pool() {
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let _context = runtime.enter();
+        let (release, released) = std::sync::mpsc::channel::<()>();
+        let _busy = runtime.spawn_blocking(move || released.recv());
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().to_owned();
+
+        drop(ScratchGuard(Some(directory)));
+        assert!(path.exists(), "the only blocking thread is busy");
+        drop(release);
+        assert!(!runtime.block_on(runtime.spawn_blocking(move || path.exists())).unwrap());
+    }
 }

@@ -348,19 +348,19 @@ impl Drop for SpoolWriter {
     }
 }
 
-async fn extend_file(spool: &Spool, fill: &CacheFill) -> io::Result<()> {
+async fn extend_file(spool: &Spool, cache_fill: &CacheFill) -> io::Result<()> {
     let Unwritten { file, start, end, blocks } = spool.state.lock().unwritten();
     let file = if let Some(file) = file {
         file
     } else {
-        let directory = fill.cache.directory.clone();
+        let directory = cache_fill.cache.directory.clone();
         let file = tokio::task::spawn_blocking(move || tempfile::tempfile_in(directory)).await??;
         let reserved = AtomicU64::new(0);
-        let disk_used = Arc::clone(&fill.cache.disk_used);
+        let disk_used = Arc::clone(&cache_fill.cache.disk_used);
         Arc::new(SpoolFile { file: Some(file), reserved, disk_used })
     };
 
-    if !fill.reserve(end - start) {
+    if !cache_fill.reserve(end - start) {
         return Err(io::Error::other("the fetch cache is full"));
     }
     file.reserved.fetch_add(end - start, Ordering::Relaxed);

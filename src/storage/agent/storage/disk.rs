@@ -26,6 +26,29 @@ pub(super) fn io_error(operation: &str, path: &Path, error: &io::Error) -> RpcEr
     RpcError::new(write_error_code(error), format!("{operation} {}: {error}", path.display()))
 }
 
+/// Returns a directory's UTF-8 names in sorted order. Fails rather than return a partial listing.
+pub(super) fn read_names(directory: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        names.extend(entry?.file_name().into_string().ok());
+    }
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Like [`read_names`], with the error described by [`io_error`].
+pub(super) fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
+    read_names(directory).map_err(|error| io_error("cannot list", directory, &error))
+}
+
+/// Like [`list_names`], but a missing directory is empty.
+pub(super) fn list_names_if_exists(directory: &Path) -> Result<Vec<String>, RpcError> {
+    match read_names(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        names => names.map_err(|error| io_error("cannot list", directory, &error)),
+    }
+}
+
 /// Syncs a directory so that its entries are durable.
 pub(super) fn sync_directory(path: &Path) -> Result<(), RpcError> {
     sync(path)

@@ -38,7 +38,7 @@ pub(super) async fn install(
     disk::blocking(move || {
         let mut packs = BTreeSet::new();
         for from in &sources {
-            packs.append(&mut stems_with_extension(&list_names(from)?, "pack"));
+            packs.append(&mut stems_with_extension(&disk::list_names(from)?, "pack"));
         }
         let _change = inventory
             .begin_change(id, changed_files(&packs))
@@ -76,7 +76,7 @@ fn changed_files(packs: &BTreeSet<String>) -> ChangedFiles {
 }
 
 fn move_packs(from: &Path, to: &Path) -> Result<(), RpcError> {
-    let mut files = list_names(from)?;
+    let mut files = disk::list_names(from)?;
     // Git discovers packs by their indexes, so move those last.
     files.sort_by_key(|name| match name.rsplit_once('.') {
         Some((_, "pack")) => 0,
@@ -120,7 +120,7 @@ fn delete_files(directory: &Path, packs: &BTreeSet<String>) -> Result<(), RpcErr
 /// Cleans up after a crash: unmarks complete packs and deletes incomplete ones. Requires exclusive
 /// access, because a pack that a push is installing looks the same.
 pub(super) fn clean_up(directory: &Path) -> Result<(), RpcError> {
-    let names = list_names(directory)?;
+    let names = disk::list_names(directory)?;
     delete_files(directory, &incomplete(&names))?;
     remove_with_extension(directory, &stems_with_extension(&names, MOVING), MOVING)
 }
@@ -133,7 +133,7 @@ pub(super) fn mark_replaced(directory: &Path, packs: &BTreeSet<String>) -> Resul
 
 /// Returns the packs marked as replaced.
 pub(super) fn replaced(directory: &Path) -> Result<BTreeSet<String>, RpcError> {
-    Ok(stems_with_extension(&list_names(directory)?, REPLACED))
+    Ok(stems_with_extension(&disk::list_names(directory)?, REPLACED))
 }
 
 /// Returns the incomplete packs that have a marker, which are not part of the replica. `names` is
@@ -180,16 +180,6 @@ fn remove_with_extension(
     Ok(())
 }
 
-/// Lists a directory in sorted order.
-pub(super) fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
-    let entries = fs::read_dir(directory);
-    let entries = entries.map_err(|error| disk::io_error("cannot list", directory, &error))?;
-    let mut names: Vec<String> =
-        entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();
-    names.sort_unstable();
-    Ok(names)
-}
-
 #[cfg(test)]
 mod tests {
     use super::super::packs;
@@ -215,11 +205,15 @@ mod tests {
             fs::write(file(lost), "").unwrap();
             assert_eq!(pack_count(), 1, "the pack is complete");
             clean_up(&directory).unwrap();
-            assert_eq!(list_names(&directory).unwrap().len(), 2, "a complete pack must be kept");
+            assert_eq!(
+                disk::list_names(&directory).unwrap().len(),
+                2,
+                "a complete pack must be kept"
+            );
             fs::write(file(MOVING), "").unwrap();
             fs::remove_file(file(lost)).unwrap();
             clean_up(&directory).unwrap();
-            assert_eq!(list_names(&directory).unwrap().len(), 0);
+            assert_eq!(disk::list_names(&directory).unwrap().len(), 0);
         }
     }
 

@@ -75,14 +75,13 @@ pub(super) fn scan(repository: &Path) -> Result<ObjectListing, RpcError> {
     let mut objects = ObjectListing::default();
     let root = repository.join("objects");
     let mut fanout_dirs = Vec::new();
-    for name in list_names(&root)? {
+    for name in list_object_directory(&root)? {
         if name == "pack" {
             scan_directory(repository, "objects/pack", &mut objects)?;
         } else if name.len() == 2 && is_hex(&name) {
             fanout_dirs.push(format!("objects/{name}"));
         }
     }
-    fanout_dirs.sort();
     for fanout_dir in fanout_dirs {
         scan_directory(repository, &fanout_dir, &mut objects)?;
     }
@@ -104,8 +103,7 @@ fn scan_directory(
     directory: &str,
     into: &mut ObjectListing,
 ) -> Result<(), RpcError> {
-    let mut files = list_names(&repository.join(directory))?;
-    files.sort();
+    let files = list_object_directory(&repository.join(directory))?;
     let incomplete = pack_moves::incomplete(&files);
     for name in files {
         if name.split_once('.').is_some_and(|(stem, _)| incomplete.contains(stem)) {
@@ -144,11 +142,10 @@ fn scan_directory(
     Ok(())
 }
 
-fn list_names(directory: &Path) -> Result<Vec<String>, RpcError> {
-    let entries = fs::read_dir(directory);
-    let entries = entries
-        .map_err(|error| read_error(&format!("cannot list {}", directory.display()), &error))?;
-    Ok(entries.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect())
+/// Unlike [`disk::list_names`], reports a permanent error as corruption of the replica.
+fn list_object_directory(directory: &Path) -> Result<Vec<String>, RpcError> {
+    disk::read_names(directory)
+        .map_err(|error| read_error(&format!("cannot list {}", directory.display()), &error))
 }
 
 /// Verifies each index's checksum and compares each pack's trailer with its index.

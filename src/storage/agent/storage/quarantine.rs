@@ -205,8 +205,7 @@ pub async fn list_quarantined(
 ) -> Result<QuarantinePage, RpcError> {
     let layout = store.layout.clone();
     disk::blocking(move || {
-        let mut names = list_names(&layout)?;
-        names.sort_unstable();
+        let names = list_names(&layout)?;
         let after = after.strip_prefix(PATH_PREFIX).unwrap_or(&after);
         let begin = names.partition_point(|name| name.as_str() <= after);
         let end = names.len().min(begin + limit.clamp(1, MAX_PAGE_SIZE));
@@ -217,18 +216,10 @@ pub async fn list_quarantined(
     .await
 }
 
+/// Returns the names of the quarantined replicas in sorted order.
 fn list_names(layout: &RootLayout) -> Result<Vec<String>, RpcError> {
-    let directory = layout.quarantine();
-    let failed = |error: &std::io::Error| disk::io_error("cannot list", &directory, error);
-    let entries = match std::fs::read_dir(&directory) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.map_err(|error| failed(&error))?,
-    };
-    let mut names = Vec::new();
-    for entry in entries {
-        let name = entry.map_err(|error| failed(&error))?.file_name();
-        names.extend(name.into_string().ok().filter(|name| parse_name(name).is_some()));
-    }
+    let mut names = disk::list_names_if_exists(&layout.quarantine())?;
+    names.retain(|name| parse_name(name).is_some());
     Ok(names)
 }
 

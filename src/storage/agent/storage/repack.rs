@@ -451,7 +451,7 @@ impl<'a> Repacker<'a> {
         // List these only now: packs are named by content, so a replaced pack may have been written
         // or pushed again.
         let old = disk::blocking(move || {
-            let incomplete = pack_moves::incomplete(&pack_moves::list_names(&directory)?);
+            let incomplete = pack_moves::incomplete(&disk::list_names(&directory)?);
             Ok(&pack_moves::replaced(&directory)? | &incomplete)
         });
         self.delete_packs(old.await?).await?;
@@ -503,11 +503,9 @@ fn files_without_mtimes(objects: &ObjectListing) -> Vec<String> {
 }
 
 fn remove_multi_pack_index(directory: &Path) -> Result<(), RpcError> {
-    let entries = fs::read_dir(directory)
-        .map_err(|error| disk::io_error("cannot list", directory, &error))?;
-    for entry in entries.flatten() {
-        if entry.file_name().to_str().is_some_and(|name| name.starts_with("multi-pack-index")) {
-            let path = entry.path();
+    for name in disk::list_names(directory)? {
+        if name.starts_with("multi-pack-index") {
+            let path = directory.join(name);
             fs::remove_file(&path)
                 .map_err(|error| disk::io_error("cannot remove", &path, &error))?;
         }

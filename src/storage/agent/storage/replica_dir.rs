@@ -1,6 +1,7 @@
 //! Opens a replica for git, after checking its layout and restoring the standard configuration.
 
 use super::{disk, identity, sanitize};
+use crate::inventory::fingerprint::contents_if_readable;
 use crate::ref_cache::RefSource;
 use crate::store::ReplicaStore;
 use std::path::PathBuf;
@@ -51,8 +52,12 @@ pub(super) async fn open(store: &ReplicaStore, id: RepositoryId) -> Result<OpenR
         let format = if let Some(identity) = identity::try_read(&identity_path)? {
             identity.object_format
         } else {
-            let config = std::fs::read_to_string(path.join("config")).unwrap_or_default();
-            sanitize::parse_object_format(&config)
+            // Guessing the format after a transient error would overwrite the only record of it.
+            let config_path = path.join("config");
+            let config = contents_if_readable(std::fs::read(&config_path))
+                .map_err(|error| disk::io_error("cannot read", &config_path, &error))?
+                .unwrap_or_default();
+            sanitize::parse_object_format(&String::from_utf8_lossy(&config))
         };
         let fix_applied = sanitize::restore_config(&path, format)?;
         Ok(OpenReplica { path, format, fix_applied })

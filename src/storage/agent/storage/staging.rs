@@ -186,20 +186,20 @@ pub(super) fn retain_listed(
     listed: &BTreeMap<String, ByteSize>,
 ) -> Result<ByteSize, RpcError> {
     let mut kept = ByteSize::ZERO;
-    for name in list_names(staging) {
+    for name in disk::list_names_if_exists(staging)? {
         if name != "objects" {
             remove(&staging.join(name))?;
         }
     }
 
-    for directory in list_names(&staging.join("objects")) {
+    for directory in disk::list_names_if_exists(&staging.join("objects"))? {
         let relative = format!("objects/{directory}");
         let path = staging.join(&relative);
         if !fs::symlink_metadata(&path).is_ok_and(|metadata| metadata.is_dir()) {
             remove(&path)?;
             continue;
         }
-        for name in list_names(&path) {
+        for name in disk::list_names(&path)? {
             kept += retain_file(staging, &format!("{relative}/{name}"), listed)?;
         }
     }
@@ -228,11 +228,6 @@ fn remove(path: &Path) -> Result<(), RpcError> {
         return disk::remove_tree(path);
     }
     fs::remove_file(path).map_err(|error| disk::io_error("cannot remove", path, &error))
-}
-
-fn list_names(directory: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(directory) else { return Vec::new() };
-    entries.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
 }
 
 #[cfg(test)]
@@ -265,10 +260,10 @@ mod tests {
             .map(|(path, bytes)| (path, ByteSize::new(bytes)))
             .collect();
         assert_eq!(retain_listed(temp.path(), &listed).unwrap(), ByteSize::new(60));
-        let remaining: Vec<_> = list_names(&temp.path().join("objects/pack"));
+        let remaining = disk::list_names(&temp.path().join("objects/pack")).unwrap();
         assert_eq!(remaining, [half.rsplit_once('/').unwrap().1]);
         assert!(temp.path().join(loose).is_file() && Path::new("/etc").is_dir());
-        assert_eq!(list_names(temp.path()), ["objects"]);
+        assert_eq!(disk::list_names(temp.path()).unwrap(), ["objects"]);
         assert!(!temp.path().join("objects/cd").exists());
     }
 
@@ -279,5 +274,12 @@ mod tests {
             retain_listed(&temp.path().join("none"), &BTreeMap::new()).unwrap(),
             ByteSize::ZERO
         );
+    }
+
+    #[test]
+    fn unreadable_directory_is_an_error() {
+        let temp = tempfile::tempdir().unwrap();
+        fs::write(temp.path().join("objects"), "").unwrap();
+        assert!(retain_listed(temp.path(), &BTreeMap::new()).is_err());
     }
 }

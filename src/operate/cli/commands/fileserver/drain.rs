@@ -479,7 +479,7 @@ mod tests {
             &DrainDetails { bottleneck: Some("per_rack on a".into()), ..drain() },
             minute,
         );
-        assert!(limited.ends_with("6m23s); limited by per_rack on a"), "{limited}");
+        assert!(limited.ends_with("~2m33s; limited by per_rack on a"), "{limited}");
     }
 
     #[test]

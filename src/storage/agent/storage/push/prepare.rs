@@ -212,15 +212,17 @@ impl RecoveryRecord {
         .await
     }
 
-    /// Reads a repository's record. Returns `None` if it is missing or unreadable.
+    /// Reads a repository's record. Returns `None` if it is missing or malformed. A read error is
+    /// returned, because the record may still be needed to finish a commit.
     pub(super) async fn load(
         store: &ReplicaStore,
         id: RepositoryId,
     ) -> Result<Option<Self>, RpcError> {
         let path = store.layout.prepared_push(id);
-        disk::blocking(move || {
-            let text = fs::read(&path).ok();
-            Ok(text.and_then(|text| serde_json::from_slice(&text).ok()))
+        disk::blocking(move || match fs::read(&path) {
+            Ok(text) => Ok(serde_json::from_slice(&text).ok()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(disk::io_error("cannot read", &path, &error)),
         })
         .await
     }
@@ -245,14 +247,13 @@ pub async fn interrupted_pushes(store: &ReplicaStore) -> Result<Vec<RepositoryId
     let directory = store.layout.prepared_pushes();
     disk::blocking(move || {
         let mut ids = Vec::new();
-        for entry in fs::read_dir(&directory).into_iter().flatten().flatten() {
-            let name = entry.file_name();
-            let id = name.to_str().and_then(|name| name.strip_suffix(".json")?.parse().ok());
+        for name in disk::list_names_if_exists(&directory)? {
+            let id = name.strip_suffix(".json").and_then(|stem| stem.parse().ok());
             if let Some(id) = id {
                 ids.push(RepositoryId(id));
             } else {
                 // On failure, the next startup tries again.
-                let _ = fs::remove_file(entry.path());
+                let _ = fs::remove_file(directory.join(name));
             }
         }
         ids.sort_unstable();

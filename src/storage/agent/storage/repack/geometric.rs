@@ -94,7 +94,7 @@ async fn merge(repacker: &Repacker<'_>, plan: MergePlan) -> Result<(), RpcError>
 
 /// Returns `None` if there are few packs, or too few of them can be merged.
 fn plan(directory: &Path) -> Result<Option<MergePlan>, RpcError> {
-    let names = pack_moves::list_names(directory)?;
+    let names = disk::list_names(directory)?;
     let packs_with = |extension| pack_moves::stems_with_extension(&names, extension);
     let mut packs = &packs_with("pack") & &packs_with("idx");
     if packs.len() <= MAX_PACKS {

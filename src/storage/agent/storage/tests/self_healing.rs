@@ -366,3 +366,14 @@ async fn updates_many_refs_in_bulk() {
             && target.path().join("refs/many/symbolic").exists()
     );
 }
+
+#[tokio::test]
+async fn unreadable_push_record_is_kept() {
+    let server = TestFileserver::start("alpha").await;
+    let record = server.store.layout.prepared_push(ID);
+    fs::create_dir_all(server.store.layout.prepared_pushes()).unwrap();
+    // A symlink to itself can be deleted but not read, even by root.
+    std::os::unix::fs::symlink(&record, &record).unwrap();
+    assert!(storage::recover_push(&server.store, ID).await.is_err());
+    assert_eq!(storage::interrupted_pushes(&server.store).await.unwrap(), [ID]);
+}

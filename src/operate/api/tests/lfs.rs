@@ -1,0 +1,43 @@
+//! Tests uploads of Git LFS objects.
+
+use super::{ApiFixture, fixture};
+use axum::http::StatusCode;
+use futures::StreamExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use trued_admin::content::lfs::upload;
+use trued_api_types::LfsUploadQuery;
+use trued_model::ByteSize;
+use trued_object_store::lfs::LfsStore;
+use trued_object_store::{Store, StoreUrl};
+use trued_runtime::http::TrustedRoots;
+
+#[tokio::test]
+async fn drains_body_if_purge_lookup_fails() {
+    let mut fixture = fixture().await;
+    fixture.add_fileservers(3).await;
+    let plan = fixture.plan("a").await;
+    let finish = format!("/api/v1/imports/{}/finish", plan.id);
+    let receipts = ApiFixture::receipts(&plan, &[1, 1, 1]);
+    assert_eq!(fixture.send("POST", &finish, Some(receipts)).await.0, StatusCode::OK);
+
+    let directory = tempfile::tempdir().unwrap();
+    let url = StoreUrl::Directory(directory.path().to_owned());
+    let store = Store::open(&url, &TrustedRoots::default()).unwrap();
+    fixture.api.admin.lfs = Some(LfsStore::new(store, "fleet"));
+    // A symlink to itself makes every lookup fail, even for root.
+    std::os::unix::fs::symlink("lfs", directory.path().join("lfs")).unwrap();
+
+    let was_read = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&was_read);
+    let body = futures::stream::once(async move {
+        flag.store(true, Ordering::SeqCst);
+        Ok::<_, std::io::Error>(bytes::Bytes::from("x"))
+    });
+    let query = LfsUploadQuery { oid: "a".repeat(64), size: ByteSize::new(1), restored_from: None };
+    let uploading = Box::pin(upload(&fixture.api.admin, "a".to_owned(), query, body.boxed()));
+    let message = uploading.await.unwrap_err().message;
+    assert!(message.starts_with("cannot store LFS object"), "{message}");
+    assert!(was_read.load(Ordering::SeqCst));
+    fixture.scratch.close().await;
+}
