@@ -2,29 +2,22 @@
 
 use std::error::Error;
 
-/// Joins an error and its causes with colons, omitting causes that repeat earlier text.
+use trued_model::humanize::join_causes;
+
+/// Like [`trued_model::humanize::error_chain`], but keeps only the engine's message of a failed
+/// statement. sqlx would add a prefix and a line number in PostgreSQL's source code.
 pub fn format_chain(error: &(dyn Error + 'static)) -> String {
-    let mut line = String::new();
+    let mut messages = Vec::new();
     let mut next = Some(error);
     while let Some(cause) = next {
-        // Use only the engine's message. sqlx would add a prefix and a line number in PostgreSQL's
-        // source code.
-        let engine_message = match cause.downcast_ref() {
-            Some(sqlx::Error::Database(error)) => Some(error.message().to_owned()),
-            _ => None,
-        };
-        next = if engine_message.is_some() { None } else { cause.source() };
-
-        let text = engine_message.unwrap_or_else(|| cause.to_string()).replace('\n', " ");
-        if line.contains(&text) {
-            continue;
+        if let Some(sqlx::Error::Database(error)) = cause.downcast_ref::<sqlx::Error>() {
+            messages.push(error.message().to_owned());
+            break;
         }
-        if !line.is_empty() {
-            line.push_str(": ");
-        }
-        line.push_str(&text);
+        messages.push(cause.to_string());
+        next = cause.source();
     }
-    line
+    join_causes(messages.into_iter())
 }
 
 #[cfg(test)]

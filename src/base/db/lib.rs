@@ -87,6 +87,24 @@ const DISK_FULL_CODES: [&str; 2] = [
     "13",    // SQLITE_FULL
 ];
 
+/// SQLSTATE classes that blame the statement or its values.
+const POSTGRES_STATEMENT_CLASSES: [&str; 3] = [
+    "22", // data exception
+    "23", // integrity constraint violation
+    "42", // syntax error or access rule violation
+];
+
+/// In class 42, but the role's grants are at fault.
+const POSTGRES_INSUFFICIENT_PRIVILEGE: &str = "42501";
+
+/// Primary SQLite result codes that blame the statement or its values.
+const SQLITE_STATEMENT_CODES: [i32; 4] = [
+    1,  // SQLITE_ERROR
+    18, // SQLITE_TOOBIG
+    19, // SQLITE_CONSTRAINT
+    20, // SQLITE_MISMATCH
+];
+
 /// Handle to the trued database on SQLite or PostgreSQL.
 #[derive(Debug, Clone)]
 pub struct Database {
@@ -154,6 +172,19 @@ impl DatabaseError {
         matches!(self, Self::Sql { source, .. } if postgres::is_connection_lost(source))
     }
 
+    /// Whether the database rejected the statement itself: invalid SQL, an invalid value or a
+    /// violated constraint. This is not an outage, so waiting does not help.
+    pub fn is_statement_error(&self) -> bool {
+        let Self::Sql { source: sqlx::Error::Database(error), .. } = self else { return false };
+        let Some(code) = error.code() else { return false };
+        if error.try_downcast_ref::<sqlx::postgres::PgDatabaseError>().is_some() {
+            return code != POSTGRES_INSUFFICIENT_PRIVILEGE
+                && POSTGRES_STATEMENT_CLASSES.iter().any(|class| code.starts_with(*class));
+        }
+        // The low byte is the primary result code; the higher bits extend it.
+        code.parse::<i32>().is_ok_and(|code| SQLITE_STATEMENT_CODES.contains(&(code & 0xff)))
+    }
+
     /// Whether the database's disk is full. The statement changed nothing.
     pub fn is_disk_full(&self) -> bool {
         let Self::Sql { source: sqlx::Error::Database(error), .. } = self else { return false };
@@ -210,7 +241,7 @@ impl Database {
     /// migrations.
     ///
     /// # Errors
-    /// Fails if the URL scheme is unsupported or the database is unreachable for ten seconds.
+    /// Fails if the URL scheme is unsupported or no connection can be opened.
     pub async fn open(url: &str) -> Result<Self> {
         let pools = if let Some(rest) = url.strip_prefix("sqlite:") {
             let path = rest.strip_prefix("//").unwrap_or(rest);
@@ -272,8 +303,8 @@ impl Database {
         }
     }
 
-    /// Returns the role and the current password from the password file, or `None` if there is no
-    /// such file.
+    /// Returns the role and the current password from the password file, or `None` if the file is
+    /// not configured, unreadable or empty.
     pub async fn current_credentials(&self) -> Option<(String, String)> {
         let Pools::Postgres(server) = &self.pools else { return None };
         server.current_credentials().await

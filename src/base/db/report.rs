@@ -1,5 +1,5 @@
-//! Queries behind the `status`, `backlog`, `why` and `top` reports. Each is bounded and reads an
-//! index or a table that is small in a healthy fleet. None scans the replicas.
+//! Queries behind the `status`, `backlog`, `why` and `top` reports. Each reads an index or a table
+//! that is small in a healthy fleet. None scans the replicas.
 
 pub mod activity;
 pub mod availability;

@@ -81,7 +81,7 @@ pub(crate) enum Location {
 }
 
 impl Location {
-    pub(crate) fn temporary_file() -> Result<Self> {
+    fn temporary_file() -> Result<Self> {
         let directory = tempfile::tempdir()
             .map_err(sqlx::Error::Io)
             .sql_context("creating a test directory")?;
@@ -119,19 +119,25 @@ impl Drop for Location {
     fn drop(&mut self) {
         let Self::Server { url, name } = &*self else { return };
         let joined = std::thread::scope(|scope| scope.spawn(|| remove_blocking(url, name)).join());
-        let is_removed = joined.unwrap_or(false);
-        if !is_removed {
-            tracing::warn!(database.name = name, "failed to drop a scratch database");
+        // The panic hook has already reported a panic of the thread.
+        if let Ok(Err(error)) = joined {
+            tracing::warn!(
+                database.name = name,
+                error = &error as &dyn std::error::Error,
+                "failed to drop a scratch database"
+            );
         }
     }
 }
 
-/// Runs [`remove`] on a new runtime, and returns whether it succeeded.
-fn remove_blocking(url: &str, name: &str) -> bool {
-    let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
-        return false;
-    };
-    runtime.block_on(remove(url, name)).is_ok()
+/// Runs [`remove`] on a new runtime.
+fn remove_blocking(url: &str, name: &str) -> Result<()> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(sqlx::Error::Io)
+        .sql_context("starting a runtime")?;
+    runtime.block_on(remove(url, name))
 }
 
 /// Drops the database and the roles created for it, which are server-wide.

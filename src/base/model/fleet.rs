@@ -29,7 +29,7 @@ keyword_enum!(
     Health, "health" {
         /// The last status request succeeded.
         Online = "online",
-        /// One status request failed. The fileserver is polled every second.
+        /// One status request failed. The fileserver is polled again shortly.
         Suspect = "suspect",
         /// Three status requests failed.
         Offline = "offline",

@@ -86,7 +86,23 @@ pub fn truncate(text: &str, max_chars: usize) -> String {
 /// Joins an error and its sources with colons, for errors whose own message omits the cause.
 pub fn error_chain(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |&cause| cause.source());
-    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
+    join_causes(std::iter::once(error.to_string()).chain(causes.map(ToString::to_string)))
+}
+
+/// Joins error messages, outermost first, into one line. Omits those that repeat earlier text.
+pub fn join_causes(messages: impl Iterator<Item = String>) -> String {
+    let mut line = String::new();
+    for message in messages {
+        let message = message.replace('\n', " ");
+        if line.contains(&message) {
+            continue;
+        }
+        if !line.is_empty() {
+            line.push_str(": ");
+        }
+        line.push_str(&message);
+    }
+    line
 }
 
 /// Escapes terminal control characters other than newline and tab. The escapes are also valid in
@@ -147,6 +163,12 @@ pub fn format_list_with<T: AsRef<str>>(items: &[T], max_items: usize, separator:
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn joins_causes_into_one_line_without_repeats() {
+        let messages = ["cannot read: reset", "reset", "by\npeer"].map(str::to_owned);
+        assert_eq!(join_causes(messages.into_iter()), "cannot read: reset: by peer");
+    }
 
     #[test]
     fn formats_sizes_and_disambiguates_pairs() {

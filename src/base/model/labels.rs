@@ -11,7 +11,7 @@ use crate::humanize::truncate;
 pub const MAX_LABELS: usize = 64;
 
 /// Maximum length of a key or value in bytes.
-pub const MAX_LABEL_LEN: usize = 63;
+const MAX_LABEL_LEN: usize = 63;
 
 /// The labels of one object, as a map from key to value. A value may be empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]

@@ -48,7 +48,7 @@ impl AttemptNotifier {
     }
 
     /// Wakes all local listeners.
-    pub(super) fn wake_local(&self) {
+    fn wake_local(&self) {
         self.counter.send_modify(|count| *count = count.wrapping_add(1));
     }
 

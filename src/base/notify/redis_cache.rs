@@ -56,7 +56,11 @@ impl RedisCache {
     async fn run<T: FromRedisValue>(&self, command: &Cmd) -> Option<T> {
         let mut connection = self.connection.lock().clone()?;
         let query = command.query_async::<T>(&mut connection);
-        let reply = tokio::time::timeout(COMMAND_TIMEOUT, query).await.ok().and_then(Result::ok);
+        let reply = tokio::time::timeout(COMMAND_TIMEOUT, query).await;
+        if let Ok(Err(error)) = &reply {
+            tracing::debug!(%error, "Redis cache command failed");
+        }
+        let reply = reply.ok().and_then(Result::ok);
         if reply.is_none() {
             *self.connection.lock() = None;
         }

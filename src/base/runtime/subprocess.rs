@@ -242,6 +242,7 @@ impl Drop for ProcessGroup {
 /// Sends SIGTERM to the process group, then SIGKILL after [`TERMINATION_TIMEOUT`].
 async fn terminate(mut child: Child, group: Option<Pid>) {
     signal_group(group, Signal::TERM);
+    // The exit status of a terminated process is of no use, nor is an error reading it.
     let exited = async {
         let _ = child.wait().await;
         wait_until_empty(group).await;

@@ -5,6 +5,7 @@
 //! operator events (target [`EVENT`]) to stdout, one plain line each. Metrics are served at
 //! `/metrics`. Only [`traces`] are pushed, and only if an endpoint is configured.
 
+mod json;
 mod log_limit;
 pub mod metrics;
 mod settings;
@@ -79,7 +80,9 @@ pub fn init(
                 && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
             lines.with_ansi(color).with_filter(filter).boxed()
         }
-        LogFormat::Json => lines.json().with_filter(filter).boxed(),
+        LogFormat::Json => {
+            lines.json().map_event_format(json::WithCauses).with_filter(filter).boxed()
+        }
     };
     tracing_subscriber::registry()
         .with(traces)

@@ -106,6 +106,7 @@ impl ServerCertificate {
         let mut ticker = Ticker::delayed(&stop);
         while ticker.tick_on(wait_for_reload(RELOAD_INTERVAL)).await {
             let certificate = Arc::clone(&self);
+            // `reload` logs its failures, and the panic hook reports a panic.
             let _ = tokio::task::spawn_blocking(move || certificate.reload()).await;
         }
     }

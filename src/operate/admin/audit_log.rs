@@ -18,6 +18,7 @@ pub async fn list(admin: &Admin, query: AuditQuery) -> Result<AuditList, AdminEr
 }
 
 fn audit_entry(row: AuditRecord) -> AuditLogEntry {
+    // An invalid detail must not hide the rest of the entry.
     let detail = row.detail.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
     AuditLogEntry {
         id: row.id,

@@ -89,6 +89,14 @@ impl From<DatabaseError> for AdminError {
             DatabaseError::Rejected(message) => Self::refused(message.clone()),
             DatabaseError::Sql { .. } if error.is_disk_full() => Self::failed(format_chain(&error))
                 .hint("nothing was changed: free up space on the database disk, then try again"),
+            DatabaseError::Sql { .. } if error.is_statement_error() => {
+                let text = format_chain(&error);
+                tracing::warn!("{text}");
+                Self::failed(text).hint(
+                    "the database rejected a statement; `trued migrate --check --database-url URL` \
+                     shows whether the schema is current",
+                )
+            }
             DatabaseError::Sql { .. } => {
                 let text = format_chain(&error);
                 tracing::warn!("{text}");
@@ -125,6 +133,14 @@ pub fn did_you_mean<'a>(unknown: &str, known: impl Iterator<Item = &'a str>) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn invalid_statement_is_not_an_outage() {
+        let pool = sqlx::SqlitePool::connect("sqlite::memory:").await.unwrap();
+        let source = sqlx::query("SELECT no_such").execute(&pool).await.unwrap_err();
+        let problem = AdminError::from(DatabaseError::Sql { context: "reading goals", source });
+        assert_eq!(problem.kind, ErrorKind::Failed);
+    }
 
     #[test]
     fn database_error_hint_includes_url_flag() {

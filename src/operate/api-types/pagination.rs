@@ -23,11 +23,6 @@ pub struct PageQuery {
 }
 
 impl PageQuery {
-    /// Selects a page of the default size. An empty cursor selects the first page.
-    pub fn after(cursor: String) -> Self {
-        Self { after: cursor, limit: None }
-    }
-
     /// Returns the page size, clamped to the allowed range.
     pub fn limit(&self) -> i64 {
         self.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE)

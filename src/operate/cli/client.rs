@@ -4,6 +4,7 @@
 //! apart. TLS trusts the system's certificate authorities, or those in `SSL_CERT_FILE`.
 
 mod data_directory;
+pub mod pages;
 mod transport;
 
 use crate::args::GlobalArgs;

@@ -66,7 +66,14 @@ async fn with_goals_role(evaluator: GoalEvaluator, db: &Database) -> anyhow::Res
     Ok(evaluator.with_login_provider(Arc::new(move || {
         let db = db.clone();
         async move {
-            let stored = goals_role::credentials(&db).await.ok().flatten();
+            let stored = goals_role::credentials(&db).await;
+            if let Err(error) = &stored {
+                tracing::debug!(
+                    error = error as &dyn std::error::Error,
+                    "cannot read the goals role"
+                );
+            }
+            let stored = stored.ok().flatten();
             match stored.and_then(role_and_password) {
                 // Goals that started with a dedicated role never fall back to the main one.
                 None if !has_dedicated_role => db.current_credentials().await,

@@ -91,6 +91,7 @@ impl RepairWatcher {
                 tracing::error!(error, "invalid repair files; using the previous definitions");
                 self.current.set_load_error(Some(error));
             }
+            // This error has already been logged.
             Err(_) => {}
         }
     }

@@ -28,8 +28,11 @@ pub(crate) fn handle_sighup(
         return;
     }
     // Registering a listener disables the default action from here on.
-    if signal(SignalKind::hangup()).is_err() {
-        tracing::warn!("cannot install the SIGHUP handler; SIGHUP will terminate the process");
+    if let Err(error) = signal(SignalKind::hangup()) {
+        tracing::warn!(
+            %error,
+            "cannot install the SIGHUP handler; SIGHUP will terminate the process"
+        );
         return;
     }
     let layers = Arc::new(layers);

@@ -1,5 +1,5 @@
-//! The dispatch loop: about once a second, turns the most urgent findings that the limits allow
-//! into attempts.
+//! The dispatch loop: once per `dispatch.interval`, turns the most urgent findings that the limits
+//! allow into attempts.
 //!
 //! A round reads only the head of each priority class, so it costs the same with ten findings as
 //! with 350,000. It calls the pure [`schedule`] function, stores the decisions, and notifies the

@@ -11,7 +11,7 @@ pub use traffic::TrafficMetrics;
 
 /// In seconds. An evaluation takes from milliseconds on a small fleet up to its timeout.
 const EVALUATION_BUCKETS: [f64; 9] = [0.005, 0.02, 0.1, 0.5, 2.0, 5.0, 10.0, 30.0, 120.0];
-/// In seconds. A round runs every second and takes 20 to 100 ms with a deep backlog.
+/// In seconds. By default, a round runs every second. It takes 20 to 100 ms with a deep backlog.
 const DISPATCH_BUCKETS: [f64; 9] = [0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 3.0, 10.0];
 
 trued_runtime::metrics! {

@@ -44,7 +44,7 @@ const LEASE_TTL: Duration = Duration::from_secs(6);
 /// Interval for reloading fileservers and components, which bounds the delay in noticing additions
 /// and intent changes.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval for listing a fileserver's quarantine. Entries are deleted after a week.
+/// Interval for listing a fileserver's quarantine. By default, entries are kept for a week.
 const QUARANTINE_LIST_INTERVAL: Duration = Duration::from_hours(1);
 /// Maximum concurrent inventory comparisons.
 const MAX_COMPARISONS: usize = 4;
@@ -86,7 +86,7 @@ struct HeartbeatMonitor {
     agent_updates: JoinSet<()>,
     comparisons: JoinSet<(FileserverId, Result<InventorySummary, inventory::CompareError>)>,
     /// Fileservers waiting for a comparison slot. They are queued because their next heartbeat may
-    /// be ten seconds away.
+    /// be a whole `heartbeat.interval` away.
     waiting: VecDeque<FileserverId>,
     traffic: TrafficCollector,
 }

@@ -101,7 +101,13 @@ impl WebhookDispatcher {
                     cursor = None;
                     continue;
                 }
-                Err(_) => continue,
+                Err(error) => {
+                    tracing::debug!(
+                        error = &error as &dyn std::error::Error,
+                        "cannot acquire the webhook lease"
+                    );
+                    continue;
+                }
             }
 
             let result = match &mut cursor {

@@ -137,7 +137,7 @@ const SYNONYMS: [(&str, &str); 9] = [
 ];
 
 /// Returns this project's name for a known synonym.
-pub fn synonym(word: &str) -> Option<&'static str> {
+fn synonym(word: &str) -> Option<&'static str> {
     SYNONYMS.iter().find(|(other, _)| *other == word).map(|(_, ours)| *ours)
 }
 

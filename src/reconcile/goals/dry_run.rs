@@ -14,7 +14,7 @@ use super::Goal;
 use super::session::{EvaluationSummary, GoalError, GoalEvaluator};
 
 /// Maximum number of rows compared per version. Each row needs a few hundred bytes of memory.
-pub const MAX_COMPARED_ROWS: u64 = 500_000;
+const MAX_COMPARED_ROWS: u64 = 500_000;
 
 /// The difference between the results of the active and the edited version.
 #[derive(Debug, Clone, Default, PartialEq)]

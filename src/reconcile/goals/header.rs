@@ -34,7 +34,7 @@ pub const KEYS: [&str; 20] = [
 ];
 
 /// Additional keys. See `docs/decisions/0001-last-replica-limits.md`.
-pub const EXTRA_KEYS: [&str; 1] = ["class"];
+const EXTRA_KEYS: [&str; 1] = ["class"];
 
 /// Key names common in other tools, and their equivalents here.
 const KEY_ALIASES: [(&str, &str); 5] = [
@@ -46,7 +46,7 @@ const KEY_ALIASES: [(&str, &str); 5] = [
 ];
 
 /// Key of lint directives. It may appear on any comment line, any number of times.
-pub const LINT: &str = "lint";
+const LINT: &str = "lint";
 
 /// Error for text above the header.
 const HEADER_FIRST_HINT: &str = "the file must begin with its header, `-- goal: NAME` on the \

@@ -17,7 +17,7 @@ use super::header;
 use super::value::{ParamValue, Unit, ValueError};
 
 /// Keys that can be overridden, in addition to `param.<name>`.
-pub const OVERRIDABLE_KEYS: [&str; 3] = ["mode", "schedule", "breaker"];
+const OVERRIDABLE_KEYS: [&str; 3] = ["mode", "schedule", "breaker"];
 
 /// An override of one value in a goal's file.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use trued_model::{Millis, Timestamp};
 use super::Goal;
 
 /// Schedule for goals that specify none, unless the configuration overrides it.
-pub const DEFAULT_SCHEDULE: &str = "0 */2 * * * *";
+const DEFAULT_SCHEDULE: &str = "0 */2 * * * *";
 
 /// Offsets are at most the period divided by this value.
 const SPREAD_DIVISOR: u32 = 4;

@@ -95,7 +95,7 @@ const UNIT_NAMES: [(&str, &str); 16] = [
 ];
 
 /// Describes the size syntax in error messages.
-pub const BYTES_SYNTAX: &str = "a number of bytes, like 1073741824 or \"1 GiB\"";
+const BYTES_SYNTAX: &str = "a number of bytes, like 1073741824 or \"1 GiB\"";
 
 /// Describes the duration syntax in error messages.
 pub const DURATION_SYNTAX: &str = "a duration such as 500ms, 30s, 5m, 2h or 7d";

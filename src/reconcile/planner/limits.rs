@@ -34,7 +34,7 @@ fn saturating_u32(value: i64) -> u32 {
 }
 
 /// All limit keys, in file order.
-pub static LIMIT_KEYS: [LimitKey; 5] = [
+static LIMIT_KEYS: [LimitKey; 5] = [
     LimitKey {
         name: "in_flight",
         bounds: 1..=100_000,

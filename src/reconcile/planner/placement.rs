@@ -38,8 +38,8 @@ pub(crate) struct Restrictions<'a> {
     pub rules: &'a [RuleResult],
     /// If not empty, the only permitted fileservers.
     pub destinations: &'a [FileserverId],
-    /// Utilization that the destination must stay below, in hundredths of a percent, including this
-    /// replica and transfers in flight.
+    /// Utilization that the destination must stay below, in basis points (10,000 is a full disk),
+    /// including this replica and transfers in flight.
     pub utilization_limit: Option<u32>,
 }
 
@@ -120,18 +120,6 @@ impl ExclusionCause {
     }
 }
 
-/// Chooses the fileserver for an additional replica, following the rules of this module.
-pub fn choose_destination(
-    fleet: &FleetView,
-    repository: &RepositoryView,
-    bytes: ByteSize,
-    seed: u64,
-) -> Result<FileserverId, Deferral> {
-    let request =
-        PlacementRequest::additional_replica(fleet, repository, bytes, Restrictions::default());
-    choose_with_load(fleet, &request, &NoLoad, seed)
-}
-
 /// Chooses a fileserver for a request, accounting for work in flight. A fileserver at its limit is
 /// skipped only for one in an equally good rack. Returns a deferral if none is eligible.
 pub(crate) fn choose_with_load(
@@ -195,8 +183,8 @@ pub(crate) fn find_retainable_replica(
     fits.then_some(server.id)
 }
 
-/// Chooses fileservers for a new repository, best first and in distinct racks where possible.
-/// Returns fewer than requested if there are not enough.
+/// Places a repository as [`WeightedPlacement`] does, but on a given view of the fleet.
+#[cfg(any(test, feature = "test-util"))]
 pub fn place_new_repository(
     fleet: &FleetView,
     replication_factor: u32,
@@ -206,7 +194,8 @@ pub fn place_new_repository(
     complete_placement(fleet, Vec::new(), replication_factor, bytes, seed)
 }
 
-/// Like [`place_new_repository`], but extends an existing selection.
+/// Extends `chosen` with fileservers for a new repository, best first and in distinct racks where
+/// possible. Returns fewer than requested if there are not enough.
 fn complete_placement(
     fleet: &FleetView,
     mut chosen: Vec<FileserverId>,
@@ -357,20 +346,20 @@ impl<'a> PlacementRequest<'a> {
             return Some(ExclusionCause::NoSpace(free_bytes));
         }
         let ceiling = u128::from(self.restrictions.utilization_limit?);
-        (self.utilization(fleet, in_flight, server) >= ceiling)
+        (self.utilization_basis_points(fleet, in_flight, server) >= ceiling)
             .then_some(ExclusionCause::AboveTarget)
     }
 
-    /// Returns the utilization with this replica and all transfers in flight, in hundredths of a
-    /// percent.
-    fn utilization(
+    /// Returns the utilization with this replica and all transfers in flight. 10,000 is a full
+    /// disk.
+    fn utilization_basis_points(
         &self,
         fleet: &FleetView,
         in_flight: &dyn InFlightLoad,
         server: &Fileserver,
     ) -> u128 {
-        let load = fleet.projected_usage(server) + in_flight.incoming_bytes(server.id) + self.bytes;
-        u128::from(load.as_u64()) * 10_000 / u128::from(server.capacity.as_u64()).max(1)
+        let used = fleet.projected_usage(server) + in_flight.incoming_bytes(server.id) + self.bytes;
+        u128::from(used.as_u64()) * 10_000 / u128::from(server.capacity.as_u64()).max(1)
     }
 }
 
@@ -421,7 +410,9 @@ fn least_utilized(
     let ceiling = request.restrictions.utilization_limit.map(u128::from);
     let headroom = |server: &Fileserver| {
         ceiling.map_or(1, |utilization| {
-            utilization.saturating_sub(request.utilization(fleet, in_flight, server)).max(1)
+            utilization
+                .saturating_sub(request.utilization_basis_points(fleet, in_flight, server))
+                .max(1)
         })
     };
     let weights: Vec<u128> = eligible
@@ -434,12 +425,13 @@ fn least_utilized(
         .collect();
 
     // Compare whole percentages, so that near ties are broken at random.
-    let utilization = |server: &Fileserver| request.utilization(fleet, in_flight, server) / 100;
+    let percent_used =
+        |server: &Fileserver| request.utilization_basis_points(fleet, in_flight, server) / 100;
     let drawn = sampler.without_replacement(&weights, SAMPLE_SIZE);
     drawn
         .into_iter()
         .map(|index| eligible[index])
-        .min_by_key(|server| utilization(server))
+        .min_by_key(|server| percent_used(server))
         .map(|server| server.id)
 }
 

@@ -152,11 +152,22 @@ impl Worker {
         fileserver: FileserverId,
     ) -> Option<bool> {
         let db = &self.database;
-        let endpoint = fileservers::by_ids(db, &[fileserver]).await.ok()?.pop()?.endpoint();
-        let epochs =
-            self.agents.call(calls::GetEpochs, &endpoint, repository, &Empty).await.ok()?;
-        let push_raised = pushes::advance_epoch(db, repository, epochs.push).await.ok()?;
-        let repair_raised = maintenance::raise_epoch(db, repository, epochs.repair).await.ok()?;
+        let log = |error: &(dyn std::error::Error + 'static)| {
+            tracing::warn!(
+                repository.id = repository.0,
+                fileserver.id = fileserver.0,
+                error,
+                "cannot adopt the agent's epochs"
+            );
+        };
+        let found = fileservers::by_ids(db, &[fileserver]).await;
+        let endpoint = found.inspect_err(|error| log(error)).ok()?.pop()?.endpoint();
+        let epochs = self.agents.call(calls::GetEpochs, &endpoint, repository, &Empty).await;
+        let epochs = epochs.inspect_err(|error| log(error)).ok()?;
+        let push_raised = pushes::advance_epoch(db, repository, epochs.push).await;
+        let push_raised = push_raised.inspect_err(|error| log(error)).ok()?;
+        let repair_raised = maintenance::raise_epoch(db, repository, epochs.repair).await;
+        let repair_raised = repair_raised.inspect_err(|error| log(error)).ok()?;
         Some(push_raised || repair_raised)
     }
 

@@ -89,6 +89,9 @@ impl From<DatabaseError> for StepOutcome {
     /// An unavailable database does not count as a failure. A rejected change means that the plan
     /// is stale.
     fn from(error: DatabaseError) -> Self {
+        if error.is_statement_error() {
+            return Self::failed(trued_db::error::format_chain(&error));
+        }
         match error {
             DatabaseError::Rejected(reason) => Self::Stale(reason),
             DatabaseError::Sql { context, source } => {
@@ -123,6 +126,17 @@ mod tests {
     use trued_model::wire::RpcError;
 
     use super::*;
+
+    #[tokio::test]
+    async fn invalid_statement_is_not_an_outage() {
+        let scratch = trued_db::scratch::ScratchDatabase::create(None).await.unwrap();
+        let db = scratch.database();
+        trued_db::testing::query(db, "ALTER TABLE mirrors RENAME TO away").execute().await.unwrap();
+        let id = trued_model::id::RepositoryId(1);
+        let error = trued_db::mirrors::write_refusal(db, id).await.unwrap_err();
+        assert!(!matches!(StepOutcome::from(error), StepOutcome::Unavailable(_)));
+        scratch.close().await;
+    }
 
     fn rejection(code: RpcErrorCode) -> StepOutcome {
         StepOutcome::from_rpc_error(

@@ -203,7 +203,9 @@ impl FetchCache {
         while ticker.tick(EVICTION_INTERVAL).await {
             let cache = Arc::clone(&self);
             let pass = tokio::task::spawn_blocking(move || cache.evict());
-            stop.run_until_cancelled(pass).await;
+            if let Some(Err(error)) = stop.run_until_cancelled(pass).await {
+                tracing::warn!(%error, "fetch cache eviction failed");
+            }
         }
     }
 
@@ -222,6 +224,10 @@ impl FetchCache {
 
     fn update_limit(&self) {
         let free = rustix::fs::statvfs(&self.directory)
+            .inspect_err(|error| {
+                let path = self.directory.display();
+                tracing::debug!(%path, %error, "cannot query free space; assuming none");
+            })
             .map_or(0, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
         // The cache's own files count as free. Otherwise, filling the cache would lower its limit.
         let share = (free + self.disk_used.load(Ordering::Relaxed)) / FREE_SPACE_DIVISOR;

@@ -54,6 +54,7 @@ pub(super) struct ServerStatus {
 #[derive(Debug, Clone, Default)]
 struct HealthSample {
     totals: Option<SpaceTotals>,
+    /// Load average over one minute, in thousandths.
     load: i64,
     highest_repository: RepositoryId,
     root_error: Option<String>,
@@ -65,6 +66,7 @@ struct DiskSample {
     root_error: Option<String>,
     highest_repository: RepositoryId,
     totals: io::Result<SpaceTotals>,
+    /// Load average over one minute, in thousandths.
     load: i64,
 }
 

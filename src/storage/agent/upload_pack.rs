@@ -32,6 +32,7 @@ use tokio::time::Instant;
 use trued_git::Git;
 use trued_model::client::Client;
 use trued_model::hidden_refs::HiddenRefs;
+use trued_model::humanize::error_chain;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::{AdmissionMode, CacheResult, Operation, OperationOutcome};
 use trued_model::wire::read::{CloneFilter, FailureKind, Frame, GitFailure, ReadService, RefState};
@@ -379,7 +380,7 @@ impl ReadServer {
     ) -> Result<(), RpcError> {
         let ParsedRead { id, path, options, exchange, body, summary, log } = read;
         let cannot_start =
-            |error: &dyn std::error::Error| RpcError::new(RpcErrorCode::Failed, error.to_string());
+            |error: &dyn std::error::Error| RpcError::new(RpcErrorCode::Failed, error_chain(error));
         let command = command::build_command(&self.store, &path, &options, exchange);
         let is_gated = ticket.is_some()
             && self.admission.mode() != AdmissionMode::Off

@@ -17,6 +17,7 @@ use trued_git::refs::RefSnapshot;
 use trued_git::{Git, RunningGit};
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
+use trued_model::humanize::error_chain;
 use trued_object_store::lfs::{LfsObject, LfsOid};
 use trued_object_store::{Digest, StoreError};
 
@@ -166,7 +167,7 @@ impl RepositoryBackup {
         };
         let output =
             process.finish_with_progress(input, MAX_GIT_OUTPUT, GIT_TIMEOUT, &never, &on_cpu_time);
-        let output = output.await.map_err(|error| BackupError::Local(error.to_string()))?;
+        let output = output.await.map_err(|error| BackupError::Local(error_chain(&error)))?;
         if output.ok() {
             return Ok(());
         }
@@ -180,7 +181,7 @@ impl RepositoryBackup {
 
 fn spawn(git: &Git, directory: &Path, arguments: &str) -> Result<RunningGit, BackupError> {
     let command = git.command(Some(directory), arguments.split(' ').map(OsString::from).collect());
-    command.spawn().map_err(|error| BackupError::Local(error.to_string()))
+    command.spawn().map_err(|error| BackupError::Local(error_chain(&error)))
 }
 
 /// Creates a bare repository with refs but no objects. Parsing has validated the ref names.

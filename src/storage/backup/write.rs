@@ -152,9 +152,13 @@ impl RepositoryBackup {
     /// from being backed up. If the backup store is at fault, writing the manifest fails too.
     async fn copy_lfs_object(&self, live: Option<&LfsDirectory>, oid: LfsOid) -> Option<LfsObject> {
         (self.progress)(0);
-        let (object, body) = live?.download(oid).await.ok()?;
+        let log = |error: &dyn std::error::Error| {
+            tracing::warn!(%oid, %error, "cannot back up an LFS object");
+        };
+        let (object, body) = live?.download(oid).await.inspect_err(|error| log(error)).ok()?;
         let key = self.lfs_key(&oid);
-        self.store.upload(&key, self.metered(body), Some(object.digest())).await.ok()?;
+        let uploaded = self.store.upload(&key, self.metered(body), Some(object.digest())).await;
+        uploaded.inspect_err(|error| log(error)).ok()?;
         Some(object)
     }
 }

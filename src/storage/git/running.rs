@@ -69,7 +69,7 @@ impl GitOutput {
 
     /// Whether the process was killed externally, for example by the OOM killer. This says nothing
     /// about the repository.
-    pub fn was_killed(&self) -> bool {
+    fn was_killed(&self) -> bool {
         let signals = [Signal::KILL, Signal::TERM, Signal::INT, Signal::HUP];
         signals.iter().any(|signal| self.signal == Some(signal.as_raw()))
     }

@@ -180,6 +180,7 @@ impl Drop for StagedFile {
         let Some(path) = self.path.take() else { return };
         let root = std::mem::take(&mut self.root);
         let discard = move || {
+            // The write was abandoned, so no caller is left to receive an error.
             let _ = fs::remove_file(&path);
             remove_empty_parents(&root, &path);
         };

@@ -24,7 +24,7 @@ pub struct FileserverSnapshot {
     /// Whether the fileserver recently reported that it is busy, or lost to backup requests.
     pub busy: bool,
     /// Load average in thousandths, if a heartbeat is newer than the database record.
-    pub load: Option<i64>,
+    pub load_thousandths: Option<i64>,
 }
 
 /// The router's preferences for ordering replicas.
@@ -33,7 +33,7 @@ pub struct ReadPreference<'a> {
     /// The router's rack.
     pub rack: &'a str,
     /// Load average, in thousandths, at which a fileserver is tried last.
-    pub max_load_average: i64,
+    pub max_load_thousandths: i64,
     /// Groups of replica indexes chosen by routing rules, best first. Other replicas are not used.
     /// `None` stands for one group of all replicas.
     pub tiers: Option<&'a [Vec<usize>]>,
@@ -74,11 +74,11 @@ pub fn order(
             && let Some(tier) = preference.tier_of(index)
         {
             let snapshot = snapshot(replica.fileserver);
-            let load_average = snapshot.load.unwrap_or(replica.load);
+            let load_thousandths = snapshot.load_thousandths.unwrap_or(replica.load);
             ranked.push(RankedReplica {
-                class: classify(replica, &snapshot, load_average, tier, preference),
+                class: classify(replica, &snapshot, load_thousandths, tier, preference),
                 // One point of load average weighs as much as one of this router's requests.
-                load: snapshot.running.saturating_add(load_average / 1_000),
+                load_in_requests: snapshot.running.saturating_add(load_thousandths / 1_000),
                 affinity: Reverse(affinity(repository, replica.fileserver)),
                 index,
             });
@@ -89,11 +89,11 @@ pub fn order(
     ranked.sort_unstable();
     let mut order = ReplicaOrder::default();
     for members in ranked.chunk_by_mut(|left, right| left.class == right.class) {
-        let least_load = members.first().map_or(0, |member| member.load);
+        let least_load = members.first().map_or(0, |member| member.load_in_requests);
         members.sort_unstable_by_key(|member| {
-            let spills = member.load.saturating_sub(least_load) >= SPILL_THRESHOLD;
+            let spills = member.load_in_requests.saturating_sub(least_load) >= SPILL_THRESHOLD;
             // `None` sorts first, so affinity alone orders the replicas that do not spill.
-            (spills.then_some(member.load), member.affinity, member.index)
+            (spills.then_some(member.load_in_requests), member.affinity, member.index)
         });
         for member in &*members {
             if member.class.offline {
@@ -125,8 +125,8 @@ struct ReplicaClass {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct RankedReplica {
     class: ReplicaClass,
-    /// In requests.
-    load: i64,
+    /// This router's requests in flight, plus the whole points of load average.
+    load_in_requests: i64,
     affinity: Reverse<u64>,
     index: usize,
 }
@@ -134,14 +134,14 @@ struct RankedReplica {
 fn classify(
     replica: &ReadReplica,
     snapshot: &FileserverSnapshot,
-    load_average: i64,
+    load_thousandths: i64,
     tier: usize,
     preference: ReadPreference<'_>,
 ) -> ReplicaClass {
     ReplicaClass {
         offline: !snapshot.may_try,
         deprioritized: snapshot.busy
-            || load_average >= preference.max_load_average
+            || load_thousandths >= preference.max_load_thousandths
             || replica.intent != Intent::Serve
             || replica.health == Health::Offline,
         tier,
@@ -163,10 +163,10 @@ pub(crate) mod tests {
         may_try: true,
         running: 0,
         busy: false,
-        load: None,
+        load_thousandths: None,
     };
     const PREFERENCE: ReadPreference<'_> =
-        ReadPreference { rack: "r1", max_load_average: 32_000, tiers: None };
+        ReadPreference { rack: "r1", max_load_thousandths: 32_000, tiers: None };
 
     pub(crate) fn test_replica(id: i64, rack: &str) -> ReadReplica {
         ReadReplica {
@@ -323,7 +323,7 @@ pub(crate) mod tests {
             }).collect();
             let snapshot = |id: FileserverId| {
                 let Condition { may_try, load, .. } = states[usize::try_from(id.0 - 1).unwrap()];
-                FileserverSnapshot { may_try, load: Some(load), ..IDLE }
+                FileserverSnapshot { may_try, load_thousandths: Some(load), ..IDLE }
             };
             let order = order(RepositoryId(id), &replicas, snapshot, PREFERENCE);
             let ordered = order.preferred.iter().chain(&order.last_resort);
@@ -332,7 +332,7 @@ pub(crate) mod tests {
             let readable = (0..replicas.len()).filter(|at| !replicas[*at].root_replaced);
             prop_assert_eq!(all, readable.collect());
             let deprioritized: Vec<bool> = order.preferred.iter().map(|at| {
-                states[*at].quiesced || states[*at].load >= PREFERENCE.max_load_average
+                states[*at].quiesced || states[*at].load >= PREFERENCE.max_load_thousandths
             }).collect();
             prop_assert!(deprioritized.is_sorted(), "{:?}", deprioritized);
         }

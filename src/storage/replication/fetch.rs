@@ -38,7 +38,14 @@ pub fn pack_stream(response: ByteStream) -> ByteStream {
         let line = match reader.packet().await {
             Ok(Some(Packet::Data(line))) => line,
             Ok(Some(Packet::Flush)) => return Ok(None),
-            Ok(None) | Err(_) => return Err(io::Error::other("the replica's pack is incomplete")),
+            Ok(None) => return Err(io::Error::other("the replica's pack is incomplete")),
+            Err(error) => {
+                tracing::debug!(
+                    error = &error as &dyn std::error::Error,
+                    "cannot read the replica's pack"
+                );
+                return Err(io::Error::other("the replica's pack is incomplete"));
+            }
         };
         match line.first().copied() {
             Some(PACK_BAND) => Ok(Some((line.slice(1..), reader))),

@@ -63,7 +63,7 @@ struct FileserverState {
     /// Listings lost to a backup request since the last success.
     lost_races: u32,
     demoted_until: Option<Instant>,
-    load: Option<i64>,
+    load_thousandths: Option<i64>,
     /// Time of the last conclusive request or failed heartbeat.
     observed_at: Option<Instant>,
 }
@@ -97,7 +97,7 @@ impl HealthTracker {
                 may_try: true,
                 running: 0,
                 busy: false,
-                load: None,
+                load_thousandths: None,
             };
         };
         FileserverSnapshot {
@@ -105,7 +105,7 @@ impl HealthTracker {
             may_try: state.detector.may_try(),
             running: state.running,
             busy: state.busy_until.is_some_and(|until| until > now) || state.is_demoted(now),
-            load: state.load,
+            load_thousandths: state.load_thousandths,
         }
     }
 
@@ -124,7 +124,7 @@ impl HealthTracker {
             busy_until: None,
             lost_races: 0,
             demoted_until: None,
-            load: None,
+            load_thousandths: None,
             observed_at: None,
         });
         state.endpoint = endpoint.clone();
@@ -179,7 +179,7 @@ impl HealthTracker {
             // Once the fileserver is online, the load in the database is newer than the last
             // heartbeat's.
             if state.detector.health() == LocalHealth::Online {
-                state.load = None;
+                state.load_thousandths = None;
             }
         }
         self.update_gauge(&states);
@@ -194,7 +194,8 @@ impl HealthTracker {
         self.record_heartbeat(fileserver, load, Instant::now());
     }
 
-    /// Applies the result of a heartbeat. `load` is `None` if the heartbeat failed.
+    /// Applies the result of a heartbeat. `load` is the load average in thousandths, or `None` if
+    /// the heartbeat failed.
     fn record_heartbeat(&self, fileserver: FileserverId, load: Option<i64>, now: Instant) {
         let mut states = self.states.lock();
         let Some(state) = states.get_mut(&fileserver) else { return };
@@ -214,7 +215,7 @@ impl HealthTracker {
             // reads can probe it.
             state.observed_at = Some(now);
         }
-        state.load = load;
+        state.load_thousandths = load;
         if state.detector.record_heartbeat(load.is_some()) {
             log_transition(state);
         }

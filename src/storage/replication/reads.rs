@@ -74,7 +74,7 @@ pub struct ReadSettings {
     /// Timeout for one replica while others remain to be tried.
     pub per_try_timeout: Duration,
     /// Load average, in thousandths, at which a fileserver is tried last.
-    pub max_load_average: i64,
+    pub max_load_thousandths: i64,
 }
 
 /// Routes reads to replicas.
@@ -297,6 +297,7 @@ impl ReadRouter {
             match resolve_route().await {
                 Ok(Some(found)) => route = found,
                 Ok(None) => return Err(read.give_up(&route)),
+                // Retry with the previous route.
                 Err(_) => {}
             }
         }
@@ -439,7 +440,7 @@ impl ReadRouter {
         let now = Instant::now();
         let preference = ReadPreference {
             rack: &self.settings.rack,
-            max_load_average: self.settings.max_load_average,
+            max_load_thousandths: self.settings.max_load_thousandths,
             tiers: tiers.as_deref(),
         };
         let snapshot = |id| self.health_tracker.snapshot(id, now);

@@ -62,10 +62,16 @@ impl RuleStore {
     /// Loads each kind of rule once.
     async fn refresh(&self) {
         if let Err(error) = self.refresh_routing().await {
-            tracing::debug!(%error, "cannot load routing rules; using the previous ones");
+            tracing::debug!(
+                error = &error as &dyn std::error::Error,
+                "cannot load routing rules; using the previous ones"
+            );
         }
         if let Err(error) = self.debug.reload(&self.database).await {
-            tracing::debug!(%error, "cannot load debug rules; using the previous ones");
+            tracing::debug!(
+                error = &error as &dyn std::error::Error,
+                "cannot load debug rules; using the previous ones"
+            );
         }
     }
 

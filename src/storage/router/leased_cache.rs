@@ -61,7 +61,10 @@ impl LeaseStore {
     /// Samples the clock, and loads the key and connects to Redis if necessary.
     pub(crate) async fn refresh(&self) {
         if let Err(error) = self.read_database().await {
-            tracing::debug!(%error, "cannot read the routing map's key or clock");
+            tracing::debug!(
+                error = &error as &dyn std::error::Error,
+                "cannot read the routing map's key or clock"
+            );
         }
         self.redis.reconnect().await;
     }

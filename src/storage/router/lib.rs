@@ -172,7 +172,7 @@ impl Router {
                 deadline: settings.deadline,
                 per_try_timeout: settings.per_try_timeout.min(settings.deadline),
                 // Agents report their load in thousandths.
-                max_load_average: settings.max_load_average * 1_000,
+                max_load_thousandths: settings.max_load_average * 1_000,
             },
             agents: self.agents.clone(),
             health_tracker: Arc::new(HealthTracker::new(self.agents.clone(), metrics.clone())),
@@ -226,7 +226,7 @@ async fn report_saturation(
         let Some(saturation) = limits.saturation() else { continue };
         let record = components::record_saturation(&db, &name, &saturation);
         if let Some(Err(error)) = stop.run_until_cancelled(record).await {
-            tracing::debug!(%error, "cannot record saturation");
+            tracing::debug!(error = &error as &dyn std::error::Error, "cannot record saturation");
         }
     }
 }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_db::error::format_chain;
 use trued_db::health::DatabaseState;
 use trued_db::routing::{self, Route};
 use trued_db::{Database, route_leases};
@@ -170,7 +171,10 @@ impl RouteCache {
         while ticker.tick(EXPIRY_INTERVAL).await {
             let expiry = route_leases::expire(&self.db);
             if let Some(Err(error)) = stop.run_until_cancelled(expiry).await {
-                tracing::debug!(%error, "cannot delete expired route leases");
+                tracing::debug!(
+                    error = &error as &dyn std::error::Error,
+                    "cannot delete expired route leases"
+                );
             }
         }
     }
@@ -195,7 +199,7 @@ impl RouteCache {
         self.metrics.count_route_lookup("sql");
         let reason = match tokio::time::timeout(LOOKUP_TIMEOUT, self.query(target)).await {
             Ok(Ok(found)) => return Ok(self.record_lookup(target, found.map(Arc::new), now)),
-            Ok(Err(error)) => error.to_string(),
+            Ok(Err(error)) => format_chain(&error),
             Err(_) => "timed out".to_owned(),
         };
         self.mark_database_down(&reason, Instant::now());

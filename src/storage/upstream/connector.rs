@@ -190,6 +190,7 @@ impl CheckedResolver {
         }
         match tokio::time::timeout(PROXIED_LOOKUP_TIMEOUT, self.lookup()).await {
             Ok(Ok(addresses)) => addresses.into_iter().try_for_each(|address| self.check(address)),
+            // The proxy may resolve names that this machine cannot.
             Ok(Err(_)) | Err(_) => Ok(()),
         }
     }

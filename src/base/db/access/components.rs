@@ -43,8 +43,8 @@ pub struct ComponentHeartbeat {
     pub seen_at: Option<Timestamp>,
 }
 
-/// Returns the last heartbeat of every component except agents, ordered by role and ID. Agent
-/// liveness is stored with the fileserver.
+/// Returns the last heartbeat of up to 1,000 components, ordered by role and ID. Omits revoked
+/// components and agents. Agent liveness is stored with the fileserver.
 pub async fn heartbeats(db: &Database) -> Result<Vec<ComponentHeartbeat>> {
     db.read(
         r"/* components::heartbeats */
@@ -313,8 +313,8 @@ pub async fn record_saturation(db: &Database, name: &str, saturation: &str) -> R
     Ok(())
 }
 
-/// Returns the name and the limit of each component that reported saturation after `since`, ordered
-/// by name.
+/// Returns the name and the limit of up to 1,000 components that reported saturation after `since`,
+/// ordered by name.
 pub async fn saturated(db: &Database, since: Timestamp) -> Result<Vec<(String, String)>> {
     db.read(
         r"/* components::saturated */
@@ -346,8 +346,8 @@ pub async fn record_key_update(db: &Database, name: &str, error: Option<&str>) -
     Ok(())
 }
 
-/// Returns the name and the error of each agent whose last key update failed after `since`, ordered
-/// by name.
+/// Returns the name and the error of up to 1,000 agents whose last key update failed after `since`,
+/// ordered by name.
 pub async fn key_errors(db: &Database, since: Timestamp) -> Result<Vec<(String, String)>> {
     db.read(
         r"/* components::key_errors */
@@ -401,7 +401,8 @@ pub async fn record_dependency_errors(db: &Database, errors: &DependencyErrors) 
     Ok(())
 }
 
-/// Returns the components that have an error and sent a heartbeat after `since`, ordered by ID.
+/// Returns up to 1,000 components that have an error and sent a heartbeat after `since`, ordered by
+/// ID.
 pub async fn dependency_errors(db: &Database, since: Timestamp) -> Result<Vec<DependencyErrors>> {
     db.read(
         r"/* components::dependency_errors */

@@ -43,7 +43,9 @@ impl TokenKind {
         }
     }
 
-    /// Returns the maximum number of tokens that are neither expired nor revoked.
+    /// Returns the maximum number of tokens that are neither expired nor revoked. The limit only
+    /// bounds the table, so it is deliberately approximate: on PostgreSQL, concurrent inserts do
+    /// not count each other and can exceed it.
     pub(crate) const fn max_valid(self) -> i64 {
         match self {
             Self::Api | Self::Join => 10_000,

@@ -44,6 +44,7 @@ pub struct NewGitToken<'a> {
 /// Fails if the name is taken or the token limit is reached.
 pub async fn create(db: &Database, new: &NewGitToken<'_>) -> Result<Option<Timestamp>> {
     let mut tx = Tx::begin(db).await?;
+    // The count takes no lock, so the limit is approximate; see `TokenKind::max_valid`.
     let created: Option<Option<Timestamp>> = tx
         .query(
             r"/* git_tokens::create */

@@ -288,7 +288,10 @@ pub(crate) async fn execute_statements(
         match execute_raw(&mut step, statement).await {
             Ok(()) => step.commit().await?,
             Err(error) if required => return Err(error),
-            Err(_) => step.rollback().await?,
+            Err(error) => {
+                tracing::debug!(%error, "skipping an optional role statement");
+                step.rollback().await?;
+            }
         }
     }
     Ok(())

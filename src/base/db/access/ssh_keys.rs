@@ -11,7 +11,8 @@ use crate::credentials::{USAGE_UPDATE_INTERVAL, ValidCredential};
 use crate::engine::transaction::Tx;
 use crate::{Database, DatabaseError, Result, SqlContext};
 
-/// Maximum number of keys that have not expired.
+/// Maximum number of keys that have not expired. The limit is deliberately approximate: on
+/// PostgreSQL, concurrent inserts do not count each other and can exceed it.
 const MAX_KEYS: i64 = 100_000;
 
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]

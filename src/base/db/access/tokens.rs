@@ -12,7 +12,8 @@ use crate::credentials::{TokenKind, USAGE_UPDATE_INTERVAL};
 use crate::engine::transaction::Tx;
 use crate::{Database, Result, SqlContext};
 
-/// Maximum number of sessions per token. Those that expire first are evicted.
+/// Maximum number of sessions per token. Those that expire first are evicted. Concurrent logins can
+/// exceed it until the next login.
 const MAX_SESSIONS_PER_TOKEN: i64 = 100;
 
 /// Token metadata for display.
@@ -54,6 +55,7 @@ struct TokenOwnerRow {
 /// Fails if the name was used before or the token limit is reached.
 pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Timestamp>> {
     let mut tx = Tx::begin(db).await?;
+    // The count takes no lock, so the limit is approximate; see `TokenKind::max_valid`.
     let created: Option<Option<Timestamp>> = tx
         .query(
             r"/* tokens::create */

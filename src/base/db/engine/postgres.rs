@@ -125,8 +125,8 @@ impl PostgresBackend {
         self.inner.password_file.get_or_init(|| file);
     }
 
-    /// Returns the role and the current password from the password file, or `None` if there is no
-    /// such file.
+    /// Returns the role and the current password from the password file, or `None` if the file is
+    /// not configured, unreadable or empty.
     pub(crate) async fn current_credentials(&self) -> Option<(String, String)> {
         let path = self.inner.password_file.get()?;
         let text = match tokio::fs::read_to_string(path).await {
@@ -147,7 +147,7 @@ impl PostgresBackend {
         Some((role, password.to_owned()))
     }
 
-    /// Reloads the password for new connections. Returns `false` if there is no password file.
+    /// Reloads the password for new connections. Returns `false` if no password file provides one.
     pub(crate) async fn reload_password(&self) -> bool {
         let Some((_, password)) = self.current_credentials().await else { return false };
         {
@@ -439,7 +439,7 @@ const UNPIN_SESSION: &str = "/* pooler::end, postgres */ ROLLBACK";
 /// Such a pooler breaks prepared statements intermittently, so it is rejected at startup. The check
 /// works with any pooler: one client sets a session variable, and both it and a second client,
 /// which pins a server session, read it back.
-pub(crate) async fn reject_transaction_pooler(options: &PgConnectOptions) -> Result<()> {
+async fn reject_transaction_pooler(options: &PgConnectOptions) -> Result<()> {
     let shared = shares_sessions(options).await.sql_context("checking for a connection pooler")?;
     if shared {
         return Err(DatabaseError::Rejected(

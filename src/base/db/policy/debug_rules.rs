@@ -6,7 +6,8 @@ use trued_model::debug_rule::{DebugRule, DebugRuleDefinition};
 use crate::engine::transaction::Tx;
 use crate::{Database, DatabaseError, Result, SqlContext};
 
-/// Maximum number of rules. Routers compare every read with all of them.
+/// Maximum number of rules. Routers compare every read with all of them. The limit is deliberately
+/// approximate: on PostgreSQL, concurrent inserts do not count each other and can exceed it.
 const MAX_RULES: i64 = 16;
 
 /// A [`DebugRule`] whose definition is still JSON text.
@@ -22,7 +23,9 @@ struct DebugRuleRow {
 impl DebugRuleRow {
     fn decode(self) -> Option<DebugRule> {
         let Self { id, definition, expires_at, set_by, reason } = self;
-        let definition = serde_json::from_str(&definition).ok()?;
+        let definition = serde_json::from_str(&definition)
+            .inspect_err(|error| tracing::warn!(id, %error, "ignoring an invalid debug rule"))
+            .ok()?;
         Some(DebugRule { id, definition, expires_at, set_by, reason })
     }
 }

@@ -20,7 +20,8 @@ pub struct GoalOverride {
     pub at: Timestamp,
 }
 
-/// Returns all overrides, ordered by goal and name. The table is small.
+/// Returns the overrides, ordered by goal and name. The table is small, so the limit of 10,000 rows
+/// is only a safeguard.
 pub async fn all(db: &Database) -> Result<Vec<GoalOverride>> {
     db.read(
         r"/* goal_overrides::all */

@@ -43,7 +43,8 @@ pub fn health_code_key(code: &str) -> String {
     format!("health:{code}")
 }
 
-/// Returns all active pauses and mutes, ordered by name.
+/// Returns the active pauses and mutes, ordered by name. The limit of 10,000 rows is only a
+/// safeguard.
 pub async fn all(db: &Database) -> Result<Vec<Pause>> {
     db.read(
         r"/* pauses::all */

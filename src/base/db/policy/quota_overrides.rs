@@ -6,7 +6,8 @@ use trued_model::traffic::{Account, QuotaOverride};
 use crate::engine::transaction::Tx;
 use crate::{Database, DatabaseError, Result, SqlContext};
 
-/// Maximum number of overrides. Every agent receives all of them.
+/// Maximum number of overrides. Every agent receives all of them. The limit is deliberately
+/// approximate: on PostgreSQL, concurrent inserts do not count each other and can exceed it.
 pub(crate) const MAX_OVERRIDES: i64 = 1_000;
 
 /// An override with its origin.
@@ -30,8 +31,17 @@ struct StoredOverride {
 
 impl StoredOverride {
     fn decode(self) -> Option<QuotaOverrideRow> {
-        let account = Account::parse(self.dimension.parse().ok()?, &self.name)?;
-        let percent = self.percent.try_into().ok()?;
+        let dimension = self.dimension.parse().ok();
+        let account = dimension.and_then(|dimension| Account::parse(dimension, &self.name));
+        let (Some(account), Ok(percent)) = (account, self.percent.try_into()) else {
+            tracing::warn!(
+                dimension = self.dimension,
+                name = self.name,
+                percent = self.percent,
+                "ignoring a quota override with an invalid account or percentage"
+            );
+            return None;
+        };
         let quota = QuotaOverride { account, percent, expires_at: self.expires_at };
         Some(QuotaOverrideRow { quota, set_by: self.set_by, reason: self.reason })
     }

@@ -88,6 +88,7 @@ pub struct StartCount {
 
 /// Counts attempts queued since `since`, by second and repair, for the per-minute rate limit.
 pub async fn started_since(db: &Database, since: Timestamp) -> Result<Vec<StartCount>> {
+    // `queued_at` is in milliseconds.
     db.read(
         r"/* attempts::started_since */
           SELECT queued_at / 1000 AS second, repair, count(*) AS count
@@ -258,8 +259,8 @@ pub async fn claim(
     retry_conflicts(|| try_claim(db, worker, limit, lease, &steps)).await
 }
 
-/// Read-only check that avoids a transaction and a write lock. Workers poll every few seconds, and
-/// the queue is usually empty.
+/// Read-only check that avoids a transaction and a write lock. Workers poll frequently, and the
+/// queue is usually empty.
 async fn has_queued(db: &Database, steps: &Strings) -> Result<bool> {
     let sql = db.engine().sql(
         r"/* attempts::has_queued, sqlite */

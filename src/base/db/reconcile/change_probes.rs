@@ -1,8 +1,8 @@
 //! Derives goal events from rows that other processes write anyway, so that triggers need neither
 //! Redis nor an additional write.
 //!
-//! Every probe reads at most 1,000 rows, or one index entry per fileserver or goal. A change that a
-//! probe misses waits for the scheduled evaluation.
+//! To stay cheap, a probe examines at most 1,000 rows of the table that it watches, or only looks
+//! up index entries. A change that a probe misses waits for the scheduled evaluation.
 
 use std::collections::BTreeSet;
 
@@ -73,7 +73,8 @@ const PROBES: [(GoalEvent, &str); 8] = [
                           WHERE state IN ('missing', 'corrupt', 'lost', 'purging')
                             AND checked_at > $1)",
     ),
-    // Reports only the 21st push of a burst and every 20th version after it.
+    // A burst is more than 20 pushes to one repository since a minute (60000 ms) before `$1`.
+    // Reports only its 21st push and every 20th version after it.
     (
         GoalEvent::PushBurst,
         r"/* change_probes::push_burst */
@@ -90,7 +91,8 @@ const PROBES: [(GoalEvent, &str); 8] = [
                                           WHEN u.base_version % 20 = 0 THEN u.closed_at
                                         END) > $1))",
     ),
-    // Repeats for ten seconds, because goals allow a late router some time.
+    // Repeats for ten seconds (10000 ms) after the lease expired, because goals allow a late router
+    // some time.
     (
         GoalEvent::PushInDoubt,
         r"/* change_probes::push_in_doubt */
@@ -115,8 +117,9 @@ const PROBES: [(GoalEvent, &str); 8] = [
     ),
 ];
 
-/// Returns the events that occurred after `since`, by the database clock. Omits operator requests,
-/// which the API raises directly, and [`GoalEvent::RepairFinished`]; see [`goals_with_repairs`].
+/// Returns the events that the probes detect after `since`, by the database clock. Omits operator
+/// requests, which the API raises directly, and [`GoalEvent::RepairFinished`]; see
+/// [`goals_with_repairs`].
 pub async fn events_since(db: &Database, since: Timestamp) -> Result<BTreeSet<GoalEvent>> {
     let context = "probing for events";
     let actions: Vec<String> = db
@@ -179,6 +182,7 @@ pub async fn goals_with_repairs(db: &Database) -> Result<Vec<String>> {
 
 /// Returns the goals that have a finding for a repository on which another goal's attempt succeeded
 /// after `since`. That attempt may have resolved the finding, as a resync does for a last replica.
+/// Examines only the last 1,000 finished attempts.
 pub async fn goals_affected_by_repairs(db: &Database, since: Timestamp) -> Result<Vec<String>> {
     // `CROSS JOIN` makes SQLite start from the recent attempts.
     db.read(

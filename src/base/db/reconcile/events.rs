@@ -62,7 +62,8 @@ impl From<FindingEventRow> for EventFinding {
     }
 }
 
-/// Returns the first `limit` findings that an evaluation opened.
+/// Returns the first `limit` findings that an evaluation opened, among the 5,000 newest open
+/// findings.
 pub async fn opened(
     db: &Database,
     change: &EvaluationChange,
@@ -93,7 +94,8 @@ pub async fn opened(
     Ok(rows.into_iter().map(Into::into).collect())
 }
 
-/// Returns the first `limit` findings that an evaluation closed.
+/// Returns the first `limit` findings of the evaluation's goal that closed since it started. A
+/// later evaluation may have closed some of them.
 pub async fn closed(
     db: &Database,
     change: &EvaluationChange,

@@ -1,4 +1,4 @@
-//! Expires history and outdated rows by age, oldest first, in bounded transactions.
+//! Expires history and outdated rows by age, in bounded transactions.
 
 use std::time::Duration;
 
@@ -75,8 +75,10 @@ impl HistoryTable {
     }
 }
 
-/// Deletes up to `limit` of the oldest rows before `before` and returns their number. Age is
-/// measured from the end or expiry, from the start for evaluations, or else from the write time.
+/// Deletes up to `limit` rows older than `before` and returns their number. The large history
+/// tables lose their oldest rows first; observations, credentials and other expiring rows go in no
+/// particular order. Age is measured from the end or expiry, from the start for evaluations, or
+/// else from the write time.
 pub async fn expire(
     db: &Database,
     history: HistoryTable,

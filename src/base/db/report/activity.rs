@@ -88,6 +88,7 @@ pub async fn look_up_finding(db: &Database, id: i64) -> Result<Option<FindingLoo
     }
 
     let json = evidence_json(db, id).await?;
+    // Invalid evidence must not hide the rest of the finding.
     let evidence = json.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
     Ok(Some(FindingLookup { open: open.map(RawBacklogRow::decode), closed, evidence }))
 }
@@ -148,7 +149,7 @@ async fn evidence_json(db: &Database, id: i64) -> Result<Option<String>> {
     .sql_context("reading a finding")
 }
 
-/// Returns a finding's live and finished attempts, newest first.
+/// Returns up to `limit` of a finding's live and finished attempts, newest first.
 pub async fn attempts_of(db: &Database, finding: i64, limit: i64) -> Result<Vec<AttemptRow>> {
     db.read(
         r"/* report::activity::attempts_of */

@@ -370,6 +370,7 @@ impl RawBacklogRow {
     pub(super) fn decode(self) -> BacklogRow {
         let evidence: serde_json::Value = serde_json::from_str(&self.evidence).unwrap_or_default();
         let count = |column: &str| u32::try_from(evidence.get(column)?.as_u64()?).ok();
+        // A deferral that a newer version wrote may not parse, and then counts as none.
         let deferral: Option<Deferral> =
             self.deferral.as_deref().and_then(|text| serde_json::from_str(text).ok());
 

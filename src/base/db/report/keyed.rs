@@ -36,7 +36,7 @@ pub async fn open(db: &Database, subject: &str, limit: i64) -> Result<Vec<Backlo
     Ok(rows.into_iter().map(RawBacklogRow::decode).collect())
 }
 
-/// Returns the subject's live and finished attempts, newest first.
+/// Returns up to `limit` of the subject's live and finished attempts, newest first.
 pub async fn attempts(db: &Database, subject: &str, limit: i64) -> Result<Vec<AttemptRow>> {
     db.read(
         r"/* report::keyed::attempts */
@@ -67,7 +67,7 @@ pub async fn attempts(db: &Database, subject: &str, limit: i64) -> Result<Vec<At
     .sql_context("reading attempts of a key")
 }
 
-/// Returns the subject's closed findings, newest first.
+/// Returns up to `limit` of the subject's closed findings, newest first.
 pub async fn closed(db: &Database, subject: &str, limit: i64) -> Result<Vec<ClosedFindingRow>> {
     db.read(
         r"/* report::keyed::closed */

@@ -82,8 +82,8 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
     Ok(rows.into_iter().map(RawBacklogRow::decode).collect())
 }
 
-/// Returns the subject's live attempts. A repository has at most one; a fileserver has as many as
-/// its limits allow.
+/// Returns up to `limit` of the subject's live attempts. A repository has at most one; a fileserver
+/// has as many as its limits allow.
 pub async fn live(db: &Database, subject: TimelineSubject, limit: i64) -> Result<Vec<AttemptRow>> {
     let (repository, fileserver) = subject.bind_values();
     db.read(

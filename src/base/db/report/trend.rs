@@ -70,7 +70,8 @@ pub async fn recent_evaluations(db: &Database) -> Result<Vec<(String, Vec<Backlo
     Ok(goals)
 }
 
-/// Returns the most common deferral of a goal's ready findings, or `None` if none is deferred.
+/// Returns the most common deferral among up to 1,000 of a goal's deferred ready findings, or
+/// `None` if none is deferred.
 pub async fn top_deferral(db: &Database, goal: &str) -> Result<Option<Deferral>> {
     let top: Option<(String, i64)> = db
         .read(
@@ -160,7 +161,7 @@ struct SampleRow {
     repaired_at: Option<Timestamp>,
 }
 
-/// Returns the state of a goal's first `limit` findings.
+/// Returns the state of a goal's first `limit` findings in subject order.
 pub async fn sample(db: &Database, goal: &str, limit: i64) -> Result<Vec<FindingSample>> {
     let rows: Vec<SampleRow> = db
         .read(
@@ -178,6 +179,7 @@ pub async fn sample(db: &Database, goal: &str, limit: i64) -> Result<Vec<Finding
         .await
         .sql_context("sampling a goal's findings")?;
     let samples = rows.into_iter().map(|row| FindingSample {
+        // A deferral that a newer version wrote may not parse, and then counts as none.
         deferral: row.deferral.and_then(|text| serde_json::from_str(&text).ok()),
         is_failing: row.tries >= FAILING_AFTER && row.repaired_at.is_none(),
         is_ineffective: row.ineffective > 0,
@@ -203,8 +205,8 @@ pub struct AttemptSample {
     pub finished_at: Option<Timestamp>,
 }
 
-/// Returns the live attempts, and the transfers among the last 1,000 attempts that ended after
-/// `since`.
+/// Returns the live attempts, and the successful transfers among the last 1,000 attempts that ended
+/// after `since`.
 pub async fn recent_attempts(db: &Database, since: Timestamp) -> Result<Vec<AttemptSample>> {
     db.read(
         r"/* report::trend::recent_attempts */

@@ -103,7 +103,8 @@ pub async fn unsubscribe(db: &Database, webhook: &str) -> Result<()> {
     .sql_context(context)?;
     tx.commit().await?;
     loop {
-        // In descending order, so that a partly deleted queue keeps its due row.
+        // Batches of 5,000 keep each write short. They go in descending order, so that a partly
+        // deleted queue keeps its due row.
         let deleted = db
             .write(
                 r"/* push_events::discard */
@@ -221,7 +222,7 @@ async fn mark_first_due(tx: &mut Tx, repository: RepositoryId) -> Result<()> {
     Ok(())
 }
 
-/// Returns events that are due for `webhook`, at most one per repository.
+/// Returns up to `limit` events that are due for `webhook`, at most one per repository.
 pub async fn due(db: &Database, webhook: &str, limit: u8) -> Result<Vec<PushEvent>> {
     db.read(
         r"/* push_events::due */

@@ -35,9 +35,11 @@ pub use adopt::{
     Adoption, adopt, advance_epoch, cancel_superseded_adoption, fence_all, is_database_behind,
     pending_adoption, repositories_ahead_of_database, request_adoption,
 };
+#[cfg(any(test, feature = "test-util"))]
+pub use history::list_history;
 pub use history::{
-    CommandFilter, FleetLogFilter, LogFilter, PushRecord, RecentPushCounts, list_history, read,
-    recent_counts, search_fleet_log, search_log,
+    CommandFilter, FleetLogFilter, LogFilter, PushRecord, RecentPushCounts, read, recent_counts,
+    search_fleet_log, search_log,
 };
 pub use recovery::{ClaimedPush, OwnPush, close_recovered, expired, mark_undecided, take_over};
 
@@ -556,8 +558,8 @@ pub struct PushHandle {
 /// followers that have this checksum; all other replicas are marked out of sync.
 ///
 /// `bytes` is the size of the largest matching replica, or zero if not measured. It becomes the
-/// repository's size, and replica sizes are kept within 1/32 of it. Returns `false` without writing
-/// if the push was taken over.
+/// repository's size, and the sizes of in-sync replicas are kept within 1/32 of it. Returns `false`
+/// without writing if the push was taken over.
 pub async fn commit(
     db: &Database,
     push: PushHandle,
@@ -774,9 +776,9 @@ async fn advance_version(
     );
     tx.query(sql).bind(repository).bind(matching).execute().await.sql_context(context)?;
     // All replicas still in sync match. Pack count and size are indexed, so changing either
-    // rewrites the row's entry in every index. To limit this, packs are added 21 at a time (more
-    // than 20 trigger a repack), and the size is written with them or when it is off by more than
-    // 1/32.
+    // rewrites the row's entry in every index. To limit this, packs are added 21 at a time (by
+    // default, more than 20 trigger a repack), and the size is written with them or when it is off
+    // by more than 1/32.
     tx.query(
         r"/* pushes::mark_in_sync */
           UPDATE replicas

@@ -103,7 +103,13 @@ pub async fn wait_for_outdated(db: &Database, repository: RepositoryId) {
                     tokio::time::sleep(remaining).await;
                     return;
                 }
-                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+                Err(error) => {
+                    tracing::debug!(
+                        error = &error as &dyn std::error::Error,
+                        "cannot read route leases; retrying"
+                    );
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
             }
         }
     };
@@ -112,7 +118,8 @@ pub async fn wait_for_outdated(db: &Database, repository: RepositoryId) {
     let _ = tokio::time::timeout(MAX_WAIT, Box::pin(wait)).await;
 }
 
-/// Deletes leases that expired over a minute ago, or that predate a backward clock step.
+/// Deletes leases that expired over a minute (60000 ms) ago, or that expire over a minute from now
+/// and so predate a backward clock step.
 pub async fn expire(db: &Database) -> Result<()> {
     db.write(
         r"/* route_leases::expire */

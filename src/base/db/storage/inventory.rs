@@ -17,8 +17,8 @@ const BATCH_SIZE: usize = 1_000;
 /// A push that closed this recently may be newer than the agent's report.
 const RECENT_PUSH: Duration = Duration::from_mins(1);
 
-/// Returns the repositories with a live or leaving replica on a fileserver, ordered by ID, starting
-/// after `after`.
+/// Returns up to `limit` repositories with a live or leaving replica on a fileserver, ordered by
+/// ID, starting after `after`.
 pub async fn expected_repositories(
     db: &Database,
     fileserver: FileserverId,

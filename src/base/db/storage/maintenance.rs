@@ -231,7 +231,7 @@ pub async fn raise_epoch(
 }
 
 /// Returns, by fileserver name, the number of stale Git lock files that its agent has removed since
-/// it started.
+/// it started. Omits retired fileservers.
 pub async fn locks_removed(db: &Database) -> Result<Vec<(String, i64)>> {
     db.read(
         r"/* maintenance::locks_removed */

@@ -119,8 +119,8 @@ pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Timest
     .sql_context("reading a repository's creation time")
 }
 
-/// Returns a page of repositories with names after `after`. Sorts by bytes, so that common prefixes
-/// stay together under any collation.
+/// Returns a page of repositories with names after `after`, omitting removed ones. Sorts by bytes,
+/// so that common prefixes stay together under any collation.
 pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<Repository>> {
     let sql = db.engine().sql(
         r"/* repositories::page, sqlite */

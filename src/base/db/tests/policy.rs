@@ -1,5 +1,6 @@
 //! Tests of the inputs to placement policy: labels, weights and the default replication factor.
 
+use crate::DatabaseError;
 use trued_model::labels::{LabelChange, MAX_LABELS};
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
@@ -52,6 +53,21 @@ on_each_engine! {
         assert_eq!(error, "cannot label object-2: 65 labels exceed the limit of 64");
         assert_eq!(shown(db, owner, 1).await, "-");
         label(db, owner, &[2], &["z", "k1-"]).await.unwrap();
+    }
+
+    async fn labelling_a_missing_object_is_rejected(db) {
+        fileservers(db, 1).await;
+        for owner in [LabelOwner::Fileserver, LabelOwner::Repository] {
+            let error = label(db, owner, &[1, 99], &["x"]).await.unwrap_err();
+            assert!(matches!(error, DatabaseError::Rejected(_)), "{error:?}");
+            assert_eq!(shown(db, owner, 1).await, "-");
+        }
+    }
+
+    async fn constraint_violation_is_a_statement_error(db) {
+        let sql = "INSERT INTO fileserver_labels (fileserver_id, key, value) VALUES (99, 'k', 'v')";
+        let source = db.write(sql).execute().await.unwrap_err();
+        assert!(DatabaseError::Sql { context: "labelling", source }.is_statement_error());
     }
 
     async fn labels_survive_removal_until_the_purge(db) {

@@ -510,8 +510,8 @@ pub struct DrainBlocker {
     pub failure: Option<String>,
 }
 
-/// Returns deferred or failing findings for the repositories on a fileserver. Findings that need an
-/// operator come first. Findings of `ignored_repairs` are omitted.
+/// Returns up to `limit` deferred or failing findings for the repositories on a fileserver.
+/// Findings that need an operator come first. Findings of `ignored_repairs` are omitted.
 ///
 /// Examines the fileserver's first `window` repositories, and those of the fleet's first `window`
 /// stuck findings. Other replicas leave, so a blocked one eventually enters the window.

@@ -15,7 +15,7 @@ use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
 use crate::{Database, DatabaseError, Result, SqlContext, components};
 
-/// Returns all fileservers, ordered by name. There are at most a few hundred.
+/// Returns all fileservers, ordered by name. A fleet is expected to have at most a few hundred.
 pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
     db.read(
         r"/* fileservers::all */

@@ -14,13 +14,15 @@ pub struct FileserverFlow {
     pub fileserver_id: FileserverId,
     /// Bytes of replicas that live attempts are creating there.
     pub arriving: ByteSize,
-    /// Bytes of completed replicas that its last status report does not include yet.
+    /// Bytes of replicas completed in the last two minutes that its last status report may not
+    /// include yet.
     pub landed: ByteSize,
-    /// Bytes of replicas that no longer count or that live attempts are moving away.
+    /// Bytes of replicas that no longer count or that live attempts are moving away, and of
+    /// quarantined ones that its reported usage still includes.
     pub leaving: ByteSize,
 }
 
-/// Returns the flows of all fileservers, at most a few hundred rows.
+/// Returns the flows of all fileservers, ordered by ID.
 pub async fn all(db: &Database) -> Result<Vec<FileserverFlow>> {
     db.read(
         r"/* flows::all */
@@ -35,8 +37,10 @@ pub async fn all(db: &Database) -> Result<Vec<FileserverFlow>> {
 
 /// Returns only the `landed` bytes of each fileserver. Cheaper than [`all`].
 pub async fn unreported_bytes(db: &Database) -> Result<Vec<(FileserverId, ByteSize)>> {
-    // The conditions repeat those of `landed` in the `fileserver_flows` view. Both intervals are in
-    // milliseconds.
+    // The conditions must match those of `landed` in the `fileserver_flows` view. An agent samples
+    // its disk every two seconds, so a report can miss a transfer that finished just before it:
+    // 3000 ms is the margin for that. Transfers older than 120000 ms (two minutes) never count,
+    // which bounds the history read for a fileserver that has stopped reporting.
     db.read(
         r"/* flows::unreported_bytes */
           SELECT g.id,

@@ -59,7 +59,8 @@ pub async fn preview(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Rela
 /// changed. Returns those objects in ID order.
 ///
 /// # Errors
-/// Fails if an object would have too many labels or no longer exists.
+/// Returns [`DatabaseError::Rejected`] if an object would have too many labels, or if the change
+/// sets a label on an object that no longer exists.
 pub async fn update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relabelled>> {
     retry_conflicts(|| try_update(db, update)).await
 }
@@ -98,13 +99,15 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
             .sql_context(context)?;
     }
     for (key, value) in &update.change.set.0 {
-        tx.query(owner.upsert_sql(engine))
-            .bind(&ids)
-            .bind(key)
-            .bind(value)
-            .execute()
-            .await
-            .sql_context(context)?;
+        let result =
+            tx.query(owner.upsert_sql(engine)).bind(&ids).bind(key).bind(value).execute().await;
+        if matches!(&result, Err(sqlx::Error::Database(error)) if error.is_foreign_key_violation())
+        {
+            return Err(DatabaseError::Rejected(format!(
+                "cannot set label {key}: one of the selected objects no longer exists"
+            )));
+        }
+        result.sql_context(context)?;
     }
 
     for object in &changed {

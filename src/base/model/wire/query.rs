@@ -52,6 +52,8 @@ impl Request for ContentsQuery {
 #[derive(Debug, Deserialize)]
 #[serde(default)]
 pub struct QuarantineQuery {
+    /// Empty, or an entry's path. Agents list only `quarantine/<id>-<millis>.git`, which needs no
+    /// percent-encoding.
     pub after: String,
     pub limit: usize,
 }

@@ -78,6 +78,7 @@ struct Connection {
 
 /// Prepares an accepted socket. It is closed if the client reads nothing for `send_timeout`.
 pub fn configure_socket(stream: &TcpStream, send_timeout: Option<Duration>) {
+    // The connection works without these options, so failures are ignored.
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_send_buffer_size(stream, SEND_BUFFER);
     if let Some(timeout) = send_timeout {
@@ -112,7 +113,7 @@ pub(super) async fn serve(
         result = Box::pin(connection.run(&mut stream)) => result,
     };
     let Err(error) = result else { return };
-    tracing::debug!(%peer, %error, "connection closed");
+    tracing::debug!(%peer, error = &error as &dyn std::error::Error, "connection closed");
 
     let is_truncated = match error {
         ConnectionError::Http(error) => error.is_user(),

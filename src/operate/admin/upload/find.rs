@@ -48,6 +48,7 @@ pub struct SkippedPath {
 
 /// Finds all repositories at or under `paths`.
 pub fn search(paths: &[PathBuf]) -> anyhow::Result<FoundRepositories> {
+    // The loop below reports paths that do not exist.
     let roots: Vec<_> = paths.iter().filter_map(|path| std::fs::canonicalize(path).ok()).collect();
     let mut found = FoundRepositories::default();
     for path in paths {

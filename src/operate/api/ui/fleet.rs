@@ -67,6 +67,7 @@ struct FleetMapPage {
 /// One rack of the fleet map.
 struct RackTiles {
     name: String,
+    /// Disk utilization, in percent.
     utilization: i64,
     tiles: Vec<Tile>,
 }
@@ -76,6 +77,7 @@ struct Tile {
     name: String,
     tone: &'static str,
     label: String,
+    /// Disk utilization, in percent.
     utilization: i64,
 }
 

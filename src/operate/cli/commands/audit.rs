@@ -1,7 +1,7 @@
 //! `trued audit`: shows the audit log.
 
 use crate::args::GlobalArgs;
-use crate::client::ApiClient;
+use crate::client::{ApiClient, pages};
 use crate::failure::Exit;
 use crate::help::examples;
 use crate::output::{self, format_timestamp};
@@ -31,27 +31,18 @@ pub struct AuditArgs {
 }
 
 pub async fn run(global: &GlobalArgs, args: AuditArgs) -> anyhow::Result<Exit> {
-    let client = ApiClient::new(global)?;
-    let max_entries = usize::from(args.limit);
-    let mut all = AuditList { now: Timestamp::EPOCH, changes: Vec::new(), next: args.before };
-    loop {
-        let remaining = max_entries - all.changes.len();
+    let client = &ApiClient::new(global)?;
+    let fetch = |before: Option<i64>, wanted: i64| {
         let query = AuditQuery {
             actor: args.actor.clone().unwrap_or_default(),
             action: args.action.clone().unwrap_or_default(),
             subject: args.subject.clone().unwrap_or_default(),
-            before: all.next,
-            limit: Some(remaining.try_into()?),
+            before: before.or(args.before),
+            limit: Some(wanted),
         };
-        let page = client.call_with(ListAuditLog, &query).await?;
-        all.now = page.now;
-        all.next = page.next;
-        all.changes.extend(page.changes);
-        // A page can be short when few entries match the filter.
-        if all.changes.len() >= max_entries || all.next.is_none() {
-            break;
-        }
-    }
+        async move { client.call_with(ListAuditLog, &query).await }
+    };
+    let all: AuditList = pages::collect(usize::from(args.limit), fetch).await?;
 
     output::print_value(global.output, &all, || {
         let columns = ["ID", "TIME", "ACTOR", "ACTION", "SUBJECT", "REASON"];

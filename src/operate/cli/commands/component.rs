@@ -137,7 +137,7 @@ async fn add_in_database(
     component: &Component,
     change: &ChangeArgs,
 ) -> anyhow::Result<FleetMembership> {
-    check_name("a component", name).map_err(|problem| CliError::usage(problem.message))?;
+    check_name("a component", name)?;
     let (db, fleet) = database::open_current(url).await?;
     if !change.dry_run {
         let audit_entry = AuditEvent {

@@ -5,7 +5,7 @@ pub(super) mod drain;
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
 use crate::commands::label::{self, LabelArgs};
-use crate::failure::{CliError, Exit};
+use crate::failure::Exit;
 use crate::help::examples;
 use crate::output::{
     self, format_number, format_optional_timestamp, format_rounded_size, format_timestamp, yes_no,
@@ -295,9 +295,8 @@ async fn add_to_database(
     component: &Component,
     change: &ChangeArgs,
 ) -> anyhow::Result<FleetMembership> {
-    let agent_url = check_name("a fileserver", &new.name)
-        .and_then(|()| normalize_url(&new.url))
-        .map_err(|problem| CliError::usage(problem.message))?;
+    check_name("a fileserver", &new.name)?;
+    let agent_url = normalize_url(&new.url)?;
 
     let (db, fleet) = database::open_current(database_url).await?;
     if !change.dry_run {

@@ -9,7 +9,7 @@ use crate::output::{self, format_optional_timestamp};
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use trued_api_types::{
-    CreateGitToken, CreateGitTokenRequest, GitTokenDetails, GitTokenList, ListGitTokens, PageQuery,
+    CreateGitToken, CreateGitTokenRequest, GitTokenDetails, GitTokenList, ListGitTokens,
     RevokeGitToken,
 };
 use trued_model::settings::value;
@@ -98,15 +98,7 @@ async fn create(global: &GlobalArgs, request: &CreateGitTokenRequest) -> anyhow:
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
-    // The empty cursor selects the first page.
-    let mut all =
-        GitTokenList { now: Timestamp::EPOCH, tokens: Vec::new(), next: Some(String::new()) };
-    while let Some(after) = all.next.take() {
-        let page = client.call_with(ListGitTokens, &PageQuery::after(after)).await?;
-        all.now = page.now;
-        all.tokens.extend(page.tokens);
-        all.next = page.next;
-    }
+    let all: GitTokenList = client.list_all(ListGitTokens).await?;
 
     output::print_value(global.output, &all, || {
         let columns = ["NAME", "USER", "READ", "WRITE", "VALID", "LAST USED"];

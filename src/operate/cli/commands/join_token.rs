@@ -9,10 +9,8 @@ use crate::output::{self, format_timestamp};
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use trued_api_types::{
-    CreateJoinToken, CreateJoinTokenRequest, JoinTokenList, ListJoinTokens, PageQuery,
-    RevokeJoinToken,
+    CreateJoinToken, CreateJoinTokenRequest, JoinTokenList, ListJoinTokens, RevokeJoinToken,
 };
-use trued_model::Timestamp;
 use trued_model::grant::Role;
 use trued_model::settings::value;
 
@@ -100,15 +98,7 @@ async fn create(global: &GlobalArgs, request: &CreateJoinTokenRequest) -> anyhow
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
-    // The empty cursor selects the first page.
-    let mut after = Some(String::new());
-    let mut all = JoinTokenList { now: Timestamp::EPOCH, join_tokens: Vec::new(), next: None };
-    while let Some(cursor) = after {
-        let page = client.call_with(ListJoinTokens, &PageQuery::after(cursor)).await?;
-        all.now = page.now;
-        all.join_tokens.extend(page.join_tokens);
-        after = page.next;
-    }
+    let all: JoinTokenList = client.list_all(ListJoinTokens).await?;
 
     output::print_value(global.output, &all, || {
         let rows = all.join_tokens.iter().map(|token| {

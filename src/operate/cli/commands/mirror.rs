@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_api_types::{
     AddMirror, AddMirrorRequest, ChangeResponse, GetMirror, ListMirrors, MirrorDetails, MirrorList,
-    PageQuery, RemoveMirror, RemoveMirrorRequest, SetMirror, SetMirrorRequest, SyncMirror,
+    RemoveMirror, RemoveMirrorRequest, SetMirror, SetMirrorRequest, SyncMirror,
 };
 use trued_git::Git;
 use trued_model::Millis;
@@ -244,13 +244,7 @@ async fn query_format(
 }
 
 async fn list(global: &GlobalArgs, client: &ApiClient) -> anyhow::Result<Exit> {
-    // The empty cursor selects the first page.
-    let mut all = MirrorList { mirrors: Vec::new(), next: Some(String::new()) };
-    while let Some(after) = all.next.take() {
-        let page = client.call_with(ListMirrors, &PageQuery::after(after)).await?;
-        all.mirrors.extend(page.mirrors);
-        all.next = page.next;
-    }
+    let all: MirrorList = client.list_all(ListMirrors).await?;
 
     output::print_value(global.output, &all, || {
         let columns = ["NAME", "UPSTREAM", "LAG", "LAST SUCCESS", "PROBLEM"];

@@ -7,7 +7,7 @@ mod push_log;
 mod scrub;
 
 use crate::args::{ChangeArgs, GlobalArgs, parse_replication_factor};
-use crate::client::ApiClient;
+use crate::client::{ApiClient, pages};
 use crate::commands::label::{self, LabelArgs};
 use crate::commands::mirror;
 use crate::confirm::confirm_by_name;
@@ -36,7 +36,7 @@ use trued_model::humanize::format_count;
 use trued_runtime::clock;
 
 /// Repositories per API request.
-const PAGE_SIZE: usize = 500;
+const PAGE_SIZE: i64 = 500;
 
 #[derive(Debug, Args)]
 pub struct RepoCommand {
@@ -212,6 +212,7 @@ pub struct ListArgs {
     removed: bool,
     /// Maximum number of rows.
     #[arg(long, default_value_t = 1_000, value_name = "N")]
+    #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     limit: usize,
 }
 
@@ -254,23 +255,17 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
 
 async fn list(global: &GlobalArgs, args: ListArgs) -> anyhow::Result<Exit> {
     let ListArgs { under_replicated, removed, limit, .. } = args;
-    let client = ApiClient::new(global)?;
-
-    // The empty cursor selects the first page.
-    let mut all = RepositoryList { repositories: Vec::new(), next: Some(String::new()) };
-    while all.repositories.len() < limit {
-        let Some(after) = all.next.take() else { break };
-        let page_size = PAGE_SIZE.min(limit - all.repositories.len());
+    let client = &ApiClient::new(global)?;
+    let fetch = |after: Option<String>, wanted: i64| {
         let query = RepositoryQuery {
-            after,
-            limit: Some(page_size.try_into()?),
+            after: after.unwrap_or_default(),
+            limit: Some(wanted.min(PAGE_SIZE)),
             under_replicated,
             removed,
         };
-        let page = client.call_with(ListRepositories, &query).await?;
-        all.repositories.extend(page.repositories);
-        all.next = page.next;
-    }
+        async move { client.call_with(ListRepositories, &query).await }
+    };
+    let all: RepositoryList = pages::collect(limit, fetch).await?;
 
     output::print_value(global.output, &all, || {
         if removed {

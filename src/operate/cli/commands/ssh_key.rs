@@ -12,8 +12,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trued_api_types::{
-    AddSshKey, AddSshKeyRequest, ChangeResponse, ListSshKeys, PageQuery, RemoveSshKey,
-    RemoveSshKeyRequest, SshKeyDetails, SshKeyList,
+    AddSshKey, AddSshKeyRequest, ChangeResponse, ListSshKeys, RemoveSshKey, RemoveSshKeyRequest,
+    SshKeyDetails, SshKeyList,
 };
 use trued_git::ssh_key::{self, MAX_FILE_LEN};
 use trued_model::settings::value;
@@ -104,14 +104,7 @@ fn read_public_key(path: &Path) -> anyhow::Result<String> {
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
-    // The empty cursor selects the first page.
-    let mut all = SshKeyList { now: Timestamp::EPOCH, keys: Vec::new(), next: Some(String::new()) };
-    while let Some(after) = all.next.take() {
-        let page = client.call_with(ListSshKeys, &PageQuery::after(after)).await?;
-        all.now = page.now;
-        all.keys.extend(page.keys);
-        all.next = page.next;
-    }
+    let mut all: SshKeyList = client.list_all(ListSshKeys).await?;
 
     all.keys.sort_by(|left, right| left.user.cmp(&right.user));
     output::print_value(global.output, &all, || {

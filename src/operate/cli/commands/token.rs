@@ -12,8 +12,8 @@ use trued_admin::access::tokens;
 use trued_api_types::operation::Operation;
 use trued_api_types::operation::encoding::Json;
 use trued_api_types::{
-    ChangeResponse, CreateToken, CreateTokenRequest, CreateTokenResponse, ListTokens, PageQuery,
-    RevokeToken, RevokeTokenRequest, TokenDetails, TokenList,
+    ChangeResponse, CreateToken, CreateTokenRequest, CreateTokenResponse, ListTokens, RevokeToken,
+    RevokeTokenRequest, TokenDetails, TokenList,
 };
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::settings::value;
@@ -91,8 +91,7 @@ async fn create(
         Some(url) => {
             let url = settings::database_url(global, Some(url))?;
             let (db, _) = database::open_current(&url).await?;
-            let created = tokens::create(&db, Operator::local(), request.clone()).await;
-            created.map_err(|problem| CliError::usage(problem.message))?
+            tokens::create(&db, Operator::local(), request.clone()).await?
         }
         None => ApiClient::new(global)?.call_with(CreateToken, request).await?,
     };
@@ -112,15 +111,7 @@ async fn create(
 
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
-    // The empty cursor selects the first page.
-    let mut all =
-        TokenList { now: Timestamp::EPOCH, tokens: Vec::new(), next: Some(String::new()) };
-    while let Some(after) = all.next.take() {
-        let page = client.call_with(ListTokens, &PageQuery::after(after)).await?;
-        all.now = page.now;
-        all.tokens.extend(page.tokens);
-        all.next = page.next;
-    }
+    let all: TokenList = client.list_all(ListTokens).await?;
 
     output::print_value(global.output, &all, || {
         let columns = ["NAME", "ROLE", "CREATED", "BY", "VALID", "LAST USED"];
@@ -169,4 +160,38 @@ fn table_row(row: &TokenDetails, now: Timestamp) -> Vec<String> {
         format_validity(row.revoked_at, row.expires_at, now),
         format_optional_timestamp(row.used_at, now),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::args::{LogFormatArg, OutputFormat};
+    use crate::failure::exit_code_of;
+    use trued_db::scratch::ScratchDatabase;
+
+    #[tokio::test]
+    async fn taken_name_is_not_a_usage_error() {
+        let scratch = ScratchDatabase::create(None).await.unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let global = GlobalArgs {
+            url: None,
+            token_file: None,
+            data: directory.path().to_owned(),
+            output: OutputFormat::Table,
+            log_level: None,
+            log_format: LogFormatArg::Text,
+            config: None,
+        };
+        let request = CreateTokenRequest {
+            name: "grafana".to_owned(),
+            role: OperatorRole::Viewer,
+            ttl_ms: None,
+            reason: None,
+            dry_run: false,
+        };
+        create(&global, &request, Some(scratch.url())).await.unwrap();
+        let error = create(&global, &request, Some(scratch.url())).await.unwrap_err();
+        assert_eq!(exit_code_of(&error), Exit::Failed);
+        scratch.close().await;
+    }
 }

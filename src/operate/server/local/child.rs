@@ -48,7 +48,9 @@ impl RunningAgent {
         drop(self.stdin);
         if tokio::time::timeout(EXIT_TIMEOUT, self.child.wait()).await.is_err() {
             tracing::warn!("the agent of {name} did not exit in time; killing it");
-            let _ = self.child.kill().await;
+            if let Err(error) = self.child.kill().await {
+                tracing::warn!(%error, "cannot kill the agent of {name}");
+            }
         }
     }
 }

@@ -156,6 +156,7 @@ async fn assign_ports(
     agents: &[Credentials],
     bound_port: Option<u16>,
 ) -> anyhow::Result<AssignedPorts> {
+    // The file is missing on the first start. An unreadable one counts as empty too.
     let saved_ports: BTreeMap<String, u16> = std::fs::read_to_string(data.ports_path())
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok())

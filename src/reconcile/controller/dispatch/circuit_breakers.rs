@@ -58,7 +58,7 @@ pub struct Reachability {
 }
 
 /// Returns the breaker that currently blocks all repairs, if any.
-pub fn global_breaker(reachability: &Reachability, now: Timestamp) -> Option<&'static str> {
+fn global_breaker(reachability: &Reachability, now: Timestamp) -> Option<&'static str> {
     if is_partitioned(reachability) {
         return Some(PARTITIONED);
     }
@@ -68,7 +68,7 @@ pub fn global_breaker(reachability: &Reachability, now: Timestamp) -> Option<&'s
 /// Whether the startup breaker applies. A new controller waits up to five minutes for responses
 /// from all but max(1, 10 %) of the fileservers recorded as online. While none has responded, it
 /// also waits for any fileserver not yet known to be unreachable.
-pub fn is_starting(reachability: &Reachability, now: Timestamp) -> bool {
+fn is_starting(reachability: &Reachability, now: Timestamp) -> bool {
     let pending = || reachability.expected.iter().filter(|id| !reachability.responded.contains(id));
     let unknown = pending().filter(|id| !reachability.unreachable.contains_key(id)).count();
     let allowed = (reachability.expected.len() / 10).max(1);
@@ -79,7 +79,7 @@ pub fn is_starting(reachability: &Reachability, now: Timestamp) -> bool {
 
 /// Whether this controller appears partitioned: at least two, and more than half, of the online
 /// fileservers became unreachable within 30 s and still are.
-pub fn is_partitioned(reachability: &Reachability) -> bool {
+fn is_partitioned(reachability: &Reachability) -> bool {
     let known = reachability.expected.union(&reachability.responded).count();
     let mut times: Vec<Timestamp> = reachability.unreachable.values().copied().collect();
     times.sort_unstable();
@@ -94,7 +94,7 @@ pub fn is_partitioned(reachability: &Reachability) -> bool {
 /// Returns a reason if the heartbeat leader appears partitioned: at least two, and more than half,
 /// of the fileservers are recorded as offline but have been responding normally to this controller
 /// for a while.
-pub fn leader_partitioned(
+fn leader_partitioned(
     reachability: &Reachability,
     fileservers: &[Fileserver],
     now: Timestamp,

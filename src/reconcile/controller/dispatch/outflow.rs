@@ -17,10 +17,10 @@ const MAX_TTL: Duration = Duration::from_secs(10);
 
 /// Caches the sum of the bytes that are due to be freed on each fileserver.
 ///
-/// Quarantined replicas and those of removed repositories stay on disk for a week. There may be a
-/// million, and each sum reads them all. The sums only balance placement and cannot overfill a
-/// disk, so slow sums are cached, for no longer than the interval at which fileservers report disk
-/// usage. Bytes that arrived since the last report are always queried.
+/// Quarantined replicas and those of removed repositories stay on disk for a week by default. There
+/// may be a million, and each sum reads them all. The sums only balance placement and cannot
+/// overfill a disk, so slow sums are cached, for no longer than the interval at which fileservers
+/// report disk usage. Bytes that arrived since the last report are always queried.
 #[derive(Debug, Default)]
 pub(super) struct OutflowCache {
     bytes: PerId<FileserverId, ByteSize>,

@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use trued_db::error::format_chain;
 use trued_db::{Database, DatabaseError, components};
 use trued_model::grant::{Component, Endpoint, Role};
 use trued_model::key::PublicKey;
@@ -109,7 +110,7 @@ impl KeyDistributor {
             let error = &failure as &dyn std::error::Error;
             tracing::debug!(fileserver.name = name, error, "trusted keys update not confirmed");
         } else {
-            let error = failure.to_string();
+            let error = format_chain(&failure);
             tracing::warn!(fileserver.name = name, error, "failed to update the trusted keys");
             self.record(agent, Some(&error)).await;
         }

@@ -48,13 +48,19 @@ pub async fn deliver(
 ) -> Option<RepositoryId> {
     let batch = removal_markers::pending(db, ids)
         .await
-        .inspect_err(|error| tracing::warn!(%error, "cannot deliver removal markers; retrying"))
+        .inspect_err(|error| {
+            let error = error as &dyn std::error::Error;
+            tracing::warn!(error, "cannot deliver removal markers; retrying");
+        })
         .ok()?;
     let results = join_all(batch.iter().map(|pending| deliver_one(db, agents, pending))).await;
     for (pending, result) in batch.iter().zip(results) {
         if let Err(error) = result {
+            let error: &(dyn std::error::Error + 'static) = &*error;
             tracing::warn!(
-                repository.id = pending.repository.0, fileserver.name = pending.agent.name, %error,
+                repository.id = pending.repository.0,
+                fileserver.name = pending.agent.name,
+                error,
                 "removal marker delivery failed; retrying"
             );
         }

@@ -1,9 +1,9 @@
 //! Pure failure detector that derives a fileserver's health from heartbeats.
 //!
-//! One missed heartbeat makes the fileserver suspect, and it is then polled every second. Three
-//! consecutive misses make it offline. A response that reports a problem counts as a miss. Offline
-//! time accumulates across flaps and resets only after a long time online, so a flapping fileserver
-//! eventually stops counting.
+//! One missed heartbeat makes the fileserver suspect, and it is then polled at the `suspect`
+//! interval of [`HeartbeatSettings`]. Three consecutive misses make it offline. A response that
+//! reports a problem counts as a miss. Offline time accumulates across flaps and resets only after
+//! a long time online, so a flapping fileserver eventually stops counting.
 
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use crate::ControllerContext;
 const QUARANTINE_PAGE_SIZE: usize = 5_000;
 
 /// Records quarantined replicas. A failure can wait for the next hourly listing, because entries
-/// are kept for a week.
+/// are kept for a week by default.
 pub(super) async fn sync(shared: &ControllerContext, id: FileserverId, target: &Endpoint) {
     match record_all(&shared.database, &shared.agents, id, target).await {
         Ok(0) => {}

@@ -89,6 +89,7 @@ impl TrafficCollector {
                         "failed to collect traffic"
                     );
                 }
+                // Only the first of consecutive failures is logged.
                 Err(_) => {}
             }
             position.failed = result.is_err();

@@ -590,6 +590,7 @@ async fn known_columns(connection: &mut PgConnection) -> Vec<KnownColumn> {
     if sqlx::query("/* goal.rollback */ ROLLBACK").execute(&mut *connection).await.is_err() {
         return Vec::new();
     }
+    // The limit only bounds the work: columns beyond it are not suggested.
     let text = r"/* goal.known_columns */
         SELECT table_name::text, column_name::text
           FROM information_schema.columns

@@ -501,6 +501,7 @@ async fn locate_syntax_error(
 /// Fetches column names for suggestions. Uses `table_xinfo`, because `table_info` omits generated
 /// columns.
 async fn known_columns(session: &mut Session) -> Vec<KnownColumn> {
+    // The limit only bounds the work: columns beyond it are not suggested.
     let text = r"/* goal.known_columns */
         SELECT lower(t.name) AS table_name, lower(c.name) AS column_name
           FROM sqlite_schema t, pragma_table_xinfo(t.name) c

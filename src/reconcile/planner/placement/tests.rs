@@ -6,6 +6,18 @@ use super::*;
 use crate::testing::{fleet, replica, repository};
 use trued_model::Timestamp;
 
+/// Chooses the fileserver for an additional replica, without restrictions or work in flight.
+fn choose_destination(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    bytes: ByteSize,
+    seed: u64,
+) -> Result<FileserverId, Deferral> {
+    let request =
+        PlacementRequest::additional_replica(fleet, repository, bytes, Restrictions::default());
+    choose_with_load(fleet, &request, &NoLoad, seed)
+}
+
 fn deferral_message(fleet: &FleetView, repository: &RepositoryView, bytes: u64) -> String {
     choose_destination(fleet, repository, ByteSize::new(bytes), 1).unwrap_err().to_string()
 }

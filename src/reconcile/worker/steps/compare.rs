@@ -132,7 +132,10 @@ async fn build_measurements(
                 None
             }
             Err(error) if is_destination => return Err(StepOutcome::from_rpc_error(error, None)),
-            Err(_) => continue,
+            Err(error) => {
+                tracing::debug!(fileserver.id = fileserver_id.0, %error, "cannot measure replica");
+                continue;
+            }
         };
         measurements.push(ReplicaMeasurement {
             fileserver_id,

@@ -96,6 +96,7 @@ struct QueuedJob<'a> {
     id: JobId,
     job: &'a Job,
     waited: Duration,
+    /// Usage as a multiple of a quota.
     load: f64,
     over_quota: Option<ExceededQuota>,
 }

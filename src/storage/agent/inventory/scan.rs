@@ -28,7 +28,7 @@ use trued_runtime::periodic::Ticker;
 /// A scan sleeps only when it is at least this far ahead of its schedule.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 /// Age at which a lock file is stale. Git's lock timeouts are 8 s, and an attempt's lease is one
-/// minute.
+/// minute by default.
 const STALE_LOCK_AGE: Duration = Duration::from_secs(90);
 /// Spreads a scan of 10,000 repositories over one minute.
 const TIME_PER_REPOSITORY: Duration = Duration::from_millis(6);

@@ -216,6 +216,7 @@ async fn lock_for_repack(
 /// Lets a removal write its record on a full disk.
 async fn make_room_for_removal(agent: &AgentState) {
     let layout = agent.store.layout.clone();
+    // If no room was made, writing the record reports the full disk.
     let _ = tokio::task::spawn_blocking(move || ballast::make_room_for_record(&layout)).await;
 }
 

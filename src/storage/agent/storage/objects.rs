@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
 use trued_git::{Git, GitCommand, GitError, GitOutput};
 use trued_model::fleet::ObjectFormat;
+use trued_model::humanize::error_chain;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
@@ -114,9 +115,7 @@ pub(super) fn process_error(error: &GitError) -> RpcError {
         GitError::Cancelled => RpcErrorCode::Cancelled,
         _ => RpcErrorCode::Failed,
     };
-    let source =
-        std::error::Error::source(error).map(|source| format!(": {source}")).unwrap_or_default();
-    RpcError::new(code, format!("{error}{source}"))
+    RpcError::new(code, error_chain(error))
 }
 
 /// Returns the objects that do not exist. Uses one process and does not read object contents.

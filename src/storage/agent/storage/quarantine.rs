@@ -111,7 +111,7 @@ pub(super) fn reject_if_ahead(
 
 /// Removes the identity file and removal marker of an absent replica, which would mislead a rebuild
 /// of the database from disk.
-pub(super) fn remove_identity(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
+fn remove_identity(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
     if std::fs::symlink_metadata(layout.repository(id)).is_ok() {
         return Ok(());
     }

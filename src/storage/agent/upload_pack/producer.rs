@@ -16,6 +16,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use trued_git::{Git, GitOutput, ResourceUsage, RunningGit, pktline};
 use trued_model::ByteSize;
+use trued_model::humanize::error_chain;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::{AdmissionMode, Operation};
 use trued_model::wire::RpcErrorCode;
@@ -387,7 +388,7 @@ impl Producer {
         request: Option<&[u8]>,
     ) -> Result<(), GitFailure> {
         let exit = git.finish(EXIT_TIMEOUT, &self.server.tasks.token()).await;
-        let exit = exit.map_err(|error| interrupted(error.to_string()))?;
+        let exit = exit.map_err(|error| interrupted(error_chain(&error)))?;
         self.charge(ResourceUsage { cpu: exit.cpu, memory: ByteSize::ZERO });
         if exit.ok() {
             return Ok(());

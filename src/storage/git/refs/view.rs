@@ -26,7 +26,9 @@ use super::{PackedRefs, RefEntry, RefMap, RefSnapshot, read_head, read_loose, re
 /// Consecutive hidden refs to read before searching for the end of their directory.
 const MAX_HIDDEN_RUN: usize = 256;
 
-/// Identifies one version of a file: any write, rename or replacement changes it.
+/// Detects changes to a file by its inode, size and change time. It misses a change that keeps the
+/// inode number and size and falls within the same tick of the filesystem's clock as the previous
+/// one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileStamp {
     inode: u64,

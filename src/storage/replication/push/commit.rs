@@ -462,6 +462,7 @@ impl PushTransaction<'_> {
             Ok(Some(false)) => CommitOutcome::Aborted(
                 "the router lost its lease and the push was aborted: try again".to_owned(),
             ),
+            // Without a recorded outcome, the push may or may not have been committed.
             Ok(None) | Err(_) => {
                 CommitOutcome::Unknown(format!("the router lost its lease; {UNKNOWN_OUTCOME_HINT}"))
             }

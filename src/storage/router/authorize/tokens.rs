@@ -181,7 +181,9 @@ impl CredentialCache {
                     return found.map_or(CredentialStatus::Invalid, CredentialStatus::Valid);
                 }
                 // Clients control the rate of these messages. The route cache logs outages.
-                Ok(Err(error)) => tracing::debug!(%error, "credential lookup failed"),
+                Ok(Err(error)) => {
+                    tracing::debug!(error = format!("{error:#}"), "credential lookup failed");
+                }
                 Err(_) => tracing::debug!("credential lookup timed out"),
             }
         }

@@ -258,6 +258,7 @@ impl From<GitError> for LfsError {
             }
             GitError::Forbidden(_) => StatusCode::FORBIDDEN,
             GitError::Unavailable(_) => StatusCode::SERVICE_UNAVAILABLE,
+            GitError::Failed(_) => StatusCode::INTERNAL_SERVER_ERROR,
             _ => StatusCode::BAD_REQUEST,
         };
         Self::new(status, error.to_string())

@@ -8,6 +8,7 @@ use percent_encoding::utf8_percent_encode;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
+use trued_db::error::format_chain;
 use trued_db::routing::Route;
 use trued_db::{DatabaseError, mirrors};
 use trued_model::Timestamp;
@@ -143,7 +144,7 @@ impl Dispatcher {
                 match refusal {
                     Ok(None) => Ok(route),
                     Ok(Some(message)) => Err(GitError::Forbidden(message)),
-                    Err(error) => Err(database_down(&error)),
+                    Err(error) => Err(database_error(route.id, &error)),
                 }
             }
             (None, Access::Write) if self.creator.enabled => {
@@ -254,8 +255,14 @@ fn size_violation(lfs: &LfsContext, object: &LfsObject) -> Option<String> {
         .then(|| format!("the object has {size} bytes, but lfs.max_object_size is {limit} bytes"))
 }
 
-fn database_down(error: &DatabaseError) -> GitError {
-    tracing::warn!(%error, "LFS upload rejected");
+/// Logs the cause, which is not meant for clients.
+fn database_error(id: RepositoryId, error: &DatabaseError) -> GitError {
+    tracing::warn!(repository.id = id.0, error = %format_chain(error), "LFS upload rejected");
+    if error.is_statement_error() {
+        return GitError::Failed(
+            "the LFS upload failed; the router's log has the cause".to_owned(),
+        );
+    }
     GitError::Unavailable("the database is down: LFS uploads are unavailable".to_owned())
 }
 
@@ -272,5 +279,21 @@ impl From<StoreError> for GitError {
                 Self::Unavailable("the LFS store is unavailable; try again later".to_owned())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_db::scratch::ScratchDatabase;
+
+    #[tokio::test]
+    async fn invalid_statement_is_not_an_outage() {
+        let scratch = ScratchDatabase::create(None).await.unwrap();
+        let db = scratch.database();
+        trued_db::testing::query(db, "ALTER TABLE mirrors RENAME TO away").execute().await.unwrap();
+        let error = mirrors::write_refusal(db, RepositoryId(1)).await.unwrap_err();
+        assert!(matches!(database_error(RepositoryId(1), &error), GitError::Failed(_)));
+        scratch.close().await;
     }
 }

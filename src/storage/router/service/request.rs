@@ -124,6 +124,9 @@ pub enum GitError {
     /// The request may succeed later.
     #[error("{0}")]
     Unavailable(String),
+    /// An internal error that waiting does not resolve.
+    #[error("{0}")]
+    Failed(String),
     /// A push or its advertisement failed.
     #[error(transparent)]
     Push(#[from] PushError),

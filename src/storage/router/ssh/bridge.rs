@@ -106,7 +106,11 @@ pub(crate) async fn run(
 ) -> u32 {
     let mut bridge = Bridge { service, session, output: &mut output, stderr: &mut stderr };
     let Err(error) = bridge.serve(Input::new(input)).await else { return 0 };
-    tracing::debug!(%error, repository.name = %bridge.session.name, "SSH session failed");
+    tracing::debug!(
+        error = &error as &dyn std::error::Error,
+        repository.name = %bridge.session.name,
+        "SSH session failed"
+    );
     if !matches!(error, SessionError::Reported) {
         bridge.print(&format!("fatal: {error}\n")).await;
     }

@@ -11,6 +11,7 @@ use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_object_store::{Digest, Store, StoreUrl};
 use trued_runtime::clock::{self, DatabaseClock};
 use trued_runtime::http::TrustedRoots;
+use trued_testkit::{secs, wait_until_async};
 
 const CONTENT: &str = "0123456789";
 const KEY: [u8; 32] = [5; 32];
@@ -138,7 +139,9 @@ async fn stores_only_matching_content_and_resumes_downloads() {
         let (status, text) = send(follow(&upload, "upload").body(wrong)).await;
         assert!(status == 400 && text.contains(reason), "{status} {text}");
     }
-    assert_eq!(std::fs::read_dir(lfs.directory.path()).unwrap().count(), 0);
+    // The store deletes a rejected upload in the background.
+    let is_empty = async || std::fs::read_dir(lfs.directory.path()).unwrap().count() == 0;
+    wait_until_async("the rejected uploads are deleted", secs(30), is_empty).await;
     assert_eq!(send(follow(&upload, "upload").body(CONTENT)).await.0, 200);
     assert_eq!(
         lfs.store.directory(IT).list().await.unwrap().sizes,

@@ -30,6 +30,7 @@ const PROBES: [(&str, &str); 14] = [
         "/* goals_role::try_table, postgres */ CREATE TABLE trued_goals_try_too (i BIGINT)",
     ),
     ("write large objects", "/* goals_role::try_object, postgres */ SELECT lo_create(0)"),
+    // Any lock key would do.
     (
         "take advisory locks",
         "/* goals_role::try_lock, postgres */ SELECT pg_try_advisory_xact_lock(7305534)",

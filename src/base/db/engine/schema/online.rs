@@ -39,8 +39,8 @@ const SET_LOCK_TIMEOUT: &str =
 const DISABLE_LOCK_TIMEOUT: &str =
     "/* schema::no_lock_timeout, postgres */ SELECT set_config('lock_timeout', '0', FALSE)";
 
-/// Shorter than the server's `deadlock_timeout` of one second. Another process's concurrent index
-/// build waits for this session's snapshot while this session waits for the migration lock.
+/// Shorter than the server's default `deadlock_timeout` of one second. Another process's concurrent
+/// index build waits for this session's snapshot while this session waits for the migration lock.
 const SET_SHORT_LOCK_TIMEOUT: &str = r"/* schema::short_lock_timeout, postgres */
     SELECT set_config('lock_timeout', '400ms', FALSE)";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);

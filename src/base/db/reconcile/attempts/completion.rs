@@ -609,7 +609,14 @@ async fn record_success(server: &PostgresBackend, attempt: &SucceededAttempt) ->
         if distinct_ids.len() < batch.len() {
             return None;
         }
-        let recorded = record_batch(server, &batch).await.ok()?;
+        let recorded = record_batch(server, &batch).await;
+        if let Err(error) = &recorded {
+            tracing::debug!(
+                error = error as &dyn std::error::Error,
+                "cannot record a batch of attempts"
+            );
+        }
+        let recorded = recorded.ok()?;
         Some(batch.iter().map(|attempt| recorded.contains(&(attempt.id, attempt.epoch))).collect())
     };
 

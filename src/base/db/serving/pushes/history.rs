@@ -112,7 +112,8 @@ pub struct FleetLogFilter<'a> {
     pub limit: i64,
 }
 
-/// Returns a repository's pushes with IDs below `before`, newest first.
+/// Returns up to `limit` of a repository's pushes with IDs below `before`, newest first.
+#[cfg(any(test, feature = "test-util"))]
 pub async fn list_history(
     db: &Database,
     repository: RepositoryId,
@@ -300,7 +301,7 @@ pub struct RecentPushCounts {
     pub aborted: i64,
 }
 
-/// Counts the outcomes of the latest pushes that closed after `since`.
+/// Counts the outcomes of the latest pushes, at most 1,000, that closed after `since`.
 pub async fn recent_counts(db: &Database, since: Timestamp) -> Result<RecentPushCounts> {
     let (closed, aborted): (i64, i64) = db
         .read(

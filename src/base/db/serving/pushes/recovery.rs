@@ -201,7 +201,8 @@ pub async fn mark_undecided(db: &Database, push: PushHandle, reason: &str) -> Re
     Ok(updated == 1)
 }
 
-/// Returns repositories whose open push has an expired lease, oldest first.
+/// Returns up to `limit` repositories whose open push has an expired lease, earliest expiry first.
+/// Omits removed repositories.
 pub async fn expired(db: &Database, limit: i64) -> Result<Vec<RepositoryId>> {
     db.read(
         r"/* pushes::expired */

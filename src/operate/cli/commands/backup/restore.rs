@@ -5,7 +5,7 @@ use super::{BackupSourceArgs, History, LIST_HINT, Source};
 use crate::args::{
     ChangeArgs, GlobalArgs, OutputFormat, parse_replication_factor, parse_timestamp,
 };
-use crate::client::ApiClient;
+use crate::client::{ApiClient, pages};
 use crate::commands::repo::import;
 use crate::failure::{CliError, Exit, exit_code_of, format_chain};
 use crate::{lfs, output, settings};
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 use trued_api_types::{
     CompareQuery, CompareRefs, GetRepository, GetStatus, LabelRepositories, LabelRequest,
-    ListRepositories, MAX_PAGE_SIZE, RepositoryDetails, RepositoryQuery,
+    ListRepositories, MAX_PAGE_SIZE, RepositoryDetails, RepositoryList, RepositoryQuery,
 };
 use trued_backup::{BackupError, ListedPoint, Manifest, PointId, PointLfs, RepositoryBackup};
 use trued_git::Git;
@@ -208,21 +208,21 @@ async fn restore_all(
 
 /// Lists the removals that the backup may not know: recent ones, and those in a restored fleet.
 async fn removed_names(client: &ApiClient, args: &RestoreArgs) -> anyhow::Result<BTreeSet<String>> {
-    let mut names = BTreeSet::new();
     if args.include_removed || args.name.is_some() {
-        return Ok(names);
+        return Ok(BTreeSet::new());
     }
 
-    // Removed repositories are paginated by ID.
-    let mut next = Some("0".to_owned());
-    while let Some(after) = next {
-        let limit = Some(MAX_PAGE_SIZE);
-        let query = RepositoryQuery { after, limit, removed: true, under_replicated: false };
-        let page = client.call_with(ListRepositories, &query).await?;
-        names.extend(page.repositories.into_iter().map(|repository| repository.name));
-        next = page.next;
-    }
-    Ok(names)
+    let fetch = |after: Option<String>, _: i64| {
+        let query = RepositoryQuery {
+            after: after.unwrap_or_default(),
+            limit: Some(MAX_PAGE_SIZE),
+            removed: true,
+            under_replicated: false,
+        };
+        async move { client.call_with(ListRepositories, &query).await }
+    };
+    let removed: RepositoryList = pages::collect(usize::MAX, fetch).await?;
+    Ok(removed.repositories.into_iter().map(|repository| repository.name).collect())
 }
 
 /// Chooses the repository that `name` stands for, among those of one fleet that have had it.

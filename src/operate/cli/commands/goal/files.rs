@@ -57,8 +57,12 @@ pub fn list(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
         std::io::ErrorKind::NotFound => missing_directory_error(directory),
         _ => CliError::usage(format!("goals directory {}: {error}", directory.display())),
     })?;
+    let entries = entries.collect::<Result<Vec<_>, _>>().map_err(|error| {
+        CliError::usage(format!("goals directory {}: {error}", directory.display()))
+    })?;
     let mut all: Vec<_> = entries
-        .filter_map(|entry| Some(entry.ok()?.path()))
+        .iter()
+        .map(std::fs::DirEntry::path)
         .filter(|path| !path.is_dir() && library::is_goal_file(path))
         .collect();
     all.sort();
@@ -90,7 +94,7 @@ fn missing_directory_error(directory: &Path) -> CliError {
     )
 }
 
-pub fn find_by_name(directory: &Path, name: &str) -> Option<PathBuf> {
+fn find_by_name(directory: &Path, name: &str) -> Option<PathBuf> {
     let variants = ["sql", "sqlite.sql", "postgres.sql"]
         .map(|extension| directory.join(format!("{name}.{extension}")));
     variants.into_iter().find(|path| path.is_file())

@@ -2,7 +2,7 @@
 
 use super::PAGE_SIZE;
 use crate::args::GlobalArgs;
-use crate::client::ApiClient;
+use crate::client::{ApiClient, pages};
 use crate::failure::Exit;
 use crate::output::{self, format_duration};
 use trued_api_types::{LaggingReplicaList, ListLaggingReplicas, PageQuery};
@@ -10,17 +10,13 @@ use trued_model::report::LaggingReplicaRow;
 
 /// Prints up to `limit` lagging replicas.
 pub(super) async fn list(global: &GlobalArgs, limit: usize) -> anyhow::Result<Exit> {
-    let client = ApiClient::new(global)?;
-    // The empty cursor selects the first page.
-    let mut all = LaggingReplicaList { replicas: Vec::new(), next: Some(String::new()) };
-    while all.replicas.len() < limit {
-        let Some(after) = all.next.take() else { break };
-        let size = PAGE_SIZE.min(limit - all.replicas.len());
-        let query = PageQuery { after, limit: Some(size.try_into()?) };
-        let page = client.call_with(ListLaggingReplicas, &query).await?;
-        all.replicas.extend(page.replicas);
-        all.next = page.next;
-    }
+    let client = &ApiClient::new(global)?;
+    let fetch = |after: Option<String>, wanted: i64| {
+        let query =
+            PageQuery { after: after.unwrap_or_default(), limit: Some(wanted.min(PAGE_SIZE)) };
+        async move { client.call_with(ListLaggingReplicas, &query).await }
+    };
+    let all: LaggingReplicaList = pages::collect(limit, fetch).await?;
 
     output::print_value(global.output, &all, || {
         let columns = ["REPOSITORY", "FILESERVER", "HEALTH", "VERSION", "BEHIND", "LAG"];

@@ -3,7 +3,7 @@
 mod undo_many;
 
 use crate::args::{ChangeArgs, GlobalArgs, parse_past_time};
-use crate::client::ApiClient;
+use crate::client::{ApiClient, pages};
 use crate::confirm::confirm_by_name;
 use crate::failure::{CliError, Exit};
 use crate::output::{self, escape_control_chars, format_timestamp};
@@ -93,26 +93,19 @@ impl PushSelectionArgs {
 }
 
 pub(super) async fn log(global: &GlobalArgs, args: PushLogArgs) -> anyhow::Result<Exit> {
-    let client = ApiClient::new(global)?;
-    let limit = usize::from(args.limit);
-    let mut all = PushList { now: Timestamp::EPOCH, pushes: Vec::new(), next: args.before };
-    loop {
+    let client = &ApiClient::new(global)?;
+    let name = args.name.as_deref();
+    let fetch = |before: Option<i64>, wanted: i64| {
         let query = PushLogQuery {
             ref_name: args.ref_name.clone(),
             push: args.push,
-            before: all.next,
-            limit: Some((limit - all.pushes.len()).try_into()?),
+            before: before.or(args.before),
+            limit: Some(wanted),
             ..args.selection.to_query()
         };
-        let page = read_page(&client, args.name.as_deref(), &query).await?;
-        all.now = page.now;
-        all.next = page.next;
-        all.pushes.extend(page.pushes);
-        // A page can be short when few pushes match the filter.
-        if all.pushes.len() >= limit || all.next.is_none() {
-            break;
-        }
-    }
+        async move { read_page(client, name, &query).await }
+    };
+    let all: PushList = pages::collect(usize::from(args.limit), fetch).await?;
 
     output::print_value(global.output, &all, || render_log(&all, &args))?;
     if let Some(next) = all.next {

@@ -87,7 +87,7 @@ impl MirrorCache {
             let lock = try_lock(&directory).context("another attempt is using it")?;
             let git = Git::find(&root)?.with_memory_limit(git_memory);
             let cache = Self { git, directory, progress, cancel, _lock: lock };
-            // A killed worker leaves key files behind.
+            // A killed worker leaves key files behind. If they remain, `create_dir` fails.
             let _ = fs::remove_dir_all(cache.temporary_directory());
             fs::create_dir(cache.temporary_directory())?;
             anyhow::Ok(cache)
@@ -232,7 +232,9 @@ impl MirrorCache {
 
     async fn discard(&self) {
         tracing::warn!(directory = %self.directory.display(), "deleting a damaged mirror cache");
-        let _ = tokio::fs::remove_dir_all(self.repository()).await;
+        if let Err(error) = tokio::fs::remove_dir_all(self.repository()).await {
+            tracing::warn!(%error, "cannot delete the damaged mirror cache");
+        }
         let _ = tokio::fs::remove_file(self.directory.join(SIZE_FILE)).await;
     }
 
@@ -289,7 +291,10 @@ fn evict(copies: &Path, max_size: ByteSize) -> std::io::Result<()> {
         if (is_old || total + size > max_size)
             && let Some(_lock) = try_lock(&directory)
         {
-            let _ = fs::remove_dir_all(&directory);
+            if let Err(error) = fs::remove_dir_all(&directory) {
+                let directory = directory.display();
+                tracing::warn!(%directory, %error, "cannot evict a mirror cache");
+            }
         } else {
             total += size;
         }

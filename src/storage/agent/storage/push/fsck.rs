@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 use trued_git::Git;
+use trued_model::humanize::error_chain;
 use trued_model::wire::RpcError;
 
 use crate::layout::RootLayout;
@@ -107,7 +108,7 @@ pub async fn severities(
         .command(None, arguments)
         .run(b"", MAX_VALIDATION_OUTPUT, VALIDATION_TIMEOUT, &CancellationToken::new())
         .await;
-    let message = result.map_err(|error| SeverityError::Git(error.to_string()))?.error_message();
+    let message = result.map_err(|error| SeverityError::Git(error_chain(&error)))?.error_message();
     if message.contains("no-such.pack") {
         return Ok(severities);
     }

@@ -207,8 +207,11 @@ impl RefTransaction {
         let aborted =
             tokio::time::timeout(ABORT_TIMEOUT, self.send_and_expect(b"abort\0", "abort: ok"))
                 .await;
-        if !aborted.unwrap_or(false) || self.wait_for_exit(ABORT_TIMEOUT).await.is_err() {
-            let _ = clear_locks(store, target).await;
+        if aborted.unwrap_or(false) && self.wait_for_exit(ABORT_TIMEOUT).await.is_ok() {
+            return;
+        }
+        if let Err(error) = clear_locks(store, target).await {
+            tracing::warn!(repository.id = target.id.0, %error, "cannot remove git lock files");
         }
     }
 
@@ -216,7 +219,9 @@ impl RefTransaction {
     async fn terminate(self, store: &ReplicaStore, target: &RefUpdateTarget) {
         drop(self.stdin);
         self.git.terminate().await;
-        let _ = clear_locks(store, target).await;
+        if let Err(error) = clear_locks(store, target).await {
+            tracing::warn!(repository.id = target.id.0, %error, "cannot remove git lock files");
+        }
     }
 
     /// Sends input and reads until the acknowledgement line. Returns `false` if git exits first.

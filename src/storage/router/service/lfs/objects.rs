@@ -17,7 +17,7 @@ use trued_object_store::StoreError;
 use trued_object_store::lfs::{LfsCondition, LfsObject, LfsOid, LfsStore};
 use trued_runtime::body::{ByteStream, with_idle_timeout};
 
-use super::{PURGED_MESSAGE, database_down};
+use super::{PURGED_MESSAGE, database_error};
 use crate::authorize::Access;
 use crate::service::GitError;
 
@@ -105,7 +105,7 @@ impl RepositoryObjects {
         match access {
             Access::Read => best_effort(recording).await.unwrap_or_default(),
             // The client is about to rely on objects that may have no record yet.
-            Access::Write => recording.await.map_err(|error| database_down(&error))?,
+            Access::Write => recording.await.map_err(|error| database_error(self.id, &error))?,
         }
         Ok(lookups.into_iter().map(|lookup| (lookup.object, lookup.availability)).collect())
     }
@@ -262,7 +262,7 @@ impl RepositoryObjects {
         self.store.upload(self.id, &object, body).await?;
         let oid = object.oid.to_string();
         let recorded = lfs::record_stored(&self.db, self.id, &oid, object.size).await;
-        let is_recorded = recorded.map_err(|error| database_down(&error))?;
+        let is_recorded = recorded.map_err(|error| database_error(self.id, &error))?;
         // The object may have been purged during the upload.
         if is_recorded { Ok(()) } else { Err(purged()) }
     }
@@ -289,7 +289,7 @@ impl RepositoryObjects {
         let query = lfs::find(&self.db, self.id, oids);
         let records = match access {
             Access::Read => best_effort(query).await.unwrap_or_default(),
-            Access::Write => query.await.map_err(|error| database_down(&error))?,
+            Access::Write => query.await.map_err(|error| database_error(self.id, &error))?,
         };
         let by_oid = |record: LfsRecord| Some((record.oid.parse().ok()?, record));
         Ok(records.into_iter().filter_map(by_oid).collect())
@@ -318,5 +318,8 @@ fn purged() -> GitError {
 /// Returns `None` if the database fails or is slow. Scheduled checks find what goes unrecorded.
 async fn best_effort<T>(query: impl Future<Output = trued_db::Result<T>>) -> Option<T> {
     let result = timeout(DATABASE_TIMEOUT, query).await.ok()?;
-    result.inspect_err(|error| tracing::debug!(%error, "LFS records are unavailable")).ok()
+    if let Err(error) = &result {
+        tracing::debug!(error = error as &dyn std::error::Error, "LFS records are unavailable");
+    }
+    result.ok()
 }
