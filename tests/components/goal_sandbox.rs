@@ -19,7 +19,7 @@ use trued_goals::{Goal, SqlEngine};
 const SECRET: [u8; 32] = [9; 32];
 
 fn goal_file(sql: &str, header: &str) -> String {
-    format!("-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 2s\n{header}--\n{sql}\n")
+    format!("-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1m\n{header}--\n{sql}\n")
 }
 
 /// Builds a goal with the given query, bypassing file validation.
@@ -330,11 +330,7 @@ async fn sqlite_session_blocks_attacks_without_validation() {
 async fn sqlite_limits_the_memory_of_a_query() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let source = GoalEvaluator::new(scratch.url()).unwrap();
-    let goal = |sql: &str| {
-        let mut goal = unvalidated_goal(SqlEngine::Sqlite, sql);
-        goal.timeout = Duration::from_mins(1);
-        goal
-    };
+    let goal = |sql: &str| unvalidated_goal(SqlEngine::Sqlite, sql);
     // Each stops far below the limit, which the other tests in this process share.
     for sql in [
         "SELECT hex(zeroblob(300000000)) AS key",
@@ -419,6 +415,7 @@ async fn disabling_statement_timeout_does_not_extend_goal_or_affect_others() {
         SqlEngine::Postgres,
         "SELECT count(*)::text AS key FROM generate_series(1, 100000000000) AS g(i) WHERE i < 0",
     );
+    endless.timeout = Duration::from_secs(2);
     let population = "-- population: SELECT 1 AS n\n";
     let with_population = Goal::parse(
         Path::new("goals/x.sql"),
@@ -465,6 +462,22 @@ async fn migrate_revokes_extra_role_privileges() {
         login,
         "the password must not change"
     );
+}
+
+#[tokio::test]
+async fn concurrent_first_migrations_store_a_working_password() {
+    let Some(server) = postgres_server() else { return };
+    let scratch = ScratchDatabase::postgres(&server).await.unwrap();
+    let db = scratch.database();
+    let secrets = [[1; 32], [2; 32], [3; 32]];
+    let migrations = secrets.iter().map(|secret| goals_role::ensure(db, secret, None));
+    for status in futures::future::try_join_all(migrations).await.unwrap() {
+        assert!(matches!(status, RoleStatus::Ready { .. }), "{status:?}");
+    }
+
+    let login = goals_role::credentials(db).await.unwrap().unwrap();
+    let options = PgConnectOptions::from_str(scratch.url()).unwrap();
+    options.username(&login.role).password(&login.password.unwrap()).connect().await.unwrap();
 }
 
 #[tokio::test]

@@ -327,11 +327,11 @@ fn concurrent_drains_wait_for_running_clones() {
     assert!(!watch.has_exited(), "the drain ended while git was still running: {}", watch.logs());
     drop(slow_clone);
     assert_eq!(watch.wait_for_exit(secs(60)), Some(0), "{}", watch.logs());
-    assert!(
-        watch.logs().contains(&format!("{first}  empty, no running processes")),
-        "{}",
-        watch.logs()
-    );
+    let finished = format!("{first}  empty, no running processes");
+    wait_until("the command's last output is collected", secs(30), || {
+        let logs = watch.logs();
+        if logs.contains(&finished) { Ok(()) } else { Err(logs) }
+    });
     for name in (0..REPOSITORIES).map(|n| format!("r{n}")) {
         assert_eq!(live_elsewhere(&up.replicas(&name), &[&first, &second]), 3);
     }

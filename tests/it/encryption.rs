@@ -218,12 +218,12 @@ fn impersonated_agent_is_refused() {
         if shown["health"] == "offline" { Ok(()) } else { Err(shown.to_string()) }
     });
     let mismatch = format!("key {} is not registered for this fileserver", impostor.keys[0]);
-    assert!(fleet.logs().contains("agent is running, but authentication failed"));
     wait_until("the controller logs the key mismatch", secs(30), || {
         let logs = fleet.logs();
         let is_logged =
             logs.lines().any(|line| line.contains("fs-1 is offline") && line.contains(&mismatch));
         if is_logged { Ok(()) } else { Err(logs) }
     });
+    assert!(fleet.logs().contains("agent is running, but authentication failed"));
     assert_eq!(show("fs-2")["health"], "online");
 }

@@ -29,11 +29,11 @@ fn every_kind_of_corruption_is_repaired() {
     up.wait_until_goals_met(secs(60));
     for (name, _) in CORRUPTIONS {
         assert_healthy(&up.replicas(name), &up.sources().join(name), 3);
-        let history = up.run_ok(&["why", name]);
-        assert!(
-            history.contains("succeeded"),
-            "{name}: the history should show the repair:\n{history}"
-        );
+        // The goals can be met before the worker has recorded the attempt's outcome.
+        wait_until(&format!("the history of {name} shows the repair"), secs(30), || {
+            let history = up.run_ok(&["why", name]);
+            if history.contains("succeeded") { Ok(()) } else { Err(history) }
+        });
     }
 }
 

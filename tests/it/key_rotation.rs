@@ -114,7 +114,10 @@ fn fleet_serves_during_rotations_and_refuses_old_keys() {
     fleet.restart_agent(3);
 
     fleet.workers[0].wait_for_exit(secs(60));
-    assert!(fleet.logs().contains("this component's key was replaced"), "{}", fleet.logs());
+    wait_until("the worker's last output is collected", secs(30), || {
+        let logs = fleet.logs();
+        if logs.contains("this component's key was replaced") { Ok(()) } else { Err(logs) }
+    });
     let stale = directory.path().join("stale.json");
     std::fs::write(&stale, serde_json::to_vec(&old_worker).expect("JSON")).expect("written");
     let mut worker = trued();

@@ -208,7 +208,8 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
         finished.retain(|attempt| attempt.queued_at >= started);
         let completed = finished
             .iter()
-            .filter(|attempt| attempt.repository == heavy && attempt.repair == "re-replicate");
+            .filter(|attempt| attempt.repository == heavy && attempt.repair == "re-replicate")
+            .filter(|attempt| attempt.outcome == "succeeded");
         if completed.count() >= jumps.len() { Ok(()) } else { Err(format!("{finished:#?}")) }
     });
     history::assert_no_overlapping_attempts(&finished);

@@ -150,6 +150,8 @@ impl PolicyFleet {
             self.query("SELECT goal FROM findings WHERE state IN ('ready', 'running')").is_empty()
                 && self.evaluate(&pending)
                 && pending.is_empty()
+                // An evaluation can close a finding before its attempt reaches the history.
+                && self.query("SELECT repair FROM attempts WHERE state <> 'queued'").is_empty()
                 && self.attempts() == attempts
         });
         let active = self.query("SELECT DISTINCT goal FROM attempt_history");

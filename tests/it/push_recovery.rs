@@ -131,6 +131,12 @@ fn push_while_paused(
                 Ok(())
             }
         });
+        // The router deletes the file before it stops, and a `CONT` in between would be lost.
+        let status_file = format!("/proc/{}/status", fleet.routers[0].pid());
+        wait_until("the router has stopped", secs(60), || {
+            let status = std::fs::read_to_string(&status_file).expect("read process status");
+            if status.contains("State:\tT") { Ok(()) } else { Err(status) }
+        });
         meanwhile();
         fleet.routers[0].signal("CONT");
         pushing.join().expect("client thread panicked")
@@ -157,10 +163,13 @@ fn assert_recovered_by_evaluations(
         !push(&fleet, &work_dir).status.success(),
         "an unrecorded push must not be acknowledged"
     );
-    // Evaluations find nothing until the push's lease expires.
+    // Evaluations find nothing until the push's lease expires. The repair of their finding may
+    // finish, and the goal be met again, before the command reads the goal's state.
     wait_until("an evaluation finds the in-doubt push", secs(60), || {
         let output = fleet.run(&["goal", "evaluate", "pushes-finish"]);
-        if output.status.code() == Some(3) { Ok(()) } else { Err(output_text(&output)) }
+        let is_found = output.status.code() == Some(3)
+            || history::attempts(database).iter().any(|attempt| attempt.repair == "recover-push");
+        if is_found { Ok(()) } else { Err(output_text(&output)) }
     });
     wait_until("the push is recovered", secs(60), || {
         let finished = history::attempts(database);

@@ -7,7 +7,7 @@ use trued_db::testing::postgres_server;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::git_succeeds;
-use trued_testkit::process::trued;
+use trued_testkit::process::{Process, trued};
 use trued_testkit::source::{references, small, try_references};
 use trued_testkit::up::{LocalFleet, ReplicaInfo, assert_healthy, replicas};
 use trued_testkit::{is_long, secs, wait_until};
@@ -136,6 +136,11 @@ fn removal_target(fleet: &TestFleet, name: &str) -> Option<usize> {
     ours["destination"].as_str()?.strip_prefix("fs-")?.parse().ok()
 }
 
+fn is_stopped(process: &Process) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.pid()));
+    stat.is_ok_and(|stat| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')))
+}
+
 fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
     let label = format!("{victim:?} killed at {point}");
     std::fs::write(fleet.failpoints_file(), format!("{point} stop")).expect("written");
@@ -147,11 +152,12 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
         let result = evaluate_goals(fleet, REMOVAL_GOALS);
         Err(format!("{result:?}\n{}", fleet.logs()))
     });
-    let is_stopped = |n: &usize| {
-        let stat = std::fs::read_to_string(format!("/proc/{}/stat", fleet.agents[n - 1].pid()));
-        stat.is_ok_and(|stat| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')))
-    };
-    let mut agent_number = (1..=4).find(is_stopped);
+    // A process deletes the file before it stops itself, and would miss a `CONT` in between.
+    wait_until(&format!("the process has stopped, {label}"), secs(30), || {
+        let has_stopped = fleet.agents.iter().chain(&fleet.workers).any(is_stopped);
+        if has_stopped { Ok(()) } else { Err(fleet.logs()) }
+    });
+    let mut agent_number = fleet.agents.iter().position(is_stopped).map(|index| index + 1);
     // The stopped worker's lease may expire first. A replica that is already marked then has no
     // attempt until the next evaluation, but its state identifies it.
     let marked = || {

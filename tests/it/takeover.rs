@@ -70,8 +70,11 @@ fn killed_workers_transfer_is_taken_over() {
             "taken over after {takeover:?}: {finished:#?}"
         );
         assert_healthy(&fleet.replicas("heavy"), &source, 4);
-        let why = fleet.run_ok(&["why", "heavy"]);
-        assert!(why.contains("lost") && why.contains("succeeded"), "{why}");
+        // The worker makes the replica live before it records the attempt's outcome.
+        wait_until("both attempts are recorded", secs(30), || {
+            let why = fleet.run_ok(&["why", "heavy"]);
+            if why.contains("lost") && why.contains("succeeded") { Ok(()) } else { Err(why) }
+        });
     }
 }
 

@@ -267,8 +267,10 @@ fn invalid_goal_override_is_reported() {
     // Startup only warns, because the goal may have been removed long before an unattended
     // controller restart.
     let mut up = LocalFleet::quiet(&["--config", file.to_str().expect("text")]);
-    let printed = up.process().logs();
-    assert!(fragments.iter().all(|fragment| printed.contains(fragment)), "{printed}");
+    // The warning is on stderr, which may be collected later than "ready" on stdout.
+    for fragment in fragments {
+        up.process().wait_for_output(fragment, trued_testkit::secs(30));
+    }
     let health = up.json(&["status"])["health"].clone();
     assert!(
         health["codes"].as_array().expect("codes").contains(&"OVERRIDE_INVALID".into()),

@@ -4,7 +4,8 @@ use std::io::{BufRead as _, BufReader, Read, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
 
 /// Returns the binary under test: `TRUED_TEST_PROGRAM`, or the one that Cargo built with the tests.
 pub fn program() -> std::ffi::OsString {
@@ -95,6 +96,8 @@ pub fn output_with_input(command: &mut Command, input: &[u8]) -> Output {
 pub struct Process {
     child: Child,
     logs: Arc<Mutex<String>>,
+    /// The threads that append stdout and stderr to `logs`.
+    readers: [JoinHandle<()>; 2],
 }
 
 impl Process {
@@ -103,9 +106,11 @@ impl Process {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let mut child = command.spawn().expect("spawn process");
         let logs = Arc::new(Mutex::new(String::new()));
-        collect(child.stdout.take(), &logs);
-        collect(child.stderr.take(), &logs);
-        Self { child, logs }
+        let readers = [
+            collect(child.stdout.take().expect("take stdout"), &logs),
+            collect(child.stderr.take().expect("take stderr"), &logs),
+        ];
+        Self { child, logs, readers }
     }
 
     pub fn pid(&self) -> i32 {
@@ -164,7 +169,7 @@ impl Process {
         let _ = self.child.wait();
     }
 
-    /// Waits for the process to exit and returns its exit code.
+    /// Waits for the process to exit and for its last output, and returns its exit code.
     pub fn wait_for_exit(&mut self, timeout: Duration) -> Option<i32> {
         let mut code = None;
         let pid = self.pid();
@@ -179,6 +184,12 @@ impl Process {
         super::wait_until_with_diagnostics("the process exits", timeout, exited, || {
             describe_hung_process(pid, &logs.lock().expect("mutex poisoned"))
         });
+
+        // A child that outlives the process keeps the pipes open, so the readers cannot be joined.
+        let deadline = Instant::now() + Duration::from_secs(2);
+        while !self.readers.iter().all(JoinHandle::is_finished) && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(5));
+        }
         code
     }
 }
@@ -236,8 +247,7 @@ fn is_running(pid: i32) -> bool {
 }
 
 #[allow(clippy::disallowed_methods, reason = "the reader thread exits when its pipe closes")]
-fn collect(from: Option<impl Read + Send + 'static>, logs: &Arc<Mutex<String>>) {
-    let Some(from) = from else { return };
+fn collect(from: impl Read + Send + 'static, logs: &Arc<Mutex<String>>) -> JoinHandle<()> {
     let logs = Arc::clone(logs);
     std::thread::spawn(move || {
         for line in BufReader::new(from).split(b'\n').map_while(Result::ok) {
@@ -245,5 +255,5 @@ fn collect(from: Option<impl Read + Send + 'static>, logs: &Arc<Mutex<String>>) 
             logs.push_str(&String::from_utf8_lossy(&line));
             logs.push('\n');
         }
-    });
+    })
 }

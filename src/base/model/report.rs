@@ -1,5 +1,6 @@
 //! Rows of the operator's reports. The database returns them, and the API serves them unchanged.
 
+use crate::attempt::AttemptState;
 use crate::finding::FindingState;
 use crate::fleet::Availability;
 use crate::traffic::TrafficTotals;
@@ -7,6 +8,34 @@ use crate::{ByteSize, Millis, Timestamp, keyword_enum};
 use serde::{Deserialize, Serialize};
 use sqlx_macros::FromRow;
 use utoipa::ToSchema;
+
+keyword_enum!(
+    /// State of a push in the push log.
+    PushState, "push state" {
+        /// The outcome is not recorded yet.
+        Open = "open",
+        /// The ref updates were applied.
+        Committed = "committed",
+        /// The ref updates were not applied.
+        Aborted = "aborted",
+    }
+);
+
+keyword_enum!(
+    /// Why a fileserver has not pruned a repository yet.
+    PendingPruneState, "pending prune state" {
+        /// Nothing prevents the prune.
+        Queued = "queued",
+        /// The replica is out of sync, or is being created or removed.
+        WaitingForRepair = "waiting for repair",
+        /// The repository has no healthy replica.
+        NoHealthyReplica = "no healthy replica",
+        /// The replica is untracked, and the repository has too few healthy replicas.
+        TooFewReplicas = "too few replicas",
+        /// The fileserver is offline, or its storage root has changed.
+        Unavailable = "unavailable",
+    }
+);
 
 /// An open finding with its repository and fileserver names resolved.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -90,7 +119,7 @@ pub struct LiveAttemptRow {
     /// Sequence number among the finding's attempts.
     pub number: i32,
     /// `queued` or `running`.
-    pub state: String,
+    pub state: AttemptState,
     /// Priority. Higher values are claimed first.
     pub priority: i32,
     /// Name of the source fileserver.
@@ -151,7 +180,7 @@ pub struct AttemptRow {
     /// Sequence number among the finding's attempts.
     pub number: i32,
     /// `queued`, `running`, or the outcome.
-    pub state: String,
+    pub state: AttemptState,
     /// Name of the source fileserver.
     pub source: Option<String>,
     /// Name of the destination fileserver.

@@ -30,11 +30,23 @@ operations! {
     }
 }
 
+trued_model::keyword_enum!(
+    /// Severity of the fleet's worst problem.
+    HealthLevel, "health level" {
+        /// Nothing needs attention.
+        Ok = "HEALTH_OK",
+        /// There are warnings but no errors.
+        Warning = "HEALTH_WARN",
+        /// Data is at risk or unavailable.
+        Error = "HEALTH_ERR",
+    }
+);
+
 /// Overall health of the fleet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HealthReport {
     /// `HEALTH_OK`, `HEALTH_WARN` or `HEALTH_ERR`.
-    pub level: String,
+    pub level: HealthLevel,
     /// Raised codes, such as `GOAL_STALE`. Codes are stable.
     pub codes: Vec<String>,
     /// The raised codes with messages and hints.

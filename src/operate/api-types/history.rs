@@ -5,7 +5,7 @@ use crate::{HistoryQuery, RefChange};
 use serde::{Deserialize, Serialize};
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
-use trued_model::report::AttemptRow;
+use trued_model::report::{AttemptRow, PushState};
 use utoipa::ToSchema;
 
 operations! {
@@ -104,7 +104,7 @@ pub struct PushDetails {
     /// Its current name, or `@ID` if it was removed.
     pub repository: String,
     /// `open`, `committed` or `aborted`.
-    pub state: String,
+    pub state: PushState,
     /// Repository version that the push is based on.
     pub base_version: i64,
     /// The router that handled it.

@@ -4,6 +4,7 @@ use crate::ChangeResponse;
 use crate::operation::operations;
 use serde::{Deserialize, Serialize};
 use trued_model::Timestamp;
+use trued_model::report::PendingPruneState;
 use utoipa::ToSchema;
 
 operations! {
@@ -80,7 +81,7 @@ pub struct PendingFileserver {
     /// Fileserver name.
     pub fileserver: String,
     /// `queued`, `waiting for repair`, `no healthy replica`, `too few replicas` or `unavailable`.
-    pub state: String,
+    pub state: PendingPruneState,
     /// Whether it is known to store a replica, or a quarantined or orphaned one.
     pub has_copy: bool,
 }

@@ -6,7 +6,7 @@ use axum::extract::{RawQuery, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use std::fmt::Write as _;
-use trued_api_types::FleetStatus;
+use trued_api_types::{FleetStatus, HealthLevel};
 use trued_db::SchemaState;
 use trued_runtime::telemetry::metrics::classic;
 
@@ -41,7 +41,7 @@ pub async fn healthz(
     RawQuery(query): RawQuery,
 ) -> Result<Response, ApiError> {
     let FleetStatus { health, .. } = trued_admin::monitoring::status::read(&api.admin).await?;
-    let is_at_risk = health.level == "HEALTH_ERR";
+    let is_at_risk = health.level == HealthLevel::Error;
     let status = if is_at_risk { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
 
     let query = query.unwrap_or_default();

@@ -16,18 +16,21 @@ use trued_model::settings::value;
 use trued_runtime::clock;
 use trued_runtime::telemetry::LogFormat;
 
+pub(crate) const DEFAULT_DATA_DIRECTORY: &str = "./trued-data";
+pub(crate) const URL_ENV_VAR: &str = "TRUED_URL";
+
 /// Flags accepted by every command.
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Global options")]
 pub struct GlobalArgs {
     /// API URL. Defaults to the URL recorded in the --data directory.
-    #[arg(long, global = true, env = "TRUED_URL", value_name = "URL")]
+    #[arg(long, global = true, env = URL_ENV_VAR, value_name = "URL")]
     pub url: Option<String>,
     /// File that contains the API token. Defaults to the value of `TRUED_TOKEN`, if set.
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Data directory of `trued up`.
-    #[arg(long, global = true, default_value = "./trued-data", value_name = "DIR")]
+    #[arg(long, global = true, default_value = DEFAULT_DATA_DIRECTORY, value_name = "DIR")]
     pub data: PathBuf,
     /// Output format.
     #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]

@@ -1,21 +1,38 @@
 //! Formats suggested commands so that they work when pasted into a shell.
 
-use crate::args::GlobalArgs;
+use crate::args::{DEFAULT_DATA_DIRECTORY, GlobalArgs, URL_ENV_VAR};
+use reqwest::Url;
 use std::path::Path;
 
-const DEFAULT_DATA_DIRECTORY: &str = "trued-data";
-
-/// Formats a `trued` command line, adding `--data` if the current data directory is not the
-/// default.
+/// Formats a `trued` command line with the flags that select the same fleet and token as `global`.
 pub fn command(global: &GlobalArgs, arguments: &str) -> String {
-    command_for_directory(&global.data, arguments)
+    let inherited_url = std::env::var(URL_ENV_VAR).ok();
+    format_command(global, inherited_url.as_deref(), arguments)
 }
 
-fn command_for_directory(data: &Path, arguments: &str) -> String {
-    if data.strip_prefix(".").unwrap_or(data) == Path::new(DEFAULT_DATA_DIRECTORY) {
-        return format!("trued {arguments}");
+/// Omits `--url` if it equals `inherited_url`, which the pasted command reads from the environment.
+fn format_command(global: &GlobalArgs, inherited_url: Option<&str>, arguments: &str) -> String {
+    let mut words = vec!["trued".to_owned()];
+    // Joining makes `x` and `./x` compare equal.
+    if Path::new(".").join(&global.data) != Path::new(DEFAULT_DATA_DIRECTORY) {
+        words.push(format!("--data {}", shell_quote(&global.data.to_string_lossy())));
     }
-    format!("trued --data {} {arguments}", shell_quote(&data.display().to_string()))
+    let url = global.url.as_deref().filter(|&url| Some(url) != inherited_url);
+    if let Some(origin) = url.and_then(http_origin) {
+        words.push(format!("--url {}", shell_quote(&origin)));
+    }
+    if let Some(path) = &global.token_file {
+        words.push(format!("--token-file {}", shell_quote(&path.to_string_lossy())));
+    }
+    words.push(arguments.to_owned());
+    words.join(" ")
+}
+
+/// Returns the scheme, host and port. The client sends no other part of the URL, and the other
+/// parts may contain credentials.
+fn http_origin(text: &str) -> Option<String> {
+    let url = Url::parse(text).ok()?;
+    matches!(url.scheme(), "http" | "https").then(|| url.origin().ascii_serialization())
 }
 
 /// Quotes `text` as a single shell word.
@@ -31,6 +48,26 @@ pub(crate) fn shell_quote(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::commands::Arguments;
+    use clap::Parser as _;
+
+    fn global(flags: &[&str]) -> GlobalArgs {
+        Arguments::try_parse_from(["trued", "status"].iter().chain(flags).copied()).unwrap().global
+    }
+
+    #[test]
+    fn includes_token_file_and_url_without_credentials() {
+        let url = "https://me:s3cret@api.example:8443/?token=s3cret";
+        let global = global(&["--url", url, "--token-file", "my token"]);
+        assert_eq!(
+            format_command(&global, None, "status"),
+            "trued --url https://api.example:8443 --token-file 'my token' status"
+        );
+        assert_eq!(
+            format_command(&global, Some(url), "status"),
+            "trued --token-file 'my token' status"
+        );
+    }
 
     #[test]
     fn includes_non_default_data_directory() {
@@ -40,7 +77,7 @@ mod tests {
             ("/srv/trued-data", "trued --data /srv/trued-data status"),
             ("my fleet's", r"trued --data 'my fleet'\''s' status"),
         ] {
-            assert_eq!(command_for_directory(Path::new(data), "status"), expected);
+            assert_eq!(command(&global(&["--data", data]), "status"), expected);
         }
     }
 }

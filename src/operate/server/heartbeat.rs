@@ -78,6 +78,7 @@ impl Heartbeat {
             Ok(KeyStatus::Revoked) => Err("this component was revoked"),
             Ok(KeyStatus::Replaced) => Err("this component's key was replaced"),
             Ok(KeyStatus::Next) => {
+                // After a failure the key is still the next one, so the next round retries.
                 if components::promote(&self.db, id, key).await.unwrap_or(false) {
                     tracing::info!(component = id, "key rotation completed");
                 }

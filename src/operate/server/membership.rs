@@ -39,7 +39,14 @@ pub(crate) async fn wait_until_trusted(db: &Database, agents: &AgentClient, shut
     let deadline = Instant::now() + TRUST_TIMEOUT;
     let stop = shutdown.token();
     loop {
-        let active = fileservers::active(db).await.unwrap_or_default();
+        let active = fileservers::active(db).await.unwrap_or_else(|error| {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(
+                error,
+                "cannot list fileservers; not waiting for them to trust this key"
+            );
+            Vec::new()
+        });
         let probes = active.iter().map(|fileserver| rejects_key(db, agents, fileserver));
         let rejections = join_all(probes).await.into_iter().filter(|rejects| *rejects).count();
         if rejections == 0 || stop.is_cancelled() {

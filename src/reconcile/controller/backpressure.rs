@@ -38,6 +38,15 @@ impl LatencySample {
         self.round_trip > thresholds.max_latency || (!max_lag.is_zero() && self.lag > max_lag)
     }
 
+    /// Names the measurement that makes a slow sample slow.
+    fn describe_slowness(&self, thresholds: &BackpressureSettings) -> String {
+        if self.round_trip > thresholds.max_latency {
+            format!("database round-trip time is {} ms", self.round_trip.as_millis())
+        } else {
+            format!("standby replication lag is {} ms", self.lag.as_millis())
+        }
+    }
+
     /// Whether the sample is well below the thresholds. The gap prevents oscillation.
     fn is_fast(&self, thresholds: &BackpressureSettings) -> bool {
         let max_lag = thresholds.max_replication_lag;
@@ -103,22 +112,33 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
         let sample = LatencySample { round_trip, lag: health.replication_lag };
         let next = state.after(&sample, &shared.settings.backpressure);
         if next.rate != state.rate {
-            log_rate_change(state.rate, next.rate, &sample);
+            log_rate_change(state.rate, next.rate, &sample, &shared.settings.backpressure);
         }
         shared.rate.store(next.rate, Ordering::Relaxed);
         state = next;
     }
 }
 
-fn log_rate_change(before: u32, rate: u32, sample: &LatencySample) {
+fn log_rate_change(
+    before: u32,
+    rate: u32,
+    sample: &LatencySample,
+    thresholds: &BackpressureSettings,
+) {
     let round_trip = sample.round_trip.as_millis();
     let lag = sample.lag.as_millis();
-    if before == FULL_RATE || rate == FULL_RATE {
+    if before == FULL_RATE {
+        let cause = sample.describe_slowness(thresholds);
         tracing::warn!(
             target: "trued::event",
             kind = "backpressure", rate_percent = rate, round_trip_ms = round_trip, lag_ms = lag,
-            "backpressure: dispatch and evaluation run at {rate} % of the normal rate; database \
-             round-trip time is {round_trip} ms",
+            "backpressure: dispatch and evaluation run at {rate} % of the normal rate; {cause}",
+        );
+    } else if rate == FULL_RATE {
+        tracing::info!(
+            target: "trued::event",
+            kind = "backpressure", rate_percent = rate, round_trip_ms = round_trip, lag_ms = lag,
+            "backpressure ended: dispatch and evaluation run at the normal rate",
         );
     } else {
         tracing::info!(
@@ -148,6 +168,15 @@ mod tests {
                 now.rate
             })
             .collect()
+    }
+
+    #[test]
+    fn slowness_names_the_exceeded_threshold() {
+        let thresholds = BackpressureSettings::default();
+        let lagging = LatencySample { round_trip: Duration::ZERO, lag: Duration::from_mins(1) };
+        assert_eq!(lagging.describe_slowness(&thresholds), "standby replication lag is 60000 ms");
+        let slow = LatencySample { round_trip: Duration::from_secs(1), lag: Duration::ZERO };
+        assert_eq!(slow.describe_slowness(&thresholds), "database round-trip time is 1000 ms");
     }
 
     #[test]

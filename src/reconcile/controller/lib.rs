@@ -134,7 +134,7 @@ impl Controller {
         spawn_loop("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
         spawn_loop("heartbeat", |shared, stop| observe::run(shared, stop).boxed());
         spawn_loop("backpressure", |shared, stop| backpressure::run(shared, stop).boxed());
-        spawn_loop("prune", |shared, stop| housekeeping::expiry::run(shared, stop).boxed());
+        spawn_loop("expiry", |shared, stop| housekeeping::expiry::run(shared, stop).boxed());
         spawn_loop("background-scan", |shared, stop| {
             evaluate::background_scan::run(shared, stop).boxed()
         });

@@ -567,7 +567,7 @@ on_each_engine! {
             .await;
         assert_eq!(fixture.query_i64("SELECT max(id) FROM finding_history").await, 3);
         assert_eq!(fixture.query_i64("SELECT max(id) FROM attempt_history").await, 1);
-        assert!(fixture.query_i64("SELECT count(*) FROM leases WHERE name = 'prune'").await <= 1);
+        assert!(fixture.query_i64("SELECT count(*) FROM leases WHERE name = 'expiry'").await <= 1);
         stop.cancel();
     }
 

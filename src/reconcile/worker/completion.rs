@@ -316,11 +316,23 @@ impl Worker {
         let Some(id) = plan.repository_id else {
             return attempt.subject.to_string();
         };
-        let repository = repositories::by_id(&self.database, id).await.unwrap_or_default();
+        let repository = repositories::by_id(&self.database, id)
+            .await
+            .inspect_err(|error| {
+                let error = error as &dyn std::error::Error;
+                tracing::debug!(error, "cannot look up the name of a repository");
+            })
+            .unwrap_or_default();
         let name = repository.map_or_else(|| format!("repository {id}"), |row| row.name);
         let Some(fileserver) = plan.destination_id else { return name };
-        let row =
-            fileservers::by_ids(&self.database, &[fileserver]).await.unwrap_or_default().pop();
+        let row = match fileservers::by_ids(&self.database, &[fileserver]).await {
+            Ok(mut rows) => rows.pop(),
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::debug!(error, "cannot look up the name of a fileserver");
+                return format!("{name} on fileserver {fileserver}");
+            }
+        };
         let location = row.map_or_else(|| "a removed fileserver".to_owned(), |row| row.name);
         format!("{name} on {location}")
     }

@@ -39,6 +39,7 @@ use self::shared_lock::{
 };
 use self::spare_file::SpareFile;
 use super::durable::Durability;
+use super::inventory::fingerprint::contents_if_readable;
 use super::layout::RootLayout;
 
 pub(super) use push_fence::PushPurpose;
@@ -143,18 +144,20 @@ struct SlotHandle {
 }
 
 impl EpochRegistry {
-    pub(super) fn new(layout: RootLayout) -> Arc<Self> {
-        let stored = std::fs::read(layout.highest_epochs()).ok();
+    /// Loads the highest epochs. They restart from zero if their file is missing or corrupt, but a
+    /// transient read error is returned, because the next write would replace an intact file.
+    pub(super) fn open(layout: RootLayout) -> io::Result<Arc<Self>> {
+        let stored = contents_if_readable(std::fs::read(layout.highest_epochs()))?;
         let highest =
             stored.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
-        Arc::new(Self {
+        Ok(Arc::new(Self {
             next_holder_id: AtomicU64::new(1),
             slots: Mutex::default(),
             highest: Arc::new(Mutex::new(highest)),
             highest_file_lock: Arc::default(),
             spare: Arc::new(SpareFile::new(layout.spare_epochs())),
             layout,
-        })
+        }))
     }
 
     /// Returns the highest epochs across all repositories.

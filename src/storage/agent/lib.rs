@@ -216,7 +216,9 @@ pub async fn run(
     let transport = Transport::MutualTls { config, trusted: trusted_keys.subscribe() };
 
     let admission = Admission::new(options.admission, machine);
-    let agent = build_state(store, trusted_keys, admission, root.owner.clone(), &settings);
+    let epochs = EpochRegistry::open(store.layout.clone())
+        .map_err(AgentError::io("reading the highest epochs"))?;
+    let agent = build_state(store, epochs, trusted_keys, admission, root.owner.clone(), &settings);
     agent.operation_log.spawn_writer(&agent.tasks, &agent.store, options.operation_log.max_size);
     push::recover_interrupted(&agent).await;
     spawn_background_tasks(&agent, root.owner.clone(), settings.scan_interval).await;
@@ -285,6 +287,7 @@ async fn lock_root(
 
 fn build_state(
     store: ReplicaStore,
+    epochs: Arc<EpochRegistry>,
     trusted_keys: TrustedKeys,
     admission: Arc<Admission>,
     owner: root::RootOwner,
@@ -302,7 +305,7 @@ fn build_state(
     let max_responses = MAX_RESPONSES.max(settings.max_concurrent_reads);
     Arc::new(AgentState {
         authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), trusted_keys),
-        epochs: EpochRegistry::new(store.layout.clone()),
+        epochs,
         store,
         monitor: StatusMonitor::new(owner),
         reads: read_server,

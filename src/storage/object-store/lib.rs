@@ -319,7 +319,7 @@ impl Store {
         Ok(())
     }
 
-    /// Writes a stream and returns its digest. Buffers at most two parts of the upload.
+    /// Writes a stream and returns its digest. Buffers at most [`StoreUrl::upload_memory`] bytes.
     ///
     /// # Errors
     /// Returns [`StoreError::Mismatch`] if the content differs from `expected`, and

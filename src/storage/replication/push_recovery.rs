@@ -309,7 +309,17 @@ impl PushRecovery<'_> {
         let repository = &takeover.repository;
         let handle = takeover.handle;
         // The agent replaces a corrupt replica with the source's packs.
-        trued_db::prunes::inherit(self.database, repository.id, None, id).await.ok()?;
+        trued_db::prunes::inherit(self.database, repository.id, None, id)
+            .await
+            .inspect_err(|error| {
+                let error = error as &dyn std::error::Error;
+                tracing::warn!(
+                    error,
+                    fileserver.name = agent.name,
+                    "cannot record a pending prune; leaving the replica out"
+                );
+            })
+            .ok()?;
 
         let request = ResyncRequest {
             identity: ReplicaIdentity {

@@ -372,7 +372,7 @@ async fn fails_over_before_first_byte() {
 
 #[tokio::test]
 async fn unreachable_fileserver_is_skipped_and_marked_offline() {
-    let fixture = Fixture::open(&[AgentBehaviour::Serve, AgentBehaviour::Serve]).await;
+    let fixture = failures::patient_router(&[AgentBehaviour::Serve; 2]).await;
     let db = fixture.scratch.database();
     // Nothing listens on this port.
     fileservers::set_url(db, FileserverId(1), "https://127.0.0.1:1").await.unwrap();
@@ -403,8 +403,7 @@ async fn disconnects_client_that_stops_reading() {
 
 #[tokio::test]
 async fn forwards_git_error_when_all_replicas_reject() {
-    let fixture =
-        Fixture::open(&[AgentBehaviour::MissingObject, AgentBehaviour::MissingObject]).await;
+    let fixture = failures::patient_router(&[AgentBehaviour::MissingObject; 2]).await;
     let (status, text) = status_and_body(fixture.fetch(vec![1]).await).await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(text, MISSING_OBJECT_ERROR);
@@ -415,7 +414,8 @@ async fn forwards_git_error_when_all_replicas_reject() {
 
 #[tokio::test]
 async fn failure_after_first_byte_aborts_response() {
-    let fixture = Fixture::open(&[AgentBehaviour::BreakLate, AgentBehaviour::Serve]).await;
+    let fixture =
+        failures::patient_router(&[AgentBehaviour::BreakLate, AgentBehaviour::Serve]).await;
     let response = fixture.fetch(vec![1]).await;
     assert_eq!(response.status(), StatusCode::OK);
     let mut blocks = response.bytes_stream();

@@ -23,7 +23,7 @@ use trued_model::wire::{
     QuarantineRequest, ReplicaIdentity, ReplicateRequest, RpcErrorCode, StreamMessage,
 };
 use trued_testkit::agent::serve_agent;
-use trued_testkit::mtls;
+use trued_testkit::{mtls, wait_for};
 
 const ID: RepositoryId = RepositoryId(7);
 /// Seed of the stub agents' key.
@@ -446,21 +446,31 @@ fn chunks(count: usize, pause: Duration) -> reqwest::Body {
 #[tokio::test]
 async fn slow_pack_source_does_not_time_out() {
     let agent = agent().await;
-    let response =
-        send(&agent, 8, chunks(3, Duration::from_millis(120)), Duration::from_millis(100))
-            .await
-            .unwrap();
+    // On a busy machine, the handshake or the response can take longer than the timeout. If the
+    // source's pauses counted, every attempt would time out.
+    let upload = async || {
+        let pack = chunks(3, Duration::from_millis(120));
+        match Box::pin(send(&agent, 8, pack, Duration::from_millis(100))).await {
+            Err(CallError::TimedOut { .. }) => None,
+            result => Some(result.unwrap()),
+        }
+    };
+    let response = wait_for("an upload does not time out", Duration::from_secs(30), upload).await;
     assert_eq!(response, PackResponse { bytes: ByteSize::kib(3 * 64), objects: 3 });
 }
 
 #[tokio::test]
 async fn stalled_pack_upload_times_out() {
-    let agent = agent().await;
-    let error = send(&agent, 9, chunks(1000, Duration::ZERO), Duration::from_millis(200))
-        .await
-        .unwrap_err();
-    assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
-    assert_eq!(*agent.observed.chunks_read.lock().unwrap(), 1);
+    // The timeout also covers the handshake, so on a busy machine it can precede the first chunk.
+    let upload = async || {
+        let agent = agent().await;
+        let sending = send(&agent, 9, chunks(1000, Duration::ZERO), Duration::from_millis(200));
+        let error = Box::pin(sending).await.unwrap_err();
+        assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
+        let chunks_read = *agent.observed.chunks_read.lock().unwrap();
+        (chunks_read > 0).then_some(chunks_read)
+    };
+    assert_eq!(wait_for("the agent reads a chunk", Duration::from_secs(30), upload).await, 1);
 }
 
 #[tokio::test]

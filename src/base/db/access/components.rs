@@ -75,10 +75,19 @@ pub async fn add(db: &Database, component: &Component) -> Result<()> {
 /// # Errors
 /// Fails if the ID belongs to a component that has already run.
 pub async fn enroll(db: &Database, component: &Component) -> Result<()> {
+    begin_enroll(db, component).await?.commit().await
+}
+
+/// Fails as [`enroll`] would, but changes nothing.
+pub async fn check_enroll(db: &Database, component: &Component) -> Result<()> {
+    begin_enroll(db, component).await.map(drop)
+}
+
+async fn begin_enroll(db: &Database, component: &Component) -> Result<Tx> {
     let mut tx = Tx::begin(db).await?;
     delete_unused(&mut tx, component).await?;
     insert(&mut tx, component).await?;
-    tx.commit().await
+    Ok(tx)
 }
 
 /// Deletes the key of a component that never started. An agent's activity is recorded only on its
@@ -170,8 +179,7 @@ pub async fn revoke(db: &Database, id: &str) -> Result<bool> {
         .execute()
         .await
         .sql_context("revoking a component")?;
-    tx.commit().await?;
-    Ok(revoked > 0)
+    tx.commit_if_changed(revoked).await
 }
 
 /// Returns whether a component was revoked. An unknown component is not considered revoked, because

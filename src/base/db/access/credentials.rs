@@ -71,6 +71,39 @@ impl TokenKind {
     }
 }
 
+/// Fails as creating the token would if its name is taken or the token limit is reached.
+pub async fn check_new(db: &Database, kind: TokenKind, name: &str) -> Result<()> {
+    let statement = match kind {
+        TokenKind::Api => {
+            r"/* tokens::check_new */
+              SELECT EXISTS (SELECT 1 FROM tokens WHERE name = $1), count(*)
+                FROM tokens
+               WHERE revoked_at IS NULL
+                 AND (expires_at IS NULL OR expires_at > (SELECT now FROM clock))"
+        }
+        TokenKind::Git => {
+            r"/* git_tokens::check_new */
+              SELECT EXISTS (SELECT 1 FROM git_tokens WHERE name = $1), count(*)
+                FROM git_tokens
+               WHERE revoked_at IS NULL
+                 AND (expires_at IS NULL OR expires_at > (SELECT now FROM clock))"
+        }
+        TokenKind::Join => {
+            r"/* join_tokens::check_new */
+              SELECT EXISTS (SELECT 1 FROM join_tokens WHERE name = $1), count(*)
+                FROM join_tokens
+               WHERE revoked_at IS NULL
+                 AND expires_at > (SELECT now FROM clock)"
+        }
+    };
+    let (is_taken, valid): (bool, i64) =
+        db.read(statement).bind(name).fetch_one().await.sql_context("checking a new token")?;
+    if is_taken || valid >= kind.max_valid() {
+        return Err(kind.rejection(name, is_taken));
+    }
+    Ok(())
+}
+
 /// Revokes a token and ends its sessions. Returns `false` if it is unknown or already revoked.
 pub async fn revoke(db: &Database, kind: TokenKind, name: &str) -> Result<bool> {
     let context = match kind {
@@ -113,6 +146,5 @@ pub async fn revoke(db: &Database, kind: TokenKind, name: &str) -> Result<bool> 
         .await
         .sql_context(context)?;
     }
-    tx.commit().await?;
-    Ok(revoked > 0)
+    tx.commit_if_changed(revoked).await
 }

@@ -94,10 +94,16 @@ pub async fn ensure(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Resu
         _ => None,
     };
     let reuses_password = stored_password.is_some();
-    let password = stored_password.unwrap_or_else(|| encode_password(secret));
+    let password = match stored_password {
+        None if managed => Some(claim_password(db, &role, &encode_password(secret)).await?),
+        stored_password => stored_password,
+    };
     // `ALTER ROLE` receives a verifier, so the password never appears in a statement.
-    let verifier = managed.then(|| scram_verifier(&password));
-    let options = if managed { options.username(&role).password(&password) } else { options };
+    let verifier = password.as_deref().map(scram_verifier);
+    let options = match &password {
+        Some(password) => options.username(&role).password(password),
+        None => options,
+    };
     let options = options.disable_statement_logging();
 
     let probed = match grant_privileges(pool, &role, verifier.as_deref(), reuses_password).await {
@@ -106,8 +112,7 @@ pub async fn ensure(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Resu
     };
     let error = match probed {
         Ok(extra_privileges) => {
-            store_credentials(db, &role, managed.then_some(password.as_str()), &extra_privileges)
-                .await?;
+            store_credentials(db, &role, password.as_deref(), &extra_privileges).await?;
             return Ok(RoleStatus::Ready { role, extra_privileges });
         }
         Err(error) => error,
@@ -307,6 +312,28 @@ async fn execute_raw(
 ) -> std::result::Result<(), sqlx::Error> {
     sqlx::raw_sql(sqlx::AssertSqlSafe(statement)).execute(&mut **step).await?;
     Ok(())
+}
+
+/// Stores `proposed` unless the role already has a password, and returns the stored one. Concurrent
+/// first migrations thus give the role the same password.
+async fn claim_password(db: &Database, role: &str, proposed: &str) -> Result<String> {
+    db.write(
+        r"/* goals_role::claim_password, postgres */
+          INSERT INTO goals_role (id, role, password, checked_at, excess_privileges)
+          VALUES (1, $1, $2, (SELECT now FROM clock), '[]')
+              ON CONFLICT (id) DO UPDATE
+             SET role = excluded.role,
+                 password = CASE WHEN goals_role.role = excluded.role
+                                 THEN coalesce(goals_role.password, excluded.password)
+                                 ELSE excluded.password
+                            END
+          RETURNING password",
+    )
+    .bind(role)
+    .bind(proposed)
+    .scalar()
+    .await
+    .sql_context("storing the goals role's password")
 }
 
 async fn store_credentials(

@@ -92,12 +92,31 @@ pub async fn add(db: &Database, new: &NewSshKey<'_>) -> Result<()> {
 
     // Release SQLite's only write connection before reading why nothing was inserted.
     drop(tx);
-    let message = if by_fingerprint(db, fingerprint).await?.is_some() {
-        format!("SSH key {fingerprint} already exists")
-    } else {
-        format!("the limit of {MAX_KEYS} SSH keys is reached; remove unused keys")
-    };
-    Err(DatabaseError::Rejected(message))
+    if by_fingerprint(db, fingerprint).await?.is_some() {
+        return Err(DatabaseError::Rejected(format!("SSH key {fingerprint} already exists")));
+    }
+    Err(limit_reached())
+}
+
+/// Fails as [`add`] would if the key limit is reached.
+pub async fn check_limit(db: &Database) -> Result<()> {
+    let count: i64 = db
+        .read(
+            r"/* ssh_keys::check_limit */
+              SELECT count(*)
+                FROM ssh_keys
+               WHERE expires_at IS NULL OR expires_at > (SELECT now FROM clock)",
+        )
+        .scalar()
+        .await
+        .sql_context("counting SSH keys")?;
+    if count < MAX_KEYS { Ok(()) } else { Err(limit_reached()) }
+}
+
+fn limit_reached() -> DatabaseError {
+    DatabaseError::Rejected(format!(
+        "the limit of {MAX_KEYS} SSH keys is reached; remove unused keys"
+    ))
 }
 
 /// Returns a page of keys with fingerprints after `after`, ordered by fingerprint.
@@ -147,8 +166,7 @@ pub async fn remove(db: &Database, fingerprint: &str) -> Result<bool> {
         .execute()
         .await
         .sql_context("removing an SSH key")?;
-    tx.commit().await?;
-    Ok(removed > 0)
+    tx.commit_if_changed(removed).await
 }
 
 /// Returns the key with this fingerprint, if it is valid.

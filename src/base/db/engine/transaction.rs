@@ -175,6 +175,16 @@ impl Tx {
         Ok(())
     }
 
+    /// Commits and returns `true` if `affected_rows` is not zero. Otherwise rolls back, which
+    /// discards the audit entries that [`Tx::begin`] wrote.
+    pub(crate) async fn commit_if_changed(self, affected_rows: u64) -> Result<bool> {
+        if affected_rows == 0 {
+            return Ok(false);
+        }
+        self.commit().await?;
+        Ok(true)
+    }
+
     pub(crate) async fn commit(self) -> Result<()> {
         let context = "committing a transaction";
         match self {

@@ -47,6 +47,27 @@ pub async fn current(db: &Database) -> Result<Vec<DebugRule>> {
     Ok(rows.into_iter().filter_map(DebugRuleRow::decode).collect())
 }
 
+fn limit_reached() -> DatabaseError {
+    DatabaseError::Rejected(format!(
+        "the limit of {MAX_RULES} debug rules is reached; remove one first"
+    ))
+}
+
+/// Fails as [`add`] would if the maximum number of rules exists.
+pub async fn check_limit(db: &Database) -> Result<()> {
+    let count: i64 = db
+        .read(
+            r"/* debug_rules::check_limit */
+              SELECT count(*)
+                FROM debug_rules
+               WHERE expires_at > (SELECT now FROM clock)",
+        )
+        .scalar()
+        .await
+        .sql_context("counting debug rules")?;
+    if count < MAX_RULES { Ok(()) } else { Err(limit_reached()) }
+}
+
 /// Adds a rule and returns its ID.
 ///
 /// # Errors
@@ -67,7 +88,7 @@ pub async fn add(
     )
     .execute()
     .await
-    .sql_context("pruning debug rules")?;
+    .sql_context("expiring debug rules")?;
 
     let id: Option<i64> = tx
         .query(
@@ -85,27 +106,24 @@ pub async fn add(
         .optional_scalar()
         .await
         .sql_context("adding a debug rule")?;
-    let Some(id) = id else {
-        return Err(DatabaseError::Rejected(format!(
-            "the limit of {MAX_RULES} debug rules is reached; remove one first"
-        )));
-    };
+    let id = id.ok_or_else(limit_reached)?;
     tx.commit().await?;
     Ok(id)
 }
 
-/// Deletes a rule, if it exists.
-pub async fn remove(db: &Database, id: i64) -> Result<()> {
+/// Deletes a rule. Returns whether it existed.
+pub async fn remove(db: &Database, id: i64) -> Result<bool> {
     // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
-    tx.query(
-        r"/* debug_rules::remove */
-          DELETE FROM debug_rules
-           WHERE id = $1",
-    )
-    .bind(id)
-    .execute()
-    .await
-    .sql_context("removing a debug rule")?;
-    tx.commit().await
+    let deleted = tx
+        .query(
+            r"/* debug_rules::remove */
+              DELETE FROM debug_rules
+               WHERE id = $1",
+        )
+        .bind(id)
+        .execute()
+        .await
+        .sql_context("removing a debug rule")?;
+    tx.commit_if_changed(deleted).await
 }

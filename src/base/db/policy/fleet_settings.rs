@@ -1,7 +1,24 @@
 //! Fleet-wide settings that operators change at run time. They are read at every use, never cached.
 
 use crate::engine::transaction::Tx;
-use crate::{Database, DatabaseError, Result, SqlContext};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext};
+
+/// Locks the settings row until the transaction ends, to serialize changes to rows that may not
+/// exist yet. Does nothing on SQLite, where the transaction already holds the write lock.
+pub(crate) async fn lock(tx: &mut Tx) -> Result<()> {
+    if tx.engine() == Engine::Postgres {
+        tx.query(
+            r"/* fleet_settings::lock, postgres */
+              SELECT id
+                FROM fleet_settings
+                 FOR UPDATE",
+        )
+        .execute()
+        .await
+        .sql_context("locking the fleet settings")?;
+    }
+    Ok(())
+}
 
 /// Returns the replication factor of new repositories that do not request one.
 pub async fn default_replication_factor(db: &Database) -> Result<u32> {

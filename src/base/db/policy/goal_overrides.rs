@@ -84,8 +84,7 @@ pub async fn remove(db: &Database, goal: &str, name: &str) -> Result<bool> {
         .execute()
         .await
         .sql_context("removing a goal override")?;
-    tx.commit().await?;
-    Ok(deleted > 0)
+    tx.commit_if_changed(deleted).await
 }
 
 /// Deletes the overrides of these goals, so that a new goal with the same name does not inherit

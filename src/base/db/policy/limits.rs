@@ -1,10 +1,10 @@
 //! Runtime overrides of limits. The table is small and is read in every dispatch round.
 
-use sqlx::types::Json;
 use trued_model::Timestamp;
 
+use crate::audit::{AuditEvent, PendingAuditEntry};
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result, SqlContext, fleet_settings};
 
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct LimitOverride {
@@ -50,6 +50,8 @@ async fn try_set(
 ) -> Result<bool> {
     let context = "setting a limit";
     let mut tx = Tx::begin(db).await?;
+    // Serializes changes, so that each audit entry has the value that it replaced.
+    fleet_settings::lock(&mut tx).await?;
     let old: Option<i64> = tx
         .query(
             r"/* limits::current_value */
@@ -95,19 +97,9 @@ async fn try_set(
     change.execute().await.sql_context(context)?;
 
     let detail = serde_json::json!({ "old": old, "new": value });
-    tx.query(
-        r"/* limits::audit */
-          INSERT INTO audit_log (at, actor, action, subject, reason, detail)
-          SELECT now, $1, 'limit.set', $2, $3, $4
-            FROM clock",
-    )
-    .bind(actor)
-    .bind(name)
-    .bind(reason)
-    .bind(Json(&detail))
-    .execute()
-    .await
-    .sql_context(context)?;
+    let event =
+        AuditEvent { actor, action: "limit.set", subject: name, reason: Some(reason), detail };
+    PendingAuditEntry::from(&event).insert(&mut tx).await?;
     tx.commit().await?;
     Ok(true)
 }

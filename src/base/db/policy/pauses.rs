@@ -117,8 +117,7 @@ pub async fn end(db: &Database, name: &str) -> Result<bool> {
         .execute()
         .await
         .sql_context("ending a pause")?;
-    tx.commit().await?;
-    Ok(deleted > 0)
+    tx.commit_if_changed(deleted).await
 }
 
 /// Deletes the pauses and warning mutes of these goals.

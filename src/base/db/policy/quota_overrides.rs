@@ -64,6 +64,31 @@ pub async fn current(db: &Database) -> Result<Vec<QuotaOverrideRow>> {
     Ok(rows.into_iter().filter_map(StoredOverride::decode).collect())
 }
 
+fn limit_reached() -> DatabaseError {
+    DatabaseError::Rejected(format!(
+        "the limit of {MAX_OVERRIDES} quota overrides is reached; unset one first"
+    ))
+}
+
+/// Fails as [`set`] would if other accounts already have the maximum number of overrides.
+pub async fn check_limit(db: &Database, account: &Account) -> Result<()> {
+    let name = account.name();
+    let count: i64 = db
+        .read(
+            r"/* quota_overrides::check_limit */
+              SELECT count(*)
+                FROM quota_overrides
+               WHERE (dimension <> $1 OR name <> $2)
+                 AND expires_at > (SELECT now FROM clock)",
+        )
+        .bind(account.dimension())
+        .bind(name.as_str())
+        .scalar()
+        .await
+        .sql_context("counting quota overrides")?;
+    if count < MAX_OVERRIDES { Ok(()) } else { Err(limit_reached()) }
+}
+
 /// Creates or replaces the override of an account.
 ///
 /// # Errors
@@ -79,7 +104,7 @@ pub async fn set(db: &Database, quota: &QuotaOverride, set_by: &str, reason: &st
     )
     .execute()
     .await
-    .sql_context("pruning quota overrides")?;
+    .sql_context("expiring quota overrides")?;
 
     // The count omits this account, so that its override can be replaced at the limit.
     let written = tx
@@ -107,28 +132,27 @@ pub async fn set(db: &Database, quota: &QuotaOverride, set_by: &str, reason: &st
         .await
         .sql_context("setting a quota override")?;
     if written == 0 {
-        return Err(DatabaseError::Rejected(format!(
-            "the limit of {MAX_OVERRIDES} quota overrides is reached; unset one first"
-        )));
+        return Err(limit_reached());
     }
     tx.commit().await
 }
 
-/// Deletes the override of an account, if it has one.
-pub async fn unset(db: &Database, account: &Account) -> Result<()> {
+/// Deletes the override of an account. Returns whether it had one.
+pub async fn unset(db: &Database, account: &Account) -> Result<bool> {
     let dimension = account.dimension();
     let name = account.name();
     // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
-    tx.query(
-        r"/* quota_overrides::unset */
-          DELETE FROM quota_overrides
-           WHERE dimension = $1 AND name = $2",
-    )
-    .bind(dimension)
-    .bind(name.as_str())
-    .execute()
-    .await
-    .sql_context("unsetting a quota override")?;
-    tx.commit().await
+    let deleted = tx
+        .query(
+            r"/* quota_overrides::unset */
+              DELETE FROM quota_overrides
+               WHERE dimension = $1 AND name = $2",
+        )
+        .bind(dimension)
+        .bind(name.as_str())
+        .execute()
+        .await
+        .sql_context("unsetting a quota override")?;
+    tx.commit_if_changed(deleted).await
 }

@@ -9,7 +9,7 @@ use trued_model::circuit_breaker::{self, BreakerObservation, CircuitBreaker};
 use trued_model::finding::Deferral;
 use trued_model::id::FindingId;
 
-use crate::audit::PendingAuditEntry;
+use crate::audit::{AuditEvent, PendingAuditEntry};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
 use crate::{Database, Result, SqlContext};
@@ -171,20 +171,14 @@ async fn try_approve(
             .sql_context(context)?;
         let Some((since, cause)) = row else { continue };
 
-        let detail = serde_json::json!({ "since": since, "saw": cause });
-        tx.query(
-            r"/* circuit_breakers::audit */
-              INSERT INTO audit_log (at, actor, action, subject, reason, detail)
-              SELECT now, $1, 'breaker.approve', $2, $3, $4
-                FROM clock",
-        )
-        .bind(actor)
-        .bind(name)
-        .bind(reason)
-        .bind(Json(&detail))
-        .execute()
-        .await
-        .sql_context(context)?;
+        let event = AuditEvent {
+            actor,
+            action: "breaker.approve",
+            subject: name,
+            reason: Some(reason),
+            detail: serde_json::json!({ "since": since, "saw": cause }),
+        };
+        PendingAuditEntry::from(&event).insert(&mut tx).await?;
         approved.push(name.clone());
     }
     tx.commit().await?;

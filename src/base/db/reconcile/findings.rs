@@ -14,6 +14,7 @@ use trued_model::attempt::FactorChange;
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::id::{FindingId, RepositoryId};
 
+use crate::audit::{AuditEvent, PendingAuditEntry};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
 use crate::{Database, Result, SqlContext};
@@ -783,20 +784,14 @@ pub(crate) async fn audit_and_commit(
     let detail = serde_json::json!({ "findings": listed, "count": count, "filter": actor.filter });
     let subject =
         if let [id] = ids { format!("finding {id}") } else { format!("{count} findings") };
-    tx.query(
-        r"/* findings::audit */
-          INSERT INTO audit_log (at, actor, action, subject, reason, detail)
-          SELECT now, $1, $2, $3, $4, $5
-            FROM clock",
-    )
-    .bind(actor.name)
-    .bind(action)
-    .bind(&subject)
-    .bind(actor.reason)
-    .bind(Json(&detail))
-    .execute()
-    .await
-    .sql_context("auditing a backlog change")?;
+    let event = AuditEvent {
+        actor: actor.name,
+        action,
+        subject: &subject,
+        reason: Some(actor.reason),
+        detail,
+    };
+    PendingAuditEntry::from(&event).insert(&mut tx).await?;
     tx.commit().await?;
     Ok(count)
 }

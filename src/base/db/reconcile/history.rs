@@ -86,7 +86,7 @@ pub async fn expire(
     limit: i64,
 ) -> Result<u64> {
     let sql = expiry_statement(history);
-    db.write(sql).bind(before).bind(limit).execute().await.sql_context("pruning history")
+    db.write(sql).bind(before).bind(limit).execute().await.sql_context("expiring history")
 }
 
 /// Returns a statement that deletes up to `$2` rows that are older than `$1`.
@@ -350,7 +350,7 @@ pub async fn expire_routine(
         .bind(limit)
         .execute()
         .await
-        .sql_context("pruning history")?;
+        .sql_context("expiring history")?;
 
     // An evaluation can close thousands of findings at one timestamp, so a full batch may have left
     // some behind.

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use trued_model::finding::{Deferral, FindingState, STALLED_AFTER};
+use trued_model::id::FileserverId;
 use trued_model::report::BacklogRow;
 use trued_model::{Millis, Timestamp};
 
@@ -112,7 +113,7 @@ impl BacklogFilter {
 }
 
 /// Returns each fileserver ID that has open findings, with their number.
-pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
+pub async fn by_fileserver(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
     db.read(
         r"/* report::backlog::by_fileserver */
           SELECT fileserver_id, count(*)
@@ -338,11 +339,7 @@ pub async fn of_goal(
         .fetch_all()
         .await
         .sql_context("listing the findings of a goal")?;
-    let with_evidence = |row: RawBacklogRow| {
-        let evidence = serde_json::from_str(&row.evidence).unwrap_or_default();
-        (row.decode(), evidence)
-    };
-    Ok(rows.into_iter().map(with_evidence).collect())
+    Ok(rows.into_iter().map(RawBacklogRow::decode_with_evidence).collect())
 }
 
 /// A [`BacklogRow`] whose deferral and evidence are not decoded yet.
@@ -368,13 +365,20 @@ pub(super) struct RawBacklogRow {
 
 impl RawBacklogRow {
     pub(super) fn decode(self) -> BacklogRow {
-        let evidence: serde_json::Value = serde_json::from_str(&self.evidence).unwrap_or_default();
+        self.decode_with_evidence().0
+    }
+
+    fn decode_with_evidence(self) -> (BacklogRow, serde_json::Value) {
+        // Invalid evidence must not hide the finding or the rest of the list.
+        let evidence: serde_json::Value = serde_json::from_str(&self.evidence)
+            .inspect_err(|error| tracing::debug!(finding = self.id, %error, "invalid evidence"))
+            .unwrap_or_default();
         let count = |column: &str| u32::try_from(evidence.get(column)?.as_u64()?).ok();
         // A deferral that a newer version wrote may not parse, and then counts as none.
         let deferral: Option<Deferral> =
             self.deferral.as_deref().and_then(|text| serde_json::from_str(text).ok());
 
-        BacklogRow {
+        let row = BacklogRow {
             countable: count("countable"),
             replication_factor: count("replication_factor"),
             id: self.id,
@@ -393,7 +397,8 @@ impl RawBacklogRow {
             ineffective: self.ineffective,
             next_at: self.next_at,
             progress: self.progress,
-        }
+        };
+        (row, evidence)
     }
 }
 

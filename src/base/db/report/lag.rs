@@ -1,5 +1,6 @@
 //! Replicas that are out of sync, and how far they lag.
 
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::report::LaggingReplicaRow;
 
 use crate::{Database, Result, SqlContext};
@@ -7,7 +8,11 @@ use crate::{Database, Result, SqlContext};
 /// Returns up to `limit` complete replicas that are out of sync, in the order of their repository
 /// and fileserver IDs, starting after the pair `after`. Does not depend on findings, so it includes
 /// fileservers within their grace period.
-pub async fn page(db: &Database, after: (i64, i64), limit: i64) -> Result<Vec<LaggingReplicaRow>> {
+pub async fn page(
+    db: &Database,
+    after: (RepositoryId, FileserverId),
+    limit: i64,
+) -> Result<Vec<LaggingReplicaRow>> {
     let (after_repository, after_fileserver) = after;
     // The primary key has the same order, and SQLite would scan it without the hint.
     let sql = db.engine().sql(

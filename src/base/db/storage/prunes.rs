@@ -6,6 +6,7 @@
 
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::report::PendingPruneState;
 
 use crate::backups::{self, BackupKind};
 use crate::engine::transaction::{Tx, retry_conflicts};
@@ -187,9 +188,7 @@ pub async fn finish(
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct PendingPrune {
     pub fileserver: String,
-    /// `unavailable`, `no healthy replica`, `waiting for repair`, `queued` or, for an untracked
-    /// replica, `too few replicas`.
-    pub state: String,
+    pub state: PendingPruneState,
     /// Whether the fileserver is known to store a copy.
     pub has_copy: bool,
 }

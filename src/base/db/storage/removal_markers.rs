@@ -154,6 +154,6 @@ pub async fn delete_orphaned(db: &Database) -> Result<()> {
     )
     .execute()
     .await
-    .sql_context("pruning removal markers")?;
+    .sql_context("deleting orphaned removal markers")?;
     Ok(())
 }

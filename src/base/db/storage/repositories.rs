@@ -435,8 +435,13 @@ pub async fn undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     retry_conflicts(|| try_undelete(db, id, name)).await
 }
 
-async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
-    let context = "restoring a repository";
+/// Fails as [`undelete`] would, but changes nothing.
+pub async fn check_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
+    begin_undelete(db, id, name).await.map(drop)
+}
+
+/// Locks the repository and checks the preconditions of [`undelete`].
+async fn begin_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Tx> {
     let mut tx = Tx::begin(db).await?;
     let is_removed = lock(&mut tx, id).await?.is_some_and(|row| row.removed_at.is_some());
     if !is_removed {
@@ -446,6 +451,12 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
     }
     ensure_name_available(&mut tx, name).await?;
     ensure_restorable(&mut tx, id).await?;
+    Ok(tx)
+}
+
+async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
+    let context = "restoring a repository";
+    let mut tx = begin_undelete(db, id, name).await?;
 
     // The marker and the former name are read from columns that the update below clears.
     removal_markers::enqueue(&mut tx, id, MarkerKind::Undeleted).await?;
@@ -548,11 +559,22 @@ pub async fn rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
     retry_conflicts(|| try_rename(db, id, name)).await
 }
 
-async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
-    let context = "renaming a repository";
+/// Fails as [`rename`] would, but changes nothing.
+pub async fn check_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
+    begin_rename(db, id, name).await.map(drop)
+}
+
+/// Locks the repository and checks the preconditions of [`rename`].
+async fn begin_rename(db: &Database, id: RepositoryId, name: &str) -> Result<Tx> {
     let mut tx = Tx::begin(db).await?;
     lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
     ensure_name_available(&mut tx, name).await?;
+    Ok(tx)
+}
+
+async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
+    let context = "renaming a repository";
+    let mut tx = begin_rename(db, id, name).await?;
     record_former_name(&mut tx, id).await?;
     tx.query(
         r"/* repositories::rename */

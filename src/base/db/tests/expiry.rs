@@ -5,6 +5,7 @@ use trued_model::permissions::Permissions;
 use trued_model::ssh_key::SshPublicKey;
 
 use super::*;
+use crate::credentials::{self, TokenKind};
 use crate::history::{self, HistoryTable};
 use crate::{DatabaseError, git_tokens, join_tokens, ssh_keys, tokens};
 
@@ -53,6 +54,8 @@ on_each_engine! {
               FROM numbered";
         fill(db, 10_000, insert).await;
         assert_rejected(&create_token(db, "a", 1).await, "limit");
+        assert_rejected(&credentials::check_new(db, TokenKind::Api, "a").await, "limit");
+        assert_rejected(&credentials::check_new(db, TokenKind::Api, "n1").await, "already used");
         tokens::create_session(db, "n1", &[9; 32], Duration::from_mins(1)).await.unwrap();
         execute(db, "UPDATE tokens SET expires_at = 2 WHERE name = 'n1'").await;
         execute(db, "UPDATE tokens SET revoked_at = 2 WHERE name = 'n2'").await;
@@ -93,6 +96,7 @@ on_each_engine! {
             git_tokens::create(db, &new).await
         };
         assert_rejected(&create("a", 1).await, "limit");
+        assert_rejected(&credentials::check_new(db, TokenKind::Git, "a").await, "limit");
         execute(db, "UPDATE git_tokens SET expires_at = 2 WHERE name = 'n1'").await;
         execute(db, "UPDATE git_tokens SET revoked_at = 2 WHERE name = 'n2'").await;
         create("a", 1).await.unwrap();
@@ -115,6 +119,7 @@ on_each_engine! {
             created_by: "me",
             ttl: Duration::from_hours(1),
         };
+        credentials::check_new(db, TokenKind::Join, "a").await.unwrap();
         join_tokens::create(db, &new).await.unwrap();
         assert_eq!(expire(db, HistoryTable::JoinTokens).await, 10_000);
     }
@@ -127,6 +132,10 @@ on_each_engine! {
             SELECT name, 'a', '', 'ann', '{}', 1, 'me', 2
               FROM numbered";
         fill(db, 100_000, insert).await;
+        execute(db, "UPDATE ssh_keys SET expires_at = NULL").await;
+        assert_rejected(&ssh_keys::check_limit(db).await, "limit");
+        execute(db, "UPDATE ssh_keys SET expires_at = 2").await;
+        ssh_keys::check_limit(db).await.unwrap();
         for fingerprint in ["new", "n1"] {
             let key = SshPublicKey {
                 algorithm: "a".to_owned(),

@@ -12,11 +12,12 @@ use super::{
     evaluate, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
     repository_rows,
 };
+use crate::audit::AuditEvent;
 use crate::findings::{self, ActionContext};
 use crate::report::backlog::BacklogCursor;
 use crate::report::{self, BacklogFilter, selective};
 use crate::testing::backlog::SyntheticBacklog;
-use crate::{Database, attempts, limits, repositories};
+use crate::{Database, attempts, limits, repositories, ssh_keys};
 
 const MINUTE: Duration = Duration::from_mins(1);
 const ACTOR: ActionContext<'_> =
@@ -311,6 +312,26 @@ on_each_engine! {
             query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'limit.set'").await,
             3
         );
+    }
+
+    async fn concurrent_limit_changes_audit_distinct_old_values(db) {
+        let set = |value| limits::set(db, "resync.per_rack", Some(value), "ann", "night shift");
+        let (first, second) = tokio::join!(set(7), set(8));
+        assert!(first.unwrap() && second.unwrap());
+        let without_old = "SELECT count(*) FROM audit_log WHERE detail->>'old' IS NULL";
+        assert_eq!(query_i64(db, without_old).await, 1);
+    }
+
+    async fn removal_that_changes_nothing_is_not_audited(db) {
+        let audited = db.with_audit(&AuditEvent {
+            actor: "ann",
+            action: "ssh-key.remove",
+            subject: "gone",
+            reason: None,
+            detail: serde_json::json!({}),
+        });
+        assert!(!ssh_keys::remove(&audited, "gone").await.unwrap());
+        assert_eq!(query_i64(db, "SELECT count(*) FROM audit_log").await, 0);
     }
 
     async fn write_lock_is_held_from_claim_to_finish(db) {

@@ -33,6 +33,8 @@ on_each_engine! {
         assert_eq!(query_i64(db, "SELECT count(*) FROM quota_overrides").await, MAX_OVERRIDES);
         let error = set(db, "bot", 5).await.unwrap_err().to_string();
         assert!(error.contains("limit of 1000 quota overrides"), "{error}");
+        quota_overrides::check_limit(db, &Account::User("bot".into())).await.unwrap_err();
+        quota_overrides::check_limit(db, &Account::User("ci".into())).await.unwrap();
         set(db, "ci", 7).await.unwrap();
 
         execute(db, "UPDATE quota_overrides SET expires_at = 1 WHERE name <> 'ci'").await;

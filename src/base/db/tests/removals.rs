@@ -200,6 +200,8 @@ on_each_engine! {
         plan_import(db, "c", ObjectFormat::Sha1, 3, ByteSize::new(1), &on).await.unwrap();
         assert!(rejection(repositories::rename(db, repo.id, "b").await).contains("already exists"));
         assert!(rejection(repositories::rename(db, repo.id, "c").await).contains("is in progress"));
+        assert!(rejection(repositories::check_rename(db, repo.id, "b").await).contains("exists"));
+        repositories::check_rename(db, repo.id, "d").await.unwrap();
         repositories::rename(db, repo.id, "d").await.unwrap();
         assert_eq!(by_name(db, "d").await.unwrap().map(|found| found.id), Some(repo.id));
         assert!(by_name(db, "a").await.unwrap().is_none());

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use trued_model::finding::Deferral;
+use trued_model::finding::{Deferral, FindingState};
 use trued_model::fleet::{Health, Intent};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::{ByteSize, Timestamp};
@@ -503,7 +503,7 @@ async fn try_invalidate(db: &Database, id: FileserverId, page: &Ids) -> Result<u
 pub struct DrainBlocker {
     pub repository: String,
     pub goal: String,
-    pub state: String,
+    pub state: FindingState,
     #[sqlx(json(nullable))]
     pub deferral: Option<Deferral>,
     /// The last failure message if attempts are failing; empty if its history has expired.

@@ -116,6 +116,19 @@ pub async fn enroll(
     Ok(id)
 }
 
+/// Fails as [`enroll`] would, but rolls its transaction back.
+pub async fn check_enroll(
+    db: &Database,
+    name: &str,
+    rack: &str,
+    url: &str,
+    component: &Component,
+) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    components::delete_unused(&mut tx, component).await?;
+    insert(&mut tx, name, rack, url, component).await.map(drop)
+}
+
 /// Like [`add`], within a transaction.
 pub(crate) async fn insert(
     tx: &mut Tx,

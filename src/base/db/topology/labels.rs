@@ -7,7 +7,7 @@ use trued_model::labels::{LabelChange, Labels};
 use crate::audit::{AuditEvent, PendingAuditEntry};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::{Database, DatabaseError, Engine, Result, SqlContext};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext, fleet_settings};
 
 /// The kind of object that carries labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,19 +72,9 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
     let ids = Ids(update.objects.keys().copied().collect());
     let mut tx = Tx::begin(db).await?;
 
-    if engine == Engine::Postgres {
-        // Serializes updates, so that the limit and the audit entries are exact. Locking the
-        // objects instead would delay pushes and heartbeats.
-        tx.query(
-            r"/* labels::lock, postgres */
-              SELECT id
-                FROM fleet_settings
-                 FOR UPDATE",
-        )
-        .execute()
-        .await
-        .sql_context(context)?;
-    }
+    // Serializes updates, so that the limit and the audit entries are exact. Locking the objects
+    // instead would delay pushes and heartbeats.
+    fleet_settings::lock(&mut tx).await?;
 
     let rows =
         tx.query(owner.select_sql(engine)).bind(&ids).fetch_all().await.sql_context(context)?;

@@ -199,18 +199,22 @@ async fn flood_from_the_address_of_a_trusted_key_does_not_displace_it() {
 
 #[tokio::test]
 async fn stalled_connections_time_out_and_trusted_ones_may_idle_longer() {
-    let header_timeout = Duration::from_secs(1);
+    let header_timeout = Duration::from_secs(10);
     let (server, _keys) =
         TestServer::mutual(ListenerSettings { header_timeout, ..settings() }).await;
     let mut trusted = server.connect_as(2, 1).await;
     let mut idle = server.connect_as(2, 2).await;
-    send(&mut trusted, "GET / HTTP/1.1").await;
-    send(&mut idle, "GET / HTTP/1.1").await;
     let mut silent = server.connect(2).await;
     let mut handshaking = server.connect(2).await;
     handshaking.write_all(HALF_HANDSHAKE).await.unwrap();
     let mut one_byte = server.connect_as(2, 2).await;
     one_byte.write_all(b"G").await.unwrap();
+    // These round trips also let the server finish the last handshake before the clock jumps.
+    send(&mut trusted, "GET / HTTP/1.1").await;
+    send(&mut idle, "GET / HTTP/1.1").await;
+    tokio::time::pause();
+    tokio::time::advance(header_timeout).await;
+    tokio::time::resume();
     tokio::join!(closed(&mut idle), closed(&mut silent), closed(&mut handshaking));
     closed(&mut one_byte).await;
     assert!(send(&mut trusted, "GET / HTTP/1.1").await.starts_with("HTTP/1.1 200"));

@@ -1,6 +1,6 @@
 //! Operations that list, add and revoke the fleet's components, and rotate their keys.
 
-use crate::change::{Change, unchanged};
+use crate::change::{Change, changed, unchanged};
 use crate::error::{AdminError, did_you_mean};
 use crate::state::Admin;
 use crate::validate::{check_key, check_name, reason};
@@ -43,13 +43,14 @@ pub async fn add(
     check_key(&component)?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = async { Ok(components::check_enroll(&admin.db, &component).await?) };
     let write = async {
         let detail = json!({ "role": component.role });
         let db = change.audited("component.add", &component.id, detail);
         components::enroll(&db, &component).await?;
         Ok(())
     };
-    change.unless_dry_run(write).await?;
+    change.preview_or_apply(preview, write).await?;
     fleet_membership(admin, None).await
 }
 
@@ -89,9 +90,10 @@ pub async fn revoke(
     let preview = format!("{role} {name} would be revoked");
     let write = async {
         let db = change.audited("component.revoke", &name, json!({ "role": role }));
-        let revoked = components::revoke(&db, &name).await?;
-        let message = format!("{role} {name} is revoked; its process will exit within a minute");
-        Ok(ChangeResponse { message, changed: revoked })
+        if !components::revoke(&db, &name).await? {
+            return Ok(unchanged(format!("component {name} is already revoked")));
+        }
+        Ok(changed(format!("{role} {name} is revoked; its process will exit within a minute")))
     };
     change.apply(preview, write).await
 }

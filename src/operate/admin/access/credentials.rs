@@ -2,7 +2,7 @@
 //! and revocation. Each kind's own module holds only what that kind grants.
 
 use crate::access::secret;
-use crate::change::{Change, unchanged};
+use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
 use crate::validate::{check_name, duration_within};
 use serde_json::json;
@@ -87,8 +87,10 @@ pub(crate) async fn revoke_token(
     let preview = format!("{noun} {name} would be revoked");
     let write = async {
         let db = change.audited(&format!("{command}.revoke"), name, token.grant);
-        let revoked = trued_db::credentials::revoke(&db, kind, name).await?;
-        Ok(ChangeResponse { message: format!("{noun} {name} is revoked"), changed: revoked })
+        if !trued_db::credentials::revoke(&db, kind, name).await? {
+            return Ok(unchanged(format!("{noun} {name} is already revoked")));
+        }
+        Ok(changed(format!("{noun} {name} is revoked")))
     };
     change.apply(preview, write).await
 }

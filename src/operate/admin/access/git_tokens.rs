@@ -10,7 +10,7 @@ use trued_api_types::{
     ChangeResponse, CreateGitTokenRequest, CreateGitTokenResponse, GitTokenDetails, GitTokenList,
     PageQuery, RevokeTokenRequest,
 };
-use trued_db::credentials::TokenKind;
+use trued_db::credentials::{TokenKind, check_new};
 use trued_db::git_tokens::{self, GitTokenRow, NewGitToken};
 use trued_model::git_token;
 use trued_model::operator::Operator;
@@ -54,6 +54,7 @@ pub async fn create(
     check_name("a Git token", &name)?;
     let permissions = Permissions { read, write };
     let ttl = check_credential(&user, &permissions, ttl_ms)?;
+    check_new(&admin.db, TokenKind::Git, &name).await?;
 
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let write = async {

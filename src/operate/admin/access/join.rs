@@ -18,7 +18,7 @@ use trued_api_types::{
     ChangeResponse, CreateJoinTokenRequest, CreateJoinTokenResponse, FleetMembership, JoinRequest,
     JoinTokenDetails, JoinTokenList, JoiningFileserver, PageQuery, RevokeTokenRequest,
 };
-use trued_db::credentials::TokenKind;
+use trued_db::credentials::{TokenKind, check_new};
 use trued_db::join_tokens::{self, AgentLocation, JoinTokenRow, NewJoinToken};
 use trued_db::{Database, components, fileservers};
 use trued_model::grant::{Component, Role};
@@ -76,10 +76,11 @@ pub async fn create_token(
         return Err(invalid_limits());
     }
     let ttl = duration_within(ttl_ms, MIN_LIFETIME..=MAX_LIFETIME).ok_or_else(invalid_limits)?;
+    let keys = controller_keys(db).await?;
+    check_new(db, TokenKind::Join, name).await?;
 
     let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
     let write = async {
-        let keys = controller_keys(db).await?;
         let secret = NewSecret::generate(|random| encode(random, &keys))?;
         let new = NewJoinToken {
             name,

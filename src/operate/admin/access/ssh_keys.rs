@@ -1,7 +1,7 @@
 //! Admin operations that add, list and remove the SSH keys of Git clients.
 
 use crate::access::credentials::check_credential;
-use crate::change::{Change, changed};
+use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
 use crate::state::Admin;
 use crate::validate::reason;
@@ -54,6 +54,7 @@ pub async fn add(
         return Err(AdminError::refused(message)
             .hint(format!("to change it, first run `trued ssh-key remove {fingerprint}`")));
     }
+    ssh_keys::check_limit(&admin.db).await?;
 
     let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
     let preview = format!("SSH key {fingerprint} would be added for user {user}");
@@ -90,9 +91,10 @@ pub async fn remove(
     let preview = format!("SSH key {fingerprint} of user {user} would be removed");
     let write = async {
         let db = change.audited("ssh-key.remove", fingerprint, json!({ "user": user }));
-        let removed = ssh_keys::remove(&db, fingerprint).await?;
-        let message = format!("removed SSH key {fingerprint} of user {user}");
-        Ok(ChangeResponse { message, changed: removed })
+        if !ssh_keys::remove(&db, fingerprint).await? {
+            return Ok(unchanged(format!("SSH key {fingerprint} is already removed")));
+        }
+        Ok(changed(format!("removed SSH key {fingerprint} of user {user}")))
     };
     change.apply(preview, write).await
 }

@@ -12,7 +12,7 @@ use trued_api_types::{
     TokenDetails, TokenList,
 };
 use trued_db::Database;
-use trued_db::credentials::TokenKind;
+use trued_db::credentials::{TokenKind, check_new};
 use trued_db::tokens::{self, NewToken, TokenRow};
 use trued_model::operator::Operator;
 
@@ -51,6 +51,7 @@ pub async fn create(
         return Err(AdminError::bad_request("the name local is reserved for loopback requests"));
     }
     let ttl = check_lifetime(request.ttl_ms)?;
+    check_new(db, TokenKind::Api, &request.name).await?;
 
     let change = Change::new(db, &operator.name, request.reason.as_deref(), request.dry_run);
     let write = async {

@@ -3,11 +3,12 @@
 
 use crate::change::{Change, changed};
 use crate::error::AdminError;
-use crate::lookup::find_active_repository;
+use crate::lookup::{find_active_repository, find_fileserver};
 use crate::state::Admin;
+use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{AdoptReplicaRequest, ChangeResponse};
-use trued_db::{fileservers, pushes, repositories};
+use trued_db::{pushes, repositories};
 use trued_model::fleet::ReplicaState;
 use trued_model::goal::GoalEvent;
 use trued_model::operator::Operator;
@@ -19,15 +20,10 @@ pub async fn adopt(
     name: String,
     request: AdoptReplicaRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    if request.reason.trim().is_empty() {
-        return Err(AdminError::bad_request("a reason is required to adopt a replica"));
-    }
+    let reason = reason(&request.reason)?;
 
     let repository = find_active_repository(admin, &name).await?;
-    let all = fileservers::all(&admin.db).await?;
-    let Some(from) = all.iter().find(|fileserver| fileserver.name == request.from) else {
-        return Err(AdminError::refused(format!("fileserver {} not found", request.from)));
-    };
+    let from = find_fileserver(admin, &request.from).await?;
     let replicas = repositories::replicas_of(&admin.db, &[repository.id]).await?;
     let is_readable = replicas.iter().any(|replica| {
         replica.fileserver_id == from.id
@@ -40,7 +36,7 @@ pub async fn adopt(
         )));
     }
 
-    let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!(
         "{}'s replica of {} would become authoritative; the other replicas would be resynced \
          to it and their ref lists saved",

@@ -4,6 +4,7 @@ use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::state::Admin;
+use crate::validate::reason;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use serde_json::json;
 use std::collections::{BTreeSet, HashMap};
@@ -172,9 +173,7 @@ pub async fn purge(
     name: String,
     request: PurgeLfsRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    if request.reason.trim().is_empty() {
-        return Err(AdminError::bad_request("a reason is required to purge LFS objects"));
-    }
+    let reason = reason(&request.reason)?;
     if !(1..=MAX_PURGED_OBJECTS).contains(&request.oids.len()) {
         let message = format!("a purge takes 1 to {MAX_PURGED_OBJECTS} LFS object IDs");
         return Err(AdminError::bad_request(message));
@@ -189,7 +188,7 @@ pub async fn purge(
 
     let objects = format_count(oids.len(), "LFS object");
 
-    let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!(
         "{objects} of {name} would be permanently deleted from the LFS store and from all of \
          the repository's backups, and could never be pushed to it again. Pointer files, \

@@ -5,6 +5,7 @@ use crate::error::AdminError;
 use crate::lookup::find_repository;
 use crate::reconciliation::loaded_goals::goals_with_step;
 use crate::state::Admin;
+use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{ChangeResponse, PendingFileserver, PurgeProgress, PurgeUnreachableRequest};
 use trued_db::prunes::{self, Before, PendingPrune};
@@ -22,9 +23,7 @@ pub async fn request(
     name: String,
     request: PurgeUnreachableRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    if request.reason.trim().is_empty() {
-        return Err(AdminError::bad_request("a reason is required to purge unreachable objects"));
-    }
+    let reason = reason(&request.reason)?;
     let repository = find_repository(admin, &name).await?;
     let id = repository.id;
     let name = &repository.name;
@@ -38,7 +37,7 @@ pub async fn request(
             .hint("install a goal whose repair has the step `purge-unreachable`"));
     }
 
-    let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = async {
         let replicas = repositories::replicas_of(&admin.db, &[id]).await?.len();
         let quarantined = quarantine::for_repositories(&admin.db, &[id]).await?.len();

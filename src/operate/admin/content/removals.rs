@@ -4,12 +4,12 @@ use crate::change::{Change, changed, unchanged};
 use crate::error::{AdminError, check_role};
 use crate::lookup::{find_repository, removed_repository};
 use crate::state::Admin;
-use crate::validate::check_repository_name;
+use crate::validate::{check_repository_name, reason};
 use serde_json::json;
 use trued_api_types::{
     ChangeResponse, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest,
 };
-use trued_db::{repositories, route_leases};
+use trued_db::{DatabaseError, repositories, route_leases};
 use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
@@ -22,9 +22,7 @@ pub async fn remove(
     name: String,
     request: RemoveRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    if request.reason.trim().is_empty() {
-        return Err(AdminError::bad_request("a reason is required to remove a repository"));
-    }
+    let reason = reason(&request.reason)?;
     let repository = find_repository(admin, &name).await?;
     if repository.removed_at.is_some() {
         return Err(AdminError::refused(format!(
@@ -34,7 +32,7 @@ pub async fn remove(
     }
     let replica_count = repositories::replicas_of(&admin.db, &[repository.id]).await?.len();
 
-    let change = Change::new(&admin.db, &operator.name, Some(&request.reason), request.dry_run);
+    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!(
         "repository {} ({}) would be removed: its {} would stop serving and be deleted after \
          the retention period",
@@ -78,18 +76,21 @@ pub async fn undelete(
     check_repository_name(new_name)?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = format!("repository {} would be restored as {new_name}", repository.id);
+    let taken = repositories::by_name(&admin.db, new_name).await?.is_some();
+    let with_hint = |error: DatabaseError| {
+        let problem = AdminError::from(error);
+        if taken { problem.hint("use --name to restore it under another name") } else { problem }
+    };
+    let preview = async {
+        repositories::check_undelete(&admin.db, repository.id, new_name)
+            .await
+            .map_err(with_hint)?;
+        Ok(unchanged(format!("repository {} would be restored as {new_name}", repository.id)))
+    };
     let write = async {
-        let taken = repositories::by_name(&admin.db, new_name).await?.is_some();
         let detail = json!({ "id": repository.id, "was": repository.name });
         let db = change.audited("repo.undelete", new_name, detail);
-        if let Err(error) = repositories::undelete(&db, repository.id, new_name).await {
-            let mut problem = AdminError::from(error);
-            if taken {
-                problem = problem.hint("use --name to restore it under another name");
-            }
-            return Err(problem);
-        }
+        repositories::undelete(&db, repository.id, new_name).await.map_err(with_hint)?;
         admin.storage.deliver_removal_markers(repository.id).await;
         route_leases::wait_for_outdated(&admin.db, repository.id).await;
         let message = format!(
@@ -98,7 +99,7 @@ pub async fn undelete(
         );
         Ok(changed(message))
     };
-    change.apply(preview, write).await
+    change.preview_or_apply(preview, write).await
 }
 
 /// Finds a removed repository by ID or by an unambiguous former name.
@@ -139,7 +140,10 @@ pub async fn rename(
     }
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = format!("{} would be renamed to {}", repository.name, request.name);
+    let preview = async {
+        repositories::check_rename(&admin.db, repository.id, &request.name).await?;
+        Ok(unchanged(format!("{} would be renamed to {}", repository.name, request.name)))
+    };
     let write = async {
         let detail = json!({ "id": repository.id, "was": repository.name, "is": request.name });
         let db = change.audited("repo.rename", &request.name, detail);
@@ -147,5 +151,5 @@ pub async fn rename(
         route_leases::wait_for_outdated(&admin.db, repository.id).await;
         Ok(changed(format!("{} renamed to {}", repository.name, request.name)))
     };
-    change.apply(preview, write).await
+    change.preview_or_apply(preview, write).await
 }

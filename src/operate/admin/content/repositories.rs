@@ -89,6 +89,7 @@ pub async fn lagging(admin: &Admin, query: PageQuery) -> Result<LaggingReplicaLi
     let after = cursor
         .split_once(':')
         .and_then(|(repository, fileserver)| repository.parse().ok().zip(fileserver.parse().ok()))
+        .map(|(repository, fileserver)| (RepositoryId(repository), FileserverId(fileserver)))
         .ok_or_else(|| AdminError::bad_request("after must be the `next` value of a page"))?;
     let rows = trued_db::report::lag::page(&admin.db, after, limit + 1).await?;
     let (replicas, more) = truncate_page(rows, limit);

@@ -91,7 +91,7 @@ async fn load_details(
     let rows = summaries(admin, &all).await?;
     let findings = admin.snapshot.findings_by_fileserver(&admin.db).await?;
     let details = all.into_iter().zip(rows).map(|(fileserver, row)| {
-        let count = findings.get(&fileserver.id.0).copied().unwrap_or(0);
+        let count = findings.get(&fileserver.id).copied().unwrap_or(0);
         build_details(count, fileserver, row)
     });
     Ok(details.collect())
@@ -138,13 +138,17 @@ pub async fn add(
     check_key(&component)?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = async {
+        fileservers::check_enroll(&admin.db, &request.name, &request.rack, url, &component).await?;
+        Ok(())
+    };
     let write = async {
         let detail = json!({ "rack": request.rack, "url": url });
         let db = change.audited("fileserver.add", &request.name, detail);
         fileservers::enroll(&db, &request.name, &request.rack, url, &component).await?;
         Ok(())
     };
-    change.unless_dry_run(write).await?;
+    change.preview_or_apply(preview, write).await?;
     components::fleet_membership(admin, Some(admin.checksum_key.clone())).await
 }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::time::Duration;
-use trued_api_types::{GoalForecast, HealthCode, HealthReport, MutedCode, RoleCount};
+use trued_api_types::{GoalForecast, HealthCode, HealthLevel, HealthReport, MutedCode, RoleCount};
 use trued_db::components::DependencyErrors;
 use trued_db::drains::Drain;
 use trued_db::pauses::Pause;
@@ -171,15 +171,15 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     let has_warning = inputs.goals.iter().any(warns) || inputs.repositories.is_none();
     let has_error = details.iter().any(|raised| raised.is_error);
     let level = if has_error {
-        "HEALTH_ERR"
+        HealthLevel::Error
     } else if details.is_empty() && !has_warning {
-        "HEALTH_OK"
+        HealthLevel::Ok
     } else {
-        "HEALTH_WARN"
+        HealthLevel::Warning
     };
 
     let codes = details.iter().map(|raised| raised.code.clone()).collect();
-    HealthReport { level: level.to_owned(), codes, details, muted }
+    HealthReport { level, codes, details, muted }
 }
 
 /// Whether the code means that data is at risk or unavailable. Other codes are warnings.

@@ -75,7 +75,9 @@ pub async fn unmute(
     let write = async {
         let detail = json!({ "was": existing });
         let db = change.audited("health.unmute", &code, detail);
-        pauses::end(&db, &pauses::health_code_key(&code)).await?;
+        if !pauses::end(&db, &pauses::health_code_key(&code)).await? {
+            return Ok(unchanged(format!("{code} is not muted")));
+        }
         Ok(changed(format!("{code} is unmuted")))
     };
     change.apply(preview, write).await

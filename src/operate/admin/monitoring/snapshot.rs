@@ -58,7 +58,7 @@ struct Parts {
     /// When a request last needed the background refresh.
     demanded_at: Timestamp,
     backlog: Option<Reading<BacklogCounts>>,
-    findings_by_fileserver: Option<Reading<BTreeMap<i64, i64>>>,
+    findings_by_fileserver: Option<Reading<BTreeMap<FileserverId, i64>>>,
     /// Valid until the next background count replaces or discards it.
     repositories: Option<RepositoryCounts>,
     usage: BTreeMap<FileserverId, Reading<ReplicaUsage>>,
@@ -129,7 +129,10 @@ impl StatusSnapshot {
     }
 
     /// Counts open findings by fileserver ID. Large counts may be a few seconds old.
-    pub(crate) async fn findings_by_fileserver(&self, db: &Database) -> Result<BTreeMap<i64, i64>> {
+    pub(crate) async fn findings_by_fileserver(
+        &self,
+        db: &Database,
+    ) -> Result<BTreeMap<FileserverId, i64>> {
         let stored = self.0.lock().findings_by_fileserver.as_ref().and_then(Reading::current);
         if let Some(counts) = stored {
             return Ok(counts);

@@ -1,6 +1,6 @@
 //! Operations that list limits with their sources and override them at run time.
 
-use crate::change::Change;
+use crate::change::{Change, changed, unchanged};
 use crate::error::{AdminError, did_you_mean};
 use crate::state::Admin;
 use crate::validate::reason;
@@ -61,16 +61,15 @@ pub async fn set(
         .map_err(|error| to_admin_error(&error, &known))?;
 
     let owner = limit_source(&name, value.is_some());
-    let message = format!(
-        "{name} is {} ({owner}); it was {}",
-        value.unwrap_or(effective.configured),
-        effective.value
-    );
+    let new_value = value.unwrap_or(effective.configured);
+    let message = format!("{name} is {new_value} ({owner}); it was {}", effective.value);
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("{message} (dry run)");
     let write = async {
-        let differs = limits::set(&admin.db, &name, value, &operator.name, reason).await?;
-        Ok(ChangeResponse { message, changed: differs })
+        if !limits::set(&admin.db, &name, value, &operator.name, reason).await? {
+            return Ok(unchanged(format!("{name} is already {new_value} ({owner})")));
+        }
+        Ok(changed(message))
     };
     change.apply(preview, write).await
 }

@@ -84,7 +84,9 @@ pub async fn resume(
     let write = async {
         let detail = json!({ "was": paused });
         let db = change.audited("goal.resume", &name, detail);
-        pauses::end(&db, &pauses::goal_key(&name)).await?;
+        if !pauses::end(&db, &pauses::goal_key(&name)).await? {
+            return Ok(unchanged(format!("goal {name} is not paused")));
+        }
         Ok(changed(format!("goal {name} is resumed")))
     };
     change.apply(preview, write).await

@@ -43,6 +43,7 @@ pub async fn add(
         return Err(AdminError::bad_request("a debug rule must last more than 0s and at most 1h"));
     };
     let definition = validate(admin, request.definition).await?;
+    debug_rules::check_limit(&admin.db).await?;
     let expires_at = admin.db.now().await? + lifetime;
     let end = format_timestamp(expires_at);
 
@@ -77,7 +78,9 @@ pub async fn remove(
     let preview = format!("would remove debug rule {id}: {subject}");
     let write = async {
         let db = change.audited("debug-rule.remove", &subject, json!({ "id": id }));
-        debug_rules::remove(&db, id).await?;
+        if !debug_rules::remove(&db, id).await? {
+            return Ok(unchanged(format!("debug rule {id} does not exist or has expired")));
+        }
         Ok(changed(format!("removed debug rule {id}: {subject}")))
     };
     change.apply(preview, write).await

@@ -62,6 +62,7 @@ pub async fn set(
     };
 
     let (account, name) = resolve(admin, dimension, &request.name).await?;
+    quota_overrides::check_limit(&admin.db, &account).await?;
     let expires_at = admin.db.now().await? + lifetime;
     let end = format_timestamp(expires_at);
 
@@ -100,7 +101,9 @@ pub async fn unset(
     let write = async {
         let detail = json!({ "dimension": dimension, "was": row.quota.percent });
         let db = change.audited("quota.unset", &name, detail);
-        quota_overrides::unset(&db, &account).await?;
+        if !quota_overrides::unset(&db, &account).await? {
+            return Ok(unchanged(format!("{dimension} {name} has no quota override")));
+        }
         Ok(changed(describe("is")))
     };
     change.apply(preview, write).await

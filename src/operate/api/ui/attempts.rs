@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use trued_admin::reconciliation::work;
 use trued_admin::{Admin, names};
 use trued_api_types::{AttemptList, AttemptQuery, FinishedAttemptList, HistoryQuery};
+use trued_model::attempt::AttemptState;
 use trued_model::finding::Subject;
 use trued_model::report::{AttemptRow, LiveAttemptRow};
 
@@ -37,11 +38,15 @@ pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
 
     let mut shown: Vec<&LiveAttemptRow> = live.attempts.iter().collect();
     shown.sort_by_key(|attempt| {
-        (attempt.state != "running", std::cmp::Reverse(attempt.priority), attempt.id)
+        (attempt.state != AttemptState::Running, std::cmp::Reverse(attempt.priority), attempt.id)
     });
     page(&AttemptsPage {
         layout: PageLayout::new("/attempts", &user),
-        running: live.attempts.iter().filter(|attempt| attempt.state == "running").count(),
+        running: live
+            .attempts
+            .iter()
+            .filter(|attempt| attempt.state == AttemptState::Running)
+            .count(),
         shown: shown.into_iter().take(MAX_ACTIVE_ROWS).cloned().collect(),
         live,
         names: SubjectNames::load(&admin, &ended.attempts).await?,

@@ -49,6 +49,7 @@ mod tests {
     use super::*;
     use trued_model::ByteSize;
     use trued_model::Timestamp;
+    use trued_model::attempt::AttemptState;
     use trued_model::finding::FindingState;
     use trued_model::report::{AttemptRow, BacklogRow};
 
@@ -69,7 +70,7 @@ mod tests {
             repair: hostile(),
             step: hostile(),
             number: 1,
-            state: hostile(),
+            state: AttemptState::Failed,
             source: Some(hostile()),
             destination: Some(hostile()),
             worker: Some(hostile()),

@@ -17,7 +17,7 @@ use trued_admin::monitoring::trends::{self, NotableEvent, Timed};
 use trued_admin::reconciliation::backlog;
 use trued_api_types::{
     BacklogForecast, BacklogQuery, BacklogSummary, FileserverSummary, FleetStatus, GoalForecast,
-    GoalSummary, needs_attention,
+    GoalSummary, HealthLevel, needs_attention,
 };
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
@@ -133,13 +133,17 @@ impl OverviewPage {
 
 fn headline(status: &FleetStatus) -> Headline {
     let subtitle = subtitle(status);
-    match status.health.level.as_str() {
-        "HEALTH_OK" => Headline { tone: "good", sign: "✓", title: "Healthy", subtitle },
-        "HEALTH_ERR" => Headline { tone: "bad", sign: "✕", title: "Action required", subtitle },
-        _ if !status.health.codes.is_empty() => {
+    match status.health.level {
+        HealthLevel::Ok => Headline { tone: "good", sign: "✓", title: "Healthy", subtitle },
+        HealthLevel::Error => {
+            Headline { tone: "bad", sign: "✕", title: "Action required", subtitle }
+        }
+        HealthLevel::Warning if !status.health.codes.is_empty() => {
             Headline { tone: "warn", sign: "!", title: "Attention needed", subtitle }
         }
-        _ => Headline { tone: "warn", sign: "▸", title: "Repairs in progress", subtitle },
+        HealthLevel::Warning => {
+            Headline { tone: "warn", sign: "▸", title: "Repairs in progress", subtitle }
+        }
     }
 }
 

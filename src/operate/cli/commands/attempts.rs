@@ -95,7 +95,7 @@ fn table_row(row: &LiveAttemptRow, now: Timestamp) -> Vec<String> {
         row.repository.clone().unwrap_or_else(|| row.subject.clone()),
         or_dash(&row.source),
         or_dash(&row.destination),
-        if overdue { "overdue".to_owned() } else { row.state.clone() },
+        if overdue { "overdue".to_owned() } else { row.state.to_string() },
         format_duration(now.since(row.started_at.unwrap_or(row.queued_at))),
         row.bytes.nonzero().map_or_else(|| "-".to_owned(), format_rounded_size),
         or_dash(&row.worker),

@@ -15,8 +15,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 use trued_api_types::{
     BacklogForecast, BackpressureStatus, CircuitBreakerStatus, DrainSummary, FileserverSummary,
-    FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, MutedCode, RoleCount, mutes,
-    needs_attention,
+    FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, MutedCode,
+    RoleCount, mutes, needs_attention,
 };
 use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
@@ -78,7 +78,7 @@ fn exit_code(status: &FleetStatus) -> Exit {
     if is_database_down(status) || status.goals.iter().any(is_unknown) {
         return Exit::Unknown;
     }
-    if status.health.level == "HEALTH_OK" { Exit::Done } else { Exit::Open }
+    if status.health.level == HealthLevel::Ok { Exit::Done } else { Exit::Open }
 }
 
 /// Whether the goal is unmet and its warning is not muted.

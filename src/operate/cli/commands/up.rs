@@ -82,8 +82,10 @@ pub(crate) fn log_flags(global: &GlobalArgs) -> Vec<String> {
 
 /// Formats suggested commands to run in another terminal.
 fn next_steps(global: &GlobalArgs) -> String {
+    // `up` ignores `--url` and `--token-file`, which may belong to another fleet.
+    let local = GlobalArgs { url: None, token_file: None, ..global.clone() };
     let commands = ["repo import PATH…", "status", "why NAME"]
-        .map(|arguments| command_hint::command(global, arguments));
+        .map(|arguments| command_hint::command(&local, arguments));
     format!("next         {}    (Ctrl-C stops)", commands.join("    "))
 }
 

@@ -81,9 +81,15 @@ pub(crate) async fn compare_with_previous(
     previous: &Goal,
 ) -> EditDecision {
     let under_backpressure = || shared.rate() < crate::backpressure::FULL_RATE;
-    let Ok(usual) = median_duration(shared, &edit.name).await else {
-        return EditDecision::Inconclusive;
+    let usual = match median_duration(shared, &edit.name).await {
+        Ok(usual) => usual,
+        Err(error) => {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, edit.name, "cannot read the usual duration of an edited goal");
+            return EditDecision::Inconclusive;
+        }
     };
+    // Without this baseline, the timeout is not blamed on the edit.
     let elapsed = time_query(shared, previous).await.ok();
     let mut timings = EditTimings {
         usual,

@@ -1,5 +1,5 @@
 //! Deletes expired history. One controller at a time deletes small batches with pauses, so that
-//! other writers are not blocked.
+//! other writers are not blocked. It also deletes orphaned removal markers, in one statement.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,7 +33,7 @@ const OBSERVATION_RETENTION: Duration = Duration::from_hours(24);
 
 /// Deletes expired rows periodically until stopped.
 pub(crate) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
-    let mut lease = LeaderLease::new(&shared.database, "prune", &shared.holder, LEASE_TTL);
+    let mut lease = LeaderLease::new(&shared.database, "expiry", &shared.holder, LEASE_TTL);
     let period = shared.settings.retention.expiry_interval;
     let mut pause = period;
     // Per kind, the time up to which routine history is deleted. A new controller scans all
@@ -55,9 +55,19 @@ async fn round(
     lease: &mut LeaderLease,
     routine_from: &mut [Timestamp; RoutineHistory::ALL.len()],
 ) -> bool {
-    let Ok(now) = shared.database.now().await else { return false };
-    if let Err(error) = removal_markers::delete_orphaned(&shared.database).await {
-        tracing::warn!(error = &error as &dyn std::error::Error, "pruning removal markers failed");
+    let now = match shared.database.now().await {
+        Ok(now) => now,
+        Err(error) => {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "cannot read the database time; skipping this round of expiry");
+            return false;
+        }
+    };
+    if lease.ensure_held().await
+        && let Err(error) = removal_markers::delete_orphaned(&shared.database).await
+    {
+        let error = &error as &dyn std::error::Error;
+        tracing::warn!(error, "failed to delete orphaned removal markers");
     }
 
     let mut more = false;
@@ -66,7 +76,7 @@ async fn round(
         let expired = expire_table(shared, lease, table, before).await;
         if expired > 0 {
             add(&shared.metrics.expired, expired);
-            tracing::info!(pruned = expired, "pruned expired {}", table.name());
+            tracing::info!(expired, "deleted expired {}", table.name());
         }
         more |= expired >= MAX_BATCHES as u64 * BATCH_SIZE.unsigned_abs();
     }
@@ -96,7 +106,7 @@ async fn expire_routine(
             Ok(result) => result,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to prune {}", kind.name());
+                tracing::warn!(error, "failed to expire {}", kind.name());
                 return false;
             }
         };
@@ -147,7 +157,7 @@ async fn expire_table(
             Ok(removed) => removed,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "failed to prune {}", table.name());
+                tracing::warn!(error, "failed to expire {}", table.name());
                 return expired;
             }
         };

@@ -597,5 +597,6 @@ async fn known_columns(connection: &mut PgConnection) -> Vec<KnownColumn> {
          WHERE table_schema NOT IN ('pg_catalog', 'information_schema')
          ORDER BY table_name, ordinal_position
          LIMIT 5000";
+    // A failure only omits the suggestions from the goal's error.
     sqlx::query_as(text).fetch_all(connection).await.unwrap_or_default()
 }

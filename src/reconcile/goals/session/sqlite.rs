@@ -508,5 +508,6 @@ async fn known_columns(session: &mut Session) -> Vec<KnownColumn> {
          WHERE t.type IN ('table', 'view') AND c.hidden <> 1
          ORDER BY t.name, c.cid
          LIMIT 5000";
+    // A failure only omits the suggestions from the goal's error.
     sqlx::query_as(text).fetch_all(&mut session.connection).await.unwrap_or_default()
 }

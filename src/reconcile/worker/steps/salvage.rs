@@ -69,7 +69,15 @@ async fn reachable_sources(
         if id == ctx.destination_id() {
             continue;
         }
-        if let Ok(response) = ctx.checksum(&source, snapshot.fence).await
+        let checksum = ctx.checksum(&source, snapshot.fence).await.inspect_err(|error| {
+            let error = error as &dyn std::error::Error;
+            tracing::warn!(
+                error,
+                fileserver.name = source.name,
+                "cannot check whether a salvage source is ahead of the database"
+            );
+        });
+        if let Ok(response) = checksum
             && response.journal_version > snapshot.repository.version
         {
             return Err(replica_ahead_outcome(ctx, snapshot, id, response.journal_version).await);

@@ -10,7 +10,7 @@ const ID: RepositoryId = RepositoryId(7);
 
 fn epochs() -> (tempfile::TempDir, Arc<EpochRegistry>) {
     let directory = tempfile::tempdir().unwrap();
-    let epochs = EpochRegistry::new(RootLayout::new(directory.path()));
+    let epochs = EpochRegistry::open(RootLayout::new(directory.path())).unwrap();
     (directory, epochs)
 }
 
@@ -27,7 +27,7 @@ async fn rejects_stale_epoch_after_restart() {
     drop(write(&epochs, Some(5)).await.unwrap());
     assert_eq!(write(&epochs, Some(4)).await.unwrap_err(), RpcErrorCode::StaleEpoch);
     drop(write(&epochs, Some(5)).await.unwrap());
-    let restarted = EpochRegistry::new(RootLayout::new(directory.path()));
+    let restarted = EpochRegistry::open(RootLayout::new(directory.path())).unwrap();
     assert_eq!(write(&restarted, Some(4)).await.unwrap_err(), RpcErrorCode::StaleEpoch);
     assert_eq!(restarted.check(ID, 4).await.unwrap_err().code, RpcErrorCode::StaleEpoch);
     restarted.check(ID, 5).await.unwrap();
@@ -44,7 +44,7 @@ async fn persists_epochs_on_full_disk() {
         fill_disk_for(&layout.epoch_journal(ID));
         fill_disk_for(&layout.highest_epochs());
         drop(write(&epochs, Some(epoch)).await.unwrap());
-        let restarted = EpochRegistry::new(layout.clone());
+        let restarted = EpochRegistry::open(layout.clone()).unwrap();
         assert_eq!(restarted.highest().repair, epoch);
         assert_eq!(write(&restarted, Some(epoch - 1)).await.unwrap_err(), RpcErrorCode::StaleEpoch);
     }
@@ -68,7 +68,7 @@ async fn fence_is_monotonic_and_independent_of_repair_epoch() {
     drop(write(&epochs, Some(5)).await.unwrap());
     epochs.fence(ID, 3).await.unwrap();
     epochs.fence(ID, 3).await.unwrap();
-    let restarted = EpochRegistry::new(RootLayout::new(directory.path()));
+    let restarted = EpochRegistry::open(RootLayout::new(directory.path())).unwrap();
     assert_eq!(restarted.fence(ID, 2).await.unwrap_err().code, RpcErrorCode::StaleEpoch);
     assert_eq!(restarted.read(ID).await.unwrap(), RecordedEpochs { repair: 5, push: 3, pushed: 0 });
 }
@@ -81,7 +81,7 @@ async fn raises_epochs_of_many_repositories_concurrently() {
     for writer in futures::future::join_all(writers).await {
         drop(writer.unwrap());
     }
-    let restarted = EpochRegistry::new(RootLayout::new(directory.path()));
+    let restarted = EpochRegistry::open(RootLayout::new(directory.path())).unwrap();
     assert_eq!(restarted.highest().repair, 64);
 }
 

@@ -93,7 +93,7 @@ impl Inventory {
 fn scanner(layout: &RootLayout, root: &root::LockedRoot) -> Arc<InventoryScanner> {
     Arc::new(InventoryScanner {
         inventory: Inventory::new(layout.clone()),
-        epochs: EpochRegistry::new(layout.clone()),
+        epochs: EpochRegistry::open(layout.clone()).unwrap(),
         owner: root.owner.clone(),
         min_period: Duration::from_millis(1),
     })

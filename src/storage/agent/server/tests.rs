@@ -420,7 +420,7 @@ async fn unreadable_replica_is_corrupt() {
 async fn rejects_stale_epoch_after_restart() {
     let root = tempfile::tempdir().unwrap();
     start(options(root.path())).await.stop().await;
-    let epochs = EpochRegistry::new(RootLayout::new(root.path()));
+    let epochs = EpochRegistry::open(RootLayout::new(root.path())).unwrap();
     drop(epochs.write(ID, Some(9), &CancellationToken::new()).await.unwrap());
     let agent = start(options(root.path())).await;
     let old = Grant { epoch: Some(8), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };

@@ -57,7 +57,9 @@ pub(super) fn version(path: &Path) -> Result<i64, RpcError> {
 /// Writes the file atomically.
 pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcError> {
     // Start from the existing fields, so that unknown keys are preserved.
-    let found = std::fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let text = contents_if_readable(std::fs::read(path))
+        .map_err(|error| disk::io_error("cannot read", path, &error))?;
+    let found = text.and_then(|text| serde_json::from_slice(&text).ok());
     let mut fields: Map<String, Value> = found.unwrap_or_default();
     let encode_error = |error: &serde_json::Error| {
         RpcError::new(

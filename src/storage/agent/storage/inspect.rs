@@ -45,7 +45,10 @@ pub async fn inspect(
     for (old, new) in &request.updates {
         let arguments = ["merge-base", "--is-ancestor", old.as_str(), new.as_str()];
         let walk = tokio::time::timeout_at(deadline, context.output(&arguments, b"", MAX_OUTPUT));
-        let Ok(Ok(output)) = walk.await else { break };
+        // The updates that remain after a timeout or a failure are reported as unknown.
+        let Ok(result) = walk.await else { break };
+        let log = |error: &RpcError| tracing::debug!(%error, "cannot check for a forced update");
+        let Ok(output) = result.inspect_err(log) else { break };
         // Older versions of git also exit with 1 if they cannot read part of the history.
         forced.push(match output.code {
             Some(0) => Some(false),

@@ -182,6 +182,8 @@ fn remove_matching(
     is_stale: &dyn Fn(&str) -> bool,
     removed: &mut Vec<String>,
 ) -> Result<(), RpcError> {
+    // The directory may be missing or damaged, which must not stop the repair that replaces it. If
+    // a lock file remains, git reports it.
     let Ok(entries) = fs::read_dir(directory) else { return Ok(()) };
     for entry in entries.flatten() {
         let Ok(kind) = entry.file_type() else { continue };

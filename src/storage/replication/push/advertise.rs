@@ -97,7 +97,13 @@ async fn build_advertisement(
             return Err(PushError::Unavailable(DATABASE_BEHIND_MESSAGE.to_owned()));
         }
 
-        let previous = waiting::pending_push(coordinator, repository).await.unwrap_or_default();
+        let previous = waiting::pending_push(coordinator, repository)
+            .await
+            .inspect_err(|error| {
+                let error = error as &dyn std::error::Error;
+                tracing::debug!(error, "cannot check for an open push");
+            })
+            .unwrap_or_default();
         if let Some(previous) = &previous {
             deadline.extend(previous.recovery_time);
         }
@@ -137,7 +143,13 @@ pub(super) async fn is_database_behind(
     coordinator: &PushCoordinator,
     repository: RepositoryId,
 ) -> bool {
-    pushes::is_database_behind(&coordinator.database, repository).await.unwrap_or(false)
+    pushes::is_database_behind(&coordinator.database, repository)
+        .await
+        .inspect_err(|error| {
+            let error = error as &dyn std::error::Error;
+            tracing::debug!(error, "cannot check whether the database is behind");
+        })
+        .unwrap_or(false)
 }
 
 fn encode_advertisement(

@@ -61,13 +61,21 @@ impl<'a> QueueDeadline<'a> {
         if Instant::now() >= self.next_check {
             self.next_check = Instant::now() + self.coordinator.settings.lease / CHECKS_PER_LEASE;
             let query = pushes::blockers(&self.coordinator.database, self.id);
-            if let Ok(Ok(blockers)) = timeout_at(self.until, Box::pin(query)).await {
-                let earlier = std::mem::replace(&mut self.ahead, blockers.open_push);
-                if let (Some(old), Some(new)) = (&earlier, &self.ahead)
-                    && is_renewal(old, new)
-                {
-                    self.restart();
+            match timeout_at(self.until, Box::pin(query)).await {
+                Ok(Ok(blockers)) => {
+                    let earlier = std::mem::replace(&mut self.ahead, blockers.open_push);
+                    if let (Some(old), Some(new)) = (&earlier, &self.ahead)
+                        && is_renewal(old, new)
+                    {
+                        self.restart();
+                    }
                 }
+                Ok(Err(error)) => {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::debug!(error, "cannot check whether the open push renewed its lease");
+                }
+                // The deadline passed during the query.
+                Err(_) => {}
             }
         }
         Instant::now() >= self.until

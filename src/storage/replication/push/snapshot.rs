@@ -90,6 +90,7 @@ impl PushSnapshot {
         client: &Client,
         selection: &RefSelection,
     ) -> Option<AuthoritativeRefs> {
+        // Only charging an account can fail.
         self.charged_refs(coordinator, client, selection, None).await.ok().flatten()
     }
 
@@ -173,7 +174,14 @@ impl PushSnapshot {
         // On a busy repository, the replica has usually committed a later push.
         let id = self.repository.id;
         coordinator.queues.wait_for_commit(id, COMMIT_WAIT).await;
-        let latest = repositories::by_id(&coordinator.database, id).await.ok().flatten()?;
+        let latest = repositories::by_id(&coordinator.database, id)
+            .await
+            .inspect_err(|error| {
+                let error = error as &dyn std::error::Error;
+                tracing::debug!(error, "cannot read the latest checksum");
+            })
+            .ok()
+            .flatten()?;
         (latest.checksum == Some(checksum)).then_some(latest.version)
     }
 }

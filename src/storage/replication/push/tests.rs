@@ -606,7 +606,7 @@ on_each_engine! {
         let log = trued_db::pushes::list_history(fleet.db(), fleet.repository.id, i64::MAX, 100)
             .await
             .unwrap();
-        assert!(log.len() == 20 && log.iter().all(|push| push.state == "committed"), "{log:?}");
+        assert!(log.len() == 20 && log.iter().all(|push| push.state.as_str() == "committed"), "{log:?}");
         let batches: std::collections::BTreeSet<_> =
             log.iter().map(|push| push.base_version).collect();
         assert!(batches.into_iter().eq(1..fleet.current_repository().await.version), "{log:?}");

@@ -33,7 +33,17 @@ pub async fn find_forced(
     let Some(replica) = replica else { return Vec::new() };
     let request = InspectRequest { objects: Vec::new(), updates };
     let response = coordinator.agents.call(calls::Inspect, &replica.endpoint, id, &request).await;
-    response.map(|response| response.forced).unwrap_or_default()
+    response
+        .map(|response| response.forced)
+        .inspect_err(|error| {
+            let error = error as &dyn std::error::Error;
+            tracing::debug!(
+                error,
+                fileserver.name = replica.endpoint.name,
+                "cannot check for forced updates"
+            );
+        })
+        .unwrap_or_default()
 }
 
 /// Reverts a push in one atomic update, and returns the changes.

@@ -294,7 +294,13 @@ async fn write(
 
 /// Returns the next packet of a response that must have one.
 async fn next_packet(response: &mut PktLineReader) -> Result<Packet, SessionError> {
-    response.packet().await.ok().flatten().ok_or(SessionError::Incomplete)
+    response
+        .packet()
+        .await
+        .inspect_err(|error| tracing::debug!(%error, "cannot read a packet of the response"))
+        .ok()
+        .flatten()
+        .ok_or(SessionError::Incomplete)
 }
 
 #[cfg(test)]

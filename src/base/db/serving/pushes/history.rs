@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
+use trued_model::report::PushState;
 use trued_model::wire::push::RefCommand;
 
 use crate::engine::values::Ids;
@@ -18,8 +19,7 @@ const MAX_LISTED_COMMANDS: i64 = 20;
 pub struct PushRecord {
     pub id: i64,
     pub repository_id: RepositoryId,
-    /// `open`, `committed` or `aborted`.
-    pub state: String,
+    pub state: PushState,
     /// The repository version before the push.
     pub base_version: i64,
     /// The coordinating router.
@@ -273,7 +273,11 @@ fn decode_row(row: PushRecordRow) -> Result<PushRecord> {
         DatabaseError::InvalidData(format!("invalid ref updates in push {}: {error}", row.id))
     })?;
     // The other pushes of a batch are open for as long as its first push is.
-    let state = if row.state == "batched" { "open".to_owned() } else { row.state };
+    let keyword =
+        if row.state == "batched" { PushState::Open.as_str() } else { row.state.as_str() };
+    let state = keyword.parse::<PushState>().map_err(|error| {
+        DatabaseError::InvalidData(format!("invalid state of push {}: {error}", row.id))
+    })?;
 
     Ok(PushRecord {
         commands,

@@ -21,6 +21,7 @@ use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
 use trued_model::push::{RejectReason, UNDO_RETENTION_DAYS, UndoError, UndoOrder, UndoPlan};
+use trued_model::report::PushState;
 use trued_model::wire::push::RefName;
 
 /// Refs that a message names.
@@ -99,7 +100,7 @@ pub async fn many(
     let newest_first: Vec<_> = unknown.iter().rev().copied().collect();
     let without_updates = CommandFilter { limit: 0, ..CommandFilter::ALL };
     let mut rows = pushes::read(&admin.db, &newest_first, &without_updates).await?;
-    rows.retain(|row| row.state == "committed");
+    rows.retain(|row| row.state == PushState::Committed);
     let names = repository_names(admin, &rows).await?;
     if names.len() > UndoPushesRequest::MAX_REPOSITORIES {
         let limit = UndoPushesRequest::MAX_REPOSITORIES;

@@ -5,6 +5,7 @@ use crate::monitoring::forecasts;
 use crate::state::Admin;
 use trued_api_types::DrainBlocker;
 use trued_db::drains;
+use trued_model::finding::FindingState;
 use trued_model::fleet::{Fileserver, Health};
 use trued_model::id::FileserverId;
 use trued_model::step::Step;
@@ -68,7 +69,7 @@ fn finding_blocker(found: drains::DrainBlocker) -> Option<DrainBlocker> {
         }
     });
     let cause = match found.deferral {
-        Some(cause) if cause.is_transient() && found.state != "stuck" => failure?,
+        Some(cause) if cause.is_transient() && found.state != FindingState::Stuck => failure?,
         Some(cause) => cause.to_string(),
         None => failure.unwrap_or_else(|| format!("{} ({})", found.state, found.goal)),
     };
@@ -84,20 +85,25 @@ mod tests {
 
     #[test]
     fn transient_deferral_is_not_a_blocker() {
-        let found = |state: &str, deferral| drains::DrainBlocker {
+        let found = |state, deferral| drains::DrainBlocker {
             repository: "big".into(),
             goal: "replicas-suffice".into(),
-            state: state.into(),
+            state,
             deferral,
             failure: None,
         };
-        assert!(finding_blocker(found("ready", Some(Deferral::RepositoryBusy))).is_none());
+        assert!(
+            finding_blocker(found(FindingState::Ready, Some(Deferral::RepositoryBusy))).is_none()
+        );
         let full =
             Deferral::NotEnoughSpace { needed: ByteSize::new(5), placeable: ByteSize::new(1) };
-        let named = finding_blocker(found("waiting", Some(full))).unwrap();
+        let named = finding_blocker(found(FindingState::Waiting, Some(full))).unwrap();
         assert_eq!(named.subject.as_str(), "repository big");
         assert_eq!(named.reason.as_str(), "needs 5 B, only 1 B available");
-        assert_eq!(finding_blocker(found("held", None)).unwrap().reason, "held (replicas-suffice)");
+        assert_eq!(
+            finding_blocker(found(FindingState::Blocked, None)).unwrap().reason,
+            "held (replicas-suffice)"
+        );
     }
 
     #[test]
@@ -105,7 +111,7 @@ mod tests {
         let found = |failure: &str, deferral| drains::DrainBlocker {
             repository: "big".into(),
             goal: "replicas-suffice".into(),
-            state: "waiting".into(),
+            state: FindingState::Waiting,
             deferral,
             failure: Some(failure.into()),
         };

@@ -38,7 +38,7 @@ fn describe(
 #[cfg(test)]
 mod tests {
     use super::super::tests::facts;
-    use super::super::{BacklogCounts, report};
+    use super::super::{BacklogCounts, HealthLevel, report};
     use super::*;
 
     #[test]
@@ -58,7 +58,7 @@ mod tests {
         ];
         let none = BacklogCounts::default();
         let health = report(&HealthInputs { dependency_errors: &errors, ..facts(&[], &none, &[]) });
-        assert_eq!(health.level, "HEALTH_WARN");
+        assert_eq!(health.level, HealthLevel::Warning);
         assert_eq!(health.codes, ["LFS_STORE_DOWN", "BACKUP_STORE_DOWN", "REDIS_DOWN"]);
         let messages: Vec<_> = health.details.iter().map(|code| code.message.as_str()).collect();
         let expected = [

@@ -34,7 +34,7 @@ fn missing_files_message(inputs: &HealthInputs<'_>) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::super::tests::facts;
-    use super::super::{BacklogCounts, report};
+    use super::super::{BacklogCounts, HealthLevel, report};
     use super::*;
 
     const INVALID_FILE_MESSAGE: &str =
@@ -47,7 +47,7 @@ mod tests {
             repair_file_error: Some("repairs/trim.toml:7: no"),
             ..facts(&[], &none, &[])
         });
-        assert_eq!(health.level, "HEALTH_WARN");
+        assert_eq!(health.level, HealthLevel::Warning);
         assert_eq!(health.codes, ["REPAIR_INVALID"]);
         assert_eq!(health.details[0].message, INVALID_FILE_MESSAGE);
     }

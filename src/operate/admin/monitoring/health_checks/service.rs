@@ -240,7 +240,7 @@ pub(super) fn saturated(inputs: &HealthInputs<'_>) -> Option<Problem> {
 #[cfg(test)]
 mod tests {
     use super::super::tests::facts;
-    use super::super::{BacklogCounts, report};
+    use super::super::{BacklogCounts, HealthLevel, report};
     use super::*;
     use trued_api_types::GoalForecast;
     use trued_db::report::GoalBacklog;
@@ -256,9 +256,9 @@ mod tests {
         };
         let all = health(Role::Router, 0);
         let one = health(Role::Router, 1);
-        assert_eq!(all.level, "HEALTH_ERR");
+        assert_eq!(all.level, HealthLevel::Error);
         assert_eq!(all.codes, ["ROUTERS_DOWN"]);
-        assert_eq!(one.level, "HEALTH_WARN");
+        assert_eq!(one.level, HealthLevel::Warning);
         assert_eq!(one.codes, ["COMPONENT_DOWN"]);
         assert_eq!(one.details[0].message, "no heartbeat from router a");
         assert_eq!(health(Role::Worker, 0).details[0].impact.as_deref(), Some("no repair can run"));
@@ -305,7 +305,7 @@ mod tests {
     fn unknown_counts_are_not_healthy() {
         let none = BacklogCounts::default();
         let unknown = HealthInputs { repositories: None, ..facts(&[], &none, &[]) };
-        assert_eq!(report(&unknown).level, "HEALTH_WARN");
+        assert_eq!(report(&unknown).level, HealthLevel::Warning);
     }
 
     #[test]
@@ -335,7 +335,7 @@ mod tests {
                 forecasts: &[GoalForecast { goal: "g".into(), ..forecast }],
                 ..facts(&[], &backlog, &[])
             });
-            assert_eq!(health.level, "HEALTH_ERR");
+            assert_eq!(health.level, HealthLevel::Error);
             health.details.remove(0)
         };
         let moving = cause(GoalForecast { seconds: Some(90), ..GoalForecast::default() });

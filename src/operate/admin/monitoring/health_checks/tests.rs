@@ -87,7 +87,7 @@ fn breaker(name: &str) -> CircuitBreaker {
 fn last_replica_is_error_and_stale_goal_is_warning() {
     let empty_backlog = BacklogCounts::default();
     let ok = report(&facts(&[goal("a", GoalState::Met, 0)], &empty_backlog, &[]));
-    assert_eq!(ok.level, "HEALTH_OK");
+    assert_eq!(ok.level, HealthLevel::Ok);
     assert_eq!(ok.codes.len(), 0);
     let stale = GoalStatus {
         failures: 3,
@@ -100,18 +100,18 @@ fn last_replica_is_error_and_stale_goal_is_warning() {
         "stale only after three consecutive failures"
     );
     let warn = report(&facts(&[stale], &empty_backlog, &[]));
-    assert_eq!(warn.level, "HEALTH_WARN");
+    assert_eq!(warn.level, HealthLevel::Warning);
     assert_eq!(warn.codes, ["GOAL_STALE"]);
     let none_left =
         report(&facts(&[goal("replicas-exist", GoalState::Unmet, 2)], &empty_backlog, &[]));
-    assert_eq!(none_left.level, "HEALTH_ERR");
+    assert_eq!(none_left.level, HealthLevel::Error);
     assert_eq!(none_left.codes, ["NO_REPLICA"]);
     let health = &none_left.details[0].message;
     assert_eq!(health, "2 repositories have no healthy replica; no replica will be deleted");
     assert!(warn.details[0].hint.starts_with("timed out; trued goal show a"), "{:?}", warn.details);
     let last =
         report(&facts(&[goal("last-replicas-safe", GoalState::Unmet, 1)], &empty_backlog, &[]));
-    assert_eq!(last.level, "HEALTH_ERR");
+    assert_eq!(last.level, HealthLevel::Error);
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn tripped_breaker_reports_cause_and_approval_command() {
     };
     assert!(report(&facts(&[], &empty_backlog, &[approved])).codes.is_empty());
     let partitioned = report(&facts(&[], &empty_backlog, &[breaker(PARTITIONED)]));
-    assert_eq!(partitioned.level, "HEALTH_ERR");
+    assert_eq!(partitioned.level, HealthLevel::Error);
     assert_eq!(partitioned.codes, ["CONTROLLER_PARTITIONED"]);
     assert!(
         report(&facts(&[], &empty_backlog, &[breaker(START)])).codes.is_empty(),
@@ -226,7 +226,7 @@ fn replica_ahead_of_database_is_error() {
     let lost = ["a/b".to_owned()];
     let health =
         report(&HealthInputs { ahead_of_database: &lost, ..facts(&[], &empty_backlog, &[]) });
-    assert_eq!(health.level, "HEALTH_ERR");
+    assert_eq!(health.level, HealthLevel::Error);
     assert_eq!(health.codes, ["DATABASE_BEHIND"]);
 }
 
@@ -258,7 +258,7 @@ fn failing_pushes_are_reported_above_threshold() {
         })
     };
     let failing = health(5, 250);
-    assert_eq!(failing.level, "HEALTH_WARN");
+    assert_eq!(failing.level, HealthLevel::Warning);
     assert_eq!(failing.codes, ["PUSHES_FAILING"]);
     let message = "5 of the last 250 pushes were aborted: too few replicas voted or committed";
     assert_eq!(failing.details[0].message, message);
@@ -273,7 +273,7 @@ fn unknown_replicas_raise_warning() {
     let unknown = [("fs-1".to_owned(), 2), ("fs-2".to_owned(), 1)];
     let health =
         report(&HealthInputs { unknown_replicas: &unknown, ..facts(&[], &empty_backlog, &[]) });
-    assert_eq!(health.level, "HEALTH_WARN");
+    assert_eq!(health.level, HealthLevel::Warning);
     assert_eq!(health.codes, ["UNKNOWN_REPOSITORY"]);
     let message = "3 replicas of unknown repositories exist on fs-1, fs-2";
     assert_eq!(health.details[0].message, message);
@@ -314,7 +314,7 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
         mute("OVERRIDE_INVALID", Some(Timestamp::from_millis(9))),
         mute("REDIS_DOWN", Some(Timestamp::from_millis(9))),
     ]);
-    assert_eq!(quiet.level, "HEALTH_OK");
+    assert_eq!(quiet.level, HealthLevel::Ok);
     assert_eq!(quiet.codes.len(), 0);
     assert_eq!(quiet.details.len(), 0);
     let muted_entry: Vec<_> =
@@ -333,7 +333,7 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
         let pauses = [mute(code, Some(Timestamp::from_millis(9)))];
         let unmuted =
             report(&HealthInputs { pauses: &pauses, ..facts(&goals, &empty_backlog, &[]) });
-        assert_eq!(unmuted.level, "HEALTH_ERR");
+        assert_eq!(unmuted.level, HealthLevel::Error);
         assert_eq!(unmuted.codes, [code]);
         assert!(unmuted.muted.is_empty());
     }
@@ -376,16 +376,19 @@ fn muting_one_goal_does_not_mute_others() {
         report(&HealthInputs { pauses: &pauses, ..facts(goals, &empty_backlog, &[]) })
     };
     let quiet = health(&[goal("a", GoalState::Unmet, 2)]);
-    assert_eq!(quiet.level, "HEALTH_OK");
+    assert_eq!(quiet.level, HealthLevel::Ok);
     assert_eq!(quiet.muted.len(), 1);
     let muted_entry = &quiet.muted[0];
     let actual = (muted_entry.code.as_str(), muted_entry.message.as_deref());
     assert_eq!(actual, ("GOAL_UNMET:a", Some("a is unmet, 2 findings")));
     assert_eq!(health(&[goal("a", GoalState::Met, 0)]).muted[0].message, None);
     for unmuted in [goal("b", GoalState::Unmet, 1), goal("a", GoalState::Unknown, 0)] {
-        assert_eq!(health(&[unmuted]).level, "HEALTH_WARN");
+        assert_eq!(health(&[unmuted]).level, HealthLevel::Warning);
     }
-    assert_eq!(health(&[goal("last-replicas-safe", GoalState::Unmet, 1)]).level, "HEALTH_ERR");
+    assert_eq!(
+        health(&[goal("last-replicas-safe", GoalState::Unmet, 1)]).level,
+        HealthLevel::Error
+    );
 }
 
 #[test]
@@ -420,9 +423,9 @@ fn routine_findings_raise_no_warning() {
     let none = BacklogCounts::default();
     let level = |name| report(&facts(&[goal(name, GoalState::Unmet, 1)], &none, &[])).level;
     for name in ["mirrors-fresh", "replicas-scrubbed", "replicas-packed", "backups-current"] {
-        assert_eq!(level(name), "HEALTH_OK", "{name}");
+        assert_eq!(level(name), HealthLevel::Ok, "{name}");
     }
-    assert_eq!(level("mirrors-keep-up"), "HEALTH_WARN");
+    assert_eq!(level("mirrors-keep-up"), HealthLevel::Warning);
 }
 
 #[test]
@@ -458,7 +461,7 @@ fn overdue_goal_is_stale_even_if_met() {
     let overdue = ["a".to_owned()];
     let goals = [goal("a", GoalState::Met, 0)];
     let health = report(&HealthInputs { overdue_goals: &overdue, ..facts(&goals, &none, &[]) });
-    assert_eq!(health.level, "HEALTH_WARN");
+    assert_eq!(health.level, HealthLevel::Warning);
     assert_eq!(health.codes, ["GOAL_STALE"]);
     assert!(
         health.details[0].message.starts_with("a: missed several scheduled evaluations"),
@@ -475,7 +478,7 @@ fn low_headroom_is_a_mutable_warning() {
         report(&facts(&goals, &none, &[]))
     };
     let low = health(12);
-    assert_eq!(low.level, "HEALTH_WARN");
+    assert_eq!(low.level, HealthLevel::Warning);
     assert_eq!(low.codes, ["HEADROOM_LOW"]);
     let message = "not enough spare capacity to survive a rack failure (affects 12 fileservers)";
     assert_eq!(low.details[0].message, message);
@@ -520,7 +523,7 @@ fn saturation_warns_and_groups_components_by_limit() {
     let saturated = [("fs-1", "a is reached"), ("fs-2", "a is reached"), ("rt-1", "b is reached")]
         .map(|(component, limit)| (component.to_owned(), limit.to_owned()));
     let health = report(&HealthInputs { saturated: &saturated, ..facts(&[], &none, &[]) });
-    assert_eq!(health.level, "HEALTH_WARN");
+    assert_eq!(health.level, HealthLevel::Warning);
     assert_eq!(health.codes, ["SATURATED"]);
     assert_eq!(health.details[0].message, "fs-1, fs-2: a is reached; rt-1: b is reached");
 }

@@ -80,7 +80,7 @@ async fn caches_slow_blocker_scans() {
     let found = DrainBlocker {
         repository: "big".into(),
         goal: "g".into(),
-        state: "stuck".into(),
+        state: FindingState::Stuck,
         deferral: None,
         failure: None,
     };

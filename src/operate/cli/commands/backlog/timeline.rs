@@ -95,6 +95,7 @@ fn format_attempt(row: &AttemptRow, now: Timestamp) -> String {
 mod tests {
     use super::*;
     use trued_model::ByteSize;
+    use trued_model::attempt::AttemptState;
     use trued_model::finding::FindingState;
 
     #[test]
@@ -126,7 +127,7 @@ mod tests {
             repair: "resync".into(),
             step: "resync".into(),
             number: 13,
-            state: "succeeded".into(),
+            state: AttemptState::Succeeded,
             source: Some("fs-1".into()),
             destination: Some("fs-2".into()),
             worker: None,

@@ -13,6 +13,7 @@ use trued_api_types::{
     PurgeUnreachable, PurgeUnreachableRequest,
 };
 use trued_model::humanize::format_count;
+use trued_model::report::PendingPruneState;
 use trued_model::settings::value;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -105,12 +106,15 @@ pub(super) async fn run_lfs(global: &GlobalArgs, args: PurgeLfsArgs) -> anyhow::
 }
 
 fn can_progress(pending: &PendingFileserver) -> bool {
-    matches!(pending.state.as_str(), "queued" | "waiting for repair")
+    matches!(pending.state, PendingPruneState::Queued | PendingPruneState::WaitingForRepair)
 }
 
 /// A large fleet always has unavailable fileservers, so those count only if they have a known copy.
 fn is_complete(progress: &PurgeProgress) -> bool {
-    progress.remaining.iter().all(|pending| !pending.has_copy && pending.state == "unavailable")
+    progress
+        .remaining
+        .iter()
+        .all(|pending| !pending.has_copy && pending.state == PendingPruneState::Unavailable)
 }
 
 fn render(name: &str, progress: &PurgeProgress) -> String {

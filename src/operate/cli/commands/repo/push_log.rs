@@ -136,7 +136,8 @@ fn render_log(list: &PushList, args: &PushLogArgs) -> String {
     let mut rows = Vec::new();
     for push in &list.pushes {
         let time = format_timestamp(push.closed_at.unwrap_or(push.opened_at), list.now);
-        let mut heading = vec![push.id.to_string(), time, push.pusher.clone(), push.state.clone()];
+        let mut heading =
+            vec![push.id.to_string(), time, push.pusher.clone(), push.state.to_string()];
         if args.name.is_none() {
             heading.insert(REPOSITORY_COLUMN, push.repository.clone());
         }

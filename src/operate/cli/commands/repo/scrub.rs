@@ -12,6 +12,7 @@ use trued_api_types::{
     SubjectQuery, SubjectReport,
 };
 use trued_model::Timestamp;
+use trued_model::attempt::AttemptState;
 use trued_model::fleet::ReplicaState;
 use trued_model::humanize::format_count;
 use trued_model::settings::value;
@@ -99,7 +100,7 @@ fn scrub_results(history: &SubjectReport, requested_at: Timestamp) -> Option<Scr
         && history.attempts.iter().any(|attempt| {
             attempt.step == "resync"
                 && attempt.source.is_none()
-                && attempt.state == "failed"
+                && attempt.state == AttemptState::Failed
                 && attempt.finished_at >= Some(requested_at)
         });
     if !salvage_failed && (is_running || unfinished.iter().any(is_reachable)) {
@@ -112,7 +113,7 @@ fn scrub_results(history: &SubjectReport, requested_at: Timestamp) -> Option<Scr
         vec![
             attempt.destination.clone().unwrap_or_default(),
             attempt.repair.clone(),
-            attempt.state.clone(),
+            attempt.state.to_string(),
             attempt.message.clone().unwrap_or_default(),
         ]
     });

@@ -88,7 +88,7 @@ fn status() -> FleetStatus {
         breakers: vec![],
         backpressure: None,
         health: HealthReport {
-            level: "HEALTH_WARN".into(),
+            level: HealthLevel::Warning,
             codes: vec!["FILESERVER_DOWN".into()],
             details: vec![],
             muted: vec![],
@@ -277,7 +277,7 @@ fn routine_work_is_collapsed_and_exits_with_zero() {
     report.goals.truncate(2);
     report.goals[1].health = Some(GoalHealthCode::Routine);
     report.backlog.routine = 3;
-    report.health.level = "HEALTH_OK".into();
+    report.health.level = HealthLevel::Ok;
     let text = render(&report, Timestamp::from_secs(39));
     assert!(text.contains("1 met   0 unmet   1 with routine work\n"), "{text}");
     assert!(text.contains(" 3 (3 routine) ") && !text.contains("replicas-match"), "{text}");
@@ -333,7 +333,7 @@ fn shows_backpressure_and_database_outage() {
         hint: "some hint".into(),
     };
     let health = HealthReport {
-        level: "HEALTH_ERR".into(),
+        level: HealthLevel::Error,
         codes: vec!["DATABASE_DOWN".into()],
         details: vec![code("DATABASE_DOWN"), code("BREAKER_OPEN")],
         muted: vec![],
@@ -436,9 +436,9 @@ fn unknown_exit_code_takes_precedence_over_open() {
     assert_eq!(exit_code(&report), Exit::Open);
     report.goals.pop();
     report.backlog = BacklogSummary::default();
-    report.health.level = "HEALTH_ERR".into();
+    report.health.level = HealthLevel::Error;
     assert_eq!(exit_code(&report), Exit::Open, "every goal is met, but the fleet is unhealthy");
-    report.health.level = "HEALTH_OK".into();
+    report.health.level = HealthLevel::Ok;
     assert_eq!(exit_code(&report), Exit::Done);
     report.health.codes = vec!["DATABASE_DOWN".into()];
     assert_eq!(exit_code(&report), Exit::Unknown, "no evaluation can be recorded");

@@ -112,7 +112,14 @@ async fn deadline_kills_process_group_that_ignores_sigterm() {
         "trap '' TERM; sleep 600 & echo $! > {}; while :; do sleep 1; done",
         file.display()
     );
-    let exit = sh(&script, Duration::from_secs(1)).await;
+    // A short real deadline could pass before the shell has set its trap and written the PID.
+    let pass_deadline = async {
+        wait_for_line(&file).await;
+        tokio::time::pause();
+        tokio::time::advance(TIMEOUT).await;
+        tokio::time::resume();
+    };
+    let (exit, ()) = tokio::join!(sh(&script, TIMEOUT), pass_deadline);
     assert_eq!(exit.termination, Termination::TimedOut);
     wait_for_exit(read_pid(&file)).await;
     let StepOutcome::Failed { message, .. } = exit_outcome(&exit, Duration::from_secs(1)) else {

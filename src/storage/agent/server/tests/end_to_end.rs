@@ -279,11 +279,15 @@ async fn failed_read_triggers_full_check() {
     let blob = replica.join(format!("objects/{}/{}", &blob[..2], &blob[2..]));
     std::fs::remove_file(&blob).unwrap();
     std::fs::write(&blob, "").unwrap();
-    let verified = fleet.verify(2).await;
+    // A scan that runs during the first verification may flag the edits above. The second one
+    // clears that flag, so that only the failed read can raise it again.
+    fleet.verify(2).await;
+    let verified = fleet.verify(3).await;
     assert!(
         verified.problem.is_none() && !verified.deep,
         "a shallow verification should miss this"
     );
+    assert!(!fleet.entry().await.changed);
 
     let read = grant(Role::Worker, Action::Read, Some(ID), "beta");
     let to = fleet.root.path().join("clone.git");
@@ -294,9 +298,9 @@ async fn failed_read_triggers_full_check() {
         Some(fleet.entry().await).filter(|entry| entry.changed)
     })
     .await;
-    let verified = fleet.verify(3).await;
-    assert!(verified.deep && verified.problem.is_some(), "{verified:?}");
     let verified = fleet.verify(4).await;
+    assert!(verified.deep && verified.problem.is_some(), "{verified:?}");
+    let verified = fleet.verify(5).await;
     assert!(
         verified.deep && verified.problem.is_some(),
         "the corruption must be reported again: {verified:?}"
@@ -310,9 +314,9 @@ async fn failed_read_triggers_full_check() {
         incremental: false,
     };
     let repaired: CopyResponse =
-        run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 5), &request).await;
+        run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 6), &request).await;
     assert!(repaired.rebuilt && repaired.checksum == authoritative);
-    assert!(!fleet.verify(6).await.deep, "a rebuilt replica needs no full check");
+    assert!(!fleet.verify(7).await.deep, "a rebuilt replica needs no full check");
     fleet.stop().await;
 }
 

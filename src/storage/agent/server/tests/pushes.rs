@@ -372,7 +372,12 @@ async fn run_operation<T: DeserializeOwned>(
 
 fn locks(directory: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(directory).unwrap().flatten() {
+    let entries = match std::fs::read_dir(directory) {
+        // Packing refs in the background removes directories that become empty.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return found,
+        entries => entries.unwrap(),
+    };
+    for entry in entries.flatten() {
         let path = entry.path();
         if path.is_dir() {
             found.extend(locks(&path));

@@ -111,6 +111,7 @@ mod tests {
     use super::*;
     use trued_model::Timestamp;
     use trued_model::id::RepositoryId;
+    use trued_model::report::PushState;
 
     fn main_ref() -> RefName {
         RefName("refs/heads/main".into())
@@ -128,7 +129,7 @@ mod tests {
         let push = |&(old, new): &(u8, u8)| PushRecord {
             id: 0,
             repository_id: RepositoryId(1),
-            state: "committed".to_owned(),
+            state: PushState::Committed,
             base_version: 0,
             router: String::new(),
             pusher: String::new(),

@@ -15,6 +15,7 @@ use trued_api_types::{
     UndoPushesResponse,
 };
 use trued_model::id::RepositoryId;
+use trued_model::report::PushState;
 
 /// Pushes that one command selects. Their results are held in memory.
 const MAX_SELECTED_PUSHES: usize = 100_000;
@@ -62,7 +63,7 @@ async fn select(client: &ApiClient, args: &UndoArgs) -> anyhow::Result<Selection
         let limit = Some(UndoPushesRequest::MAX_PUSHES.try_into()?);
         let query = PushLogQuery { before, limit, ..args.selection.to_query() };
         let page = read_page(client, args.name.as_deref(), &query).await?;
-        for push in page.pushes.into_iter().filter(|push| push.state == "committed") {
+        for push in page.pushes.into_iter().filter(|push| push.state == PushState::Committed) {
             count += 1;
             let is_forced =
                 push.refs.iter().any(|change| change.new.is_none() || change.forced == Some(true));

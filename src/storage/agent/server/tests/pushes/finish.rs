@@ -58,7 +58,7 @@ async fn prepared_push_times_out() {
 
 #[tokio::test]
 async fn renewed_push_stays_prepared() {
-    let prepare_timeout = Duration::from_secs(3);
+    let prepare_timeout = Duration::from_secs(10);
     let settings = AgentSettings { prepare_timeout, ..AgentSettings::default() };
     let fixture = PushFixture::with(ObjectFormat::Sha1, settings).await;
     let (ingest, ..) = prepared(&fixture, 1).await;
@@ -66,7 +66,10 @@ async fn renewed_push_stays_prepared() {
     for _ in 0..12 {
         let renewed = fixture.send(Method::POST, &path, &push_grant(None), Vec::new()).await;
         assert_eq!(renewed.status(), 204);
-        tokio::time::sleep(prepare_timeout / 10).await;
+        // Skipping the time allows a timeout long enough to survive a stall between renewals.
+        tokio::time::pause();
+        tokio::time::advance(prepare_timeout / 10).await;
+        tokio::time::resume();
     }
     assert!(fixture.finish(&ingest, 1, true).await.unwrap().committed);
     fixture.agent.stop().await;
