@@ -53,11 +53,34 @@ fn sample_is_valid_with_and_without_its_examples() {
 
 #[test]
 fn secret_keys_are_masked() {
-    for key in ["database.url", "database.goals_url", "redis.url"] {
-        let scheme = if key == "redis.url" { "redis" } else { "postgres" };
+    for (key, scheme) in [
+        ("database.url", "postgres"),
+        ("database.goals_url", "postgres"),
+        ("redis.url", "redis"),
+        ("router.authorizer", "https"),
+        ("push.pre_receive_hook", "https"),
+        ("telemetry.otlp", "https"),
+    ] {
         let mut layers = ConfigLayers::default();
         layers.set_flag("--url", key, &format!("{scheme}://me:s3cret@host")).unwrap();
         assert!(!displayed(&layers).contains("s3cret"), "{key}");
+    }
+}
+
+#[test]
+fn ref_patterns_that_match_nothing_are_rejected() {
+    for text in ["[push]\nprotected = ['main']\n", "[router]\nhide_refs = ['!pull']\n"] {
+        let error = load_error(text);
+        assert!(error.contains("matches no ref"), "{error}");
+    }
+    load("[router]\nhide_refs = ['refs', '!^refs/heads', 'HEAD']\n").unwrap();
+}
+
+#[test]
+fn timeouts_intervals_and_leases_must_be_positive() {
+    for key in ["heartbeat.timeout", "dispatch.interval", "router.deadline", "worker.lease"] {
+        let error = load_error(&format!("{key} = '0s'\n"));
+        assert!(error.contains("is not a positive duration"), "{error}");
     }
 }
 

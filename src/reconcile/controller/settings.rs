@@ -6,8 +6,9 @@ use std::time::Duration;
 use trued_goals::overrides::GoalOverride;
 use trued_model::event::FleetEventKind;
 use trued_model::settings::format::{
-    count, duration, http_url, list, optional, parsed, path, schedule,
+    count, duration, http_url, list, optional, parsed, path, positive_duration, schedule,
 };
+use trued_model::settings::value::mask_url;
 use trued_model::settings_section;
 use trued_runtime::http::TrustedRoots;
 
@@ -44,7 +45,7 @@ settings_section! {
 
         /// Interval between checks for edited goal and repair files. An edit appears in `status`
         /// within this time.
-        #[format(duration())]
+        #[format(positive_duration())]
         poll_interval: Duration = Duration::from_secs(5),
 
         /// Goals that one controller evaluates concurrently. Each uses its own database session.
@@ -90,12 +91,12 @@ settings_section! {
     #[derive(Copy)]
     pub struct HeartbeatSettings {
         /// Interval between status requests to each agent.
-        #[format(duration())]
+        #[format(positive_duration())]
         interval: Duration = Duration::from_secs(10),
 
         /// Timeout for a status request. Failed requests are retried after one second, so the
         /// defaults detect a dead agent within 13 s.
-        #[format(duration())]
+        #[format(positive_duration())]
         timeout: Duration = Duration::from_secs(1),
     }
     internal {
@@ -115,7 +116,7 @@ settings_section! {
     #[derive(Copy)]
     pub struct DispatchSettings {
         /// Interval between dispatch rounds, which create attempts for findings.
-        #[format(duration())]
+        #[format(positive_duration())]
         interval: Duration = Duration::from_secs(1),
 
         /// Maximum queued and running attempts in the fleet. Further findings stay in the backlog,
@@ -132,7 +133,7 @@ settings_section! {
         /// Database round-trip time above which backpressure applies: the dispatch and evaluation
         /// rate is halved repeatedly and then recovers in steps. The default is ten times the
         /// latency of a loaded database in a neighbouring rack.
-        #[format(duration())]
+        #[format(positive_duration())]
         max_latency: Duration = Duration::from_millis(100),
 
         /// Standby replication lag above which backpressure applies. 0s disables the check.
@@ -154,7 +155,7 @@ settings_section! {
         /// How long each background scan batch stays active. Must be at least the longest
         /// evaluation interval of the goals that use candidates, so that each goal sees every
         /// batch.
-        #[format(duration())]
+        #[format(positive_duration())]
         interval: Duration = Duration::from_mins(2),
     }
 }
@@ -232,5 +233,6 @@ fn all_events_except_pushes() -> Vec<FleetEventKind> {
 
 fn hide_path(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
-    format!("{scheme}://{}/…", rest.split('/').next().unwrap_or_default())
+    let authority = rest.split(['/', '?']).next().unwrap_or_default();
+    mask_url(&format!("{scheme}://{authority}/…"))
 }

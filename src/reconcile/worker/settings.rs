@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use trued_model::settings::format::{
-    address, boolean, count, duration, lease, optional, parsed, path, size,
+    address, boolean, count, duration, lease, optional, parsed, path, positive_duration, size,
 };
 use trued_model::settings_section;
 use trued_model::units::ByteSize;
@@ -98,7 +98,7 @@ settings_section! {
     #[derive(Copy)]
     pub struct QueueSettings {
         /// Interval between database polls for queued attempts whose notification was lost.
-        #[format(duration())]
+        #[format(positive_duration())]
         poll_interval: Duration = Duration::from_secs(1),
     }
 }

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use trued_model::ByteSize;
-use trued_model::settings::format::{address, count, duration, optional, parsed, size, text};
+use trued_model::settings::format::{
+    address, count, duration, optional, parsed, positive_duration, size, text,
+};
 use trued_model::settings_section;
 use trued_model::traffic::AdmissionMode;
 
@@ -53,7 +55,7 @@ settings_section! {
 
         /// How long an agent keeps the objects of an abandoned push. The default exceeds the time
         /// that a push can wait in the write queue.
-        #[format(duration())]
+        #[format(positive_duration())]
         push_idle_timeout: Duration = Duration::from_mins(10),
 
         /// Overrides for the fsck checks on pushed objects, as comma-separated `fault=severity`

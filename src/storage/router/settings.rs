@@ -7,7 +7,7 @@ use std::time::Duration;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::settings::format::{
     address, base_url, boolean, count, duration, hidden_refs, http_url, list, optional, parsed,
-    path, size, size_at_least, ssh_url, text,
+    path, positive_duration, size, size_at_least, ssh_url, text,
 };
 use trued_model::settings_section;
 use trued_model::units::ByteSize;
@@ -74,12 +74,12 @@ settings_section! {
 
         /// Maximum time to the first byte of a read, across all retries. The default exceeds the
         /// time that a read can queue at an agent.
-        #[format(duration())]
+        #[format(positive_duration())]
         deadline: Duration = Duration::from_secs(15),
 
         /// Maximum time to the first byte from one replica while others remain to be tried. Git
         /// responds in milliseconds, or in a second with a million refs.
-        #[format(duration())]
+        #[format(positive_duration())]
         per_try_timeout: Duration = Duration::from_secs(4),
 
         /// Whether a ref listing that is slower than 99% of recent ones is also sent to another
@@ -112,7 +112,7 @@ settings_section! {
         /// How long a client may accept no response data before the router disconnects it. A slow
         /// client that keeps reading has no time limit. Agents end a read that stalls for an hour,
         /// regardless of this setting.
-        #[format(duration())]
+        #[format(positive_duration())]
         send_timeout: Duration = Duration::from_mins(5),
 
         /// Whether anonymous clients may read every repository. `trued up` allows it on loopback

@@ -135,7 +135,14 @@ pub fn duration() -> Format<Duration> {
     })
 }
 
-/// A duration of at most [`MAX_LEASE_DURATION`](crate::MAX_LEASE_DURATION).
+/// A timeout or an interval, for which zero would mean constant failure or a busy loop.
+pub fn positive_duration() -> Format<Duration> {
+    Format::new("a positive duration such as 500ms, 20s", value::positive_duration, |duration| {
+        format_exact_duration(*duration)
+    })
+}
+
+/// A positive duration of at most [`MAX_LEASE_DURATION`](crate::MAX_LEASE_DURATION).
 pub fn lease() -> Format<Duration> {
     Format::new("a duration such as 20s, at most 10m", value::lease, |duration| {
         format_exact_duration(*duration)
@@ -168,12 +175,18 @@ pub fn schedule() -> Format<Option<cron::Schedule>> {
     )
 }
 
-/// Ref names or prefixes. An element with a space is rejected, because it would match no ref and
-/// so protect or hide nothing.
+/// Full ref names or prefixes. An element that can match no ref is rejected, because it would
+/// protect or hide nothing.
 pub fn ref_patterns() -> Format<Vec<String>> {
     let parse = |text: &str| {
         if text.is_empty() || text.contains(char::is_whitespace) {
             return Err(format!("{text:?} is not one ref pattern; write one element for each"));
+        }
+        let name = text.trim_start_matches(['!', '^']);
+        if !name.starts_with("refs/") && !["refs", "HEAD", "*"].contains(&name) {
+            return Err(format!(
+                "{text:?} matches no ref; write it in full, as in refs/heads/main"
+            ));
         }
         Ok(text.to_owned())
     };
@@ -200,9 +213,9 @@ pub fn redis_url() -> Format<String> {
     checked("a URL such as redis://HOST:PORT", value::redis_url).masked(value::mask_url)
 }
 
-/// An HTTP or HTTPS URL. May be empty.
+/// An HTTP or HTTPS URL. May be empty. Its password is never shown.
 pub fn http_url() -> Format<String> {
-    checked("a URL such as http://HOST:PORT/PATH", value::http_url)
+    checked("a URL such as http://HOST:PORT/PATH", value::http_url).masked(value::mask_url)
 }
 
 /// Like [`http_url`], with trailing slashes removed.

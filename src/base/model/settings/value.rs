@@ -17,9 +17,16 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     units::parse_duration(text).map_err(|error| error.to_string())
 }
 
-/// Parses a duration of at most [`MAX_LEASE_DURATION`].
+pub(super) fn positive_duration(text: &str) -> Result<Duration, String> {
+    match duration(text)? {
+        Duration::ZERO => Err(format!("{text:?} is not a positive duration")),
+        duration => Ok(duration),
+    }
+}
+
+/// Parses a positive duration of at most [`MAX_LEASE_DURATION`].
 pub(super) fn lease(text: &str) -> Result<Duration, String> {
-    let lease = duration(text)?;
+    let lease = positive_duration(text)?;
     if lease > MAX_LEASE_DURATION {
         let minutes = MAX_LEASE_DURATION.as_secs() / 60;
         return Err(format!("{text:?} is longer than {minutes} minutes"));
@@ -71,6 +78,7 @@ pub(super) fn http_url(text: &str) -> Result<(), String> {
     if text.is_empty() || (has_scheme && !text.contains(char::is_whitespace)) {
         return Ok(());
     }
+    let text = mask_url(text);
     Err(format!("{text:?} is not a URL such as http://127.0.0.1:8080/path"))
 }
 

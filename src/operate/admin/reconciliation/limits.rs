@@ -64,7 +64,7 @@ pub async fn set(
     let new_value = value.unwrap_or(effective.configured);
     let message = format!("{name} is {new_value} ({owner}); it was {}", effective.value);
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
-    let preview = format!("{message} (dry run)");
+    let preview = format!("{name} would be {new_value} ({owner}); it is {}", effective.value);
     let write = async {
         if !limits::set(&admin.db, &name, value, &operator.name, reason).await? {
             return Ok(unchanged(format!("{name} is already {new_value} ({owner})")));

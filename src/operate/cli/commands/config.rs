@@ -77,7 +77,8 @@ pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Ex
             }
 
             let set_count = layers.explicit_values().count();
-            let mut message = format!("the configuration is valid; {set_count} keys are set");
+            let mut message =
+                format!("the configuration is valid; it sets {}", format_count(set_count, "key"));
             if *connect && roles != [Role::Agent] {
                 let mut results = vec![message, Box::pin(check_connectivity(config)).await?];
                 let stores = Box::pin(stores::check_writable(config, roles)).await?;

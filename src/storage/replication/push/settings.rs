@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use trued_model::hidden_refs::HiddenRefs;
-use trued_model::settings::format::{boolean, count, duration, lease, ref_patterns, size, text};
+use trued_model::settings::format::{
+    boolean, count, duration, lease, positive_duration, ref_patterns, size, text,
+};
+use trued_model::settings::value::mask_url;
 use trued_model::settings_section;
 use trued_model::units::ByteSize;
 
@@ -20,11 +23,11 @@ settings_section! {
         /// It receives the pusher, repository, options and commands as JSON. Exit status 0 or 2xx
         /// accepts the push; otherwise its last output line is the reason for rejection
         /// (`docs/how-to/control-access.md`). Empty disables the hook.
-        #[format(text())]
+        #[format(text().masked(mask_url))]
         pre_receive_hook: String = String::new(),
 
         /// Timeout for the pre-receive hook. A timeout rejects the push.
-        #[format(duration())]
+        #[format(positive_duration())]
         pre_receive_timeout: Duration = Duration::from_secs(5),
 
         /// Whether the pre-receive hook reads the pushed objects. If so, it runs once enough
@@ -74,7 +77,7 @@ settings_section! {
 
         /// How long a replica may accept no pack data before the push continues without it. A
         /// replica that the quorum needs is not dropped while its agent responds.
-        #[format(duration())]
+        #[format(positive_duration())]
         stall_timeout: Duration = Duration::from_secs(10),
     }
     internal {

@@ -15,7 +15,7 @@ pub fn with_password(url: &str, password: &str) -> String {
     format!("{scheme}://{user}:{escaped}@{hosts}{path_and_query}")
 }
 
-/// Masks the password in a database URL.
+/// Masks the password in a URL.
 pub fn mask_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
     let masked = mask_user_info(&mask_parameters(rest));
