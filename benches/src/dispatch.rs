@@ -5,7 +5,7 @@
 //! the same load.
 
 use crate::cpu::resident_bytes;
-use crate::{controller, ms, synthetic_fleet};
+use crate::{controller, definitions, ms, synthetic_fleet};
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -50,13 +50,11 @@ pub async fn measure(
     let due = due.min(open);
     SyntheticBacklog { fileservers: FILESERVERS, open, due }.fill(db).await?;
     synthetic_fleet::vacuum_and_checkpoint(db).await?;
-    let goals = tempfile::tempdir()?;
     let notifier = AttemptNotifier::in_process();
     let trigger = ReconcileTrigger::new();
-    let repairs = Arc::new(unthrottled_repairs()?);
+    let definitions = definitions(db, |_| true, unthrottled_repairs()?)?;
     let controller =
-        controller(db, goals.path(), &repairs, ControllerSettings::default(), &notifier, &trigger)
-            .await?;
+        controller(db, definitions, ControllerSettings::default(), &notifier, &trigger)?;
     let metrics = Arc::clone(&controller.metrics);
     let before = resident_bytes();
     let mut failed = None;

@@ -21,18 +21,17 @@ pub mod synthetic_fleet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 use trued_controller::{Controller, ControllerSettings};
 use trued_db::Database;
-use trued_goals::library::GoalLibrary;
 use trued_goals::session::GoalEvaluator;
 use trued_model::grant::{Component, Credentials, Role};
 use trued_model::rng::Rng;
 use trued_notify::{AttemptNotifier, ReconcileTrigger};
 use trued_planner::RepairSet;
+use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_rpc::AgentClient;
 use trued_runtime::mtls::Identity;
 
@@ -58,24 +57,32 @@ fn agent_client() -> anyhow::Result<AgentClient> {
     })
 }
 
-/// Builds a controller as `trued serve` does.
-async fn controller(
+/// Returns the built-in goals that `keep` accepts by name, with these repairs.
+fn definitions(
     db: &Database,
-    goals: &Path,
-    repairs: &Arc<RepairSet>,
+    keep: impl Fn(&str) -> bool,
+    repairs: RepairSet,
+) -> anyhow::Result<ActiveDefinitions> {
+    let mut definitions = Definitions::builtin(GoalEvaluator::new(db.url())?.engine());
+    definitions.goals.retain(|name, _| keep(name));
+    definitions.repairs = Arc::new(repairs);
+    Ok(ActiveDefinitions::fixed(definitions))
+}
+
+/// Builds a controller as `trued serve` does.
+fn controller(
+    db: &Database,
+    definitions: ActiveDefinitions,
     settings: ControllerSettings,
     notifier: &AttemptNotifier,
     trigger: &ReconcileTrigger,
 ) -> anyhow::Result<Controller> {
-    let source = GoalEvaluator::new(db.url())?;
-    let subjects = repairs.subjects();
     Ok(Controller {
         name: "bench".into(),
         settings,
         database: db.clone(),
-        source: source.clone(),
-        goals: GoalLibrary::load(goals, source, subjects).await?,
-        repairs: Arc::clone(repairs).into(),
+        source: GoalEvaluator::new(db.url())?,
+        definitions,
         agents: agent_client()?,
         previous_agents: None,
         notifier: notifier.clone(),

@@ -9,33 +9,29 @@ use super::isolated_runtime::IsolatedRuntime;
 use super::meter::{ResourceMeter, ResourceUsage, ratio};
 use super::{agent_client, cpu, ms};
 use crate::{statistics, synthetic_fleet};
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use trued_controller::ControllerSettings;
 use trued_db::{Database, Engine, fileservers, goals};
-use trued_goals::session::{GoalEvaluator, RecheckBatcher};
-use trued_goals::{Goal, builtin};
-use trued_model::finding::Subject;
+use trued_goals::session::GoalEvaluator;
 use trued_model::id::FileserverId;
 use trued_model::report::EvaluationRow;
+use trued_model::revision::DefinitionFiles;
 use trued_model::rng::Rng;
 use trued_model::{ByteSize, Millis, Timestamp};
 use trued_notify::{AttemptNotifier, ReconcileTrigger};
 use trued_planner::{RepairSet, library};
 use trued_runtime::shutdown::Shutdown;
 use trued_worker::metrics::WorkerMetrics;
-use trued_worker::{ProgramRunner, Recheck, Worker};
+use trued_worker::{GoalRechecker, ProgramRunner, Worker};
 
 /// The goal that detects under-replication.
 const GOAL: &str = "replicas-suffice";
 /// Maintenance goals, which always have work: about 230 attempts per second, or one CPU, at 38
 /// million repositories.
-const MAINTENANCE_GOALS: [&str; 3] =
-    ["replicas-verified.sql", "replicas-scrubbed.sql", "replicas-packed.sql"];
+const MAINTENANCE_GOALS: [&str; 3] = ["replicas-verified", "replicas-scrubbed", "replicas-packed"];
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 /// Time limit for the first heartbeat of all agents.
@@ -140,12 +136,9 @@ pub async fn run(
     log: impl Fn(&str),
 ) -> anyhow::Result<LossReport> {
     synthetic_fleet::restore(db).await?;
+    // Restoring deletes the states of the goals, and only a new revision registers them again.
+    trued_revisions::testing::install(db, DefinitionFiles::new()).await;
     let shutdown = Shutdown::new();
-    let goals = tempfile::tempdir()?;
-    builtin::write_builtin(goals.path())?;
-    for name in MAINTENANCE_GOALS.iter().filter(|_| !scenario.maintenance) {
-        std::fs::remove_file(goals.path().join(name))?;
-    }
     let runtimes = Runtimes {
         agents: IsolatedRuntime::new("bench-agents")?,
         worker: IsolatedRuntime::new("bench-worker")?,
@@ -158,7 +151,7 @@ pub async fn run(
             .agents
             .run(async move { agents::spawn(&agents_db, behaviour, &tasks).await })
             .await?;
-        start_components(db, scenario, goals.path(), &shutdown, &runtimes.worker).await?;
+        start_components(db, scenario, &shutdown, &runtimes.worker).await?;
         wait_for_heartbeats(db).await?;
         log("all agents responded");
         wait_for_first_evaluation(db).await?;
@@ -183,14 +176,14 @@ async fn separate_pool(db: &Database) -> trued_db::Result<Database> {
 async fn start_components(
     db: &Database,
     scenario: &LossScenario,
-    goals: &std::path::Path,
     shutdown: &Shutdown,
     threads: &IsolatedRuntime,
 ) -> anyhow::Result<()> {
     let notifier = AttemptNotifier::in_process();
     let trigger = ReconcileTrigger::new();
-    let repairs =
-        Arc::new(if scenario.unlimited { unlimited_repairs()? } else { library::shipped()? });
+    let repairs = if scenario.unlimited { unlimited_repairs()? } else { library::shipped()? };
+    let runs = |goal: &str| scenario.maintenance || !MAINTENANCE_GOALS.contains(&goal);
+    let definitions = super::definitions(db, runs, repairs)?;
     // More attempts would only wait in the queue, where every dispatch round reads them.
     let max_in_flight = u32::try_from(2 * scenario.concurrency).unwrap_or(u32::MAX).max(1);
     let mut settings = ControllerSettings::default();
@@ -201,7 +194,7 @@ async fn start_components(
     if scenario.unlimited {
         settings.dispatch.in_flight = max_in_flight;
     }
-    let controller = super::controller(db, goals, &repairs, settings, &notifier, &trigger).await?;
+    let controller = super::controller(db, definitions.clone(), settings, &notifier, &trigger)?;
     let worker = Worker {
         name: "bench".into(),
         settings: trued_worker::WorkerSettings {
@@ -220,9 +213,9 @@ async fn start_components(
             trued_planner::library::recovery_deadline,
             Arc::new(Rng::new(3)),
         )),
-        repairs: repairs.into(),
-        recheck: Arc::new(BuiltinRecheck::new(GoalEvaluator::new(db.url())?)?),
-        programs: ProgramRunner::new(false),
+        recheck: Arc::new(GoalRechecker::new(GoalEvaluator::new(db.url())?, definitions.clone())),
+        definitions,
+        programs: ProgramRunner::default(),
         stores: trued_worker::Stores::default(),
         notifications: notifier,
         trigger,
@@ -252,32 +245,6 @@ fn unlimited_repairs() -> anyhow::Result<RepairSet> {
         throttle.starts_per_minute = u32::MAX;
     }
     Ok(repairs)
-}
-
-/// Rechecks findings against the built-in goals.
-struct BuiltinRecheck {
-    rechecks: RecheckBatcher,
-    goals: BTreeMap<String, Arc<Goal>>,
-}
-
-impl BuiltinRecheck {
-    fn new(source: GoalEvaluator) -> anyhow::Result<Self> {
-        let goals = builtin::builtin_goals(source.engine())?
-            .into_iter()
-            .map(|goal| (goal.name.clone(), Arc::new(goal)))
-            .collect();
-        Ok(Self { rechecks: RecheckBatcher::new(source), goals })
-    }
-}
-
-impl Recheck for BuiltinRecheck {
-    fn is_still_violated<'a>(
-        &'a self,
-        goal: &'a str,
-        subject: &'a Subject,
-    ) -> BoxFuture<'a, Option<bool>> {
-        async move { self.rechecks.is_violated(self.goals.get(goal)?, subject).await.ok() }.boxed()
-    }
 }
 
 async fn wait_for_heartbeats(db: &Database) -> anyhow::Result<()> {

@@ -21,6 +21,9 @@ CREATE TABLE fleet_settings (
     backup_store_since         BIGINT NOT NULL DEFAULT 0,        -- when backup_store last changed
     lfs_store                  TEXT,                             -- the controllers' lfs.url, or NULL if LFS is disabled
     lfs_suspect_since          BIGINT NOT NULL DEFAULT 0,        -- when lfs_store last changed or lost an object
+    min_replication_factor     BIGINT NOT NULL DEFAULT 2         -- lower factors are refused and reported
+        CHECK (min_replication_factor BETWEEN 1 AND 3 AND min_replication_factor <= default_replication_factor),
+    rebuilt_at                 BIGINT,                           -- start of a rebuild, until an operator applies a revision
     default_replication_factor BIGINT NOT NULL                   -- for new repositories
         CHECK (default_replication_factor BETWEEN 1 AND 64)
 );
@@ -34,7 +37,6 @@ INSERT INTO fleet_settings (id, default_replication_factor) VALUES (1, 3);
 --   scan_after, scan_until, scan_at      ID range and start time of the background scan's batch
 --   scan_drift                           discrepancies found by the background scan
 --   population_corrections               row count corrections; invalidates older recounts
---   goals_removed_at                     when a goal was last removed
 CREATE TABLE counters (
     name  TEXT PRIMARY KEY,  -- counter name
     value BIGINT NOT NULL    -- current value
@@ -175,6 +177,14 @@ CREATE TABLE components (
     backup_store_error TEXT,      -- the same for the backup store
     redis_error TEXT,             -- the same for Redis
     revoked_at BIGINT             -- when the key was revoked
+);
+
+-- The programs that each worker offers to exec repairs. Their commands are never stored.
+CREATE TABLE programs (
+    worker   TEXT NOT NULL REFERENCES components (id) ON DELETE CASCADE,  -- declaring worker
+    name     TEXT NOT NULL,     -- NAME of its [programs.NAME] section
+    harmless BOOLEAN NOT NULL,  -- whether goals may run it without confirmation or a budget
+    PRIMARY KEY (worker, name)
 );
 
 -- API tokens. Only hashes are stored.
@@ -352,6 +362,9 @@ CREATE INDEX repositories_removed_name ON repositories (removed_name) WHERE remo
 -- Gives the replication factor without reading the row: it is 3 unless listed here.
 CREATE INDEX repositories_custom_factor ON repositories (id, replication_factor)
     WHERE replication_factor <> 3;
+-- Finds the repositories below the minimum factor. A query must repeat the condition to use it.
+CREATE INDEX repositories_low_factor ON repositories (replication_factor, id)
+    WHERE replication_factor < 3;
 
 -- Labels that operators attach to repositories, for goals to select on. Kept until the purge.
 CREATE TABLE repository_labels (
@@ -634,18 +647,15 @@ CREATE TABLE goal_states (
     duration_ms        BIGINT,                          -- duration of the last evaluation
     error              TEXT,                            -- why the state is unknown
     failures           BIGINT NOT NULL DEFAULT 0,       -- consecutive failed evaluations
-    file_error         TEXT,                            -- why the file on disk is not in use
-    digest             TEXT,                            -- digest of the running definition
+    digest             TEXT,                            -- digest of the file in force; other versions cannot record results
     -- subjects examined. Once above 0, an evaluation that examines none fails
     population         BIGINT,
     finished_count     BIGINT NOT NULL DEFAULT 0,       -- number of successful evaluations
     is_lower_bound     BOOLEAN NOT NULL DEFAULT FALSE,  -- there may be more findings than were counted
     -- digest of the last definition (and, after a +, overrides) that completed
     completed_digest   TEXT,
-    -- digest of an edit that was rolled back because it never completed
-    rolled_back_digest TEXT,
-    rolled_back_at     BIGINT,                          -- time of that rollback
-    text               TEXT                             -- running definition, used at startup if the file is invalid
+    -- confirmed subjects that destructive repairs have not used yet, or NULL if never confirmed
+    budget_allowance   BIGINT
 );
 
 -- Evaluation history.
@@ -804,11 +814,41 @@ CREATE INDEX attempt_history_by_repository ON attempt_history (repository_id, fi
 CREATE INDEX attempt_history_landed ON attempt_history (destination_id, finished_at, bytes)
     WHERE outcome = 'succeeded' AND step IN ('replicate', 'move');
 
--- The last valid definition of each repair, used at startup if its file is invalid. Repairs that
--- run a program are never stored, so the database cannot make a worker execute one.
-CREATE TABLE repair_definitions (
-    repair TEXT PRIMARY KEY,  -- repair name
+-- == Goal and repair files ==
+
+-- Sets of goal and repair files. The highest number is in force. Rows are never changed or deleted.
+CREATE TABLE revisions (
+    number  BIGINT PRIMARY KEY,  -- counts from 1, without gaps
+    at      BIGINT NOT NULL,     -- when it was applied
+    actor   TEXT NOT NULL,       -- user or token name, or trued for an update of the built-in files
+    reason  TEXT NOT NULL,       -- the actor's reason
+    summary TEXT NOT NULL        -- difference from the previous revision
+);
+
+-- File contents, shared by all revisions.
+CREATE TABLE definition_texts (
+    digest TEXT PRIMARY KEY,  -- BLAKE3 hash of the text
     text   TEXT NOT NULL      -- file contents
+);
+
+-- The files of each revision. An operator's file replaces the built-in goal or repair of its name.
+CREATE TABLE revision_files (
+    revision BIGINT NOT NULL REFERENCES revisions (number),            -- revision number
+    origin   TEXT NOT NULL CHECK (origin IN ('builtin', 'operator')),  -- who wrote the file
+    path     TEXT NOT NULL,                                            -- goals/<name>.sql or repairs/<name>.toml
+    digest   TEXT NOT NULL,                                            -- key of definition_texts
+    PRIMARY KEY (revision, path, origin)
+);
+
+-- An edit of the files that trued up watches, if it is invalid or needs confirmation (at most one row).
+CREATE TABLE pending_change (
+    id           BIGINT PRIMARY KEY CHECK (id = 1),  -- always 1
+    base         BIGINT NOT NULL,                    -- revision that the edit was compared with
+    at           BIGINT NOT NULL,                    -- when the edit was noticed
+    files        JSONB NOT NULL,                     -- all of the operator's files, by path
+    summary      TEXT NOT NULL,                      -- difference from the base
+    errors       JSONB NOT NULL,                     -- why the edit cannot be applied
+    confirmation BIGINT                              -- subjects to confirm, if the edit is destructive
 );
 
 -- == Overrides and circuit breakers ==
@@ -853,3 +893,19 @@ CREATE TABLE circuit_breakers (
     clear_since BIGINT,                        -- when the condition cleared
     tripped     BOOLEAN NOT NULL DEFAULT TRUE  -- whether the breaker blocks repairs
 );
+
+-- Findings whose destructive repair was charged to the budget of a goal that is not shipped.
+CREATE TABLE destructive_actions (
+    finding_id      BIGINT PRIMARY KEY,  -- finding ID
+    goal            TEXT NOT NULL,       -- goal name
+    digest          TEXT NOT NULL,       -- digest of the goal with its overrides
+    revision        BIGINT NOT NULL,     -- the revision in force
+    subject         TEXT NOT NULL,       -- the finding's subject
+    repository_id   BIGINT,              -- the subject's repository, if any
+    step            TEXT NOT NULL,       -- the repair's step
+    previous_factor BIGINT,              -- replication factor before it was lowered
+    confirmed       BOOLEAN NOT NULL,    -- charged to a confirmation, not to the daily budget
+    at              BIGINT NOT NULL      -- time of the charge, just before the first attempt
+);
+CREATE INDEX destructive_actions_daily ON destructive_actions (goal, at) WHERE NOT confirmed;
+CREATE INDEX destructive_actions_by_revision ON destructive_actions (revision, finding_id);

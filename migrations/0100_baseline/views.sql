@@ -320,7 +320,7 @@ CREATE VIEW repair_backlog AS
 
 CREATE VIEW goal_status AS
   SELECT g.goal, g.state, g.findings, g.is_lower_bound, g.evaluated_at, g.finished_at, g.duration_ms,
-         g.failures, g.error, g.file_error,
+         g.failures, g.error,
          EXISTS (SELECT 1 FROM pauses p WHERE p.name = 'goal:' || g.goal
                     AND (p.until IS NULL OR p.until > (SELECT now FROM clock))) AS paused,
          EXISTS (SELECT 1 FROM circuit_breakers b WHERE b.name = 'goal:' || g.goal AND b.tripped) AS breaker_tripped
@@ -355,6 +355,8 @@ CREATE VIEW repository_health AS
          (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
                       WHEN count(*) - count(l.version) <= p.voter_count / 2 THEN 'read-only'
                       WHEN count(*) < p.replication_factor THEN 'degraded'
+                      WHEN p.replication_factor < (SELECT min_replication_factor FROM fleet_settings)
+                      THEN 'degraded'
                       ELSE 'healthy' END
             FROM healthy_replicas r
             LEFT JOIN replicas_ahead l
@@ -366,7 +368,8 @@ CREATE VIEW repository_health AS
 -- The rows of repository_health that are not healthy, found through indexes. A single-fault
 -- candidate keeps its write quorum, so its rows are not read: it is degraded if it has no spare
 -- replica and the fault is an offline or empty fileserver or an out-of-sync replica.
--- Repositories with a replica ahead of the database need not be candidates, and are always read.
+-- Repositories with a replica ahead of the database or a factor below the minimum need not be
+-- candidates, and are always read.
 CREATE VIEW impaired_repositories AS
   SELECT a.repository_id,
          (SELECT p.name FROM repositories p WHERE p.id = a.repository_id) AS repository,
@@ -383,10 +386,17 @@ CREATE VIEW impaired_repositories AS
                       THEN 'degraded' END AS availability
             FROM live_candidates c
            WHERE NOT EXISTS (SELECT 1 FROM replicas_ahead l WHERE l.repository_id = c.repository_id)
+             AND (c.single_fault
+                  OR (SELECT p.replication_factor FROM repositories p WHERE p.id = c.repository_id)
+                     >= (SELECT min_replication_factor FROM fleet_settings))
           UNION ALL
           SELECT d.repository_id, (SELECT h.availability FROM repository_health h
                                     WHERE h.repository_id = d.repository_id)
-            FROM (SELECT DISTINCT repository_id FROM replicas_ahead) AS d) AS a
+            FROM (SELECT repository_id FROM replicas_ahead
+                  UNION
+                  SELECT id FROM repositories
+                   WHERE replication_factor < 3
+                     AND replication_factor < (SELECT min_replication_factor FROM fleet_settings)) AS d) AS a
    WHERE a.availability <> 'healthy';
 
 -- Goals can read this view too.

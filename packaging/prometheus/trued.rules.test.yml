@@ -292,6 +292,38 @@ tests:
       - eval_time: 35m
         alertname: TruedGoalUnknown
         exp_alerts: []
+  - name: TruedGoalsUnconfirmed
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="GOALS_UNCONFIRMED",instance="ctl-1"}'
+        values: '0 1x29 0x10'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: TruedGoalsUnconfirmed
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "A rebuilt database holds repairs until goals are applied"
+              runbook: docs/runbook/GOALS_UNCONFIRMED.md
+      - eval_time: 35m
+        alertname: TruedGoalsUnconfirmed
+        exp_alerts: []
+  - name: TruedGoalInvalid
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="GOAL_INVALID",instance="ctl-1"}'
+        values: '0 1x29 0x10'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: TruedGoalInvalid
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "A goal or repair file is invalid or awaits confirmation"
+              runbook: docs/runbook/GOAL_INVALID.md
+      - eval_time: 35m
+        alertname: TruedGoalInvalid
+        exp_alerts: []
   - name: TruedBreakerOpen
     interval: 1m
     input_series:

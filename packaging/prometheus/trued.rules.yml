@@ -122,6 +122,22 @@ groups:
           summary: "The state of goal {{ $labels.goal }} is unknown"
           runbook: docs/runbook/GOAL_STALE.md
 
+      - alert: TruedGoalsUnconfirmed
+        expr: max(trued_health_code{code="GOALS_UNCONFIRMED"}) == 1
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A rebuilt database holds repairs until goals are applied"
+          runbook: docs/runbook/GOALS_UNCONFIRMED.md
+
+      - alert: TruedGoalInvalid
+        expr: max(trued_health_code{code=~"GOAL_INVALID|GOALS_PENDING"}) == 1
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A goal or repair file is invalid or awaits confirmation"
+          runbook: docs/runbook/GOAL_INVALID.md
+
       - alert: TruedBreakerOpen
         expr: max(trued_health_code{code=~"BREAKER_OPEN|CONTROLLER_PARTITIONED"}) == 1
         for: 15m

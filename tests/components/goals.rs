@@ -8,7 +8,7 @@ use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::scratch_databases;
 use trued_goals::builtin;
 use trued_goals::fixture::{self, Fixture, FixtureDatabase};
-use trued_goals::library::{self, GoalLibrary, RepairSubjects};
+use trued_goals::library::{self, RepairSubjects};
 use trued_goals::session::{GoalError, GoalEvaluator};
 use trued_goals::{Goal, SqlEngine};
 use trued_model::finding::Subject;
@@ -175,23 +175,27 @@ async fn fixture_mismatch_produces_diff() {
 }
 
 #[tokio::test]
-async fn builtin_goal_directory_loads_without_errors() {
+async fn builtin_goals_pass_validation() {
     for tables in scratch_databases().await {
-        let library =
-            GoalLibrary::load(goals_dir(), GoalEvaluator::new(tables.url()).unwrap(), repairs())
-                .await
-                .unwrap();
-        let errors: Vec<_> = library.entries().filter_map(|entry| entry.error.clone()).collect();
-        assert_eq!(errors, Vec::<String>::new());
-        assert_eq!(library.running().count(), builtin::FILES.len());
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let goals = library::builtin_goals(source.engine()).unwrap();
+        assert_eq!(goals.len(), builtin::FILES.len());
+        for goal in goals {
+            library::check(&goal.path, &goal.text, &source, &repairs()).await.unwrap();
+        }
         tables.close().await;
     }
 }
 
-/// After each invalid edit the last valid version keeps running, and the error gives the file,
-/// line, column and SQLSTATE.
+/// Returns the error for an invalid `x.sql`.
+async fn check_error(source: &GoalEvaluator, text: &str) -> String {
+    let checked = library::check(Path::new("x.sql"), text, source, &repairs()).await;
+    checked.map(drop).unwrap_err().to_string()
+}
+
+/// The error gives the file, line, column and SQLSTATE.
 #[tokio::test]
-async fn invalid_edit_keeps_previous_version_and_reports_location() {
+async fn invalid_file_is_reported_with_location() {
     let valid = "-- goal: x\n-- summary: X.\n-- subject: repository\n--\nSELECT r.repository_id\n  \
          FROM replicas r\n WHERE NOT r.in_sync\n";
     let edits: [(&str, &str, &str); 12] = [
@@ -241,55 +245,30 @@ async fn invalid_edit_keeps_previous_version_and_reports_location() {
         ),
     ];
     for tables in scratch_databases().await {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("x.sql");
-        std::fs::write(&path, valid).unwrap();
-        let mut library =
-            GoalLibrary::load(dir.path(), GoalEvaluator::new(tables.url()).unwrap(), repairs())
-                .await
-                .unwrap();
-        let digest = library.get("x").unwrap().running.as_ref().unwrap().digest.clone();
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        library::check(Path::new("x.sql"), valid, &source, &repairs()).await.unwrap();
         for (label, text, expected) in &edits {
-            std::fs::write(&path, text).unwrap();
-            assert!(library.reload().await.unwrap(), "{label}");
-            let entry = library.get("x").unwrap();
-            assert_eq!(entry.running.as_ref().unwrap().digest, digest, "{label}");
-            let error = entry.error.as_deref().unwrap();
+            let error = check_error(&source, text).await;
             let code = format!(" ({})", label.split(' ').next().unwrap());
             assert!(error.contains(expected) && error.contains(&code), "{label}: {error}");
-            let location = error.strip_prefix(path.to_str().unwrap()).unwrap();
+            let location = error.strip_prefix("x.sql").unwrap();
             let mut numbers = location.split(':').skip(1).map(str::parse::<usize>);
             assert!(
                 matches!((numbers.next(), numbers.next()), (Some(Ok(_)), Some(Ok(_)))),
                 "{label}: {error}"
             );
-            let running = entry.running.clone().unwrap();
-            assert_eq!(
-                evaluate(&GoalEvaluator::new(tables.url()).unwrap(), &running).await.unwrap(),
-                (vec![], false)
-            );
         }
-        std::fs::write(&path, valid).unwrap();
-        assert!(library.reload().await.unwrap());
-        assert_eq!(library.get("x").unwrap().error, None);
         tables.close().await;
     }
 }
 
 /// PostgreSQL evaluates constant expressions when it plans a query, but not when it prepares it.
 #[tokio::test]
-async fn query_that_cannot_be_planned_is_not_loaded() {
+async fn query_that_cannot_be_planned_is_invalid() {
     let Some(tables) = trued_db::testing::postgres().await else { return };
-    let dir = tempfile::tempdir().unwrap();
     let sql = "SELECT name AS key FROM racks WHERE id > 1 / 0";
     let text = goal(SqlEngine::Postgres, "key", "", sql).text;
-    std::fs::write(dir.path().join("x.sql"), &*text).unwrap();
-    let library =
-        GoalLibrary::load(dir.path(), GoalEvaluator::new(tables.url()).unwrap(), repairs())
-            .await
-            .unwrap();
-    assert_eq!(library.inactive(), ["x"]);
-    let error = library.get("x").unwrap().error.as_deref().unwrap();
+    let error = check_error(&GoalEvaluator::new(tables.url()).unwrap(), &text).await;
     assert!(error.contains("division by zero (22012)"), "{error}");
     tables.close().await;
 }

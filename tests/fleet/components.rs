@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Output;
+use trued_db::Database;
 use trued_model::Timestamp;
-use trued_testkit::fleet::copy_shipped;
+use trued_model::revision::DefinitionFiles;
 use trued_testkit::postgres::PostgresServer;
 use trued_testkit::process::{Process, expect_success, program, run_on_database};
 use trued_testkit::proxy::DelayProxy;
@@ -62,37 +63,36 @@ pub struct ChaosFleet {
 
 /// Returns a configuration with short schedules, leases and timeouts, so that an hour's recovery
 /// takes about 30 seconds.
-fn settings(directory: &Path, redis: &str, cached_routes: bool) -> String {
+fn settings(redis: &str, cached_routes: bool) -> String {
     let max_stale = if cached_routes { "60s" } else { "0s" };
     format!(
-        "[goals]\ndirectory = \"{0}/goals\"\nschedule = \"*/5 * * * * *\"\n\
-         poll_interval = \"2s\"\n[repairs]\ndirectory = \"{0}/repairs\"\n[fleet]\n\
+        "[goals]\nschedule = \"*/5 * * * * *\"\n\
+         poll_interval = \"2s\"\n[fleet]\n\
          grace = \"20s\"\nrack_grace = \"40s\"\n[heartbeat]\ninterval = \"2s\"\n[worker]\n\
          lease = \"9s\"\nshutdown_grace = \"5s\"\n[redis]\nurl = \"{redis}\"\n\
          routing_map = true\n[push]\n\
          lease = \"6s\"\nqueue_timeout = \"10s\"\nstall_timeout = \"3s\"\n[router]\n\
          hedge_listings = true\n\
          anonymous_reads = true\nanonymous_writes = true\nshutdown_grace = \"5s\"\n[route_cache]\n\
-         max_stale = \"{max_stale}\"\n[agent]\nscan_interval = \"3s\"\n",
-        directory.display()
+         max_stale = \"{max_stale}\"\n[agent]\nscan_interval = \"3s\"\n"
     )
 }
 
-/// Writes editable copies of the built-in goals and repairs, with short retry delays.
-fn write_files(directory: &Path) {
-    copy_shipped("repairs", directory);
-    copy_shipped("goals", directory);
-    for file in std::fs::read_dir(directory.join("repairs")).expect("repairs").flatten() {
-        let text = std::fs::read_to_string(file.path()).expect("read repair file");
+/// Returns the built-in repairs with short retry delays.
+fn quick_repairs() -> DefinitionFiles {
+    let mut files = trued_revisions::builtin_files();
+    files.retain(|path, _| path.starts_with("repairs/"));
+    for file in files.values_mut() {
         let replaced = ["first ", "max ", "stuck_after "];
-        let kept = text.lines().filter(|line| !replaced.iter().any(|key| line.starts_with(key)));
+        let kept = file.lines().filter(|line| !replaced.iter().any(|key| line.starts_with(key)));
         let mut text = kept.collect::<Vec<_>>().join("\n") + "\n";
         if !text.contains("[retry]") {
             text.push_str("[retry]\n");
         }
         let quick = "[retry]\nfirst = \"2s\"\nmax = \"15s\"\nstuck_after = 60";
-        std::fs::write(file.path(), text.replace("[retry]", quick)).expect("written");
+        *file = text.replace("[retry]", quick);
     }
+    files
 }
 
 impl ChaosFleet {
@@ -102,9 +102,8 @@ impl ChaosFleet {
         let mut redis = Redis::prepare()?;
         let network = Network::create(COMPONENTS);
         let postgres = start_databases(directory, &network, &mut redis)?;
-        write_files(directory);
         let file = directory.join("trued.toml");
-        std::fs::write(&file, settings(directory, &redis.url(), cached_routes)).expect("written");
+        std::fs::write(&file, settings(&redis.url(), cached_routes)).expect("written");
         let directory = directory.to_owned();
         let mut fleet = Self {
             directory,
@@ -117,6 +116,7 @@ impl ChaosFleet {
             faketime,
         };
         fleet.on_database(&["migrate"]);
+        assert!(fleet.install_goals(DefinitionFiles::new()));
         for (role, prefix, count) in [
             ("controller", "ctl", CONTROLLERS),
             ("worker", "wrk", WORKERS),
@@ -341,6 +341,21 @@ impl ChaosFleet {
             std::fs::write(into.join(format!("{}.log", component.name)), component.logs())
                 .expect("written");
         }
+    }
+
+    /// Puts these goal files and the quick repairs in force, bypassing the review that would catch
+    /// a bad edit. Returns false if the database is unavailable.
+    pub fn install_goals(&self, goals: DefinitionFiles) -> bool {
+        let url = self.database_url();
+        let mut files = quick_repairs();
+        files.extend(goals);
+        let install = async move {
+            let db = Database::open(&url).await.expect("open database");
+            trued_revisions::testing::install(&db, files).await;
+            db.close().await;
+        };
+        let run = move || tokio::runtime::Runtime::new().expect("build runtime").block_on(install);
+        std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).is_ok()
     }
 
     fn on_database(&self, arguments: &[&str]) -> String {

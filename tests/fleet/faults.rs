@@ -442,36 +442,28 @@ fn inject_on_shared(fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<Undo
     })
 }
 
-/// Makes a bad edit to a goal file.
+/// Puts a goal in force that returns every row. Edits that are invalid never reach a fleet.
 fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
-    let goals = fleet.directory.join("goals");
     let name = ["replicas-match", "replicas-suffice", "replicas-verified", "pushes-finish"]
         [index(target, 4)];
-    let file = goals.join(format!("{name}.sql"));
-    let original = std::fs::read_to_string(&file).ok()?;
-    match (target >> 8) % 4 {
-        0 => std::fs::write(&file, &original[..original.len() / 2]).ok()?,
-        1 => std::fs::remove_file(&file).ok()?,
-        2 => std::fs::write(&file, "<<<<<<< ours\n").ok()?,
-        _ => {
-            let header: Vec<&str> =
-                original.lines().take_while(|line| line.starts_with("--")).collect();
-            let header: Vec<&str> =
-                header.into_iter().filter(|line| !line.starts_with("-- recheck")).collect();
-            // The condition matches every row, which the no-condition lint cannot detect.
-            let all = if original.contains("-- subject:    replica\n") {
-                r"SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason
-                    FROM replicas
-                   WHERE repository_id > 0;"
-            } else {
-                r"SELECT id AS repository_id, 500 AS priority, 'all' AS reason
-                    FROM repositories
-                   WHERE id > 0;"
-            };
-            std::fs::write(&file, format!("{}\n{all}\n", header.join("\n"))).ok()?;
-        }
+    let path = format!("goals/{name}.sql");
+    let original = trued_testkit::goals::builtin(&path);
+    let header = original.lines().take_while(|line| line.starts_with("--"));
+    let header: Vec<&str> = header.filter(|line| !line.starts_with("-- recheck")).collect();
+    let all = if original.contains("-- subject:    replica\n") {
+        r"SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason
+            FROM replicas
+           WHERE repository_id > 0;"
+    } else {
+        r"SELECT id AS repository_id, 500 AS priority, 'all' AS reason
+            FROM repositories
+           WHERE id > 0;"
+    };
+    let broken = [(path, format!("{}\n{all}\n", header.join("\n")))];
+    if !fleet.api_available() || !fleet.install_goals(broken.into()) {
+        return None;
     }
-    Some(Box::new(move |_| std::fs::write(&file, &original).is_ok()))
+    Some(Box::new(|fleet| fleet.api_available() && fleet.install_goals([].into())))
 }
 
 /// Whether this machine supports a fault kind.

@@ -187,13 +187,10 @@ impl Drop for StopClientsOnDrop<'_> {
 /// Shortens the goals' intervals to seconds, or restores the defaults.
 fn override_params(fleet: &ChaosFleet, goals: &[ParamOverride], is_on: bool) {
     for (goal, parameter, default, shortened) in goals {
-        let file = fleet.directory.join(format!("goals/{goal}.sql"));
-        let text = std::fs::read_to_string(&file).expect("read goal file");
-        let (from, to) = if is_on { (default, shortened) } else { (shortened, default) };
-        let changed =
-            text.replace(&format!("{parameter} = {from}"), &format!("{parameter} = {to}"));
-        assert_ne!(changed, text, "{goal} has an unexpected value for {parameter}");
-        std::fs::write(&file, changed).expect("written");
+        let param = format!("{parameter}={}", if is_on { shortened } else { default });
+        trued_testkit::goals::set_goal(goal, &["--param", &param], |arguments| {
+            fleet.run(arguments)
+        });
     }
 }
 

@@ -76,11 +76,13 @@ const HOSTILE_GOAL: &str = "-- goal: nasty\n-- summary: Nothing is <b>nasty</b>.
      char(10)\n|| 'FORGED 1' || char(13) || replace(hex(zeroblob(524288)), '0', 'm') AS reason\n\
      FROM replicas p JOIN repositories r ON r.id = p.repository_id WHERE r.name LIKE '%channel%'\n";
 
-/// A repair that prints a megabyte, then a forged log line, a script and a terminal escape.
-const NOISY_REPAIR: &str = "summary = \"Shouts.\"\nsubject = \"key\"\n\
-    exec = [\"/bin/sh\", \"-c\", '''\
+/// A program that prints a megabyte, then a forged log line, a script and a terminal escape.
+const NOISY_PROGRAM: &str = "[programs.shout]\n\
+    command = [\"/bin/sh\", \"-c\", '''\
     cat > /dev/null; head -c 1048576 /dev/zero | tr '\\0' m >&2; \
     printf '\\nFORGED 2\\r<script>alert(3)</script>\\033[2J' >&2; exit 1''']\n";
+
+const NOISY_REPAIR: &str = "summary = \"Shouts.\"\nsubject = \"key\"\nprogram = \"shout\"\n";
 
 /// The goal for that repair. Its key is also hostile.
 const NOISY_GOAL: &str = "-- goal: loud\n-- summary: Nothing is <b>loud</b>.\n-- subject: key\n\
@@ -98,7 +100,7 @@ fn untrusted_text_is_escaped_in_all_outputs() {
     let settings = dir.path().join("trued.toml");
     let text = format!(
         "[webhooks.chat]\nurl = \"http://{}/\"\nsecret_file = \"{}\"\n\
-         events = [\"finding-opened\"]\n",
+         events = [\"finding-opened\"]\n{NOISY_PROGRAM}",
         hook.local_addr().expect("read local address"),
         key.display()
     );
@@ -147,9 +149,7 @@ fn untrusted_text_is_escaped_in_all_outputs() {
 
 /// Runs the noisy repair and returns its finding's ID.
 fn run_noisy_repair(up: &LocalFleet) -> String {
-    let repairs = up.data().join("repairs");
-    std::fs::write(repairs.join("shout.toml"), NOISY_REPAIR).expect("written");
-    std::fs::write(up.data().join("goals/loud.sql"), NOISY_GOAL).expect("written");
+    up.apply(&[("repairs/shout.toml", NOISY_REPAIR), ("goals/loud.sql", NOISY_GOAL)]);
     let mut id = String::new();
     wait_until("the repair has run", secs(90), || {
         let backlog = up.json(&["backlog"]);

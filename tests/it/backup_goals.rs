@@ -35,7 +35,7 @@ fn wait_for_backup(up: &LocalFleet, what: &str, condition: impl Fn(&Value) -> bo
 }
 
 fn set(up: &LocalFleet, goal: &str, parameter: &str) {
-    up.run_ok(&["goal", "set", goal, "--param", parameter, "--reason", "test"]);
+    up.set_goal(goal, &["--param", parameter]);
 }
 
 fn wait_for_files(store: &Path, suffix: &str, count: usize) {
@@ -51,14 +51,11 @@ fn goals_write_verify_replace_and_expire_chains() {
     let store = directory.path().join("store");
     let config = directory.path().join("trued.toml");
     fs::create_dir(&store).unwrap();
-    let schedules = ["removals-finish", "backups-expire", "backups-verified", "backups-current"]
-        .map(|goal| format!("[goal.{goal}]\nschedule = \"*/2 * * * * *\"\n"))
-        .concat();
-    // The delay belongs to the last section.
-    let settings =
-        format!("[backup]\nurl = \"{}\"\n{schedules}param.delay = \"1ms\"\n", store.display());
-    fs::write(&config, settings).unwrap();
+    fs::write(&config, format!("[backup]\nurl = \"{}\"\n", store.display())).unwrap();
     let up = LocalFleet::quiet(&["--config", config.to_str().unwrap()]);
+    let frequent = ["removals-finish", "backups-expire", "backups-verified", "backups-current"];
+    up.schedule_goals(&frequent, 2);
+    set(&up, "backups-current", "delay=1ms");
     let source = heavy(&up.sources(), "site", 256 << 10);
     up.run_ok(&["repo", "import", source.to_str().unwrap()]);
     wait_for_backup(&up, "the full backup is verified", |backup| backup["verified_at"].is_i64());

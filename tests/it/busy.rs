@@ -3,7 +3,7 @@
 
 use crate::concurrent_pushes::StopOnDrop;
 use crate::push::{clone_with_commit, identical_refs, wait_for_identical_refs};
-use crate::removal::goals_with_immediate_trim;
+use crate::removal::trim_immediately;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Output;
@@ -17,10 +17,10 @@ use trued_testkit::git::{
     git, git_client, git_client_ok, git_succeeds, output_text, retry_transient,
 };
 use trued_testkit::source::{heavy, small};
-use trued_testkit::{history, scaled_timeout, secs, wait_until};
+use trued_testkit::{goals, history, scaled_timeout, secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[router]\nanonymous_reads = true\n\
-     anonymous_writes = true\n[goal.replicas-match]\nschedule = \"*/2 * * * * *\"\n";
+     anonymous_writes = true\n";
 
 /// Part of the error that a client sees while the write lock is held.
 const LOCKED: &str = "its replicas are being resynchronized";
@@ -105,11 +105,10 @@ impl PushLoop<'_> {
 
 /// Shortens the resync retry delays to one second.
 pub fn shorten_resync_retries(fleet: &TestFleet) {
-    let file = fleet.directory.join("repairs/resync.toml");
-    let text = std::fs::read_to_string(&file).expect("read repair file");
+    let text = goals::builtin("repairs/resync.toml");
     let edited = text.replace("= \"10s\"", "= \"1s\"\nmax = \"1s\"");
     assert_ne!(edited, text);
-    std::fs::write(&file, edited).expect("written");
+    fleet.apply(&[("repairs/resync.toml", &edited)]);
 }
 
 /// Whether the replica behind the proxy is in sync.
@@ -142,6 +141,7 @@ fn resync_under_load_falls_back_to_short_write_lock() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 2, SETTINGS);
+    fleet.schedule_goals(&["replicas-match"], 2);
     let proxy = fleet.add_agent_behind_proxy(3);
     fleet.wait_until_countable();
     shorten_resync_retries(&fleet);
@@ -224,8 +224,8 @@ fn resync_under_load_falls_back_to_short_write_lock() {
 fn brief_fileserver_outage_loses_no_push_or_replica() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet =
-        TestFleet::start(directory.path(), &engine.url, 4, &SETTINGS.replace("*/2", "*/10"));
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, SETTINGS);
+    fleet.schedule_goals(&["replicas-match"], 10);
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -318,11 +318,10 @@ fn no_push_is_lost_during_moves_removals_and_crashes() {
     }
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
-    let goals = goals_with_immediate_trim(directory.path());
-    let goals = format!("[goals]\ndirectory = \"{}\"\n", goals.display());
-    let settings = SETTINGS.replace("*/30", "*/2").replace("[goals]\n", &goals)
+    let settings = SETTINGS.replace("*/30", "*/2")
         + "[worker]\nlease = \"6s\"\n[heartbeat]\ninterval = \"2s\"\n";
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 0, &settings);
+    trim_immediately(&fleet);
     for n in 1..=3 {
         fleet.add_agent_in(n, n, "32MiB".to_owned());
     }

@@ -106,7 +106,15 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("goal show", "always", 0),
     ("goal check", "GOAL", 0),
     ("goal new", "small", 0),
-    ("goal diff", "GOAL", 0),
+    ("plan", "GOAL", 0),
+    ("plan", "", 2),
+    ("goal revisions", "", 0),
+    ("goal export", "DIRECTORY", 0),
+    ("goal apply", "DIRECTORY --dry-run", 0),
+    // Without a terminal, a change needs --yes.
+    ("goal apply", "--builtin", 2),
+    ("goal rollback", "1 --dry-run", 0),
+    ("goal undo", "1 --dry-run", 0),
     ("goal explain", "always", 0),
     ("goal evaluate", "always", 3),
     ("goal run", "always", 3),
@@ -156,7 +164,6 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("health unmute", "REDIS_DOWN --dry-run", 0),
     ("config check", "", 0),
     ("config show", "", 0),
-    ("config export-builtins", "DIRECTORY", 0),
 ];
 
 /// A goal that is unmet while `demo` exists, with a repair that cannot fix it.
@@ -168,8 +175,17 @@ const PUBLIC_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIKYSOHp2i2Ey3KqgJJRCu7yNkhJWryk/kn0Hhj5og/xa";
 /// The failing repair.
 const FAILING_REPAIR: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\n\
-     exec = [\"/bin/false\"]\n\
+     program = \"fail\"\n\
      retry.first = \"1m\"\n";
+const PROGRAMS: &str = r#"
+[programs.fail]
+command = ["/bin/false"]
+harmless = true
+
+[programs.slow]
+command = ["/bin/sleep", "100"]
+harmless = true
+"#;
 
 /// Builds a command with colour allowed, so that faulty terminal detection shows up.
 fn command_with_colour(up: &LocalFleet, args: &[&str]) -> Command {
@@ -233,27 +249,32 @@ fn slow_attempt(up: &LocalFleet) -> String {
 
 #[test]
 fn every_command_has_documented_json_and_exit_code() {
-    let mut up = LocalFleet::quiet(&[]);
+    let config = tempfile::NamedTempFile::new().expect("create file");
+    std::fs::write(&config, PROGRAMS).expect("written");
+    let up = LocalFleet::quiet(&["--config", config.path().to_str().expect("text")]);
     let source = small(&up.sources(), "demo", 2);
     let goals = up.data().join("goals");
     let repairs = up.data().join("repairs");
-    std::fs::write(repairs.join("nothing.toml"), FAILING_REPAIR).expect("written");
-    std::fs::write(goals.join("always.sql"), UNMET_GOAL).expect("written");
     // Add a goal with a tripped circuit breaker and a slow repair.
-    let slow = FAILING_REPAIR.replace("\"/bin/false\"", "\"/bin/sleep\", \"100\"");
-    std::fs::write(repairs.join("slow.toml"), slow).expect("written");
+    let slow = FAILING_REPAIR.replace("\"fail\"", "\"slow\"");
     let flood = UNMET_GOAL
         .replace("always", "flood")
         .replace("nothing\n", "slow\n-- breaker: 0\n")
         .replace("name AS", "'f' AS");
-    std::fs::write(goals.join("flood.sql"), flood).expect("written");
+    let files = [
+        ("repairs/nothing.toml", FAILING_REPAIR),
+        ("repairs/slow.toml", slow.as_str()),
+        ("goals/always.sql", UNMET_GOAL),
+        ("goals/flood.sql", flood.as_str()),
+    ];
+    up.apply(&files);
+    // The local commands read the same files from the data directory.
+    for (path, text) in files {
+        std::fs::write(up.data().join(path), text).expect("written");
+    }
     let public_key = up.data().join("ann.pub");
     std::fs::write(&public_key, PUBLIC_KEY).expect("written");
     up.run_ok(&["component", "add", "worker", "w-8"]);
-    // Restart to load all the new files together.
-    up.process().signal("TERM");
-    up.process().wait_for_exit(secs(20));
-    up.launch();
     let known: BTreeSet<&str> =
         COMMANDS.iter().map(|(path, ..)| *path).chain(SKIPPED_COMMANDS).collect();
     let leaves = trued_cli::help::runnable_commands();

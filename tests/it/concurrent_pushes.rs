@@ -69,7 +69,7 @@ fn push_until_stopped(
 fn replicas_added_during_pushes_become_voters() {
     let up = LocalFleet::quiet(&["--fileservers", "6"]);
     for goal in ["replicas-suffice", "replicas-match"] {
-        up.run_ok(&["goal", "set", goal, "--schedule", "*/5 * * * * *", "--reason", "a test"]);
+        up.set_goal(goal, &["--schedule", "*/5 * * * * *"]);
     }
     let source = small(&up.sources(), "thing", 3);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -303,12 +303,9 @@ fn at_most_one_conflicting_push_wins() {
     let rounds = env_size("TRUED_TEST_ROUNDS", 25);
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet = TestFleet::start(
-        directory.path(),
-        &engine.url,
-        3,
-        &frequent_repack_settings(directory.path()),
-    );
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    fleet.set_goal("replicas-packed", &["--param", "interval=15s"]);
+    fleet.schedule_goals(&["replicas-packed"], 5);
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
@@ -379,15 +376,4 @@ fn at_most_one_conflicting_push_wins() {
         rounds - neither < 21 || attempts.iter().any(|item| item["repair"] == "repack"),
         "{history}"
     );
-}
-
-/// Returns settings that repack replicas frequently during the pushes.
-fn frequent_repack_settings(dir: &Path) -> String {
-    let goals = dir.join("goals");
-    trued_goals::builtin::write_builtin(&goals).expect("write goal files");
-    let file = goals.join("replicas-packed.sql");
-    let text = std::fs::read_to_string(&file).expect("read");
-    std::fs::write(file, text.replace("interval = 10m", "interval = 15s")).expect("written");
-    SETTINGS.replace("[goals]\n", &format!("[goals]\ndirectory = \"{}\"\n", goals.display()))
-        + "[goal.replicas-packed]\nschedule = \"*/5 * * * * *\"\n"
 }

@@ -30,12 +30,12 @@ const FILES: [&str; 14] = [
 const FAULTS: [&str; 4] = ["truncate", "zero", "flip", "delete"];
 
 fn start(directory: &Path) -> TestFleet {
-    let schedules =
-        ["replicas-scrubbed", "replicas-verified", "inventory-matches", "replicas-match"]
-            .map(|goal| format!("[goal.{goal}]\nschedule = \"*/5 * * * * *\"\n"))
-            .concat();
-    let settings = format!("[goals]\nschedule = \"{QUIET_SCHEDULE}\"\n{schedules}");
-    TestFleet::start(directory, &TestDatabase::sqlite(directory).url, 3, &settings)
+    let settings = format!("[goals]\nschedule = \"{QUIET_SCHEDULE}\"\n");
+    let fleet = TestFleet::start(directory, &TestDatabase::sqlite(directory).url, 3, &settings);
+    let frequent =
+        ["replicas-scrubbed", "replicas-verified", "inventory-matches", "replicas-match"];
+    fleet.schedule_goals(&frequent, 5);
+    fleet
 }
 
 /// Returns the path of a file of this kind, first creating it if a new replica has none.

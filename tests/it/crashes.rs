@@ -13,7 +13,7 @@ fn dead_fileserver_is_replaced_after_grace_period() {
     let mut up = LocalFleet::quiet(&["--grace", "20s", "--no-respawn"]);
     // The goals that re-replicate must also be evaluated during the grace period.
     for goal in ["replicas-suffice", "last-replicas-safe"] {
-        up.run_ok(&["goal", "set", goal, "--schedule", "*/5 * * * * *", "--reason", "a test"]);
+        up.set_goal(goal, &["--schedule", "*/5 * * * * *"]);
     }
     for n in 0..6 {
         small(&up.sources(), &format!("r{n}"), 3);

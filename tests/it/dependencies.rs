@@ -47,12 +47,12 @@ fn missing_stores_degrade_only_their_features_until_they_return() {
     let [lfs, backup, moved] = ["lfs", "backup", "moved"].map(|name| root.join(name));
     let settings = format!(
         "lfs.url = '{}'\nbackup.url = '{}'\nrouter.anonymous_reads = true\n\
-         heartbeat.interval = '1s'\nheartbeat.timeout = '30s'\n\
-         [goal.backups-current]\nschedule = '*/2 * * * * *'\nparam.delay = '1ms'\n",
+         heartbeat.interval = '1s'\nheartbeat.timeout = '30s'\n",
         lfs.display(),
         backup.display()
     );
     let mut fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 3, &settings);
+    fleet.set_goal("backups-current", &["--schedule", "*/2 * * * * *", "--param", "delay=1ms"]);
     fleet.start_worker();
     let RouterAddresses { git: address, metrics: probes, .. } = fleet.add_router("rt-1", &[]);
     let status = || fleet.json(&["status"]);

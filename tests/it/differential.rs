@@ -24,20 +24,16 @@ use trued_testkit::up::LocalFleet;
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential");
 
-/// On a busy machine, a push may finish without its slowest replica. No other goal has work to do.
-const SETTINGS: &str = "[goal.replicas-match]\nschedule = '*/15 * * * * *'\n\
-     [goal.pushes-finish]\nschedule = '*/15 * * * * *'\n";
-
-fn start_fleet(config: &Path) -> LocalFleet {
-    std::fs::write(config, SETTINGS).unwrap();
-    let config = config.to_str().unwrap();
-    LocalFleet::start(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *", "--config", config])
+fn start_fleet() -> LocalFleet {
+    let up = LocalFleet::start(&["--fileservers", "3", "--schedule", "0 0 0 1 1 *"]);
+    // On a busy machine, a push may finish without its slowest replica. No other goal has work.
+    up.schedule_goals(&["replicas-match", "pushes-finish"], 15);
+    up
 }
 
 #[test]
 fn client_operations_match_stock_git_over_http() {
-    let config = tempfile::NamedTempFile::new().unwrap();
-    let up = start_fleet(config.path());
+    let up = start_fleet();
     let stock = HttpBackend::start(&up.sources());
     up.run_ok(&["repo", "create", "probe"]);
     let router = clone_url(&up, "probe");
@@ -50,8 +46,7 @@ fn client_operations_match_stock_git_over_ssh() {
     if !require_openssh() {
         return;
     }
-    let config = tempfile::NamedTempFile::new().unwrap();
-    let up = start_fleet(config.path());
+    let up = start_fleet();
     let client = SshClient::generate(up.directory.path(), "tester");
     up.run_ok(&["ssh-key", "add", "tester", &client.public_key(), "--write", "**"]);
     up.run_ok(&["repo", "create", "probe"]);

@@ -1,8 +1,8 @@
 //! Tests inventory verification, rebuilding the database from disks, scrubbing and interrupted
 //! imports.
 
-use crate::goal_files::metrics;
 use crate::removal::evaluate_until_met;
+use crate::router::http_get;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use trued_db::testing::postgres_server;
@@ -252,24 +252,20 @@ pub fn unpack_objects(replica: &Path) -> PathBuf {
 }
 
 /// Starts a fleet that frequently evaluates only the goals that find and repair corruption.
-fn start_scrubbing_fleet(config: &Path) -> LocalFleet {
-    let settings = "[goal.replicas-scrubbed]\nschedule = '*/5 * * * * *'\n\
-         [goal.replicas-match]\nschedule = '*/5 * * * * *'\n";
-    std::fs::write(config, settings).expect("written");
-    LocalFleet::quiet(&["--config", config.to_str().expect("text")])
+fn start_scrubbing_fleet() -> LocalFleet {
+    let up = LocalFleet::quiet(&[]);
+    up.schedule_goals(&["replicas-scrubbed", "replicas-match"], 5);
+    up
 }
 
 /// Makes the scrub goal check every replica continuously.
 fn scrub_always(up: &LocalFleet) {
-    let file = up.data().join("goals/replicas-scrubbed.sql");
-    let text = std::fs::read_to_string(&file).expect("read goal file");
-    std::fs::write(file, text.replace("age = 30d", "age = 1s")).expect("written");
+    up.set_goal("replicas-scrubbed", &["--param", "age=1s"]);
 }
 
 #[test]
 fn scrub_finds_empty_object_and_replica_is_rebuilt() {
-    let config = tempfile::NamedTempFile::new().expect("create file");
-    let up = start_scrubbing_fleet(config.path());
+    let up = start_scrubbing_fleet();
     small(&up.sources(), "torn", 6);
     up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
     up.wait_until_goals_met(secs(60));
@@ -298,9 +294,9 @@ fn scrub_finds_empty_object_and_replica_is_rebuilt() {
 
 #[test]
 fn corrupt_sole_replica_is_reported_and_kept() {
-    let config = tempfile::NamedTempFile::new().expect("create file");
-    let up = start_scrubbing_fleet(config.path());
+    let up = start_scrubbing_fleet();
     let source = small(&up.sources(), "alone", 6);
+    up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
     up.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
     up.wait_until_goals_met(secs(60));
     let replica = up.replicas("alone").remove(0);
@@ -339,7 +335,7 @@ fn stale_locks_are_removed_and_replica_is_resynced() {
     });
     assert!(locks.iter().all(|lock| !replica.path.join(lock).exists()));
     wait_until("the removed locks appear in metrics", secs(60), || {
-        let metrics = metrics(&fleet);
+        let metrics = http_get(fleet.url.trim_start_matches("http://"), "/metrics");
         let counted = metrics.lines().any(|line| {
             line.starts_with("trued_fileserver_locks_removed{") && !line.ends_with(" 0")
         });

@@ -19,6 +19,7 @@ use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git_client_ok, isolate};
 use trued_testkit::mtls::{self, client_config, read_credentials};
+use trued_testkit::plans::{self, LiveReplicas};
 use trued_testkit::process::{Process, signal, trued};
 use trued_testkit::source::{heavy, small};
 use trued_testkit::up::{LocalFleet, ReplicaInfo, agent_pid, assert_healthy};
@@ -208,19 +209,25 @@ fn live_elsewhere(replicas: &[ReplicaInfo], excluded: &[&str]) -> usize {
 #[test]
 fn renamed_goals_drain_and_rereplicate_through_triggers_alone() {
     let directory = tempfile::tempdir().expect("create directory");
-    let goals = directory.path().join("renamed");
-    std::fs::create_dir(&goals).expect("create directory");
-    for (number, (file, text)) in trued_goals::builtin::FILES.iter().enumerate() {
-        let name = format!("goal-{number}");
-        let text = text.replace(file.trim_end_matches(".sql"), &name);
-        std::fs::write(goals.join(format!("{name}.sql")), text).expect("write goal file");
-    }
-    let settings =
-        format!("[goals]\nschedule = \"0 0 0 1 1 *\"\ndirectory = \"{}\"\n", goals.display());
+    let settings = "[goals]\nschedule = \"0 0 0 1 1 *\"\n";
     let engine = TestDatabase::sqlite(directory.path());
-    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, &settings);
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, settings);
+    let mut files = Vec::new();
+    for (number, (file, text)) in trued_goals::builtin::FILES.iter().enumerate() {
+        let name = file.trim_end_matches(".sql");
+        let renamed = format!("goal-{number}");
+        files.push((format!("goals/{renamed}.sql"), text.replace(name, &renamed)));
+        let disabled = format!(
+            "-- goal: {name}\n-- summary: Disabled.\n-- subject: key\n--\n\
+             SELECT name AS key FROM racks WHERE id < 0;\n"
+        );
+        files.push((format!("goals/{file}"), disabled));
+    }
+    let files: Vec<_> = files.iter().map(|(path, text)| (path.as_str(), text.as_str())).collect();
+    fleet.apply(&files);
     fleet.start_worker();
     let source = small(directory.path(), "thing", 2);
+    fleet.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
     fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", "1"]);
 
     // The second additional replica needs an evaluation after the first.
@@ -280,6 +287,7 @@ fn concurrent_drains_wait_for_running_clones() {
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     // This repository's only replica is also evacuated, so it must be the source.
     let lone = small(&up.sources(), "lone", 3);
+    up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
     up.run_ok(&["repo", "import", "--replicas", "1", lone.to_str().expect("text")]);
     let first = up.replicas("heavy")[0].fileserver.clone();
     let mut others =
@@ -476,10 +484,20 @@ fn empty_disk_is_rebuilt_only_after_confirmation() {
 }
 
 #[test]
-fn lost_fileserver_is_replaced_and_can_be_retired() {
+fn evacuation_and_loss_go_as_planned_and_the_lost_fileserver_can_be_retired() {
     let mut up = LocalFleet::quiet(&["--fileservers", "5", "--no-respawn", "--grace", "1h"]);
     import_repositories(&up);
+    let live = |up: &LocalFleet| LiveReplicas::read(|arguments| up.json(arguments));
+    let drained = up.replicas("r0")[0].fileserver.clone();
+    let before = live(&up);
+    let plan = up.json(&["plan", "--evacuate", &drained]);
+    up.run_ok(&["fileserver", "evacuate", &drained, "--watch", "--timeout", "150s"]);
+    plans::assert_predicted(&plan, &before, &live(&up));
+    assert_eq!(plans::subjects(&plan, "deleted"), 0, "{plan:#}");
+
     let victim = up.replicas("r0")[0].fileserver.clone();
+    let before = live(&up).without(&victim);
+    let plan = up.json(&["plan", "--lose", &victim]);
     signal(agent_pid(up.process().pid(), &victim), "KILL");
     wait_until("the fileserver is offline", secs(30), || {
         let health = up.json(&["fileserver", "show", &victim])["health"].clone();
@@ -505,6 +523,8 @@ fn lost_fileserver_is_replaced_and_can_be_retired() {
     for n in 0..REPOSITORIES {
         assert_eq!(live_elsewhere(&up.replicas(&format!("r{n}")), &[&victim]), 3);
     }
+    plans::assert_predicted(&plan, &before, &live(&up));
+    assert_eq!(plans::subjects(&plan, "deleted"), 0, "{plan:#}");
     assert_documented("fileserver retire", &up.json(&["fileserver", "retire", &victim]));
 }
 

@@ -57,6 +57,7 @@ fn count_responses(
 #[test]
 fn ambiguous_request_framing_is_rejected() {
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
+    up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
     up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let router = clone_url(&up, "thing");
     let listed = up.json(&["fileserver", "list"]);
@@ -96,6 +97,7 @@ fn ambiguous_request_framing_is_rejected() {
 #[test]
 fn expect_100_continue_is_honoured() {
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
+    up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
     up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let router = clone_url(&up, "thing");
     let address = router.trim_start_matches("http://").split('/').next().expect("missing host");
@@ -119,6 +121,7 @@ fn expect_100_continue_is_honoured() {
 #[test]
 fn local_fleet_rejects_rebound_hosts() {
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
+    up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
     up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let router = clone_url(&up, "thing");
     let address = router.trim_start_matches("http://").split('/').next().expect("missing host");

@@ -86,7 +86,7 @@ fn goal_check_uses_current_engines_files() {
     }
 }
 
-/// Findings are counted regardless of severity. Also covers pause, set, diff and history.
+/// Findings are counted regardless of severity. Also covers pause, set, plan and history.
 #[test]
 fn low_severity_goal_can_be_run_paused_and_overridden() {
     let up = LocalFleet::quiet(&[]);
@@ -107,13 +107,7 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
         if metrics.contains(line) { Ok(()) } else { Err(format!("no {line} in {metrics}")) }
     });
     assert_eq!(up.json(&["goal", "show", "probe"])["severity"], "low");
-    // The API loads goal files independently and may lag briefly.
-    wait_until("the goal returns rows", secs(30), || {
-        match up.run(&["goal", "run", "probe"]).status.code() {
-            Some(3) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
+    assert_eq!(up.run(&["goal", "run", "probe"]).status.code(), Some(3));
     let history = up.json(&["goal", "history", "probe"]);
     assert_eq!(history["evaluations"][0]["findings"], 2);
     let met = up.run(&["goal", "run", "replicas-exist"]);
@@ -128,12 +122,11 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
         printed.contains("hint: add --reason 'TEXT'; it is recorded in the audit log\n"),
         "{printed}"
     );
-    let edit = up.data().join("probe.sql");
+    let edit = up.directory.path().join("probe.sql");
     std::fs::write(&edit, LOW_SEVERITY_GOAL.replace("'b', 'r'", "'c', 'r'")).expect("written");
-    let diff = up.json(&["goal", "diff", edit.to_str().expect("text")]);
-    let signs: Vec<_> =
-        diff["rows"].as_array().expect("rows").iter().map(|row| row["sign"].clone()).collect();
-    assert_eq!(signs, ["-", "+"], "{diff}");
+    let plan = up.json(&["plan", edit.to_str().expect("text")]);
+    assert_eq!(plan["review"]["changes"][0]["path"], "goals/probe.sql", "{plan}");
+    assert_eq!(plan["review"]["goals"][0]["rows"], 2, "{plan}");
     assert_eq!(up.run(&["goal", "pause", "probe", "--reason", "night"]).status.code(), Some(2));
     let paused = up.run(&["goal", "pause", "probe", "--for", "2h", "--reason", "night"]);
     let printed = String::from_utf8_lossy(&paused.stderr);

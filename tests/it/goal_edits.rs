@@ -1,5 +1,7 @@
-//! Valid and invalid edits to goal files on a running fleet.
+//! Valid and invalid edits to the goal files that `trued up` watches.
 
+use serde_json::Value;
+use trued_testkit::goals::active_revision;
 use trued_testkit::up::LocalFleet;
 use trued_testkit::{scaled_timeout, secs, wait_until};
 
@@ -80,13 +82,15 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
     let file = up.data().join("goals/probe.sql");
     std::fs::write(&file, VALID_GOAL).expect("written");
     wait_for_probe(&up, |goal| goal["state"] == "met" && goal["error"].is_null());
+    let revision = active_revision(&up.url());
     for (name, text, location, code) in INVALID_GOALS {
         let code = format!(" ({code})");
         let is_reported = |printed: &str| printed.contains(location) && printed.contains(&code);
         std::fs::write(&file, text).expect("written");
         let edited = std::time::Instant::now();
-        wait_for_probe(&up, |goal| {
-            goal["error"].as_str().is_some_and(is_reported) && goal["state"] == "met"
+        wait_for_pending(&up, |pending| {
+            pending["files"]["goals/probe.sql"] == text
+                && is_reported(&pending["errors"].to_string())
         });
         assert!(
             edited.elapsed() < scaled_timeout(secs(30)),
@@ -101,71 +105,63 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
         );
         assert_eq!(check.status.code(), Some(1), "{name}: {printed}");
         assert!(is_reported(&printed), "{name}: {printed}");
-        std::fs::write(&file, VALID_GOAL).expect("written");
-        wait_for_probe(&up, |goal| goal["error"].is_null());
     }
-}
-
-#[test]
-fn edit_that_times_out_falls_back_to_previous_version() {
-    let up = LocalFleet::start(&["--fileservers", "1"]);
-    let file = up.data().join("goals/probe.sql");
-    std::fs::write(&file, VALID_GOAL).expect("written");
-    wait_for_probe(&up, |goal| goal["state"] == "met" && goal["error"].is_null());
     std::fs::write(&file, ENDLESS_GOAL).expect("written");
-    wait_for_probe(&up, |goal| {
-        let error = goal["error"].as_str().unwrap_or_default();
-        goal["state"] == "met" && error.contains("probe.sql:6:1: timed out after 2s (57014); ")
-    });
-    let first = evaluation_times(&up);
-    wait_until("the previous version is evaluated again", secs(20), || {
-        let at =
-            |all: &[(String, i64)]| all.iter().find(|(name, _)| name == "probe").map(|(_, at)| *at);
-        let now = evaluation_times(&up);
-        if at(&now) > at(&first) { Ok(()) } else { Err(format!("{now:?}")) }
-    });
-    wait_until("goal show reports that the previous version is running", secs(20), || {
-        let shown = up.json(&["goal", "show", "probe"]);
-        let sql = shown["sql"].as_str().unwrap_or_default();
-        let is_reported =
-            shown["other_version"]["shown"] == true && shown["other_version"]["since"].is_i64();
-        if is_reported && sql.contains("forbidden") { Ok(()) } else { Err(format!("{shown}")) }
-    });
-    for verb in ["run", "explain"] {
-        let printed = String::from_utf8(up.run(&["goal", verb, "probe"]).stderr).expect("text");
-        let fragments = [
-            "probe runs a version that differs from its file, since",
-            "timed out after 2s",
-            "refers to the active version",
-        ];
-        assert!(fragments.iter().all(|fragment| printed.contains(fragment)), "{printed}");
-    }
-    std::fs::write(&file, VALID_GOAL.replace("forbidden", "other")).expect("written");
-    wait_for_probe(&up, |goal| goal["state"] == "met" && goal["error"].is_null());
+    let timeout = "probe.sql:6:1: timed out after 2s (57014); ";
+    wait_for_pending(&up, |pending| pending["errors"].to_string().contains(timeout));
+    let status = String::from_utf8(up.run(&["status"]).stdout).expect("text");
+    assert!(status.contains("GOAL_INVALID") && status.contains("probe.sql:6:1"), "{status}");
+    assert_eq!(up.run(&["goal", "evaluate", "probe"]).status.code(), Some(7));
+    up.run_ok(&["goal", "run", "probe"]);
+    assert_eq!(active_revision(&up.url()), revision);
+
+    std::fs::write(&file, VALID_GOAL).expect("written");
+    wait_for_pending(&up, Value::is_null);
 }
 
 #[test]
-fn goal_show_reflects_current_file() {
+fn saving_a_file_applies_it_and_saving_by_rename_deletes_nothing() {
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
-    let file = up.data().join("goals/probe.sql");
+    let goals = up.data().join("goals");
+    let file = goals.join("probe.sql");
     std::fs::write(&file, VALID_GOAL).expect("written");
-    wait_for_probe(&up, |goal| goal["state"] == "met");
-    for marker in ["one", "two", "three"] {
-        let text = VALID_GOAL
-            .replace("repository_id FROM", &format!("repository_id, '{marker}' AS reason FROM"));
-        std::fs::write(&file, text.replace("name = 'forbidden'", "true")).expect("written");
-        let shown = up.json(&["goal", "show", "probe"]);
-        assert!(shown["sql"].as_str().is_some_and(|sql| sql.contains(marker)), "{marker}: {shown}");
-        // Until a controller loads the edit, the response describes the file and not the running
-        // version.
-        assert_ne!(shown["other_version"]["shown"], true, "{shown}");
+    up.run_ok(&["goal", "evaluate", "probe"]);
+    // Removing the goal, even briefly, would remove its pause.
+    up.run_ok(&["goal", "pause", "probe", "--for", "1h", "--reason", "night"]);
+    for name in [".probe.sql.swp", "#probe.sql#", ".#probe.sql", "probe.sql.bak", "4913"] {
+        std::fs::write(goals.join(name), "not SQL").expect("written");
     }
+
+    let first = active_revision(&up.url());
+    for marker in ["first-save", "second-save"] {
+        std::fs::rename(&file, goals.join("probe.sql~")).expect("renamed");
+        std::fs::write(&file, VALID_GOAL.replace("'forbidden'", &format!("'{marker}'")))
+            .expect("written");
+        wait_until("the save is in force", secs(30), || {
+            let shown = up.json(&["goal", "show", "probe"]);
+            assert_eq!(shown["paused"]["reason"], "night", "{shown}");
+            let is_applied = shown["sql"].as_str().is_some_and(|sql| sql.contains(marker));
+            if is_applied { Ok(()) } else { Err(shown.to_string()) }
+        });
+    }
+    assert_eq!(active_revision(&up.url()), first + 2);
+
+    std::fs::remove_file(&file).expect("removed");
+    wait_until("the goal is removed", secs(30), || {
+        let listed = up.json(&["goal", "list"]);
+        let is_listed =
+            listed["goals"].as_array().unwrap().iter().any(|goal| goal["name"] == "probe");
+        if is_listed { Err(up.logs()) } else { Ok(()) }
+    });
 }
 
 #[test]
 fn goal_that_times_out_does_not_delay_others() {
     let up = LocalFleet::start(&[]);
-    std::fs::write(up.data().join("goals/probe.sql"), ENDLESS_GOAL).expect("written");
+    // A goal must finish to be applied, so this one is endless only once a repository exists.
+    let goal = ENDLESS_GOAL.replace("SELECT 1 UNION", "SELECT id FROM repositories UNION");
+    up.apply(&[("goals/probe.sql", &goal)]);
+    up.run_ok(&["repo", "create", "first"]);
     wait_for_probe(&up, |goal| {
         goal["state"] == "unknown"
             && goal["error"]
@@ -190,7 +186,15 @@ fn goal_that_times_out_does_not_delay_others() {
     });
 }
 
-fn wait_for_probe(up: &LocalFleet, predicate: impl Fn(&serde_json::Value) -> bool) {
+/// Waits until the change that `trued up` has not applied, or null, satisfies the predicate.
+pub fn wait_for_pending(up: &LocalFleet, predicate: impl Fn(&Value) -> bool) {
+    wait_until("the pending change reaches the expected state", secs(45), || {
+        let pending = &up.json(&["goal", "revisions"])["pending"];
+        if predicate(pending) { Ok(()) } else { Err(format!("{pending}\n{}", up.logs())) }
+    });
+}
+
+fn wait_for_probe(up: &LocalFleet, predicate: impl Fn(&Value) -> bool) {
     wait_until("the probe goal reaches the expected state", secs(45), || {
         let status = up.json(&["status"]);
         let found =

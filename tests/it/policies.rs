@@ -1,11 +1,14 @@
 //! Applies the recipes in `docs/how-to/set-a-policy.md` to running fleets. Each must pass
-//! `goal check` without warnings, reach its end state, and then cause no further repairs.
+//! `goal check` without warnings, do what `trued plan` predicted, and then cause no more repairs.
 
-use std::path::{Path, PathBuf};
+use serde_json::Value;
+use std::path::Path;
 use trued_db::Database;
 use trued_db::testing::postgres_server;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
+use trued_testkit::goals::builtin;
+use trued_testkit::plans::{self, LiveReplicas};
 use trued_testkit::source::heavy;
 use trued_testkit::{secs, wait_until_with_diagnostics};
 
@@ -24,10 +27,28 @@ fn arguments(line: &str) -> Vec<&str> {
     parts.next().unwrap().split_whitespace().chain(parts.next()).collect()
 }
 
-/// A fleet with a private goals directory and direct access to its database.
+/// Returns the goal in a section.
+fn recipe(heading: &str) -> &'static str {
+    blocks(heading, "sql")[0]
+}
+
+fn goal_name(text: &str) -> &str {
+    text.lines().next().unwrap().strip_prefix("-- goal:").unwrap().trim()
+}
+
+/// Applies a section's diff to a goal.
+fn edited(text: &str, heading: &str) -> String {
+    let side = |sign| {
+        let lines = blocks(heading, "diff")[0].split_inclusive('\n');
+        lines.filter_map(|line| line.strip_prefix(sign)).collect::<String>()
+    };
+    assert_eq!(text.matches(&side('-')).count(), 1, "the diff of {heading} does not apply");
+    text.replace(&side('-'), &side('+'))
+}
+
+/// A fleet with direct access to its database.
 struct PolicyFleet {
     fleet: TestFleet,
-    goals: PathBuf,
     db: Database,
     runtime: tokio::runtime::Runtime,
 }
@@ -35,13 +56,8 @@ struct PolicyFleet {
 impl PolicyFleet {
     /// Starts one fileserver in each of `racks`, and a worker.
     fn start(directory: &Path, url: &str, racks: &[usize], capacity: &str) -> Self {
-        let goals = directory.join("goals");
-        trued_goals::builtin::write_builtin(&goals).unwrap();
-        let settings = format!(
-            "[goals]\ndirectory = \"{}\"\npoll_interval = \"1s\"\n[heartbeat]\ninterval = \"1s\"\n",
-            goals.display()
-        );
-        let mut fleet = TestFleet::start(directory, url, 0, &settings);
+        let settings = "[goals]\npoll_interval = \"1s\"\n[heartbeat]\ninterval = \"1s\"\n";
+        let mut fleet = TestFleet::start(directory, url, 0, settings);
         for (n, rack) in (1..).zip(racks) {
             fleet.add_agent_in(n, *rack, capacity.to_owned());
         }
@@ -49,7 +65,7 @@ impl PolicyFleet {
         fleet.wait_until_countable();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let db = runtime.block_on(Database::open(url)).unwrap();
-        Self { fleet, goals, db, runtime }
+        Self { fleet, db, runtime }
     }
 
     /// Imports a repository of about `bytes` under each name.
@@ -80,46 +96,41 @@ impl PolicyFleet {
         });
     }
 
-    /// Checks a goal, saves it and waits until the controller has evaluated that version.
-    fn install(&self, text: &str) {
-        let name = text.lines().next().unwrap().strip_prefix("-- goal:").unwrap().trim();
-        let draft = self.fleet.directory.join(format!("{name}.sql"));
+    /// Checks a goal, and returns the plan for applying it.
+    fn plan(&self, text: &str) -> Value {
+        let draft = self.fleet.directory.join(format!("{}.sql", goal_name(text)));
         std::fs::write(&draft, text).unwrap();
         let check = self.fleet.run(&["goal", "check", draft.to_str().unwrap()]);
         let warnings = String::from_utf8_lossy(&check.stderr);
-        assert!(check.status.success() && warnings.is_empty(), "{name}: {warnings}");
-        let versions = || {
-            let all = self.query(
-                r"SELECT goal || ' ' || completed_digest
-                    FROM goal_states
-                   WHERE completed_digest IS NOT NULL",
-            );
-            all.into_iter().find(|version| version.starts_with(&format!("{name} ")))
-        };
-        let before = versions();
-        std::fs::rename(draft, self.goals.join(format!("{name}.sql"))).unwrap();
-        self.wait_until("the goal is evaluated", || versions() != before);
+        assert!(check.status.success() && warnings.is_empty(), "{text}: {warnings}");
+        self.fleet.json(&["plan", draft.to_str().unwrap()])
     }
 
-    /// Applies a section's diff to a goal. Returns the previous text.
-    fn edit(&self, name: &str, heading: &str) -> String {
-        let side = |sign| {
-            let lines = blocks(heading, "diff")[0].split_inclusive('\n');
-            lines.filter_map(|line| line.strip_prefix(sign)).collect::<String>()
-        };
-        let text = std::fs::read_to_string(self.goals.join(format!("{name}.sql"))).unwrap();
-        assert_eq!(text.matches(&side('-')).count(), 1, "the diff does not apply to {name}");
-        self.install(&text.replace(&side('-'), &side('+')));
-        text
+    /// Applies a goal and waits until the controller has evaluated it.
+    fn install(&self, text: &str) {
+        let name = goal_name(text);
+        self.fleet.apply(&[(&format!("goals/{name}.sql"), text)]);
+        self.evaluate(&[name.to_owned()]);
     }
 
-    /// Runs a section's commands and then installs its goal, if it has any.
-    fn follow(&self, heading: &str) {
+    /// Applies a goal, waits until the fleet has converged, and compares the outcome with the plan,
+    /// which it returns.
+    fn enforce(&self, text: &str) -> Value {
+        let live = || LiveReplicas::read(|arguments| self.fleet.json(arguments));
+        let before = live();
+        let plan = self.plan(text);
+        self.install(text);
+        self.converge();
+        plans::assert_predicted(&plan, &before, &live());
+        assert_eq!(plans::subjects(&plan, "deleted"), 0, "{plan:#}");
+        assert!(plan["review"]["confirmation"].is_null(), "{plan:#}");
+        plan
+    }
+
+    /// Runs a section's commands.
+    fn run_commands(&self, heading: &str) {
         for line in blocks(heading, "sh").into_iter().flat_map(str::lines) {
             self.fleet.run_ok(&arguments(line));
-        }
-        for text in blocks(heading, "sql") {
-            self.install(text);
         }
     }
 
@@ -162,14 +173,21 @@ impl PolicyFleet {
     }
 
     /// Runs one example of an impossible policy. `trued why` must print the documented text, and no
-    /// attempt may start.
-    fn assert_impossible(&self, example: usize) {
+    /// attempt may start. The plan for the equivalent `goal` must list every finding as blocked.
+    fn assert_impossible(&self, example: usize, goal: &str) {
+        let plan = self.plan(goal);
+        for name in ["created", "moved", "removed", "raised"] {
+            assert_eq!(plans::figure(&plan, name), 0, "{name}: {plan:#}");
+        }
         let (set, why) = blocks("Diagnose", "sh")[example].trim().split_once('\n').unwrap();
         let documented = blocks("Diagnose", "text")[example].trim();
         let attempts = self.attempts();
         self.fleet.run_ok(&arguments(set));
         self.wait_until(documented, || self.fleet.run_ok(&arguments(why)).contains(documented));
         assert!(!self.evaluate(&[]));
+        let open = self.query("SELECT goal FROM findings");
+        let blocked = open.iter().filter(|name| *name == goal_name(goal)).count();
+        assert_eq!(plans::subjects(&plan, "blocked"), blocked as u64, "{plan:#}");
         assert_eq!(self.attempts(), attempts);
     }
 
@@ -224,22 +242,21 @@ fn replication_and_scrub_recipes_converge() {
 
     // Two days is overdue for the recipe, but not for the built-in goal.
     test.query("UPDATE replicas SET scrubbed_at = state_since - 2 * 86400000");
-    test.follow("Scrub production");
-    test.converge();
+    test.enforce(recipe("Scrub production"));
     assert_eq!(test.scrubs(), ["prod/api"; 3]);
-    test.follow("Select repositories by label");
-    test.edit("prod-scrubbed", "Select repositories by label");
+    test.run_commands("Select repositories by label");
+    test.enforce(&edited(recipe("Scrub production"), "Select repositories by label"));
     let scrubs = [["prod/api"; 3], ["team/site"; 3]].concat();
-    test.wait_until("the labelled repository is scrubbed", || test.scrubs() == scrubs);
+    assert_eq!(test.scrubs(), scrubs);
 
-    test.follow("Keep four replicas of large");
-    test.fleet.run_ok(&arguments("trued goal set large-have-four --param size=400KiB --reason x"));
-    test.converge();
+    let plan = test.enforce(&recipe("Keep four replicas of large").replace("1GiB", "400KiB"));
+    assert_eq!(plans::figure(&plan, "raised"), 1);
     assert_eq!(test.replication(), ["prod/api 3 3", "team/site 3 3", "large 4 4"]);
 
-    test.follow("Keep four replicas of everything");
+    test.run_commands("Keep four replicas of everything");
     test.fleet.run_ok(&["repo", "create", "new"]);
-    test.converge();
+    let everything = recipe("Keep four replicas of everything");
+    assert_eq!(plans::figure(&test.enforce(everything), "raised"), 2);
     let all_four = ["prod/api 4 4", "team/site 4 4", "large 4 4", "new 4 4"];
     assert_eq!(test.replication(), all_four);
     // An attempt with an outdated plan ends as stale and changes nothing, so it is not a raise.
@@ -253,11 +270,17 @@ fn replication_and_scrub_recipes_converge() {
     let once_each = ["prod/api succeeded", "team/site succeeded", "large succeeded"];
     assert_eq!(raised, once_each, "the new repository should not need the goal");
 
-    test.assert_impossible(1);
+    let opposite =
+        everything.replace("all-have-four", "three-suffice").replace("factor = 4", "factor = 3");
+    let plan = test.plan(&opposite.replace("< :factor", "> :factor"));
+    let conflicts = plan["simulation"]["conflicts"].to_string();
+    assert!(conflicts.contains("all-have-four") && conflicts.contains("three-suffice"), "{plan:#}");
+
+    test.assert_impossible(1, &everything.replace("factor = 4", "factor = 9"));
     assert_eq!(test.replication(), all_four);
     assert_eq!(test.scrubs(), scrubs);
     // The other test runs on SQLite, so load its placement rule on this engine too.
-    test.install(blocks("Keep archives", "sql")[0]);
+    test.install(recipe("Keep archives"));
 }
 
 #[test]
@@ -268,7 +291,8 @@ fn placement_recipes_converge() {
     test.import(1 << 20, &["a", "b", "c", "d", "e", "f"]);
     test.import(100, &["archive/2019"]);
 
-    let shipped = test.edit("disks-balance", "Never rebalance");
+    let shipped = builtin("goals/disks-balance.sql");
+    test.enforce(&edited(&shipped, "Never rebalance"));
     test.fleet.add_agent_in(4, 5, "16MiB".to_owned());
     test.fleet.add_agent_in(5, 3, "16MiB".to_owned());
     test.fleet.wait_until_countable();
@@ -276,7 +300,8 @@ fn placement_recipes_converge() {
     assert!(test.rebalanced_into("rack-5") && !test.rebalanced_into("rack-3"));
 
     // fs-5 is still empty, so the existing archive has to move.
-    test.follow("Keep archives");
+    test.run_commands("Keep archives");
+    assert!(plans::figure(&test.enforce(recipe("Keep archives")), "moved") > 0);
     test.fleet.run_ok(&["repo", "create", "archive/new"]);
     test.converge();
     let archives = r"SELECT fileserver
@@ -286,7 +311,7 @@ fn placement_recipes_converge() {
            ORDER BY repository_id, fileserver";
     assert_eq!(test.query(archives), ["fs-3", "fs-4", "fs-5"].repeat(2));
 
-    test.assert_impossible(0);
+    test.assert_impossible(0, &recipe("Keep archives").replace("disk = hdd", "disk = tape"));
 
     // Only the edit kept rebalancing away from that disk.
     assert!(!test.rebalanced_into("rack-3"));

@@ -14,8 +14,7 @@ use trued_testkit::source::small;
 use trued_testkit::{history, holds_within, scaled_timeout, secs, wait_until, wait_until_async};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[worker]\nlease = \"15s\"\n\
-                        [router]\nanonymous_reads = true\nanonymous_writes = true\n\
-                        [goal.replicas-suffice]\nschedule = \"*/3 * * * * *\"\n";
+                        [router]\nanonymous_reads = true\nanonymous_writes = true\n";
 
 /// Time limit for health to report a problem.
 const DETECTION_TIMEOUT: Duration = secs(10);
@@ -39,6 +38,7 @@ fn database_outages_are_reported_and_work_resumes() {
     let url =
         format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
     let mut fleet = TestFleet::start(&dir, &url, 4, SETTINGS);
+    fleet.schedule_goals(&["replicas-suffice"], 3);
     fleet.start_worker();
     let sources = dir.join("sources");
     for n in 0..6 {
@@ -106,6 +106,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
         format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
     let settings = format!("{SETTINGS}[lfs]\nurl = \"{}\"\n", store.display());
     let mut fleet = TestFleet::start(&dir, &url, 2, &settings);
+    fleet.schedule_goals(&["replicas-suffice"], 3);
     let router = fleet.add_router("rt-1", &[]).git;
     let clone_url = |name: &str| format!("http://{router}/{name}.git");
     // Each repository gets its own fileserver, so that no agent notices a repeated ID.
@@ -117,6 +118,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     });
     standby.stop();
 
+    fleet.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
     fleet.run_ok(&["repo", "create", "first", "--replicas", "1"]);
     let first = fleet.json(&["repo", "show", "first"])["id"].as_i64();
     let source = init(&dir);
@@ -136,6 +138,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     };
     retry(&["fileserver", "serve", "fs-2", "--reason", "a test"]);
     retry(&["fileserver", "weight", "fs-1", "0", "--reason", "a test"]);
+    retry(&["repo", "default-replicas", "3", "--minimum", "1"]);
     retry(&["repo", "create", "second", "--replicas", "1"]);
     fleet.agents[0].signal("CONT");
     assert!(fleet.json(&["repo", "show", "second"])["id"].as_i64() > first);
@@ -172,6 +175,7 @@ fn missing_synchronous_standby_is_reported_and_recovers() {
     let dir = directory.path().join("fleet");
     std::fs::create_dir(&dir).expect("create directory");
     let fleet = TestFleet::start(&dir, &server.url(), 3, SETTINGS);
+    fleet.schedule_goals(&["replicas-suffice"], 3);
     wait_for_database_health(&fleet, None);
     server.query("postgres", "ALTER SYSTEM SET synchronous_standby_names = 'gone'");
     server.query("postgres", "SELECT pg_reload_conf()");
@@ -291,6 +295,7 @@ fn slow_database_throttles_dispatch_and_recovers_gradually() {
     std::fs::create_dir(&dir).expect("create directory");
     let url = format!("postgres://postgres@127.0.0.1:{}/trued", proxy.port);
     let mut fleet = TestFleet::start(&dir, &url, 3, SETTINGS);
+    fleet.schedule_goals(&["replicas-suffice"], 3);
     fleet.start_worker();
     proxy.delay(Duration::from_millis(200));
     let low = wait_for_rate(&fleet, secs(40), |rate| rate <= 25);

@@ -14,9 +14,7 @@ use trued_testkit::source::small;
 use trued_testkit::{secs, wait_until};
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/30 * * * * *\"\n[push]\nlease = \"3s\"\n\
-                        [router]\nanonymous_reads = true\nanonymous_writes = true\n\
-                        [goal.pushes-finish]\nschedule = \"*/5 * * * * *\"\n\
-                        [goal.events-delivered]\nparam.after = \"1s\"\n";
+                        [router]\nanonymous_reads = true\nanonymous_writes = true\n";
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 enum Mode {
@@ -144,6 +142,8 @@ fn no_push_event_is_lost_whatever_fails() {
     let dead = webhook("dead", free_port());
     let database = TestDatabase::sqlite(dir);
     let mut fleet = TestFleet::start(dir, &database.url, 3, &format!("{SETTINGS}{ci}{dead}"));
+    fleet.schedule_goals(&["pushes-finish"], 5);
+    fleet.set_goal("events-delivered", &["--param", "after=1s"]);
     fleet.start_worker();
     for name in ["thing", "poison"] {
         let source = small(&dir.join("sources"), name, 2);

@@ -19,8 +19,7 @@ const POLL_INTERVAL: Duration = secs(12);
 fn settings(redis: &Redis) -> String {
     format!(
         "[goals]\nschedule = \"*/30 * * * * *\"\n[worker]\nlease = \"15s\"\n[queue]\n\
-         poll_interval = \"12s\"\n[redis]\nurl = \"{}\"\n\
-         [goal.replicas-suffice]\nschedule = \"*/3 * * * * *\"\n",
+         poll_interval = \"12s\"\n[redis]\nurl = \"{}\"\n",
         redis.url()
     )
 }
@@ -38,6 +37,7 @@ fn redis_failures_delay_repairs_by_at_most_one_poll() {
         None => TestDatabase::sqlite(directory.path()),
     };
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, &settings(&redis));
+    fleet.schedule_goals(&["replicas-suffice"], 3);
     fleet.start_worker();
     let sources = directory.path().join("sources");
     for n in 0..7 {

@@ -16,7 +16,6 @@ use trued_testkit::{is_long, secs, wait_until};
 const SETTINGS: &str = r#"
 [goals]
 schedule = "0 0 0 1 1 *"
-directory = "GOALS"
 [worker]
 lease = "6s"
 "#;
@@ -73,9 +72,8 @@ fn removal_survives_worker_and_agent_crashing_together() {
 }
 
 fn crash_cases(directory: &Path, engine: &TestDatabase, crash_cases: &[(&str, Victim)]) {
-    let goals = goals_with_immediate_trim(directory);
-    let settings = SETTINGS.replace("GOALS", goals.to_str().expect("text"));
-    let mut fleet = TestFleet::start(directory, &engine.url, 4, &settings);
+    let mut fleet = TestFleet::start(directory, &engine.url, 4, SETTINGS);
+    trim_immediately(&fleet);
     fleet.start_worker();
     let names: Vec<String> = (0..crash_cases.len()).map(|n| format!("r{n}")).collect();
     for name in &names {
@@ -93,14 +91,9 @@ fn crash_cases(directory: &Path, engine: &TestDatabase, crash_cases: &[(&str, Vi
     }
 }
 
-/// Writes the built-in goals, changed to remove excess replicas immediately.
-pub fn goals_with_immediate_trim(directory: &Path) -> PathBuf {
-    let goals = directory.join("goals");
-    trued_goals::builtin::write_builtin(&goals).expect("write goal files");
-    let file = goals.join("replicas-not-excess.sql");
-    let text = std::fs::read_to_string(&file).expect("read");
-    std::fs::write(file, text.replace("grace = 1h", "grace = 1s")).expect("written");
-    goals
+/// Removes excess replicas without the usual grace period.
+pub fn trim_immediately(fleet: &TestFleet) {
+    fleet.set_goal("replicas-not-excess", &["--param", "grace=1s"]);
 }
 
 /// Evaluates all goals once. Returns the output as an error unless all are met.

@@ -18,7 +18,7 @@ const DATABASE_FILES: [&str; 3] = ["trued.db", "trued.db-wal", "trued.db-shm"];
 fn start_fleet() -> LocalFleet {
     let up = LocalFleet::quiet(&["--fileservers", "3"]);
     for goal in ["inventory-matches", "pushes-finish", "replicas-exist", "replicas-match"] {
-        up.run_ok(&["goal", "set", goal, "--schedule", "*/5 * * * * *", "--reason", "test"]);
+        up.set_goal(goal, &["--schedule", "*/5 * * * * *"]);
     }
     up
 }
@@ -212,6 +212,7 @@ fn one_command_recovers_an_old_or_lost_database() {
     up.run_ok(&["inventory", "import"]);
     up.launch();
     assert_eq!(catalog(&up), expected);
+    assert_rebuild_holds_placement_until_goals_are_applied(&up);
     stop(&mut up);
 
     // The agents protect the forgotten ID even without an import.
@@ -219,6 +220,28 @@ fn one_command_recovers_an_old_or_lost_database() {
     up.launch();
     up.run_ok(&["repo", "create", "newest"]);
     assert!(up.json(&["repo", "show", "newest"])["id"].as_i64() > forgotten);
+}
+
+fn assert_rebuild_holds_placement_until_goals_are_applied(up: &LocalFleet) {
+    let codes = || up.json(&["status"])["health"]["codes"].to_string();
+    assert!(codes().contains("GOALS_UNCONFIRMED"), "{}", codes());
+    up.run_ok(&["repo", "set-replicas", "pushed", "2"]);
+    wait_until("the surplus replica is held", secs(60), || {
+        up.json(&["goal", "evaluate", "replicas-not-excess"]);
+        let breakers = up.json(&["status"])["breakers"].clone();
+        let mut all = breakers.as_array().into_iter().flatten();
+        let is_held = all.any(|breaker| breaker["name"] == "rebuilt" && breaker["held"] != 0);
+        if is_held { Ok(()) } else { Err(breakers.to_string()) }
+    });
+    assert_eq!(up.replicas("pushed").len(), 3);
+    // The rest of the test needs all three replicas.
+    up.run_ok(&["repo", "set-replicas", "pushed", "3"]);
+
+    up.run_ok(&["goal", "apply", "--builtin", "--yes", "--reason", "rebuilt"]);
+    wait_until("the hold ends", secs(60), || {
+        let codes = codes();
+        if codes.contains("GOALS_UNCONFIRMED") { Err(codes) } else { Ok(()) }
+    });
 }
 
 /// Returns the agent root that contains a replica.

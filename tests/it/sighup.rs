@@ -6,15 +6,12 @@ use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::{secs, wait_until};
 
-/// Polls so rarely that only a signal can trigger a reload during the test.
-const SETTINGS: &str = "[goals]\npoll_interval = \"1h\"\n";
-
 #[test]
-fn sighup_reloads_files_and_reports_settings_needing_restart() {
+fn sighup_reports_settings_needing_restart() {
     let directory = tempfile::tempdir().expect("create directory");
     let dir = directory.path();
     let engine = TestDatabase::sqlite(dir);
-    let mut fleet = TestFleet::start(dir, &engine.url, 3, SETTINGS);
+    let mut fleet = TestFleet::start(dir, &engine.url, 3, "");
     fleet.start_worker();
     fleet.workers[0].wait_until_ready(secs(60));
     fleet.add_router("rt-1", &[]);
@@ -24,16 +21,12 @@ fn sighup_reloads_files_and_reports_settings_needing_restart() {
         let text = std::fs::read_to_string(&file).expect("read file");
         std::fs::write(&file, change(&text)).expect("written");
     };
-    edit("repairs/re-replicate.toml", |text| text.replace("= 400", "= 7"));
     edit("trued.toml", |text| format!("{text}[worker]\nconcurrency = 3\n"));
     for component in fleet.controller.iter_mut().chain(&mut fleet.workers).chain(&mut fleet.routers)
     {
         component.signal("HUP");
         component
             .wait_for_output("these changes require a restart: worker.concurrency\n", secs(20));
-    }
-    for component in fleet.controller.iter_mut().chain(&mut fleet.workers) {
-        component.wait_for_output("repair files changed", secs(20));
     }
     fleet.agents[0].signal("HUP");
     fleet.agents[0].wait_for_output("no settings have changed since startup", secs(20));

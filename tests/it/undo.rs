@@ -53,7 +53,7 @@ fn drop_unreachable(replica: &Path) {
 fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica() {
     let up = LocalFleet::quiet(&["--fileservers", "6"]);
     for goal in ["fileservers-evacuate", "replicas-match", "replicas-packed"] {
-        up.run_ok(&["goal", "set", goal, "--schedule", "*/5 * * * * *", "--reason", "test"]);
+        up.set_goal(goal, &["--schedule", "*/5 * * * * *"]);
     }
     let (source, url) = create_site(&up);
     let branches: Vec<_> = (0..40).map(|n| format!("topic/{n}")).collect();

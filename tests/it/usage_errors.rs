@@ -226,58 +226,21 @@ fn agent_with_port_in_use_creates_nothing() {
 }
 
 #[test]
-fn invalid_goal_override_is_reported() {
-    let directory = tempfile::tempdir().expect("create directory");
-    let goals = Path::new(env!("CARGO_MANIFEST_DIR")).join("goals");
-    let file = directory.path().join("trued.toml");
-    let write = |text: &str| {
-        let head = format!("[goals]\ndirectory = \"{}\"\n", goals.display());
-        std::fs::write(&file, format!("{head}{text}")).expect("written");
+fn invalid_goal_override_is_refused() {
+    let up = LocalFleet::quiet(&["--fileservers", "1"]);
+    let set = |goal: &str, param: &str| {
+        up.run(&["goal", "set", goal, "--param", param, "--reason", "a test"])
     };
-    let check =
-        || trued().arg("--config").arg(&file).args(["config", "check"]).output().expect("runs");
-    write("[goal.replicas-suffice]\nparam.nonesuch = \"1\"\n");
-    assert_fails_with(
-        &check(),
-        2,
-        &[
-            "trued.toml:4",
-            "goal.replicas-suffice.param.nonesuch",
-            "keys: mode",
-            "param.resync_timeout",
-        ],
-    );
-    write("[goal.replicas-suffice]\nparam.resync_timeout = \"soon\"\n");
-    assert_fails_with(
-        &check(),
-        2,
-        &[
-            "trued.toml:4",
-            "goal.replicas-suffice.param.resync_timeout",
-            "\"soon\" does not match the type",
-        ],
-    );
-    write("[goal.replicas-suffice]\nparam.resync_timeout = \"7m\"\n");
-    assert!(check().status.success(), "{:?}", check());
-
-    write("[goal.replicas-sufice]\nmode = \"observe\"\n");
-    let fragments = ["trued.toml:4", "set for unknown goal", "did you mean \"replicas-suffice\"?"];
-    assert_fails_with(&check(), 2, &fragments);
-
-    // Startup only warns, because the goal may have been removed long before an unattended
-    // controller restart.
-    let mut up = LocalFleet::quiet(&["--config", file.to_str().expect("text")]);
-    // The warning is on stderr, which may be collected later than "ready" on stdout.
-    for fragment in fragments {
-        up.process().wait_for_output(fragment, trued_testkit::secs(30));
+    for (goal, param, expected) in [
+        ("replicas-suffice", "nonesuch=1", "resync_timeout"),
+        ("replicas-suffice", "resync_timeout=soon", "\"soon\" does not match the type"),
+        ("replicas-sufice", "resync_timeout=7m", "replicas-suffice"),
+    ] {
+        let output = set(goal, param);
+        let printed = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && printed.contains(expected), "{printed}");
     }
-    let health = up.json(&["status"])["health"].clone();
-    assert!(
-        health["codes"].as_array().expect("codes").contains(&"OVERRIDE_INVALID".into()),
-        "{health}"
-    );
-    let status = String::from_utf8(up.run(&["status"]).stdout).expect("text");
-    assert!(status.contains("  OVERRIDE_INVALID: ") && status.contains("trued.toml:4"), "{status}");
+    up.set_goal("replicas-suffice", &["--param", "resync_timeout=7m"]);
 }
 
 #[test]

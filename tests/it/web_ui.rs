@@ -23,7 +23,7 @@ const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)>";
 
 /// Error pages and form responses: name, start path, script that submits the form, and expected
 /// heading.
-const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
+const RESULT_PAGES: [(&str, &str, &str, &str); 5] = [
     ("problem", "/goals/nothing", "", "Not found"),
     (
         "confirm",
@@ -34,10 +34,18 @@ const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
         "Confirm this change",
     ),
     (
-        "diff",
-        "/goals/markup",
-        "document.querySelector('form[action$=diff] button').click();",
-        "Preview changes",
+        "editor-plan",
+        "/editor?goal=markup",
+        "document.querySelector('#text').value += 'AND repository_id > 0'; \
+         document.querySelector('#plan').click();",
+        "Plan for markup.sql",
+    ),
+    (
+        "editor-invalid",
+        "/editor",
+        "document.querySelector('#text').value = '</textarea><img src=x onerror=alert(1)>'; \
+         document.querySelector('#plan').click();",
+        "Plan for my-goal.sql",
     ),
     (
         "done",
@@ -81,7 +89,34 @@ fn unhealthy_fleet() -> LocalFleet {
         let all_open = ["markup", "replicas-suffice"].iter().all(|goal| goals.contains(goal));
         if all_open { Ok(()) } else { Err(format!("{goals:?}")) }
     });
+    std::fs::write(up.data().join("goals/broken.sql"), HOSTILE_NAME).expect("written");
+    wait_until("the invalid change is pending", secs(60), || {
+        let list = up.json(&["goal", "revisions"]);
+        if list["pending"].is_null() { Err(list.to_string()) } else { Ok(()) }
+    });
     up
+}
+
+/// Plans an edit and an invalid file, and checks that neither is applied.
+fn assert_editor_only_plans(browser: &Browser, up: &LocalFleet) {
+    let revisions = || up.json(&["goal", "revisions"])["revisions"].clone();
+    let before = revisions();
+    let submit = |text: &str| {
+        browser.open(&format!("{}/editor?goal=markup", url(up)));
+        browser.run(&format!(
+            "document.querySelector('#text').value = {}; document.querySelector('#plan').click();",
+            json!(text)
+        ));
+        browser.wait_for("document.querySelector('h1').innerText === 'Plan for markup.sql'");
+        assert_eq!(browser.run("return document.querySelector('#text').value"), json!(text));
+        browser.run("return document.querySelector('main').innerText").to_string()
+    };
+
+    let planned = submit(&format!("{HOSTILE_GOAL}AND repository_id > 0\n"));
+    assert!(planned.contains("changes markup") && planned.contains("first"), "{planned}");
+    let invalid = submit(&HOSTILE_GOAL.replace("FROM replicas", "FROM replicaz"));
+    assert!(invalid.contains("goals/markup.sql:") && !invalid.contains("Effects"), "{invalid}");
+    assert_eq!(revisions(), before);
 }
 
 fn screenshot_dir() -> PathBuf {
@@ -205,6 +240,10 @@ fn every_page_passes_browser_checks() {
         ("goal", "/goals/replicas-suffice"),
         ("goal-markup", "/goals/markup"),
         ("explain", "/goals/replicas-suffice/explain"),
+        ("editor", "/editor"),
+        ("editor-markup", "/editor?goal=markup"),
+        ("revisions", "/revisions"),
+        ("revision", "/revisions/2"),
         ("backlog", "/backlog"),
         ("backlog-empty", "/backlog?state=stuck"),
         ("finding", finding_path.as_str()),
@@ -257,6 +296,7 @@ fn every_page_passes_browser_checks() {
             .filter(|item| name != "problem" || !item.contains("404"));
         problems.extend(logged.map(|item| format!("{name}: console message {item}")));
     }
+    assert_editor_only_plans(&browser, &up);
     assert_search_and_sorting_work(&browser, &base);
     assert_checks_detect_problems(&browser, &base);
     // Every page must also be readable and usable without JavaScript.

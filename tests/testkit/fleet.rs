@@ -5,7 +5,7 @@ use super::mtls::read_credentials;
 use super::port::free_port;
 use super::process::{Process, expect_success, json_output, run_on_database, trued};
 use super::up::{QUIET_SCHEDULE, ReplicaInfo, check_goals_met, replicas};
-use super::{secs, wait_until};
+use super::{goals, secs, wait_until};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -52,12 +52,9 @@ impl TestFleet {
     /// configuration file's content.
     pub fn start(directory: &Path, database_url: &str, fileservers: usize, settings: &str) -> Self {
         let file = directory.join("trued.toml");
-        copy_shipped("repairs", directory);
-        let repairs = directory.join("repairs");
         // Hedging changes request counts on an overloaded machine, so tests enable it explicitly.
         let no_hedging = (!settings.contains("hedge_listings"))
             .then(|| ("TRUED_ROUTER__HEDGE_LISTINGS".to_owned(), "false".to_owned()));
-        let settings = format!("{settings}\n[repairs]\ndirectory = \"{}\"\n", repairs.display());
         std::fs::write(&file, settings).expect("written");
         let listen = format!("127.0.0.1:{}", free_port());
         let mut fleet = Self {
@@ -163,6 +160,14 @@ impl TestFleet {
         let listen = format!("127.0.0.1:{}", free_port());
         let process = self.spawn_controller(name, &listen);
         self.extra_controllers.push(ExtraController { name: name.to_owned(), listen, process });
+    }
+
+    /// Returns a controller's API URL. Index 0 is the first controller.
+    pub fn controller_url(&self, number: usize) -> String {
+        match number.checked_sub(1) {
+            Some(index) => format!("http://{}", self.extra_controllers[index].listen),
+            None => self.url.clone(),
+        }
     }
 
     fn spawn_controller(&self, name: &str, listen: &str) -> Process {
@@ -382,6 +387,26 @@ impl TestFleet {
         expect_success(arguments, self.run(arguments), || self.logs())
     }
 
+    /// Overrides a goal's settings with the flags of `trued goal set`.
+    #[track_caller]
+    pub fn set_goal(&self, goal: &str, flags: &[&str]) {
+        goals::set_goal(goal, flags, |arguments| self.run(arguments));
+    }
+
+    /// Evaluates the named goals every `seconds`.
+    #[track_caller]
+    pub fn schedule_goals(&self, names: &[&str], seconds: u32) {
+        for name in names {
+            self.set_goal(name, &["--schedule", &format!("*/{seconds} * * * * *")]);
+        }
+    }
+
+    /// Puts goal and repair files, given as path and text, in force.
+    #[track_caller]
+    pub fn apply(&self, files: &[(&str, &str)]) {
+        goals::apply(&self.url, files);
+    }
+
     /// Overrides a limit.
     pub fn set_limit(&self, name: &str, value: &str) {
         self.run_ok(&["limits", "set", name, value, "--reason", "a test"]);
@@ -421,17 +446,5 @@ impl TestFleet {
             logs.push_str("\n---\n");
         }
         logs
-    }
-}
-
-/// Copies the project's `repairs` or `goals` into `directory`, for the test to edit.
-pub fn copy_shipped(name: &str, directory: &Path) {
-    let shipped = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
-    let copy = directory.join(name);
-    std::fs::create_dir_all(&copy).expect("create directory");
-    for entry in std::fs::read_dir(shipped).expect("list shipped files").flatten() {
-        if entry.path().extension().is_some_and(|suffix| suffix == "toml" || suffix == "sql") {
-            std::fs::copy(entry.path(), copy.join(entry.file_name())).expect("copy shipped file");
-        }
     }
 }

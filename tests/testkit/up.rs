@@ -2,7 +2,7 @@
 
 use super::git::git_succeeds;
 use super::process::{Process, expect_success, json_output, trued};
-use super::{secs, wait_until_with_diagnostics};
+use super::{goals, secs, wait_until_with_diagnostics};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -122,6 +122,26 @@ impl LocalFleet {
     #[track_caller]
     pub fn json(&self, arguments: &[&str]) -> Value {
         json_output(arguments, |arguments| self.run(arguments))
+    }
+
+    /// Overrides a goal's settings with the flags of `trued goal set`.
+    #[track_caller]
+    pub fn set_goal(&self, goal: &str, flags: &[&str]) {
+        goals::set_goal(goal, flags, |arguments| self.run(arguments));
+    }
+
+    /// Evaluates the named goals every `seconds`.
+    #[track_caller]
+    pub fn schedule_goals(&self, names: &[&str], seconds: u32) {
+        for name in names {
+            self.set_goal(name, &["--schedule", &format!("*/{seconds} * * * * *")]);
+        }
+    }
+
+    /// Puts goal and repair files, given as path and text, in force.
+    #[track_caller]
+    pub fn apply(&self, files: &[(&str, &str)]) {
+        goals::apply(&self.url(), files);
     }
 
     /// Returns all output of `trued up` so far.

@@ -102,6 +102,7 @@ impl LocalFleet {
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
+        fleet.cli(["repo", "default-replicas", "3", "--minimum", "1"])?;
         let import = ["repo", "import", "--name", NAME, "--replicas", &count].map(OsStr::new);
         fleet.cli(import.into_iter().chain([repository.canonicalize()?.as_os_str()]))?;
         fleet.clone_url = fleet.repository_field(NAME, "/clone_url")?;

@@ -35,8 +35,8 @@ pub use policy::{
     debug_rules, fleet_settings, goal_overrides, limits, pauses, quota_overrides, routing_rules,
 };
 pub use reconcile::{
-    attempts, candidates, change_probes, circuit_breakers, events, findings, goals, history,
-    leases, repairs,
+    attempts, budgets, candidates, change_probes, circuit_breakers, events, findings, goals,
+    history, leases, programs, revisions,
 };
 pub use serving::{push_events, pushes, route_leases, routing, traffic_minutes};
 pub use storage::{
@@ -58,6 +58,7 @@ pub mod error;
 pub mod report;
 pub mod scratch;
 pub mod settings;
+pub mod simulation;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

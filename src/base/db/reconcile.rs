@@ -4,6 +4,7 @@
 //! history.
 
 pub mod attempts;
+pub mod budgets;
 pub mod candidates;
 pub mod change_probes;
 pub mod circuit_breakers;
@@ -12,4 +13,5 @@ pub mod findings;
 pub mod goals;
 pub mod history;
 pub mod leases;
-pub mod repairs;
+pub mod programs;
+pub mod revisions;

@@ -14,15 +14,17 @@ pub const START: &str = "start";
 pub const PARTITIONED: &str = "partitioned";
 /// Breaker that blocks re-replication when many fileservers are offline at once.
 pub const OFFLINE: &str = "offline";
+/// Breaker of a database that was rebuilt from the disks and may have lost the operator's goals. It
+/// cannot be approved; applying goals resets it.
+pub const REBUILT: &str = "rebuilt";
+/// The reason of the breaker [`REBUILT`].
+pub const REBUILT_CAUSE: &str = "the database was rebuilt, and no goals have been applied since";
 
 /// Consecutive evaluations without the cause after which a goal's breaker resets.
 pub const RESET_AFTER_EVALUATIONS: i64 = 3;
 
 /// Unexplained removals per evaluation, out of all replicas.
 const REMOVALS: Allowance = Allowance { minimum: 50, thousandths: 1 };
-/// Lowered replication factors per evaluation, out of all repositories. The minimum is low so that
-/// it also protects a small fleet.
-const LOWERINGS: Allowance = Allowance { minimum: 5, thousandths: 1 };
 /// Fileservers past their grace period, out of the fleet.
 const PAST_GRACE: Allowance = Allowance { minimum: 2, thousandths: 30 };
 
@@ -43,7 +45,7 @@ pub fn name_for_goal(goal: &str) -> String {
     format!("goal:{goal}")
 }
 
-/// Returns the name of the breaker on a goal's replica removals and lowered replication factors.
+/// Returns the name of the breaker on a goal's replica removals.
 pub fn name_for_removals(goal: &str) -> String {
     format!("removals:{goal}")
 }
@@ -93,11 +95,6 @@ pub fn max_removals(replicas: i64) -> i64 {
     REMOVALS.of(replicas)
 }
 
-/// Returns how many of `repositories` one evaluation may lower the replication factor of.
-pub fn max_lowered(repositories: i64) -> i64 {
-    LOWERINGS.of(repositories)
-}
-
 /// Returns how many fileservers may be past their grace period at once.
 pub fn max_past_grace(fileservers: i64) -> i64 {
     PAST_GRACE.of(fileservers)
@@ -106,7 +103,8 @@ pub fn max_past_grace(fileservers: i64) -> i64 {
 /// Stored state of a circuit breaker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CircuitBreaker {
-    /// One of `start`, `partitioned`, `offline`, `rack:<name>`, `goal:<name>` or `removals:<goal>`.
+    /// One of `start`, `partitioned`, `offline`, `rebuilt`, `rack:<name>`, `goal:<name>` or
+    /// `removals:<goal>`.
     pub name: String,
     /// When the cause was first observed.
     pub since: Timestamp,
@@ -222,8 +220,6 @@ mod tests {
         assert_eq!(threshold(Some(5), None).max_findings(1_000_000), 5);
         assert_eq!(max_removals(1_000), 50);
         assert_eq!(max_removals(1_000_000), 1_000);
-        assert_eq!(max_lowered(20), 5);
-        assert_eq!(max_lowered(1_000_000), 1_000);
         assert_eq!(max_past_grace(4), 2);
         assert_eq!(max_past_grace(300), 9);
     }

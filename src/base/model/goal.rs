@@ -142,17 +142,10 @@ pub struct GoalStatus {
     pub error: Option<String>,
     /// Consecutive evaluations that did not finish.
     pub failures: i64,
-    /// The error that prevents the file on disk from being used.
-    pub file_error: Option<String>,
     /// Digest of the active definition.
     pub digest: Option<String>,
     /// Digest of the definition that last completed an evaluation.
     pub completed_digest: Option<String>,
-    /// Digest of the definition on disk, if it never completed an evaluation and the previous
-    /// version runs instead.
-    pub rolled_back_digest: Option<String>,
-    /// When the fallback to the previous version began.
-    pub rolled_back_at: Option<Timestamp>,
 }
 
 impl<R: EngineRow> FromRow<'_, R> for GoalStatus {
@@ -168,11 +161,8 @@ impl<R: EngineRow> FromRow<'_, R> for GoalStatus {
             duration_ms: row.read("duration_ms")?,
             error: row.read("error")?,
             failures: row.read("failures")?,
-            file_error: row.read("file_error")?,
             digest: row.read("digest")?,
             completed_digest: completed_digest.map(strip_override_digest),
-            rolled_back_digest: row.read("rolled_back_digest")?,
-            rolled_back_at: row.read("rolled_back_at")?,
         })
     }
 }
@@ -198,16 +188,8 @@ impl GoalStatus {
             duration_ms: None,
             error: None,
             failures: 0,
-            file_error: None,
             digest: None,
             completed_digest: None,
-            rolled_back_digest: None,
-            rolled_back_at: None,
         }
-    }
-
-    /// Returns the status of a new goal whose file is invalid.
-    pub fn invalid_file(goal: &str, error: &str) -> Self {
-        Self { file_error: Some(error.to_owned()), ..Self::new(goal) }
     }
 }

@@ -1,6 +1,5 @@
-//! Results of checking a goal: lint warnings, its query plan, and the rows that an edit changes.
+//! Results of checking a goal: lint warnings and its query plan.
 
-use crate::finding::Subject;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -50,21 +49,4 @@ pub struct TableScan {
     pub table: String,
     /// Current row count, if a counter exists.
     pub rows: Option<i64>,
-}
-
-/// A subject whose row differs between the two versions.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct GoalDiffRow {
-    /// `+` added, `-` removed, `~` changed.
-    pub sign: char,
-    /// The subject of the row.
-    pub subject: Subject,
-    /// Priority in the edited version, or in the active version for a removed row.
-    pub priority: i32,
-    /// Previous priority, if it changed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub was_priority: Option<i32>,
-    /// Reason in the edited version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub reason: Option<String>,
 }

@@ -4,7 +4,7 @@
 //! if a table is in none of them.
 
 /// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 54] = [
+pub const PUBLISHED: [&str; 55] = [
     "adoptions",
     "attempt_history",
     "attempts",
@@ -16,6 +16,7 @@ pub const PUBLISHED: [&str; 54] = [
     "clock",
     "countable_replicas",
     "counters",
+    "destructive_actions",
     "due_backups",
     "evaluations",
     "expirable_backup_chains",
@@ -62,19 +63,23 @@ pub const PUBLISHED: [&str; 54] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 18] = [
+pub const PRIVATE: [&str; 22] = [
     "_sqlx_migrations",
     "components",
     "debug_rules",
+    "definition_texts",
     "fleet",
     "former_names",
     "git_tokens",
     "goals_role",
     "join_tokens",
     "mirror_credentials",
+    "pending_change",
+    "programs",
     "quota_overrides",
     "removal_markers",
-    "repair_definitions",
+    "revision_files",
+    "revisions",
     "route_leases",
     "routing_rules",
     "secrets",

@@ -261,7 +261,8 @@ pub struct RepositoryCounts {
     pub counted_at: Timestamp,
     /// Repositories with as many healthy replicas as their replication factor.
     pub healthy: i64,
-    /// Repositories that lack a healthy replica but accept reads and pushes.
+    /// Repositories that accept reads and pushes, but lack a healthy replica or have a replication
+    /// factor below the fleet's minimum.
     pub degraded: RepositoryGroup,
     /// Repositories that accept reads but lack a write quorum.
     pub read_only: RepositoryGroup,

@@ -48,7 +48,10 @@ impl InventoryContext {
     ) -> anyhow::Result<Self> {
         match db.schema().await? {
             SchemaState::Current => {}
-            SchemaState::Behind(_) if create_schema => drop(db.migrate().await?),
+            SchemaState::Behind(_) if create_schema => {
+                db.migrate().await?;
+                trued_revisions::store_builtins(&db).await?;
+            }
             SchemaState::Behind(count) => {
                 let migrations = if count == 1 { "migration is" } else { "migrations are" };
                 return Err(AdminError::bad_request(format!("{count} {migrations} pending"))

@@ -30,4 +30,4 @@ pub mod upload;
 pub mod validate;
 
 pub use error::{AdminError, ErrorKind};
-pub use state::{Admin, ConfiguredLimits, GoalFiles};
+pub use state::{Admin, FileWatcher, Simulator};

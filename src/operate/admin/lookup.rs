@@ -60,7 +60,7 @@ pub async fn find_repository(admin: &Admin, name: &str) -> Result<Repository, Ad
         return Ok(repository);
     }
     let problem = AdminError::not_found(format!("repository {name:?} not found"));
-    if admin.goal_files.entries().iter().any(|goal| goal.name == name) {
+    if admin.definitions.current().goals.contains_key(name) {
         return Err(problem.hint(format!(
             "{name} is a goal: `trued goal show {name}` shows its state, `trued goal run {name}` \
              lists its violations"

@@ -8,5 +8,8 @@ pub mod goals;
 pub mod limits;
 pub mod loaded_goals;
 pub mod overrides;
+pub mod plans;
+pub mod revisions;
+pub mod undo;
 pub mod why;
 pub mod work;

@@ -2,6 +2,7 @@
 
 use crate::fleet::drain_history::DrainHistory;
 use crate::monitoring::snapshot::StatusSnapshot;
+use crate::reconciliation::plans::ReviewSlots;
 use crate::storage::Storage;
 use crate::traffic::rankings::RankingCache;
 use ed25519_dalek::SigningKey;
@@ -10,33 +11,32 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
-use trued_goals::library::GoalEntry;
-use trued_goals::overrides::GoalOverride;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::ChecksumKey;
 use trued_model::placement::Placement;
+use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_notify::{Outbox, ReconcileTrigger, TransportStatus};
 use trued_object_store::lfs::LfsStore;
-use trued_planner::RepairRegistry;
+use trued_revisions::{ActiveDefinitions, Definitions};
 
-/// The goal files that this process has loaded.
+/// Predicts what controllers and workers would do.
 ///
-/// The server implements this trait, because it also loads goals for workers.
-pub trait GoalFiles: Send + Sync {
-    /// Returns the goals as their files define them, without overrides.
-    fn entries(&self) -> Vec<GoalEntry>;
-
-    /// Reloads the files now instead of at the next poll. The loaded goals stay if that fails.
-    fn reload(&self) -> BoxFuture<'_, ()>;
+/// The server implements this trait, because it runs the controller's own code.
+pub trait Simulator: Send + Sync {
+    /// Returns the difference that `proposed` and `scenario` make, compared with `current`.
+    fn run<'a>(
+        &'a self,
+        current: Arc<Definitions>,
+        proposed: Arc<Definitions>,
+        scenario: &'a Scenario,
+    ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>>;
 }
 
-/// Limits from the repair files and the configuration, without run-time overrides.
-#[derive(Debug, Clone, Default)]
-pub struct ConfiguredLimits {
-    /// Current repair definitions.
-    pub repairs: RepairRegistry,
-    /// Maximum number of concurrent attempts in the fleet.
-    pub in_flight: u32,
+/// Applies the files that are saved in the directories of `trued up`.
+pub trait FileWatcher: Send + Sync {
+    /// Waits until the files saved so far are applied or pending. Gives up after a few seconds, and
+    /// returns at once if no file changed.
+    fn sync(&self) -> BoxFuture<'_, ()>;
 }
 
 /// Dependencies of the admin operations. Cheap to clone.
@@ -45,13 +45,16 @@ pub struct Admin {
     pub db: Database,
     /// Runs goal queries.
     pub source: GoalEvaluator,
-    /// Limits from the repair files and the configuration, without run-time overrides.
-    pub limits: ConfiguredLimits,
-    /// Goal overrides from the configuration.
-    pub config_overrides: Arc<Vec<GoalOverride>>,
+    /// The goals and repairs in force.
+    pub definitions: ActiveDefinitions,
+    /// Configured maximum number of concurrent attempts in the fleet, without its override.
+    pub in_flight: u32,
     /// Schedule of the goals that define none, if known.
     pub default_schedule: Option<cron::Schedule>,
-    pub goal_files: Arc<dyn GoalFiles>,
+    pub simulator: Arc<dyn Simulator>,
+    /// Set only in `trued up`.
+    pub file_watcher: Option<Arc<dyn FileWatcher>>,
+    pub review_slots: Arc<ReviewSlots>,
     /// Wakes the controller after a change is committed. Controllers also derive most events from
     /// the audit log, about a second later.
     pub trigger: ReconcileTrigger,

@@ -100,6 +100,21 @@ pub(crate) fn check_replication_factor(replication_factor: u32) -> Result<(), Ad
     )))
 }
 
+/// Refuses a replication factor below the fleet's minimum.
+pub(crate) fn check_minimum_factor(
+    replication_factor: u32,
+    minimum: u32,
+) -> Result<(), AdminError> {
+    if replication_factor >= minimum {
+        return Ok(());
+    }
+    Err(AdminError::bad_request(format!(
+        "cannot configure {}: the fleet's minimum replication factor is {minimum}",
+        format_count(replication_factor, "replica")
+    ))
+    .hint("an admin can change it with trued repo default-replicas N --minimum M"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

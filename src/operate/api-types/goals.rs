@@ -94,7 +94,9 @@ pub struct GoalDetails {
     pub default_schedule: Option<String>,
     /// Evaluation timeout.
     pub timeout_ms: Option<Millis>,
-    /// Path of the goal file.
+    /// Whether the goal is built in, overridden or the operator's.
+    pub origin: GoalOrigin,
+    /// Path of the goal's file in the revision.
     pub path: Option<String>,
     /// The population that the goal checks, as declared in its file. Only in `show`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -111,26 +113,28 @@ pub struct GoalDetails {
     /// Overrides of the file; later entries take precedence. Only in `show`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settings: Vec<OverrideDetails>,
-    /// The running version, if it differs from the file on disk.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub other_version: Option<RunningVersion>,
 }
 
-/// The running version of a goal when it differs from the file on disk.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RunningVersion {
-    /// Digest of the running version's text.
-    pub digest: String,
-    /// Since when it has run in place of an edit that never finished an evaluation.
-    pub since: Option<Timestamp>,
-    /// Why the file on disk is not in use.
-    pub reason: String,
-    /// Whether this response describes the running version. If false, it describes the file on
-    /// disk, the only version this process has.
-    pub shown: bool,
-    /// Whether the file was deleted.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub without_file: bool,
+/// Who wrote a goal's file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum GoalOrigin {
+    /// The goal ships with trued.
+    BuiltIn,
+    /// An operator's file replaces the built-in goal of the same name.
+    Overridden,
+    /// An operator added the goal.
+    Operator,
+}
+
+impl std::fmt::Display for GoalOrigin {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(match self {
+            Self::BuiltIn => "built in",
+            Self::Overridden => "overridden",
+            Self::Operator => "operator's",
+        })
+    }
 }
 
 /// Request to evaluate goals immediately.
@@ -206,7 +210,4 @@ pub struct GoalRun {
     /// Overrides of the goal file.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settings: Vec<OverrideDetails>,
-    /// The running version, if it differs from the file on disk.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub other_version: Option<RunningVersion>,
 }

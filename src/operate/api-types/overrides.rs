@@ -1,27 +1,15 @@
-//! API types for goal dry runs, pauses and overrides.
+//! API types for query plans, evaluation history, pauses and overrides.
 
 use crate::operation::operations;
-use crate::{ChangeResponse, CheckGoalResponse, GoalSummary, HistoryQuery, RunningVersion};
+use crate::{ChangeResponse, GoalSummary, HistoryQuery};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use trued_model::goal_check::{GoalDiffRow, LintWarning, QueryPlan, SuppressedWarning};
+use trued_model::goal_check::{LintWarning, QueryPlan, SuppressedWarning};
 use trued_model::report::EvaluationRow;
-use trued_model::{ByteSize, Millis, Timestamp};
+use trued_model::{Millis, Timestamp};
 use utoipa::ToSchema;
 
 operations! {
     enum OverrideOperation;
-
-    /// Requires an operator, because it runs arbitrary SQL. A check only prepares the query.
-    DiffGoal {
-        id: "dry_run_diff",
-        summary: "Compare an edited goal with the running version; changes nothing",
-        method: Post,
-        path: "/goals/diff",
-        role: Operator,
-        request: Json<DiffGoalRequest>,
-        response: GoalDiff,
-    }
 
     ExplainGoal(name: String) {
         id: "dry_run_explain",
@@ -71,6 +59,16 @@ operations! {
         request: Json<SetOverridesRequest>,
         response: ChangeResponse,
     }
+
+    UndoRevision {
+        id: "revisions_undo",
+        summary: "Reverse what can be reversed of a revision's destructive repairs",
+        method: Post,
+        path: "/undo",
+        role: Admin,
+        request: Json<UndoRevisionRequest>,
+        response: ChangeResponse,
+    }
 }
 
 /// An active pause of a goal.
@@ -96,62 +94,6 @@ impl GoalSummary {
     }
 }
 
-/// Request to compare an edited goal with the running version.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct DiffGoalRequest {
-    /// File path, used in messages and to derive the goal name.
-    pub path: String,
-    /// Contents of the edited file.
-    pub text: String,
-    /// Maximum number of rows returned for each kind of difference.
-    #[serde(default)]
-    pub limit: Option<usize>,
-}
-
-/// Differences between an edited goal and the running version on current data.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct GoalDiff {
-    /// Goal name.
-    pub goal: String,
-    /// Result of checking the edit. If it has an error, nothing is compared.
-    #[serde(flatten)]
-    pub checked: CheckGoalResponse,
-    /// Value bound to `:now` for both versions.
-    pub now: Timestamp,
-    /// Row count of the running version; null if there is none or it failed.
-    pub before: Option<u64>,
-    /// Why the running version failed. All rows of the edit then count as added.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub unfinished: Option<String>,
-    /// Whether the edit is identical to the running version.
-    #[serde(default)]
-    pub same_text: bool,
-    /// Row count of the edit.
-    pub after: u64,
-    /// Number of subjects that only the edit returns.
-    pub added: u64,
-    /// Number of subjects that only the running version returns.
-    pub removed: u64,
-    /// Number of subjects that both return with different values.
-    pub changed: u64,
-    /// Whether there were too many rows to compare them all.
-    pub more: bool,
-    /// The first differing rows, sorted by subject.
-    pub rows: Vec<GoalDiffRow>,
-    /// Display names, keyed by subject.
-    #[serde(default)]
-    pub names: BTreeMap<String, String>,
-    /// The edit's repair; null if its findings are report-only.
-    pub repair: Option<String>,
-    /// Number of attempts that the added subjects would start, one per repository.
-    pub attempts: u64,
-    /// Bytes that those attempts would transfer.
-    pub bytes: ByteSize,
-    /// Reasons they would not start immediately: a pause, a circuit breaker or `for`.
-    pub held: Vec<String>,
-}
-
 /// The database's plan for a goal's query.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct GoalPlan {
@@ -168,9 +110,6 @@ pub struct GoalPlan {
     /// Lint warnings that the file suppresses, with its reasons.
     #[serde(default)]
     pub ignored: Vec<SuppressedWarning>,
-    /// The running version, if it differs from the file on disk.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub other_version: Option<RunningVersion>,
 }
 
 /// A page of a goal's evaluations.
@@ -229,9 +168,26 @@ pub struct SetOverridesRequest {
     /// Keys to unset.
     #[serde(default)]
     pub unset: Vec<String>,
+    /// Number of subjects that a destructive goal affects after the change. Requires an admin.
+    #[serde(default)]
+    pub confirm: Option<u64>,
     /// Reason for the audit log.
     pub reason: String,
     /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to reverse the destructive repairs that started while a revision was in force.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UndoRevisionRequest {
+    /// Revision number.
+    pub revision: i64,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Report what would be reversed without changing anything.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -248,9 +204,4 @@ pub struct OverrideDetails {
     /// Why the setting has no effect, if so.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
-}
-
-/// Whether a goal has an invalid file or a pause that blocks its repairs.
-pub fn needs_attention(goal: &GoalSummary) -> bool {
-    goal.file_error.is_some() || goal.is_paused()
 }

@@ -42,6 +42,9 @@ pub struct FleetStatus {
     /// Recent Git traffic.
     #[serde(default)]
     pub traffic: TrafficSummary,
+    /// The revision of the goals and repairs that is in force.
+    #[serde(default)]
+    pub revision: i64,
     /// State of each goal.
     pub goals: Vec<GoalSummary>,
     /// Counts of pending repair work.
@@ -107,6 +110,9 @@ pub struct GoalSummary {
     pub name: String,
     /// Whether the goal is met, unmet or unknown.
     pub state: GoalState,
+    /// Whether the goal is met only because its population is 0. Only in the goal list.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_subjects: bool,
     /// Number of violations in the last evaluation.
     pub findings: i64,
     /// Whether the count is a lower bound because counting took too long.
@@ -115,14 +121,8 @@ pub struct GoalSummary {
     pub evaluated_at: Option<Timestamp>,
     /// Duration of the last evaluation.
     pub duration_ms: Option<Millis>,
-    /// The evaluation error or, if there is none, the file error.
+    /// Why the last evaluation failed.
     pub error: Option<String>,
-    /// Why the goal file is not in use. The last valid version runs instead, if there is one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub file_error: Option<String>,
-    /// Whether no version is running: the file is invalid and no valid version was loaded.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub no_version: bool,
     /// The health code that the goal raises while it has findings, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<GoalHealthCode>,

@@ -281,8 +281,8 @@ pub struct RepairDetails {
     pub subject: String,
     /// The step that it runs.
     pub step: String,
-    /// Command line, if the step runs an external program.
-    pub exec: Vec<String>,
+    /// Name of the program that the step runs, as workers declare it in `[programs.NAME]`.
+    pub program: Option<String>,
     /// Number of queued or running attempts.
     pub in_flight: i64,
     /// Effective limits.
@@ -327,6 +327,9 @@ pub struct ApproveRequest {
     /// Full name of the circuit breaker.
     #[serde(default)]
     pub breaker: Option<String>,
+    /// Number of findings over the goal's budget that may be repaired. Requires an admin.
+    #[serde(default)]
+    pub confirm: Option<u64>,
     /// Reason for the audit log. Required.
     pub reason: String,
     /// Validate the request without changing anything.

@@ -10,7 +10,8 @@ use trued_admin::content::{
 use trued_admin::fleet::{drains, fileservers, labels, maintenance_leases};
 use trued_admin::monitoring::{mutes, status};
 use trued_admin::reconciliation::{
-    backlog, circuit_breakers, goal_tools, goals, limits, overrides, why, work,
+    backlog, circuit_breakers, goal_tools, goals, limits, overrides, plans, revisions, undo, why,
+    work,
 };
 use trued_admin::traffic::{debug_rules, quotas, routing, top, webhooks};
 
@@ -117,12 +118,12 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             RemoveMirror => mirrors::remove,
         }
         OverrideOperation {
-            DiffGoal => goal_tools::diff,
             ExplainGoal => goal_tools::explain,
             ListEvaluations => goal_tools::history,
             PauseGoal => overrides::pause,
             ResumeGoal => overrides::resume,
             SetOverrides => overrides::set,
+            UndoRevision => undo::undo,
         }
         PurgeOperation {
             PurgeUnreachable => purges::request,
@@ -152,6 +153,12 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             SetReplicationFactor => repositories::set_replication_factor,
             GetDefaultReplicationFactor => repositories::default_replication_factor,
             SetDefaultReplicationFactor => repositories::set_default_replication_factor,
+        }
+        RevisionOperation {
+            PlanChange => plans::plan,
+            ApplyRevision => revisions::apply,
+            ListRevisions => revisions::list,
+            GetRevision => revisions::show,
         }
         RoutingOperation {
             GetRoutingRules => routing::show,

@@ -5,18 +5,18 @@ use super::{ApiState, router};
 use axum::body::{Body, to_bytes};
 use axum::extract::ConnectInfo;
 use axum::http::{Request, StatusCode};
-use doubles::{AcceptingStorage, fixed_goals};
+use doubles::{AcceptingStorage, IdleSimulator, fixed_goals};
 use ed25519_dalek::SigningKey;
 use futures::FutureExt as _;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tower::ServiceExt as _;
-use trued_admin::{Admin, ConfiguredLimits};
+use trued_admin::Admin;
 use trued_api_types::{FinishImportRequest, ImportPlan};
-use trued_db::goals::GoalRegistration;
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{components, fileservers, goals};
+use trued_db::{components, fileservers};
+use trued_goals::Goal;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::{Checksum, ChecksumKey};
 use trued_model::fleet::Health;
@@ -29,6 +29,7 @@ use trued_planner::placement::WeightedPlacement;
 use trued_testkit::mtls::component;
 
 mod auth;
+mod budgets;
 mod connection_loss;
 mod debug_rules;
 mod doubles;
@@ -43,6 +44,7 @@ mod policy;
 mod quotas;
 mod replicas;
 mod reporting;
+mod revisions;
 mod routing;
 mod top;
 mod work;
@@ -67,13 +69,12 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
         admin: Admin {
             db: scratch.database().clone(),
             source: GoalEvaluator::new(scratch.url()).unwrap(),
-            limits: ConfiguredLimits {
-                repairs: Arc::new(trued_planner::library::shipped().unwrap()).into(),
-                in_flight: 2_000,
-            },
-            config_overrides: Arc::default(),
+            definitions: fixed_goals(&[]),
+            in_flight: 2_000,
             default_schedule: None,
-            goal_files: fixed_goals(Vec::new()),
+            simulator: Arc::new(IdleSimulator),
+            file_watcher: None,
+            review_slots: Arc::default(),
             trigger: ReconcileTrigger::new(),
             storage: Arc::new(AcceptingStorage),
             fleet: FLEET.into(),
@@ -142,6 +143,12 @@ async fn waits_for_late_body_and_keeps_connection() {
     fixture.scratch.close().await;
 }
 
+/// Returns the path of a goal whose first line names it.
+fn goal_path(text: &str) -> String {
+    let name = text.lines().next().unwrap().strip_prefix("-- goal:").unwrap();
+    format!("goals/{}.sql", name.trim())
+}
+
 /// Returns a loopback peer address.
 fn loopback_peer() -> ConnectInfo<SocketAddr> {
     ConnectInfo(SocketAddr::from(([127, 0, 0, 1], 9)))
@@ -156,6 +163,36 @@ fn public_key(number: u8) -> PublicKey {
 }
 
 impl ApiFixture {
+    /// Stores a revision with the built-in files and these goals, and follows the database from
+    /// then on.
+    async fn install(&mut self, texts: &[&str]) {
+        let files = texts.iter().map(|text| (goal_path(text), (*text).to_owned())).collect();
+        let admin = &mut self.api.admin;
+        admin.definitions = trued_revisions::testing::install(&admin.db, files).await;
+    }
+
+    /// Makes this the only goal, without a revision.
+    async fn declare(&mut self, text: &str) -> Goal {
+        let goal = self.parse(text);
+        self.register(&goal.name, &goal.digest).await;
+        self.api.admin.definitions = fixed_goals(&[&goal]);
+        goal
+    }
+
+    fn parse(&self, text: &str) -> Goal {
+        Goal::parse(goal_path(text).as_ref(), text, self.api.admin.source.engine()).unwrap()
+    }
+
+    /// Gives a goal its row in the database, as storing a revision does.
+    async fn register(&self, goal: &str, digest: &str) {
+        let sql = r"
+            INSERT INTO goal_states (goal, state, digest)
+            VALUES ($1, 'unknown', $2)
+                ON CONFLICT (goal) DO UPDATE SET digest = excluded.digest";
+        let query = trued_db::testing::query(&self.api.admin.db, sql);
+        query.bind(goal).bind(digest).execute().await.unwrap();
+    }
+
     /// Adds online fileservers `fs-1`, `fs-2`, … with free space.
     async fn add_fileservers(&self, count: u8) {
         for number in 1..=count {
@@ -542,14 +579,7 @@ async fn adds_component_once_by_public_key() {
 #[tokio::test]
 async fn pause_requires_goal_expiry_and_reason() {
     let fixture = fixture().await;
-    let declared = GoalRegistration {
-        goal: "all-well".into(),
-        digest: None,
-        definition: None,
-        file_error: Some("bad".into()),
-        rolled_back_digest: None,
-    };
-    goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
+    fixture.register("all-well", "d").await;
     let path = "/api/v1/goals/all-well/pause";
     let valid = json!({ "for_ms": 3_600_000, "reason": "a rack moves" });
     for (path, payload, expected) in [
@@ -565,16 +595,11 @@ async fn pause_requires_goal_expiry_and_reason() {
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
     let goal = &status["goals"][0];
     assert_eq!(goal["paused"]["reason"], json!("a rack moves"));
-    assert_eq!(goal["file_error"], json!("bad"));
-    assert_eq!(goal["no_version"], true);
     let (_, text) = fixture.send("GET", "/metrics", None).await;
-    for line in ["trued_goals_paused 1", "trued_goal_file_errors 1"] {
-        assert!(text.as_str().unwrap().contains(line), "{text}");
-    }
+    assert!(text.as_str().unwrap().contains("trued_goals_paused 1"), "{text}");
     let (_, history) = fixture.send("GET", "/api/v1/goals/all-well/history", None).await;
     assert_eq!(history["evaluations"], json!([]));
-    let note = "goal all-well was never evaluated because its file is invalid: bad (trued goal \
-         show all-well)";
+    let note = "goal all-well has not been evaluated yet; run trued goal evaluate all-well";
     assert_eq!(history["note"], note);
     let (_, changed) = fixture.send("POST", "/api/v1/goals/all-well/resume", Some(json!({}))).await;
     assert_eq!(changed["changed"], true);

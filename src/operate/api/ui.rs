@@ -11,6 +11,7 @@ mod backlog;
 mod bulk;
 mod chart;
 mod components;
+mod editor;
 mod fileserver;
 mod filters;
 mod finding;
@@ -24,6 +25,7 @@ mod login;
 mod outcome;
 mod overview;
 mod repositories;
+mod revisions;
 mod search;
 pub mod security_headers;
 mod traffic;
@@ -47,6 +49,10 @@ pub fn routes() -> Router<ApiState> {
         .route("/goals", get(goal::list))
         .route("/goals/{name}", get(goal::show))
         .route("/goals/{name}/explain", get(goal::explain))
+        .route("/editor", get(editor::show))
+        .route("/editor/download", post(editor::download))
+        .route("/revisions", get(revisions::list))
+        .route("/revisions/{number}", get(revisions::show))
         .route("/backlog", get(backlog::list))
         .route("/backlog/{id}", get(finding::show))
         .route("/repositories", get(repositories::list))
@@ -63,7 +69,7 @@ pub fn routes() -> Router<ApiState> {
         .route(security_headers::ICON, get(security_headers::icon));
     let action_routes = Router::new()
         .route("/fileservers/{name}/intent", post(fileserver::set_intent))
-        .route("/goals/{name}/diff", post(goal::diff))
+        .route("/editor", post(editor::plan))
         .route("/goals/{name}/pause", post(goal::pause))
         .route("/goals/{name}/resume", post(goal::resume))
         .route("/goals/{name}/approve", post(goal::approve))

@@ -25,8 +25,8 @@ use trued_api_types::operation::{BASE_PATH, Method, Operation, Route, encoding};
 /// Timeout for an upload and its response. A repository can be many gigabytes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_hours(12);
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
-/// Timeout for requests that run goal queries. Two versions of a goal may each reach their own
-/// timeout, and the response reports which did.
+/// Timeout for requests that run goal queries. A plan runs each changed goal up to its own timeout
+/// and then simulates, and the response reports what did not finish.
 const LONG_TIMEOUT: Duration = Duration::from_mins(30);
 
 const TOKEN_ENV_VAR: &str = "TRUED_TOKEN";

@@ -21,6 +21,7 @@ mod limits;
 mod manual;
 mod migrate;
 mod mirror;
+mod plan;
 mod quota;
 mod repair;
 mod repo;
@@ -43,7 +44,10 @@ use trued_runtime::telemetry;
 
 /// Headings of `trued --help` and their commands, in display order.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Everyday commands", &["status", "why", "repo", "fileserver", "goal", "backlog", "up"]),
+    (
+        "Everyday commands",
+        &["status", "why", "repo", "fileserver", "goal", "plan", "backlog", "up"],
+    ),
     ("Monitor the fleet", &["top", "health", "audit"]),
     ("Control repairs", &["repair", "attempts", "limits"]),
     ("Copy and recover data", &["mirror", "backup", "inventory"]),
@@ -104,11 +108,16 @@ pub enum Command {
     Backup(backup::BackupCommand),
     /// Add, inspect, quiesce, evacuate and retire fileservers.
     Fileserver(fileserver::FileserverCommand),
-    /// Write, test, inspect, pause and override goals.
+    /// Write, test, apply, inspect, pause and override goals.
     ///
-    /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml. The goal
-    /// and its findings disappear ten minutes later.
+    /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml, and
+    /// applying the directory. To disable a built-in goal, override it with `mode: observe`.
     Goal(goal::GoalCommand),
+    /// Show what a change of goals, or losing or adding fileservers, would do.
+    ///
+    /// Changes nothing. Exit code 1: a file is invalid; else 4: it needs confirmation; else 3:
+    /// repairs are blocked or goals conflict; else 7: the plan is incomplete.
+    Plan(plan::PlanArgs),
     /// Inspect repairs and their effective limits.
     Repair(repair::RepairCommand),
     /// List and manage open findings that need a repair.
@@ -137,7 +146,7 @@ pub enum Command {
     Top(top::TopArgs),
     /// Mute or unmute health codes. `trued status` shows the active codes.
     Health(health::HealthCommand),
-    /// Check or show the configuration, or export the built-in goals and repairs.
+    /// Check or show the configuration.
     Config(config::ConfigCommand),
     /// Print a shell completion script.
     Completions(manual::CompletionsArgs),
@@ -181,7 +190,7 @@ impl Command {
 
     /// Whether it writes only files that are meant for other users: definitions and manuals.
     const fn writes_public_files(&self) -> bool {
-        matches!(self, Self::Config(_) | Self::Goal(_) | Self::Repair(_) | Self::Man(_))
+        matches!(self, Self::Goal(_) | Self::Repair(_) | Self::Man(_))
     }
 }
 
@@ -234,6 +243,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Backup(args) => Box::pin(backup::run(&global, args)).await,
         Command::Fileserver(args) => fileserver::run(&global, args).await,
         Command::Goal(args) => goal::run(&global, args).await,
+        Command::Plan(args) => plan::run(&global, args).await,
         Command::Repair(args) => repair::run(&global, args).await,
         Command::Backlog(args) => backlog::run(&global, args).await,
         Command::Attempts(args) => attempts::run(&global, args).await,

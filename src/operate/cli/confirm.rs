@@ -1,6 +1,6 @@
 //! Confirmation prompt for dangerous operations.
 
-use crate::failure::CliError;
+use crate::failure::{CliError, Exit};
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 /// Requires the user to type `name`, unless `--yes` was given.
@@ -8,17 +8,42 @@ pub fn confirm_by_name(name: &str, consequence: &str, yes: bool) -> Result<(), C
     if yes {
         return Ok(());
     }
-    if !std::io::stdin().is_terminal() {
-        return Err(CliError::usage(format!("{name}: {consequence}; confirm with --yes")));
+    match ask(&format!("{name}: {consequence}\ntype the name to continue: ")) {
+        Some(typed) if typed == name => Ok(()),
+        Some(typed) => {
+            Err(CliError::usage(format!("{typed:?} does not match {name}; nothing was changed")))
+        }
+        None => Err(CliError::usage(format!("{name}: {consequence}; confirm with --yes"))),
     }
+}
 
-    eprint!("{name}: {consequence}\ntype the name to continue: ");
+/// Asks whether to apply a change of goals. A destructive change has a number, `required`, which
+/// the user must type whatever `yes` is. Returns the typed number, which the server checks.
+pub fn confirm_change(required: Option<u64>, yes: bool) -> Result<Option<u64>, CliError> {
+    let Some(required) = required else {
+        if yes || ask("type yes to apply this change: ").as_deref() == Some("yes") {
+            return Ok(None);
+        }
+        return Err(CliError::usage("the change was not confirmed; nothing was applied")
+            .hint("pass --yes to apply it without a question"));
+    };
+
+    let typed = ask(&format!("type the number of affected subjects ({required}) to apply: "));
+    typed.and_then(|typed| typed.replace(',', "").parse().ok()).map(Some).ok_or_else(|| {
+        CliError::new(Exit::Unsafe, "the destructive change was not confirmed; nothing was applied")
+            .hint(format!("check the plan, then pass --confirm {required}"))
+    })
+}
+
+/// Returns the user's answer, or `None` if there is no terminal to read from.
+fn ask(question: &str) -> Option<String> {
+    if !std::io::stdin().is_terminal() {
+        return None;
+    }
+    eprint!("{question}");
     let _ = std::io::stderr().flush();
 
     let mut typed = String::new();
-    let read = std::io::stdin().lock().read_line(&mut typed);
-    if read.is_ok() && typed.trim() == name {
-        return Ok(());
-    }
-    Err(CliError::usage(format!("{:?} does not match {name}; nothing was changed", typed.trim())))
+    std::io::stdin().lock().read_line(&mut typed).ok()?;
+    Some(typed.trim().to_owned())
 }

@@ -1,11 +1,9 @@
 //! Loads the configuration for commands: files, then the environment, then flags.
 
 use crate::args::GlobalArgs;
-use std::path::PathBuf;
 use std::sync::Once;
 use trued_config::{Config, ConfigLayers};
 use trued_model::ByteSize;
-use trued_planner::{RepairSet, library};
 use trued_runtime::http::{Proxies, TrustedRoots};
 use trued_server::settings::read;
 use trued_server::{ProcessConfig, database};
@@ -86,20 +84,6 @@ pub(crate) fn for_process(global: &GlobalArgs, flags: &[Flag]) -> anyhow::Result
     }
     let config = Config::from_layers(&layers)?;
     Ok(ProcessConfig { config, layers, file: global.config.clone() })
-}
-
-pub fn repairs(global: &GlobalArgs) -> anyhow::Result<RepairSet> {
-    let config = load(global, &[])?;
-    trued_server::files::locate(&config).repairs()
-}
-
-/// Lists the files in `repairs.directory`, else the repairs in the data directory. Returns `None`
-/// if the built-in repairs are used.
-pub fn repair_files(global: &GlobalArgs) -> anyhow::Result<Option<Vec<PathBuf>>> {
-    let config = load(global, &[])?;
-    let data_repairs = Some(global.data.join("repairs")).filter(|path| path.is_dir());
-    let Some(directory) = config.repairs.directory.or(data_repairs) else { return Ok(None) };
-    Ok(Some(library::list_files(&directory)?))
 }
 
 /// Returns the database URL from the flag or the configuration.

@@ -44,7 +44,7 @@ impl Input<'_> {
 }
 
 /// Converts a string, integer or Boolean to text, the form that variables and flags also have.
-pub fn scalar(value: &DeValue<'_>) -> Option<String> {
+fn scalar(value: &DeValue<'_>) -> Option<String> {
     match value {
         DeValue::String(text) => Some(text.to_string()),
         DeValue::Integer(number) => Some(number.to_string()),
@@ -57,12 +57,27 @@ fn strings(value: &DeValue<'_>) -> Option<Vec<String>> {
     value.as_array()?.iter().map(|item| item.get_ref().as_str().map(str::to_owned)).collect()
 }
 
+/// Says what to use instead of a key that an earlier version had.
+fn replacement(key: &str) -> Option<&'static str> {
+    match key.split_once('.')? {
+        ("goals" | "repairs", "directory") => {
+            Some("store the files in the database with `trued goal apply DIR`")
+        }
+        ("goal", _) => Some("override a goal's settings with `trued goal set`"),
+        ("worker", "exec") => Some("list a worker's programs in [programs.NAME] sections"),
+        _ => None,
+    }
+}
+
 /// Lists the keys in the section of `unknown`, or all sections if that section does not exist.
 pub fn valid_names(unknown: &str) -> String {
     fn section(name: &str) -> &str {
         name.split_once('.').map_or(name, |(section, _)| section)
     }
 
+    if let Some(replacement) = replacement(unknown) {
+        return replacement.to_owned();
+    }
     let names = KEYS.iter().map(|(name, _)| name.as_str());
     let siblings: Vec<_> = names.clone().filter(|name| section(name) == section(unknown)).collect();
     if !siblings.is_empty() {

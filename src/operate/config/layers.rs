@@ -1,18 +1,17 @@
 //! Layered configuration values (defaults, files, environment and flags), each with its origin.
 
+mod programs;
 mod webhooks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::str::FromStr as _;
 
 use toml::de::{DeTable, DeValue};
-use trued_goals::overrides::GoalOverride;
-use trued_model::goal::GoalMode;
-use trued_model::settings::{Key, RawValue, value};
+use trued_model::settings::{Key, RawValue};
 
 use crate::keys::{self, Input, KEYS};
 use crate::sections::Config;
+use programs::ProgramSection;
 use webhooks::WebhookSection;
 
 /// Source of a configuration value.
@@ -81,8 +80,7 @@ pub struct ConfigLayers {
     parsed: Config,
     /// By full key name.
     values: BTreeMap<String, ExplicitValue>,
-    /// By goal name and key.
-    goals: BTreeMap<(String, String), GoalOverride>,
+    programs: BTreeMap<String, ProgramSection>,
     webhooks: BTreeMap<String, WebhookSection>,
     unknown_variables: Vec<UnknownVariable>,
 }
@@ -156,19 +154,14 @@ impl ConfigLayers {
             .map(|unknown| (unknown.name.as_str(), unknown.warning.as_str()))
     }
 
-    /// Returns every key, followed by the keys that are set for webhooks.
+    /// Returns every key, followed by the keys that are set for programs and webhooks.
     pub fn display_values(&self) -> Vec<DisplayedValue> {
         let keys = KEYS.iter().map(|(name, key)| DisplayedValue {
             key: name.clone(),
             value: key.redact(self.effective_value(name, key)),
             origin: self.origin(name).clone(),
         });
-        keys.chain(self.webhook_display_values()).collect()
-    }
-
-    /// Returns the `[goal.NAME]` overrides, sorted by goal and key.
-    pub(crate) fn goal_overrides(&self) -> Vec<GoalOverride> {
-        self.goals.values().cloned().collect()
+        keys.chain(self.program_display_values()).chain(self.webhook_display_values()).collect()
     }
 
     /// Applies the flags of an earlier load, which stay in effect for the life of the process.
@@ -196,8 +189,10 @@ impl ConfigLayers {
         for (name, key) in KEYS.iter() {
             all.insert(name.clone(), self.effective_value(name, key).clone());
         }
-        for GoalOverride { goal, name, value, .. } in self.goals.values() {
-            all.insert(format!("goal.{goal}.{name}"), RawValue::Text(value.clone()));
+        for (name, program) in &self.programs {
+            for (key, explicit) in &program.values {
+                all.insert(format!("programs.{name}.{key}"), explicit.value.clone());
+            }
         }
         for (name, webhook) in &self.webhooks {
             for (key, explicit) in &webhook.values {
@@ -224,6 +219,7 @@ impl ConfigLayers {
         let origin = ConfigOrigin::Environment(name.to_owned());
         let key = key.to_lowercase();
         match section {
+            "PROGRAMS" => self.put_program(&key.replace("__", "."), Input::Text(value), origin),
             "WEBHOOKS" => self.put_webhook(&key.replace("__", "."), Input::Text(value), origin),
             _ => self.put(&format!("{}.{key}", section.to_lowercase()), Input::Text(value), origin),
         }
@@ -246,15 +242,11 @@ impl ConfigLayers {
             for (key, value, origin) in file.entries(table) {
                 let name = format!("{section}.{key}");
                 match (section, value.as_table()) {
-                    ("goal", Some(table)) => self.read_goal(file, key, table)?,
-                    ("goal", None) => {
-                        let reason = "expected a table such as [goal.NAME]";
-                        return Err(value_error(&name, &origin, reason));
-                    }
+                    ("programs", Some(table)) => self.read_program(file, key, table)?,
                     ("webhooks", Some(table)) => self.read_webhook(file, key, table)?,
-                    ("webhooks", None) => {
-                        let reason = "expected a [webhooks.NAME] section";
-                        return Err(value_error(&name, &origin, reason));
+                    ("programs" | "webhooks", None) => {
+                        let reason = format!("expected a [{section}.NAME] section");
+                        return Err(value_error(&name, &origin, &reason));
                     }
                     _ => self.put(&name, Input::Toml(value), origin)?,
                 }
@@ -275,56 +267,15 @@ impl ConfigLayers {
         Ok(())
     }
 
-    /// Reads a `[goal.NAME]` table. Values are fully validated only once the goal file is loaded.
-    fn read_goal(
+    fn read_program(
         &mut self,
         file: SourceFile<'_>,
-        goal: &str,
+        program: &str,
         table: &DeTable<'_>,
     ) -> Result<(), ConfigError> {
         for (key, value, origin) in file.entries(table) {
-            match (key, value.as_table()) {
-                ("param", Some(params)) => {
-                    for (param, value, origin) in file.entries(params) {
-                        self.put_goal_override(goal, format!("param.{param}"), value, &origin)?;
-                    }
-                }
-                ("mode" | "schedule" | "breaker", _) => {
-                    self.put_goal_override(goal, key.to_owned(), value, &origin)?;
-                }
-                _ => {
-                    return Err(ConfigError::UnknownKey {
-                        origin: origin.to_string(),
-                        key: format!("goal.{goal}.{key}"),
-                        valid_names: "valid keys: mode, schedule, breaker, param.NAME".to_owned(),
-                    });
-                }
-            }
+            self.put_program(&format!("{program}.{key}"), Input::Toml(value), origin)?;
         }
-        Ok(())
-    }
-
-    fn put_goal_override(
-        &mut self,
-        goal: &str,
-        name: String,
-        value: &DeValue<'_>,
-        origin: &ConfigOrigin,
-    ) -> Result<(), ConfigError> {
-        let error = |reason: &str| value_error(&format!("goal.{goal}.{name}"), origin, reason);
-        let value = keys::scalar(value).filter(|_| !value.is_bool());
-        let value = value.ok_or_else(|| error("expected a string or an integer"))?;
-
-        let checked = match name.as_str() {
-            "schedule" => value::schedule(&value).map(drop),
-            "mode" => GoalMode::from_str(&value).map(drop).map_err(|error| error.to_string()),
-            _ => Ok(()),
-        };
-        checked.map_err(|reason| error(&reason))?;
-
-        let key = (goal.to_owned(), name.clone());
-        let origin = origin.to_string();
-        self.goals.insert(key, GoalOverride { goal: goal.to_owned(), name, value, origin });
         Ok(())
     }
 
@@ -410,11 +361,11 @@ mod tests {
     #[test]
     fn reports_changed_values_but_not_moves_or_flags() {
         let mut before = load(
-            "[goals]\npoll_interval = \"5s\"\nschedule = \"0 * * * * *\"\n[goal.x]\n\
-             mode = \"observe\"\n",
+            "[goals]\npoll_interval = \"5s\"\nschedule = \"0 * * * * *\"\n[programs.x]\n\
+             harmless = true\n",
         );
         before.set_flag("--schedule", "goals.schedule", "0 0 * * * *").unwrap();
-        let same = load("\n\n[goal.x]\nmode = \"observe\"\n").with_flags_of(&before).unwrap();
+        let same = load("\n\n[programs.x]\nharmless = true\n").with_flags_of(&before).unwrap();
         assert_eq!(
             before.changed_keys(&same),
             Vec::<String>::new(),
@@ -425,7 +376,7 @@ mod tests {
         let other = load(other).with_flags_of(&before).unwrap();
         assert_eq!(
             before.changed_keys(&other),
-            ["goal.x.mode", "goals.poll_interval", "webhooks.b.url"]
+            ["goals.poll_interval", "programs.x.harmless", "webhooks.b.url"]
         );
     }
 }

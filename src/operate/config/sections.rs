@@ -1,20 +1,21 @@
 //! Composes the sections that other crates declare.
 
+use std::collections::BTreeMap;
+
 use trued_agent::{AdmissionSettings, AgentSettings, FetchCacheSettings, OperationLogSettings};
 use trued_api::settings::{HttpSettings, JoinSettings};
 use trued_controller::{
     BackgroundScanSettings, BackpressureSettings, DispatchSettings, FleetSettings, GoalsSettings,
-    HeartbeatSettings, RepairsSettings, RetentionSettings, WebhookSettings,
+    HeartbeatSettings, RetentionSettings, WebhookSettings,
 };
 use trued_db::settings::DatabaseSettings;
-use trued_goals::overrides::GoalOverride;
 use trued_model::settings::{Field, value};
 use trued_notify::RedisSettings;
 use trued_replication::push::PushSettings;
 use trued_router::{LfsSettings, RouteCacheSettings, RouterSettings, SshSettings};
 use trued_runtime::telemetry::TelemetrySettings;
 use trued_upstream::OutboundSettings;
-use trued_worker::{BackupSettings, QueueSettings, WorkerSettings};
+use trued_worker::{BackupSettings, ProgramSettings, QueueSettings, WorkerSettings};
 
 use crate::layers::{ConfigError, ConfigLayers, value_error};
 
@@ -25,7 +26,6 @@ pub struct Config {
     pub http: HttpSettings,
     pub join: JoinSettings,
     pub goals: GoalsSettings,
-    pub repairs: RepairsSettings,
     pub fleet: FleetSettings,
     pub heartbeat: HeartbeatSettings,
     pub dispatch: DispatchSettings,
@@ -47,8 +47,8 @@ pub struct Config {
     pub lfs: LfsSettings,
     pub telemetry: TelemetrySettings,
     pub outbound: OutboundSettings,
-    /// The `[goal.NAME]` sections, sorted by goal and key.
-    pub goal_overrides: Vec<GoalOverride>,
+    /// The `[programs.NAME]` sections, by name.
+    pub programs: BTreeMap<String, ProgramSettings>,
     /// The `[webhooks.NAME]` sections, sorted by name.
     pub webhooks: Vec<WebhookSettings>,
 }
@@ -73,7 +73,7 @@ impl Config {
             value_error(key, layers.origin(key), &format!("{error:#}"))
         })?;
 
-        config.goal_overrides = layers.goal_overrides();
+        config.programs = layers.programs()?;
         config.webhooks = layers.webhooks(&config.outbound.roots)?;
         Ok(config)
     }
@@ -85,7 +85,6 @@ impl Config {
             ("http", self.http.fields()),
             ("join", self.join.fields()),
             ("goals", self.goals.fields()),
-            ("repairs", self.repairs.fields()),
             ("fleet", self.fleet.fields()),
             ("heartbeat", self.heartbeat.fields()),
             ("dispatch", self.dispatch.fields()),

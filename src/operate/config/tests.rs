@@ -145,14 +145,14 @@ fn unknown_key_error_has_location_and_valid_names() {
     let error = load_error("[fleet]\ngrace = \"20s\"\n\n[goals]\nschedul = \"x\"\n");
     assert_eq!(
         error,
-        "trued.toml:5: unknown key goals.schedul; valid keys: goals.directory, goals.schedule, \
+        "trued.toml:5: unknown key goals.schedul; valid keys: goals.schedule, \
          goals.poll_interval, goals.concurrency"
     );
     let error = load_error("[nonsense]\nx = 1\n");
     assert_eq!(
         error,
         "trued.toml:2: unknown key nonsense.x; valid sections: database, http, join, goals, \
-         repairs, fleet, heartbeat, dispatch, worker, queue, redis, backpressure, \
+         fleet, heartbeat, dispatch, worker, queue, redis, backpressure, \
          background_scan, retention, push, router, ssh, route_cache, agent, fetch_cache, \
          admission, operation_log, backup, lfs, telemetry, outbound"
     );
@@ -165,8 +165,8 @@ fn invalid_value_error_describes_expected_format() {
         error,
         "trued.toml:2: fleet.grace: \"20\" is not a duration such as 500ms, 20s, 30m, 2h, 7d"
     );
-    let error = load_error("[worker]\nexec = 1.5\n");
-    insta::assert_snapshot!(error, @"trued.toml:2: worker.exec: expected true or false");
+    let error = load_error("[redis]\nrouting_map = 1.5\n");
+    insta::assert_snapshot!(error, @"trued.toml:2: redis.routing_map: expected true or false");
     let error = load_error("[admission]\nmode = \"on\"\n");
     assert_eq!(
         error,
@@ -215,40 +215,40 @@ fn password_file_is_applied_and_masked() {
 
 #[test]
 fn rejects_numeric_weekdays() {
-    for section in ["goals", "goal.x"] {
-        let error = load_error(&format!("[{section}]\nschedule = \"0 0 3 * * 2-6\"\n"));
-        assert!(
-            error.contains("trued.toml:2") && error.contains("weekdays must be names"),
-            "{error}"
-        );
+    let error = load_error("[goals]\nschedule = \"0 0 3 * * 2-6\"\n");
+    assert!(error.contains("trued.toml:2") && error.contains("weekdays must be names"), "{error}");
+}
+
+#[test]
+fn removed_key_names_its_replacement() {
+    for (text, expected) in [
+        ("[goals]\ndirectory = \"/x\"\n", "trued goal apply"),
+        ("[repairs]\ndirectory = \"/x\"\n", "trued goal apply"),
+        ("[goal.x]\nmode = \"observe\"\n", "trued goal set"),
+        ("[worker]\nexec = false\n", "[programs.NAME]"),
+    ] {
+        let error = load_error(text);
+        assert!(error.contains(expected), "{error}");
     }
 }
 
 #[test]
-fn reads_goal_overrides() {
-    let text = "[goal.replicas-match]\nmode = \"observe\"\nbreaker = 50\nparam.age = \"3d\"\n\
-                [goal.x]\nschedule = \"0 0 3 * * *\"\n";
-    let settings = Config::from_layers(&load(text).unwrap()).unwrap().goal_overrides;
-    let actual: Vec<_> = settings
-        .iter()
-        .map(|setting| format!("{} {}={}", setting.goal, setting.name, setting.value))
-        .collect();
-    let expected = [
-        "replicas-match breaker=50",
-        "replicas-match mode=observe",
-        "replicas-match param.age=3d",
-        "x schedule=0 0 3 * * *",
-    ];
-    assert_eq!(actual, expected);
-    assert!(settings[2].origin.ends_with("trued.toml:4"), "{}", settings[2].origin);
-    let error = load_error("[goal.x]\nmod = \"observe\"\n");
-    assert_eq!(
-        error,
-        "trued.toml:2: unknown key goal.x.mod; valid keys: mode, schedule, breaker, param.NAME"
-    );
-    assert!(load_error("[goal.x]\nschedule = \"* * * * *\"\n").contains("seconds come first"));
-    assert!(load_error("[goal.x]\nmode = \"sleep\"\n").starts_with("trued.toml:2: goal.x.mode: "));
-    assert!(load_error("[goal]\nx = 1\n").contains("a table such as"));
+fn reads_programs_and_hides_their_arguments() {
+    let layers =
+        load("[programs.page]\ncommand = [\"/bin/page\", \"-k\", \"s3,cret\", \"-k\"]\n").unwrap();
+    let programs = Config::from_layers(&layers).unwrap().programs;
+    assert_eq!(programs["page"].command, ["/bin/page", "-k", "s3,cret", "-k"]);
+    assert!(!programs["page"].harmless);
+    assert!(displayed(&layers).contains("/bin/page") && !displayed(&layers).contains("cret"));
+}
+
+#[test]
+fn program_needs_an_absolute_path() {
+    for line in ["harmless = true", "command = []", "command = [\"page\"]"] {
+        let layers = load(&format!("[programs.page]\n{line}\n")).unwrap();
+        let error = Config::from_layers(&layers).unwrap_err().to_string();
+        assert!(error.contains("trued.toml:2: programs.page: command must be"), "{error}");
+    }
 }
 
 #[test]

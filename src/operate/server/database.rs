@@ -9,6 +9,7 @@ use trued_db::goals_role::{self, RoleStatus};
 use trued_db::{Database, SchemaState, fleet};
 use trued_model::checksum::ChecksumKey;
 use trued_model::settings::value::mask_url;
+use trued_revisions::BuiltinUpdate;
 use trued_runtime::random;
 
 /// ID of a fleet's first checksum key.
@@ -46,6 +47,21 @@ pub async fn open_existing(url: &str) -> anyhow::Result<Database> {
         }
     }
     open(url).await
+}
+
+/// What [`migrate`] changed.
+#[derive(Debug)]
+pub struct Migrated {
+    /// Number of migrations applied.
+    pub applied: usize,
+    pub builtins: BuiltinUpdate,
+}
+
+/// Applies pending migrations, and stores this version's built-in goals and repairs.
+pub async fn migrate(db: &Database) -> anyhow::Result<Migrated> {
+    let applied = db.migrate().await?;
+    let builtins = trued_revisions::store_builtins(db).await?;
+    Ok(Migrated { applied, builtins })
 }
 
 /// Opens a migrated database and returns it with its fleet identity.

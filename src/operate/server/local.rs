@@ -4,14 +4,15 @@
 //! process, so that users can kill it. Starting again resumes the existing fleet.
 
 mod agents;
-mod builtin_files;
 mod child;
 mod directory;
 mod fleet;
 mod router_sockets;
 mod startup_progress;
+mod watcher;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -22,6 +23,7 @@ use trued_db::{Database, fileservers};
 use trued_model::fleet::Health;
 use trued_model::grant::Role;
 use trued_model::{ByteSize, Timestamp};
+use trued_runtime::telemetry::EVENT;
 
 use crate::listeners::ApiListener;
 use crate::process::load_context;
@@ -29,7 +31,6 @@ use crate::shutdown::SHUTDOWN_TIMEOUT;
 use crate::sighup::handle_sighup;
 use crate::startup::Startup;
 use crate::{ProcessConfig, ServerError, database, notify};
-use builtin_files::prepare_directories;
 use child::AgentSupervisor;
 use directory::DataDirectory;
 use fleet::LocalFleet;
@@ -38,6 +39,7 @@ use startup_progress::{
     POLL_INTERVAL, StartupProgress, describe_pending, offline_fileservers, probe_write, retry_for,
     wait_until_serving,
 };
+use watcher::DirectoryWatcher;
 
 pub use agents::LocalAgents;
 pub use directory::UpFile;
@@ -124,14 +126,13 @@ async fn run_fleet(
     let mut progress = StartupProgress::begin(report);
     let data = DataDirectory::acquire(&options.data)?;
     let shutdown = &startup.shutdown;
-    let message = "reloading goals, repairs, tokens and certificates";
+    let message = "reloading tokens and certificates";
     handle_sighup(shutdown, file, layers.clone(), message);
     startup.stand_in_for_api(&api_listener)?;
     router_sockets.stand_in(startup, &config)?;
 
     let open_db = open_database(startup, &config, &data);
     let (db, identity) = progress.during("the database to open", open_db).await?;
-    let directories = prepare_directories(&config, &data)?;
     config.lfs.url.get_or_insert_with(|| data.object_store());
     let port = router_sockets.http_port()?;
     let register =
@@ -148,9 +149,19 @@ async fn run_fleet(
     let RouterAddresses { clone_url, ssh_url, host_keys } =
         router_sockets::apply_local_defaults(&mut config, &layers, &listeners)?;
 
-    let goals = std::path::absolute(directories.goals.as_deref().unwrap_or(data.path()))?;
-    let load = load_context(startup, &config, &db, &identity, &directories);
-    let context = progress.during("goals to be validated on the database", load).await?;
+    let load = load_context(startup, &config, &db, &identity);
+    let context = progress.during("the database to provide the goals", load).await?;
+    let publish = startup.retry(|| context.publish_programs(&members.worker));
+    progress.during("the database to register the programs", publish).await?;
+    let watcher = Arc::new(DirectoryWatcher::open(
+        data.path(),
+        db.clone(),
+        context.evaluator.clone(),
+        context.definitions.clone(),
+    )?);
+    progress
+        .during("goals to be validated on the database", startup.retry(|| watcher.check()))
+        .await?;
     let children = AgentSupervisor::new(members.agents.clone(), &options, capacity, &layers)?;
     let load_lfs =
         startup.retry(|| context.publish_settings().and_then(|()| context.lfs_context()));
@@ -164,7 +175,8 @@ async fn run_fleet(
     progress.during("the agents to start", resumed).await?;
 
     startup.finish().await;
-    context.start_controller(shutdown, &members.controller, api_listener).await?;
+    watcher.start(shutdown);
+    context.start_controller(shutdown, &members.controller, api_listener, Some(watcher))?;
     context.start_worker(shutdown, &members.worker)?;
     context.start_router(shutdown, &members.router, listeners, lfs)?;
     let pid = std::process::id();
@@ -179,7 +191,7 @@ async fn run_fleet(
                 ssh_url: ssh_url.as_deref(),
                 host_keys,
                 data: data.path(),
-                goals: &goals,
+                goals: &data.path().join("goals"),
                 all_online: ready?,
                 agents: children.status_lines(),
             });
@@ -228,7 +240,9 @@ async fn migrate(
     config: &Config,
     data: &DataDirectory,
 ) -> anyhow::Result<trued_db::fleet::FleetIdentity> {
-    db.migrate().await?;
+    for warning in database::migrate(db).await?.builtins.warnings {
+        tracing::warn!(target: EVENT, "{warning}");
+    }
     // A new identity would not match the existing keys and disks.
     if data.credentials_path(fleet::FIRST_AGENT).exists()
         && trued_db::fleet::find(db).await?.is_none()

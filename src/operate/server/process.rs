@@ -34,7 +34,7 @@ use crate::sighup::handle_sighup;
 use crate::startup::Startup;
 use crate::wiring::ProcessContext;
 use crate::wiring::router::{self, RouterInputs, RouterListeners};
-use crate::{ProcessConfig, credentials, database, files, notify, probes, ssh, stores};
+use crate::{ProcessConfig, credentials, database, notify, probes, ssh, stores};
 
 /// Options of a controller process.
 #[derive(Debug)]
@@ -82,7 +82,7 @@ async fn controller(
     let api_listener = ApiListener::open(&layers, &config).await?;
 
     let shutdown = &startup.shutdown;
-    handle_sighup(shutdown, file, layers, "reloading goals, repairs and the certificate");
+    handle_sighup(shutdown, file, layers, "reloading the certificate");
     startup.stand_in_for_api(&api_listener)?;
 
     let db = startup.open_database(&config).await?;
@@ -103,12 +103,15 @@ async fn controller(
         drain: config.http.shutdown_delay,
         timeout: if worker.is_some() { worker_timeout(&config) } else { SHUTDOWN_TIMEOUT },
     };
-    let context = load_context(startup, &config, &db, &fleet, &files::locate(&config)).await?;
+    let context = load_context(startup, &config, &db, &fleet).await?;
     startup.retry(|| context.publish_settings()).await?;
+    if let Some(worker) = &worker {
+        startup.retry(|| context.publish_programs(worker)).await?;
+    }
 
     startup.finish().await;
     let url = api_listener.url.clone();
-    context.start_controller(shutdown, &controller, api_listener).await?;
+    context.start_controller(shutdown, &controller, api_listener, None)?;
     if let Some(worker) = worker {
         context.start_worker(shutdown, &worker)?;
     }
@@ -123,10 +126,8 @@ pub(crate) async fn load_context(
     config: &Config,
     db: &Database,
     fleet: &FleetIdentity,
-    directories: &files::DefinitionDirectories,
 ) -> anyhow::Result<ProcessContext> {
-    let load =
-        || ProcessContext::new(config.clone(), db.clone(), fleet.clone(), directories.clone());
+    let load = || ProcessContext::new(config.clone(), db.clone(), fleet.clone());
     startup.retry(load).await
 }
 
@@ -152,13 +153,14 @@ async fn worker(
         bind_if_set(&layers, "worker.metrics_listen", config.worker.metrics_listen).await?;
 
     let shutdown = &startup.shutdown;
-    handle_sighup(shutdown, file, layers, "reloading goals and repairs");
+    handle_sighup(shutdown, file, layers, "a worker has no files to reload");
     startup.stand_in_for_probes(metrics_listener.as_ref())?;
 
     let db = startup.open_database(&config).await?;
     let fleet = startup.retry(|| verify_membership(&db, credentials_path, &credentials)).await?;
     let timing = ShutdownTiming { drain: Duration::ZERO, timeout: worker_timeout(&config) };
-    let context = load_context(startup, &config, &db, &fleet, &files::locate(&config)).await?;
+    let context = load_context(startup, &config, &db, &fleet).await?;
+    startup.retry(|| context.publish_programs(&credentials)).await?;
 
     startup.finish().await;
     context.start_worker(shutdown, &credentials)?;

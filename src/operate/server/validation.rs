@@ -52,13 +52,11 @@ impl ProcessConfig {
             ("http.metrics_listen", http.metrics_listen),
             ("join.listen", self.config.join.listen),
         ])?;
-        self.check_directories()?;
         check_shared_services(&self.config)
     }
 
     fn validate_worker(&self) -> anyhow::Result<()> {
         stores::backup_store(&self.config)?;
-        self.check_directories()?;
         check_shared_services(&self.config)
     }
 
@@ -78,22 +76,6 @@ impl ProcessConfig {
         router::authorizer(config)?;
         router::pre_receive_hook(config, &Shutdown::new())?;
         check_shared_services(config)
-    }
-
-    /// Checks that the goal and repair directories exist, if they are set. Invalid files do not
-    /// prevent startup.
-    fn check_directories(&self) -> Result<(), ServerError> {
-        for (key, path) in [
-            ("goals.directory", &self.config.goals.directory),
-            ("repairs.directory", &self.config.repairs.directory),
-        ] {
-            if let Some(path) = path.as_ref().filter(|path| !path.is_dir()) {
-                let source = self.layers.describe_source(key, None);
-                let path = path.display();
-                return Err(ServerError::invalid(format!("{source}: {path} is not a directory")));
-            }
-        }
-        Ok(())
     }
 }
 

@@ -10,44 +10,35 @@ mod worker;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Once};
 
-use tokio::sync::Mutex;
 use trued_config::Config;
 use trued_controller::backpressure::FULL_RATE;
 use trued_db::Database;
 use trued_db::fleet::FleetIdentity;
-use trued_goals::overrides::GoalOverride;
 use trued_goals::session::GoalEvaluator;
 use trued_model::grant::Credentials;
 use trued_model::rng::Rng;
 use trued_notify::{AttemptNotifier, Outbox, ReconcileTrigger, RedisTransport};
 use trued_object_store::Store;
 use trued_object_store::lfs::LfsStore;
-use trued_planner::RepairRegistry;
 use trued_replication::push::PushCoordinator;
+use trued_revisions::ActiveDefinitions;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::DatabaseClock;
-use trued_runtime::periodic::Ticker;
 use trued_runtime::random;
-use trued_runtime::shutdown::{Shutdown, wait_for_reload};
+use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Registry;
 
 use crate::dependencies::{Dependencies, monitor_store, redis_transport, start_redis_sender};
-use crate::files::{DefinitionDirectories, GoalReloader, OverrideSources, SharedGoals};
 use crate::heartbeat::{Heartbeat, database_clock};
-use crate::repairs::{self, RepairWatcher};
-use crate::{goal_evaluator, stores};
+use crate::{ServerError, goal_evaluator, stores};
 
 /// State shared by all components of one process.
 pub(crate) struct ProcessContext {
     config: Config,
     db: Database,
     fleet: FleetIdentity,
-    evaluator: GoalEvaluator,
-    repairs: RepairRegistry,
-    goals: SharedGoals,
-    configured_overrides: Arc<Vec<GoalOverride>>,
-    directories: DefinitionDirectories,
-    goal_reloader: Arc<Mutex<GoalReloader>>,
+    pub(crate) evaluator: GoalEvaluator,
+    pub(crate) definitions: ActiveDefinitions,
     /// Guards the tasks that run once per process, however many components it has.
     shared_tasks: Once,
     /// Percentage of the full dispatch and evaluation rate that backpressure allows.
@@ -69,40 +60,27 @@ impl ProcessContext {
         config: Config,
         db: Database,
         fleet: FleetIdentity,
-        directories: DefinitionDirectories,
     ) -> anyhow::Result<Self> {
         let lfs_store = stores::lfs_store(&config)?;
         let clock = database_clock(&db).await;
         let evaluator = goal_evaluator::build(&config, &db).await?;
-        let repairs = repairs::load_initial(&directories, &db).await?;
-        let goals = SharedGoals::default();
+        let definitions = ActiveDefinitions::load(&db).await?;
+        // Without goals, nothing would be repaired and nothing would look wrong.
+        if definitions.current().revision == 0 {
+            let error = ServerError::invalid("the database has no goals");
+            return Err(error.hint("store the built-in goals with `trued migrate`").into());
+        }
 
         let rng = Arc::new(Rng::new(random::seed()?));
         let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
         let outbox = redis.as_ref().map(|redis| redis.outbox().clone());
-
-        let configured_overrides = Arc::new(config.goal_overrides.clone());
-        let overrides =
-            OverrideSources { db: db.clone(), configured: Arc::clone(&configured_overrides) };
-        let goal_reloader = GoalReloader::open(
-            directories.goals.as_deref(),
-            evaluator.clone(),
-            repairs.clone(),
-            goals.clone(),
-            overrides,
-        )
-        .await?;
 
         Ok(Self {
             config,
             db,
             fleet,
             evaluator,
-            repairs,
-            goals,
-            configured_overrides,
-            directories,
-            goal_reloader: Arc::new(Mutex::new(goal_reloader)),
+            definitions,
             shared_tasks: Once::new(),
             lfs_store,
             rate: Arc::new(AtomicU32::new(FULL_RATE)),
@@ -137,38 +115,11 @@ impl ProcessContext {
         heartbeat.start(shutdown);
     }
 
-    /// Starts the tasks that components share, unless an earlier component has. A controller passes
-    /// a `definition_store` for its repair definitions, so it must start first.
-    fn start_shared_tasks(&self, shutdown: &Shutdown, definition_store: Option<&Database>) {
+    /// Starts the tasks that components share, unless an earlier component has.
+    fn start_shared_tasks(&self, shutdown: &Shutdown) {
         self.shared_tasks.call_once(|| {
-            self.watch_files(shutdown, definition_store.cloned());
             monitor_store(self.lfs_store.as_ref(), shutdown);
             start_redis_sender(self.redis.as_ref(), shutdown);
-        });
-    }
-
-    /// Reloads goal and repair files, so that rechecks and the API see edits.
-    fn watch_files(&self, shutdown: &Shutdown, definition_store: Option<Database>) {
-        let goals = Arc::clone(&self.goal_reloader);
-        let poll_interval = self.config.goals.poll_interval;
-        let directories = self.directories.clone();
-        let current = self.repairs.clone();
-        shutdown.spawn("files", move |stop| {
-            let mut repairs =
-                RepairWatcher::new(directories.clone(), current.clone(), definition_store.clone());
-            let goals = Arc::clone(&goals);
-            async move {
-                repairs.save().await;
-                let mut ticker = Ticker::delayed(&stop);
-                while ticker.tick_on(wait_for_reload(poll_interval)).await {
-                    // A goal is valid only if its repair exists, so repairs go first.
-                    repairs.reload().await;
-                    if let Err(error) = goals.lock().await.refresh().await {
-                        tracing::warn!(error, "cannot read goal files; keeping the active goals");
-                    }
-                    repairs.save().await;
-                }
-            }
         });
     }
 

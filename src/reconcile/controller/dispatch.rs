@@ -31,6 +31,7 @@ use crate::lease::LeaderLease;
 use crate::metrics::add;
 use crate::{ControllerContext, backpressure};
 use batch_size::BatchSize;
+use budgets::Budgets;
 use circuit_breakers::monitor::{BreakerMonitor, Screened, hold_blocked};
 use outflow::OutflowCache;
 use paused::PauseTracker;
@@ -40,6 +41,7 @@ use selector::{Classes, FindingSelector};
 use start_counter::StartCounter;
 
 mod batch_size;
+mod budgets;
 pub mod circuit_breakers;
 mod oscillation;
 mod outflow;
@@ -150,9 +152,16 @@ pub(super) struct DispatchState {
 }
 
 impl DispatchState {
+    /// Does what real time would between two simulated rounds: expires the sums of transfers and
+    /// finishes the queries of placement rules. Returns whether a rule has new results.
+    pub(super) async fn catch_up(&mut self) -> bool {
+        self.outflow = OutflowCache::default();
+        self.rules.finish_queries().await
+    }
+
     /// Drops cached state while another controller dispatches. The cache would miss the attempts
     /// that it starts and the findings that it holds for a pause that ends meanwhile.
-    fn invalidate(&mut self) {
+    pub(super) fn invalidate(&mut self) {
         self.starts = StartCounter::default();
         self.paused = PauseTracker::default();
         self.rules = PlacementRules::default();
@@ -166,6 +175,7 @@ pub(super) async fn round(
 ) -> trued_db::Result<RoundStats> {
     let db = &shared.database;
     let start = Instant::now();
+    shared.definitions.refresh().await?;
     reap_attempts(shared).await?;
     let fileservers = fileservers::all(db).await?;
     let breakers = state.breakers.refresh(shared, &fileservers).await?;
@@ -188,7 +198,7 @@ async fn decide(
     let db = &shared.database;
     let overrides: Vec<(String, i64)> =
         trued_db::limits::all(db).await?.into_iter().map(|row| (row.name, row.value)).collect();
-    let definitions = shared.repairs.snapshot();
+    let definitions = shared.repairs();
     let limits = LimitOverrides {
         repairs: &definitions,
         in_flight: shared.settings.dispatch.in_flight,
@@ -202,10 +212,14 @@ async fn decide(
     // Maintenance would compete with the statement that writes the flood.
     let excluded =
         if flood::in_progress(db).await? { definitions.preemptible_names() } else { Vec::new() };
-    let mut selected = state
-        .selector
-        .select(db, state.batch_size.findings(), classes, &excluded, shared.rng.next())
-        .await?;
+    let size = state.batch_size.findings();
+    let mut selected =
+        state.selector.select(db, size, classes, &excluded, shared.rng.next()).await?;
+    let budgets = Budgets::load(db, shared.definitions.current()).await?;
+    if budgets.defer_exhausted(db, &selected).await? > 0 {
+        // The deferred findings may have hidden others that can start.
+        selected = state.selector.select(db, size, classes, &excluded, shared.rng.next()).await?;
+    }
     state.rules.add_waiting(shared, &mut selected).await?;
     let selected = state.paused.hold(db, selected).await?;
     let CheckedFindings { findings: selected, rule_results } =
@@ -238,7 +252,7 @@ async fn decide(
         seed: shared.rng.next(),
     };
     let decisions = group_decisions(schedule(&input), &ready);
-    let stored = store_decisions(shared, state, decisions, &fleet, now).await?;
+    let stored = store_decisions(shared, state, &budgets, decisions, &fleet, now).await?;
     Ok(RoundStats { considered, started: stored.started, deferred: stored.deferred + held })
 }
 
@@ -246,6 +260,7 @@ async fn decide(
 async fn store_decisions(
     shared: &ControllerContext,
     state: &mut DispatchState,
+    budgets: &Budgets,
     decisions: RoundDecisions,
     fleet: &FleetView,
     now: Timestamp,
@@ -258,6 +273,7 @@ async fn store_decisions(
     }
 
     let planned = oscillation::hold_oscillating(shared, planned, fleet, now).await?;
+    let planned = budgets.charge(db, planned, now).await?;
     let created =
         if planned.is_empty() { Vec::new() } else { attempts::enqueue(db, &planned).await? };
     let deferred = if deferred.is_empty() { 0 } else { findings::defer(db, &deferred).await? };
@@ -344,7 +360,7 @@ async fn load_fleet_view(
     let ids: Vec<_> = ids.into_iter().collect();
 
     // Only repairs that place a new replica need the data on transfers.
-    let repairs = shared.repairs.snapshot();
+    let repairs = shared.repairs();
     let needs_flows = ready.iter().any(|finding| placing_repair(&repairs, finding).is_some());
     let unreported = async { if needs_flows { outflow.refresh(db).await } else { Ok(Vec::new()) } };
     let (repositories, unreported) = tokio::try_join!(load_repository_views(db, &ids), unreported)?;
@@ -357,6 +373,12 @@ async fn load_fleet_view(
         max_utilization: shared.settings.fleet.max_utilization,
         ..FleetView::default()
     };
+    if ready
+        .iter()
+        .any(|finding| trued_model::finding::desired_replicas(&finding.evidence).is_some())
+    {
+        view.min_replication_factor = trued_db::fleet_settings::min_replication_factor(db).await?;
+    }
     for (fileserver, bytes) in unreported {
         // Bytes from live attempts, including resyncs, are already counted.
         *view.arriving.slot(fileserver) += bytes;

@@ -9,34 +9,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::{Id, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use trued_goals::Goal;
 use trued_goals::schedule::{NextRun, Timetable};
+use trued_goals::{Goal, overrides};
 use trued_model::Timestamp;
 use trued_model::goal::{GoalState, GoalStatus};
-use trued_runtime::shutdown::wait_for_reload;
+use trued_revisions::Definitions;
 
 use crate::ControllerContext;
 use crate::backpressure;
 use crate::lease::LeaderLease;
 use crate::metrics::add;
 use candidate_set::CandidateRefresher;
-use edits::LastRun;
 use one_goal::{EvaluationRequest, EvaluationResult};
-use registry::{ActiveGoals, EvaluationReport, GoalRegistry, GoalVersion, VersionOutcome};
 
 pub(crate) mod background_scan;
-mod candidate_set;
-mod edits;
+pub(crate) mod candidate_set;
 pub(crate) mod flood;
-pub mod goal_sync;
-mod one_goal;
-pub(crate) mod registry;
+pub(crate) mod one_goal;
 pub(crate) mod triggers;
 
 /// Time after which another controller takes over a goal from one that died while evaluating it.
@@ -52,21 +46,13 @@ const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_mins(2);
 
 /// Interval between attempts to acquire a goal's lease.
 const LEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay before the goal files are reloaded after a failure or a reload request.
-const RELOAD_DELAY: Duration = Duration::from_secs(1);
-
-/// Evaluation reports that may wait for the registry. Further ones are dropped.
-const REPORT_CAPACITY: usize = 64;
 
 /// State shared by the goal tasks.
 struct Evaluator {
     shared: Arc<ControllerContext>,
     candidates: CandidateRefresher,
-    running: watch::Receiver<Arc<ActiveGoals>>,
     permits: Arc<Semaphore>,
     cooldowns: TaskTracker,
-    /// Reports evaluation outcomes to the registry, which chooses the active version.
-    reports: mpsc::Sender<EvaluationReport>,
 }
 
 /// Why a goal runs.
@@ -92,13 +78,6 @@ enum PreviousRun {
     },
 }
 
-struct RunOutcome {
-    /// `false` if the database was unreachable.
-    took_place: bool,
-    /// What the run shows about the goal's version, if anything.
-    outcome: Option<VersionOutcome>,
-}
-
 /// The supervisor's handle to a goal's task.
 struct GoalTask {
     task: Id,
@@ -106,55 +85,34 @@ struct GoalTask {
     stop: CancellationToken,
 }
 
-/// Reloads the goal files and maintains one task per goal, until stopped.
-pub(super) async fn run(
-    shared: Arc<ControllerContext>,
-    registry: Arc<Mutex<GoalRegistry>>,
-    stop: CancellationToken,
-) {
-    let mut registry = registry.lock().await;
-    let (report_tx, mut report_rx) = mpsc::channel(REPORT_CAPACITY);
+/// Follows the definitions and maintains one task per goal, until stopped.
+pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
     let evaluator = Arc::new(Evaluator {
         candidates: CandidateRefresher::new(Arc::clone(&shared)),
-        running: registry.watch(),
         permits: Arc::new(Semaphore::new(shared.settings.goals.concurrency.max(1))),
         cooldowns: TaskTracker::new(),
-        reports: report_tx,
         shared: Arc::clone(&shared),
     });
 
+    let mut changes = shared.definitions.subscribe();
+    log_errors(&shared.definitions.current());
     let mut tasks = JoinSet::new();
     let mut handles = HashMap::new();
-    let mut reload_at = Instant::now();
     while !stop.is_cancelled() {
-        // Reload on a timer. The loop also wakes after every evaluation, which would be too often.
-        if reload_at <= Instant::now() {
-            let reload = Box::pin(registry.reload());
-            let Some(loaded) = stop.run_until_cancelled(reload).await else { break };
-            let pause = if loaded { shared.settings.goals.poll_interval } else { RELOAD_DELAY };
-            reload_at = Instant::now() + shared.rng.jitter(pause);
-        }
         sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
+        let poll_interval = shared.rng.jitter(shared.settings.goals.poll_interval);
         tokio::select! {
             () = stop.cancelled() => break,
-            () = wait_for_reload(reload_at.saturating_duration_since(Instant::now())) => {
-                // On an early wakeup, allow time to load repairs that a new goal may reference.
-                reload_at = reload_at.min(Instant::now() + RELOAD_DELAY);
+            () = tokio::time::sleep(poll_interval) => {
+                stop.run_until_cancelled(evaluator.refresh()).await;
             }
+            Ok(()) = changes.changed() => log_errors(&shared.definitions.current()),
             requested = shared.trigger.next_evaluation_request() => {
-                // Reload first, so that an edit applies to the requested evaluation.
-                registry.reload().await;
+                // The request may name a goal that was added a moment ago.
+                stop.run_until_cancelled(evaluator.refresh()).await;
                 sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
                 for (goal, entry) in &handles {
                     if requested.includes(goal) {
-                        entry.wake.notify_one();
-                    }
-                }
-            }
-            Some(report) = report_rx.recv() => {
-                if registry.record(&report) {
-                    registry.reload().await;
-                    if let Some(entry) = handles.get(&report.goal) {
                         entry.wake.notify_one();
                     }
                 }
@@ -168,6 +126,17 @@ pub(super) async fn run(
     while tasks.join_next().await.is_some() {}
 }
 
+/// Logs the files that this version cannot parse, typically because a newer one stored them.
+fn log_errors(definitions: &Definitions) {
+    let revision = definitions.revision;
+    for (path, error) in &definitions.errors {
+        tracing::error!(
+            target: "trued::event", kind = "goal.file", path, error,
+            "this controller ignores {path} of revision {revision}: {error}",
+        );
+    }
+}
+
 /// Spawns tasks for new goals and cancels those of removed goals.
 fn sync_tasks(
     evaluator: &Arc<Evaluator>,
@@ -175,7 +144,8 @@ fn sync_tasks(
     handles: &mut HashMap<String, GoalTask>,
     stop: &CancellationToken,
 ) {
-    let running = Arc::clone(&evaluator.running.borrow());
+    let definitions = evaluator.shared.definitions.current();
+    let running = &definitions.goals;
     for (goal, entry) in handles.iter() {
         if !running.contains_key(goal) {
             entry.stop.cancel();
@@ -195,8 +165,18 @@ fn sync_tasks(
 }
 
 impl Evaluator {
-    fn version(&self, name: &str) -> Option<GoalVersion> {
-        self.running.borrow().get(name).cloned()
+    fn goal(&self, name: &str) -> Option<Arc<Goal>> {
+        self.shared.definitions.current().goals.get(name).cloned()
+    }
+
+    /// Returns the definitions in force, or `None` if the database cannot provide them.
+    async fn refresh(&self) -> Option<Arc<Definitions>> {
+        let refreshed = self.shared.definitions.refresh().await;
+        if let Err(error) = &refreshed {
+            let error = error as &dyn std::error::Error;
+            tracing::warn!(error, "failed to check for a new revision");
+        }
+        refreshed.ok()
     }
 
     /// Evaluates one goal whenever it is due, edited, triggered or requested, until it is removed.
@@ -204,15 +184,17 @@ impl Evaluator {
         let lease_name = format!("goal:{name}");
         let mut lease =
             LeaderLease::new(&self.shared.database, &lease_name, &self.shared.holder, LEASE_TTL);
-        let mut changes = self.running.clone();
+        let mut changes = self.shared.definitions.subscribe();
         let mut status = self.load_status(&name).await;
         let mut previous = PreviousRun::None;
-        let mut last_run = None;
+        let mut last_digest: Option<String> = None;
         let mut debounce_until = Timestamp::EPOCH;
-        while let Some(version) = self.version(&name) {
+        while let Some(goal) = self.goal(&name) {
             let now = self.shared.query_now().await;
-            let due = self.next_scheduled_run(&version.goal, now);
-            let early_at = edits::early_run_at(&version, status.as_ref(), last_run.as_ref(), now);
+            let due = self.next_scheduled_run(&goal, now);
+            let digest = overrides::effective_digest(&goal);
+            let early_at =
+                is_changed(&digest, status.as_ref(), last_digest.as_deref()).then_some(now);
             let at = next_run_at(previous, status.as_ref(), early_at, due, now);
             let wait = at.since(now);
 
@@ -224,15 +206,15 @@ impl Evaluator {
                 () = stop.cancelled() => break,
                 () = wake.notified() => RunCause::Requested,
                 () = tokio::time::sleep(wait) => timer_cause,
-                () = self.triggered(&version.goal, status.as_ref(), debounce_until) => {
+                () = self.triggered(&goal, status.as_ref(), debounce_until) => {
                     RunCause::Due
                 }
                 // The schedule may have changed.
-                _ = changes.changed() => continue,
+                Ok(()) = changes.changed() => continue,
             };
 
-            let Some(version) = self.version(&name) else { break };
-            let run = self.run_once(&version, due, cause, status.as_ref(), &mut lease);
+            let Some(goal) = self.goal(&name) else { break };
+            let run = self.run_once(&goal, due, cause, status.as_ref(), &mut lease);
             let Some(elapsed) = stop.run_until_cancelled(Box::pin(run)).await else { break };
             lease.release().await;
 
@@ -240,9 +222,8 @@ impl Evaluator {
             if elapsed.is_some() {
                 previous = PreviousRun::Completed;
                 status = self.load_status(&name).await.or(status);
-                last_run =
-                    Some(LastRun { digest: version.goal.digest.clone(), at: self.shared.now() });
-                self.count_skipped(&version.goal, at);
+                last_digest = Some(overrides::effective_digest(&goal));
+                self.count_skipped(&goal, at);
             } else {
                 previous = PreviousRun::Missed { cause, retry_at: debounce_until };
             }
@@ -268,13 +249,12 @@ impl Evaluator {
     /// another controller ran it, or `None` if no controller is known to have completed this run.
     async fn run_once(
         &self,
-        version: &GoalVersion,
+        goal: &Goal,
         due: NextRun,
         cause: RunCause,
         status: Option<&GoalStatus>,
         lease: &mut LeaderLease,
     ) -> Option<Duration> {
-        let goal = &*version.goal;
         let deadline = Instant::now() + LEASE_WAIT_TIMEOUT;
         while !lease.ensure_held().await {
             if Instant::now() >= deadline {
@@ -284,7 +264,11 @@ impl Evaluator {
         }
 
         let after_lease = self.load_status(&goal.name).await;
+        // Another controller may have evaluated an earlier version, which does not count.
+        let digest = overrides::effective_digest(goal);
+        let is_current = |status: Option<&GoalStatus>| !is_changed(&digest, status, None);
         if cause == RunCause::Due
+            && is_current(after_lease.as_ref())
             && already_evaluated(after_lease.as_ref(), status, due, self.shared.now())
         {
             return Some(Duration::ZERO);
@@ -297,9 +281,21 @@ impl Evaluator {
             return None;
         }
         let after_permit = self.load_status(&goal.name).await;
-        if already_evaluated(after_permit.as_ref(), after_lease.as_ref(), due, self.shared.now()) {
+        if is_current(after_permit.as_ref())
+            && already_evaluated(
+                after_permit.as_ref(),
+                after_lease.as_ref(),
+                due,
+                self.shared.now(),
+            )
+        {
             return Some(Duration::ZERO);
         }
+
+        // The wait for the lease and the permit may have been long.
+        let definitions = self.refresh().await?;
+        let Some(goal) = definitions.goals.get(&goal.name) else { return Some(Duration::ZERO) };
+        let goal = goal.as_ref();
 
         let before = after_permit.or(after_lease);
         // This evaluation consumes pending events even if it is a scheduled one, so it must not
@@ -312,39 +308,15 @@ impl Evaluator {
         let request = EvaluationRequest { goal, period, before };
         let start = Instant::now();
         // Boxed because the future is large and is moved.
-        let work = self.evaluate(version, request).boxed();
-        let Some(RunOutcome { took_place, outcome }) = lease.run_while_held(work).await else {
+        let work = one_goal::evaluate(&self.shared, &self.candidates, request).boxed();
+        let Some(result) = lease.run_while_held(work).await else {
             tracing::warn!(goal.name, "lease lost; abandoning the evaluation");
             return None;
         };
 
         self.start_cooldown(permit, start.elapsed());
-        if let Some(outcome) = outcome {
-            send_report(
-                &self.reports,
-                EvaluationReport { goal: goal.name.clone(), digest: goal.digest.clone(), outcome },
-            );
-        }
-        took_place.then(|| start.elapsed())
-    }
-
-    /// Evaluates the goal, and compares an edit that timed out with its fallback.
-    async fn evaluate(&self, version: &GoalVersion, request: EvaluationRequest<'_>) -> RunOutcome {
-        let result = one_goal::evaluate(&self.shared, &self.candidates, request).await;
         let took_place = !matches!(result, EvaluationResult::DatabaseDown);
-        let outcome = match result {
-            EvaluationResult::Completed => Some(VersionOutcome::Completed),
-            EvaluationResult::TimedOut(reason) => match &version.fallback {
-                Some(fallback) => {
-                    let decision =
-                        edits::compare_with_previous(&self.shared, &version.goal, fallback).await;
-                    Some(VersionOutcome::TimedOut(reason, decision))
-                }
-                None => None,
-            },
-            EvaluationResult::Failed | EvaluationResult::DatabaseDown => None,
-        };
-        RunOutcome { took_place, outcome }
+        took_place.then(|| start.elapsed())
     }
 
     /// Applies backpressure by keeping the permit for a while after the evaluation.
@@ -363,7 +335,7 @@ impl Evaluator {
         Timetable::for_goal(
             goal,
             self.shared.settings.goals.schedule.as_ref(),
-            &self.shared.repairs.snapshot().preemptible_names(),
+            &self.shared.repairs().preemptible_names(),
         )
     }
 
@@ -395,16 +367,11 @@ impl Evaluator {
     }
 }
 
-/// Reports an outcome without blocking. The receiver also reads goal files, and a hung disk must
-/// not stop evaluations. The next evaluation makes up for a dropped report.
-fn send_report(sender: &mpsc::Sender<EvaluationReport>, report: EvaluationReport) {
-    if let Err(TrySendError::Full(report)) = sender.try_send(report) {
-        tracing::warn!(
-            goal.name = report.goal,
-            "reading goal files is blocked; edits are not applied and the active versions keep \
-             running"
-        );
-    }
+/// Whether a goal with this digest must run ahead of its schedule. `last_digest` is the version that
+/// this controller last ran, so that a version that fails is not retried in a loop.
+fn is_changed(digest: &str, status: Option<&GoalStatus>, last_digest: Option<&str>) -> bool {
+    let completed = status.and_then(|status| status.completed_digest.as_deref());
+    completed != Some(digest) && last_digest.or(completed).is_some_and(|last| last != digest)
 }
 
 /// Returns the time of a goal's next run: as scheduled or after an edit, immediately if overdue at
@@ -456,20 +423,16 @@ mod tests {
     const DAY: Duration = Duration::from_hours(24);
 
     #[test]
-    fn reporting_never_blocks() {
-        let (sender, mut receiver) = mpsc::channel(1);
-        for goal in ["a", "b", "c"] {
-            send_report(
-                &sender,
-                EvaluationReport {
-                    goal: goal.to_owned(),
-                    digest: String::new(),
-                    outcome: VersionOutcome::Completed,
-                },
-            );
-        }
-        assert_eq!(receiver.try_recv().map(|sender| sender.goal), Ok("a".to_owned()));
-        assert!(receiver.try_recv().is_err());
+    fn changed_goal_runs_early_once() {
+        let status = GoalStatus { completed_digest: Some("old".into()), ..GoalStatus::new("x") };
+        let status = Some(&status);
+        assert!(!is_changed("old", status, Some("old")));
+        assert!(is_changed("new", status, Some("old")));
+        assert!(is_changed("new", status, None), "changed while no controller ran");
+        assert!(!is_changed("new", status, Some("new")), "the new version failed");
+        assert!(!is_changed("old", status, Some("new")), "rolled back to the completed version");
+        assert!(is_changed("mended", None, Some("new")));
+        assert!(!is_changed("new", None, None), "a goal that was never evaluated is already due");
     }
 
     #[test]

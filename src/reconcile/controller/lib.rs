@@ -16,12 +16,12 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
-use trued_goals::library::GoalLibrary;
 use trued_goals::session::GoalEvaluator;
 use trued_model::Timestamp;
 use trued_model::rng::Rng;
 use trued_notify::{AttemptNotifier, ReconcileTrigger};
-use trued_planner::RepairRegistry;
+use trued_planner::RepairSet;
+use trued_revisions::ActiveDefinitions;
 use trued_rpc::AgentClient;
 use trued_runtime::clock::{self, DatabaseClock};
 use trued_runtime::shutdown::Shutdown;
@@ -35,6 +35,7 @@ mod lease;
 pub mod metrics;
 pub mod observe;
 mod settings;
+pub mod simulate;
 pub mod webhooks;
 
 #[cfg(test)]
@@ -43,12 +44,10 @@ pub(crate) mod testing;
 mod tests;
 
 use dispatch::circuit_breakers::Reachability;
-use evaluate::registry::{ActiveGoals, GoalRegistry, enforced_placement_rules};
 use metrics::ControllerMetrics;
 pub use settings::{
     BackgroundScanSettings, BackpressureSettings, ControllerSettings, DispatchSettings,
-    FleetSettings, GoalsSettings, HeartbeatSettings, RepairsSettings, RetentionSettings,
-    WebhookSettings,
+    FleetSettings, GoalsSettings, HeartbeatSettings, RetentionSettings, WebhookSettings,
 };
 
 /// Time allowed for the loops to release their leases and stop.
@@ -63,9 +62,8 @@ pub struct Controller {
     pub database: Database,
     /// Runs goal queries.
     pub source: GoalEvaluator,
-    /// Goals loaded from the goal directory.
-    pub goals: GoalLibrary,
-    pub repairs: RepairRegistry,
+    /// The goals and repairs in force.
+    pub definitions: ActiveDefinitions,
     pub agents: AgentClient,
     /// Client with this controller's key before its last rotation. Used only to send the trusted
     /// keys to agents that reject the current key.
@@ -91,9 +89,7 @@ struct ControllerContext {
     settings: ControllerSettings,
     database: Database,
     source: GoalEvaluator,
-    /// The active goals, published by the registry. Empty until it has loaded them.
-    goals: watch::Sender<Arc<ActiveGoals>>,
-    repairs: RepairRegistry,
+    definitions: ActiveDefinitions,
     agents: AgentClient,
     previous_agents: Option<AgentClient>,
     notifier: AttemptNotifier,
@@ -114,23 +110,16 @@ impl Controller {
     /// Runs all loops until `stop` is cancelled, then abandons work in progress and releases
     /// leases. All durable state is in the database.
     pub async fn run(self, stop: CancellationToken) {
-        let (shared, library) = self.into_context();
+        let shared = self.into_context();
         tracing::info!(controller = shared.holder, "controller started");
 
         // Separate tasks keep a CPU-bound loop from blocking the others.
         let tasks = Shutdown::child_of(&stop);
-        // The registry outlives a panic in the loop, so the active goal versions are preserved.
-        let registry =
-            Arc::new(tokio::sync::Mutex::new(GoalRegistry::new(Arc::clone(&shared), library)));
-        let context = Arc::clone(&shared);
-        tasks.spawn("evaluate", move |stop| {
-            evaluate::run(Arc::clone(&context), Arc::clone(&registry), stop)
-        });
-
         let spawn_loop = |name: &'static str, start: LoopFn| {
             let shared = Arc::clone(&shared);
             tasks.spawn(name, move |stop| start(Arc::clone(&shared), stop));
         };
+        spawn_loop("evaluate", |shared, stop| evaluate::run(shared, stop).boxed());
         spawn_loop("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
         spawn_loop("heartbeat", |shared, stop| observe::run(shared, stop).boxed());
         spawn_loop("backpressure", |shared, stop| backpressure::run(shared, stop).boxed());
@@ -157,7 +146,7 @@ impl Controller {
         rounds: usize,
         mut between: impl AsyncFnMut(),
     ) -> trued_db::Result<Vec<Duration>> {
-        let (shared, _) = self.into_context();
+        let shared = self.into_context();
         // No heartbeats run here. An empty record keeps the startup circuit breaker from tripping.
         shared.update_reachability(|_| ());
         let mut state = dispatch::DispatchState::default();
@@ -171,14 +160,13 @@ impl Controller {
         Ok(durations)
     }
 
-    fn into_context(self) -> (Arc<ControllerContext>, GoalLibrary) {
+    fn into_context(self) -> Arc<ControllerContext> {
         let context = ControllerContext {
             holder: format!("{}-{:016x}", self.name, self.rng.next()),
             settings: self.settings,
             database: self.database,
             source: self.source.with_session_reuse(),
-            goals: watch::Sender::new(Arc::default()),
-            repairs: self.repairs,
+            definitions: self.definitions,
             agents: self.agents,
             previous_agents: self.previous_agents,
             notifier: self.notifier,
@@ -191,19 +179,19 @@ impl Controller {
             clock: DatabaseClock::default(),
             scan_pass_started: tokio::sync::Notify::new(),
         };
-        (Arc::new(context), self.goals)
+        Arc::new(context)
     }
 }
 
 impl ControllerContext {
-    /// Returns the active goals, with overrides applied.
-    fn active_goals(&self) -> Arc<ActiveGoals> {
-        Arc::clone(&self.goals.borrow())
+    /// Returns the repairs as of the last refresh of the definitions.
+    fn repairs(&self) -> Arc<RepairSet> {
+        Arc::clone(&self.definitions.current().repairs)
     }
 
     /// Returns an evaluator that proposes no move that a placement rule forbids.
     fn evaluator(&self) -> GoalEvaluator {
-        let rules = enforced_placement_rules(&self.active_goals());
+        let rules = self.definitions.current().placement_rules();
         self.source.clone().with_placement_rules(rules)
     }
 

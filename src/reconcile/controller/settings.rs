@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use trued_goals::overrides::GoalOverride;
 use trued_model::event::FleetEventKind;
 use trued_model::settings::format::{
-    count, duration, http_url, list, optional, parsed, path, positive_duration, schedule,
+    count, duration, http_url, list, parsed, path, positive_duration, schedule,
 };
 use trued_model::settings::value::mask_url;
 use trued_model::settings_section;
@@ -18,8 +17,6 @@ const DAY: Duration = Duration::from_hours(24);
 #[derive(Debug, Clone, Default)]
 pub struct ControllerSettings {
     pub goals: GoalsSettings,
-    /// The `[goal.NAME]` sections. Overrides in the database take precedence.
-    pub overrides: Vec<GoalOverride>,
     pub fleet: FleetSettings,
     pub heartbeat: HeartbeatSettings,
     pub dispatch: DispatchSettings,
@@ -31,11 +28,6 @@ pub struct ControllerSettings {
 settings_section! {
     /// The `[goals]` section.
     pub struct GoalsSettings {
-        /// Directory of goal files, which replace all built-in goals. If empty, the built-in goals
-        /// are used; `trued up` writes editable copies to its data directory.
-        #[format(optional(path()))]
-        directory: Option<PathBuf> = None,
-
         /// Default evaluation schedule for goals, as a cron expression with seconds, in UTC. A
         /// goal's triggers evaluate it earlier, so a more frequent schedule gains little. If the
         /// period exceeds 20 s, maintenance goals (verify, scrub, repack) run half a period later,
@@ -43,24 +35,14 @@ settings_section! {
         #[format(schedule())]
         schedule: Option<cron::Schedule> = trued_goals::schedule::default(),
 
-        /// Interval between checks for edited goal and repair files. An edit appears in `status`
-        /// within this time.
+        /// Interval between checks for a new revision or changed overrides. Controllers also check
+        /// before each evaluation and dispatch round, and workers before each attempt.
         #[format(positive_duration())]
         poll_interval: Duration = Duration::from_secs(5),
 
         /// Goals that one controller evaluates concurrently. Each uses its own database session.
         #[format(count(1..=64))]
         concurrency: usize = 4,
-    }
-}
-
-settings_section! {
-    /// The `[repairs]` section.
-    pub struct RepairsSettings {
-        /// Directory of repair files, which replace all built-in repairs. If empty, the built-in
-        /// repairs are used; `trued up` writes editable copies to its data directory.
-        #[format(optional(path()))]
-        directory: Option<PathBuf> = None,
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::metrics::ControllerMetrics;
 use super::{Controller, ControllerSettings, HeartbeatSettings};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -10,17 +11,18 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_db::scratch::ScratchDatabase;
-use trued_goals::library::GoalLibrary;
 use trued_goals::session::GoalEvaluator;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{Fileserver, Health, Intent};
 use trued_model::grant::Role;
 use trued_model::id::{FileserverId, RackId, RepositoryId};
+use trued_model::revision::{DefinitionFiles, RevisionFiles};
 use trued_model::rng::Rng;
 use trued_model::wire::InventoryEntry;
 use trued_model::{ByteSize, Millis, Timestamp};
 use trued_notify::{AttemptNotifier, ReconcileTrigger};
 use trued_planner::RepairSet;
+use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_rpc::AgentClient;
 use trued_testkit::agent::status::{AgentState, StatusAgent};
 use trued_testkit::agent::{add_repository, start_fileserver};
@@ -70,10 +72,11 @@ pub(crate) fn fileserver(id: i64) -> Fileserver {
     }
 }
 
-/// A real database, a goal directory, and fake agents that serve status and inventory.
+/// A real database, goal files, and fake agents that serve status and inventory.
 pub(super) struct ControllerFixture {
     scratch: ScratchDatabase,
-    directory: tempfile::TempDir,
+    /// The built-in repairs and the goals that the test wrote.
+    files: Mutex<DefinitionFiles>,
     agents: BTreeMap<String, StatusAgent>,
     pub(super) ids: Vec<FileserverId>,
     pub(super) trigger: ReconcileTrigger,
@@ -119,12 +122,14 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
         ids.push(start_fileserver(scratch.database(), &mut running, number, agent.routes()).await);
         agents.insert(name, agent);
     }
-    let directory = tempfile::tempdir().unwrap();
+    let mut files = trued_revisions::builtin_files();
+    files.retain(|path, _| path.starts_with("repairs/"));
+    let files = Mutex::new(files);
     let trigger = ReconcileTrigger::new();
     let metrics = Arc::new(ControllerMetrics::default());
     let repairs = trued_planner::library::shipped().unwrap();
     let rate = Arc::new(AtomicU32::new(100));
-    ControllerFixture { scratch, directory, agents, ids, trigger, metrics, running, repairs, rate }
+    ControllerFixture { scratch, files, agents, ids, trigger, metrics, running, repairs, rate }
 }
 
 impl ControllerFixture {
@@ -132,17 +137,21 @@ impl ControllerFixture {
         self.scratch.database()
     }
 
+    /// Adds or replaces a goal. A running controller sees it after [`Self::apply`].
     pub(super) fn write_goal(&self, name: &str, text: &str) {
-        std::fs::write(self.directory.path().join(format!("{name}.sql")), text).unwrap();
-    }
-
-    /// Path of a file in the goal directory.
-    pub(super) fn goal_dir_path(&self, file: &str) -> std::path::PathBuf {
-        self.directory.path().join(file)
+        self.files.lock().insert(format!("goals/{name}.sql"), text.to_owned());
     }
 
     pub(super) fn remove_goal(&self, name: &str) {
-        std::fs::remove_file(self.directory.path().join(format!("{name}.sql"))).unwrap();
+        self.files.lock().remove(&format!("goals/{name}.sql"));
+    }
+
+    /// Stores the files as a revision. They take the place of the built-ins, which would otherwise
+    /// run too.
+    pub(super) async fn apply(&self) -> ActiveDefinitions {
+        let builtin = self.files.lock().clone();
+        let files = RevisionFiles { builtin, operator: DefinitionFiles::new() };
+        trued_revisions::testing::install_files(self.db(), files).await
     }
 
     /// Creates a repository with replicas on the first few fileservers.
@@ -221,18 +230,24 @@ impl ControllerFixture {
 
     /// Builds a controller without starting it.
     pub(super) async fn controller(&self, settings: ControllerSettings) -> Controller {
-        let repairs = Arc::new(self.repairs.clone());
-        let subjects = repairs.subjects();
         let source = GoalEvaluator::new(self.scratch.url()).unwrap();
-        let goals =
-            GoalLibrary::load(self.directory.path(), source.clone(), subjects).await.unwrap();
+        let mut definitions = self.apply().await;
+        let stored = definitions.current();
+        // No file describes repairs that a test changed in memory.
+        if stored.repairs.by_name != self.repairs.by_name {
+            let files = stored.files.clone();
+            let overrides = stored.overrides.clone();
+            let mut changed =
+                Definitions::parse(stored.revision, files, overrides, source.engine());
+            changed.repairs = Arc::new(self.repairs.clone());
+            definitions = ActiveDefinitions::fixed(changed);
+        }
         Controller {
             name: "c".into(),
             settings,
             database: self.db().clone(),
             source,
-            goals,
-            repairs: repairs.into(),
+            definitions,
             agents: AgentClient::new(&credentials("c", Role::Controller, CONTROLLER_SEED)).unwrap(),
             previous_agents: None,
             notifier: AttemptNotifier::in_process(),

@@ -7,7 +7,6 @@ use std::time::Duration;
 use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{attempts, fileservers, findings, goal_overrides, goals, pauses, repositories};
-use trued_goals::overrides::GoalOverride;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Health;
@@ -34,6 +33,7 @@ async fn run_triggered_goal(
 }
 
 mod background_scan;
+mod budgets;
 mod edits;
 mod escalation;
 mod floods;
@@ -111,38 +111,6 @@ on_each_engine! {
         stop.cancel();
     }
 
-    async fn invalid_edit_keeps_last_valid_version(scratch) {
-        let mut fixture = setup(scratch, 1).await;
-        fixture.write_goal("nothing-is-wrong", ALWAYS_MET_GOAL);
-        let stop = fixture.run(fast_settings()).await;
-        fixture
-            .wait_until("met", async |fixture| {
-                goal_state(fixture, "nothing-is-wrong").await == Some(GoalState::Met)
-            })
-            .await;
-        fixture.write_goal(
-            "nothing-is-wrong",
-            &ALWAYS_MET_GOAL.replace("SELECT 'x' AS key WHERE 1 = 0", "DELETE FROM racks"),
-        );
-        fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
-        fixture
-            .wait_until(
-                "a file error and an evaluation of the last valid version",
-                async |fixture| {
-                    let states = goals::states(fixture.db()).await.unwrap();
-                    let row = states.iter().find(|row| row.goal == "nothing-is-wrong").unwrap();
-                    row.file_error.is_some() && row.digest.is_some() && row.state == GoalState::Met
-                },
-            )
-            .await;
-        fixture
-            .wait_until("the other goal", async |fixture| {
-                goal_state(fixture, "copies-suffice").await == Some(GoalState::Met)
-            })
-            .await;
-        stop.cancel();
-    }
-
     async fn paused_goal_starts_no_attempts_until_resumed(scratch) {
         let mut fixture = setup(scratch, 4).await;
         fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
@@ -179,17 +147,10 @@ on_each_engine! {
 
     async fn overrides_take_precedence_over_goal_file(scratch) {
         let mut fixture = setup(scratch, 4).await;
-        fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
+        let observing = MISSING_REPLICAS_GOAL.replace("-- repair:", "-- mode: observe\n-- repair:");
+        fixture.write_goal("copies-suffice", &observing);
         fixture.repository("a/b", 3, 2).await;
-        let configured = GoalOverride {
-            goal: "copies-suffice".into(),
-            name: "mode".into(),
-            value: "observe".into(),
-            origin: "trued.toml:2".into(),
-        };
-        let stop = fixture
-            .run(ControllerSettings { overrides: vec![configured], ..fast_settings() })
-            .await;
+        let stop = fixture.run(fast_settings()).await;
         let listed = "SELECT count(*) FROM findings WHERE repair IS NULL";
         fixture
             .wait_until("a finding without a repair", async |fixture| {
@@ -506,6 +467,7 @@ on_each_engine! {
             "nothing-is-wrong",
             &rows("abs(CASE i WHEN 600 THEN -9223372036854775807 - 1 ELSE i END)"),
         );
+        fixture.apply().await;
         fixture
             .wait_until("unknown", async |fixture| {
                 goal_state(fixture, "nothing-is-wrong").await == Some(GoalState::Unknown)

@@ -1,8 +1,8 @@
-//! The built-in goals, which are embedded in the binary and can be written to a directory.
+//! The built-in goals, which are embedded in the binary.
 
 use std::io::{self, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use super::diagnostic::GoalFileError;
 use super::{Goal, SqlEngine};
@@ -32,6 +32,7 @@ files!(
     "changes-finish",
     "disks-balance",
     "events-delivered",
+    "factors-suffice",
     "fileservers-evacuate",
     "goals-evaluate",
     "headroom-remains",
@@ -67,25 +68,6 @@ pub fn builtin_goals(engine: SqlEngine) -> Result<Vec<Goal>, GoalFileError> {
     FILES.iter().map(|(name, text)| Goal::parse(Path::new(name), text, engine)).collect()
 }
 
-/// Writes the missing built-in goals to `dir` and their fixtures to `dir/tests`. Existing files are
-/// kept, and each file is created atomically. Returns the paths written.
-pub fn write_builtin(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut written = write_missing(dir, FILES)?;
-    written.extend(write_missing(&dir.join("tests"), FIXTURES)?);
-    Ok(written)
-}
-
-fn write_missing(dir: &Path, files: &[(&str, &str)]) -> io::Result<Vec<PathBuf>> {
-    let mut written = Vec::new();
-    for (name, text) in files {
-        let path = dir.join(name);
-        if write_new(&path, text)? {
-            written.push(path);
-        }
-    }
-    Ok(written)
-}
-
 /// Atomically creates a file and its directory. Returns `false` and keeps the file if it already
 /// exists.
 pub fn write_new(path: &Path, text: &str) -> io::Result<bool> {
@@ -94,7 +76,7 @@ pub fn write_new(path: &Path, text: &str) -> io::Result<bool> {
 
     // A temporary file is by default readable only by its owner.
     let readable = std::fs::Permissions::from_mode(0o644);
-    // The library ignores hidden files, so it never loads this one half written.
+    // Readers of the directory ignore hidden files, so they never see this one half written.
     let mut file =
         tempfile::Builder::new().prefix(".goal-").permissions(readable).tempfile_in(dir)?;
     file.write_all(text.as_bytes())?;
@@ -167,22 +149,5 @@ mod tests {
             assert!(fixture.case.iter().any(|case| case.expect.is_empty()), "{name}");
             assert!(fixture.case.iter().any(|case| !case.expect.is_empty()), "{name}");
         }
-    }
-
-    #[test]
-    fn writes_missing_files_and_keeps_edited_ones() {
-        let dir = tempfile::tempdir().unwrap();
-        let goals = dir.path().join("goals");
-        assert_eq!(write_builtin(&goals).unwrap().len(), FILES.len() + FIXTURES.len());
-        std::fs::write(goals.join("racks-differ.sql"), "edited").unwrap();
-        std::fs::remove_file(goals.join("replicas-match.sql")).unwrap();
-        assert_eq!(write_builtin(&goals).unwrap(), [goals.join("replicas-match.sql")]);
-        assert_eq!(std::fs::read_to_string(goals.join("racks-differ.sql")).unwrap(), "edited");
-        assert_eq!(
-            std::fs::read_dir(&goals).unwrap().count(),
-            FILES.len() + 1,
-            "no temporary file is left"
-        );
-        assert_eq!(std::fs::read_dir(goals.join("tests")).unwrap().count(), FIXTURES.len());
     }
 }

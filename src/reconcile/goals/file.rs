@@ -20,11 +20,13 @@ use super::value::{ParamValue, humanize};
 
 pub use batch::{Batch, SortKey};
 pub use breaker::BreakerSetting;
+pub use budget::Budget;
 use header_values::{HeaderValues, parse_integer};
 pub use reason::ReasonTemplate;
 
 mod batch;
 mod breaker;
+mod budget;
 mod header_values;
 mod reason;
 
@@ -79,6 +81,8 @@ pub struct Goal {
     pub candidates_only: bool,
     /// Number of unexplained findings above which new repairs are blocked.
     pub circuit_breaker: BreakerSetting,
+    /// How many subjects a destructive repair may affect per day without a confirmation.
+    pub budget: Budget,
     /// How to count the subjects that an evaluation covers.
     pub population: Option<Population>,
     /// Parameter values by name.
@@ -179,6 +183,11 @@ impl Goal {
     }
 }
 
+/// Returns the [`Goal::digest`] of a file, which need not be valid.
+pub fn digest(text: &str) -> String {
+    blake3::hash(text.as_bytes()).to_hex().to_string()
+}
+
 /// Returns the goal name for a file path and, for a variant file, its engine.
 pub fn stem(path: &Path) -> Option<(&str, Option<SqlEngine>)> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".sql")?;
@@ -255,6 +264,7 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
         circuit_breaker: keys
             .parsed("breaker", breaker::SYNTAX, BreakerSetting::parse)?
             .unwrap_or(default_breaker),
+        budget: keys.parsed("budget", budget::SYNTAX, Budget::parse)?.unwrap_or_default(),
         population: keys.population(text, engine, &known)?,
         recheck: keys.recheck(text, engine, &bindable_names(&params, &SUBJECT_PARAMS))?,
         sql: query_text(text, header.end).to_owned(),
@@ -264,7 +274,7 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
         query,
         path: path.to_owned(),
         text: Arc::from(text),
-        digest: blake3::hash(text.as_bytes()).to_hex().to_string(),
+        digest: digest(text),
     };
     check_combinations(&goal, &keys)?;
     Ok(goal)

@@ -10,7 +10,7 @@ use super::diagnostic::{Diagnostic, did_you_mean, position};
 use super::value::Unit;
 
 /// All standard keys, in documentation order.
-pub const KEYS: [&str; 20] = [
+pub const KEYS: [&str; 21] = [
     "goal",
     "summary",
     "subject",
@@ -25,6 +25,7 @@ pub const KEYS: [&str; 20] = [
     "mode",
     "for",
     "breaker",
+    "budget",
     "population",
     "recheck",
     "param",

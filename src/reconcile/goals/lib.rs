@@ -8,7 +8,6 @@
 pub mod builtin;
 pub mod contract;
 pub mod diagnostic;
-pub mod dry_run;
 pub mod file;
 pub mod fixture;
 pub mod functions;
@@ -24,7 +23,7 @@ pub mod template;
 pub mod token;
 pub mod value;
 
-pub use file::Goal;
+pub use file::{Budget, Goal};
 
 /// The database engine that a goal is written for. It determines how quotes and comments are
 /// tokenized and which file variant is used.

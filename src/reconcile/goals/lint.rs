@@ -182,11 +182,6 @@ pub fn correctness_warnings(goal: &Goal, engine: SqlEngine) -> Vec<LintWarning> 
         .collect()
 }
 
-/// Whether a goal declares a parameter that none of its queries uses.
-pub fn has_unused_param(goal: &Goal) -> bool {
-    goal.params.keys().any(|name| !rules::is_used(goal, name))
-}
-
 /// Rules about full table scans, during evaluations and during rechecks.
 const PLAN_RULES: [&str; 2] = ["large-scan", "limit-recheck"];
 

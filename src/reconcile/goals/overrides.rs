@@ -1,8 +1,7 @@
-//! Overrides of a goal's file, from the configuration or set at run time in the database.
+//! Overrides of a goal's file, which `trued goal set` stores in the database.
 //!
-//! An override changes a goal's mode, schedule, circuit breaker or parameter values. The
-//! configuration overrides the file, and the database overrides both. An override that no longer
-//! matches the file is ignored and reported. This module does not store overrides.
+//! An override changes a goal's mode, schedule, circuit breaker or parameter values. One that no
+//! longer matches the file is ignored and reported. This module does not store overrides.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;

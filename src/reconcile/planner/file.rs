@@ -21,8 +21,8 @@ pub struct Repair {
     pub step: Step,
     /// Whether the new replica must be in a rack that has none yet. Only for [`Step::Replicate`].
     pub distinct_rack: bool,
-    /// The program and its arguments for an `exec` repair. Otherwise empty.
-    pub exec: Vec<String>,
+    /// For [`Step::Exec`], the name of a program in the workers' configuration.
+    pub program: Option<String>,
     pub throttle: Throttle,
     pub deadline: ProgressDeadline,
     pub retry: RetryPolicy,

@@ -12,7 +12,6 @@ pub mod library;
 pub mod limits;
 pub mod placement;
 pub mod plan;
-pub mod registry;
 pub mod safety;
 pub mod scheduler;
 pub mod view;
@@ -22,4 +21,3 @@ pub mod testing;
 
 pub use file::Repair;
 pub use library::RepairSet;
-pub use registry::RepairRegistry;

@@ -119,7 +119,7 @@ pub fn repair(step: Step) -> Repair {
         subject: step.properties().subject.unwrap_or(SubjectKind::Key),
         step,
         distinct_rack: false,
-        exec: if step == Step::Exec { vec!["/usr/bin/true".to_owned()] } else { Vec::new() },
+        program: (step == Step::Exec).then(|| "tell".to_owned()),
         throttle: Throttle {
             in_flight: 400,
             per_fileserver: 4,

@@ -26,6 +26,8 @@ pub struct FleetView {
     pub recent_sources: PerId<FileserverId, u32>,
     /// Maximum disk utilization in percent.
     pub max_utilization: i64,
+    /// Lowest replication factor that a repair may set.
+    pub min_replication_factor: u32,
     /// Results of the placement rules, for the repositories that may get a new replica.
     pub rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
 }

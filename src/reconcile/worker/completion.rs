@@ -209,7 +209,8 @@ impl Worker {
 
     /// Returns the delay before the finding's next attempt.
     async fn backoff(&self, attempt: &Attempt, event: AttemptEvent) -> Duration {
-        let retry = self.repairs.snapshot().get(&attempt.repair).map(|repair| repair.retry);
+        let retry =
+            self.definitions.current().repairs.get(&attempt.repair).map(|repair| repair.retry);
         match event {
             AttemptEvent::Fail => {
                 failure_backoff(retry, self.failure_count(attempt).await, &self.rng)

@@ -105,6 +105,12 @@ impl Worker {
         control: &CallControl,
         barrier: &WriteBarrier,
     ) -> StepOutcome {
+        if let Err(error) = self.definitions.refresh().await {
+            return StepOutcome::Unavailable(format!("cannot check for a new revision: {error}"));
+        }
+        if let Some(reason) = self.recheck.why_obsolete(attempt) {
+            return StepOutcome::Stale(reason);
+        }
         match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
             Some(true) => {}
             // An additive repair is harmless even if it is no longer needed.

@@ -1,24 +1,22 @@
 //! The repair worker: claims an attempt, rechecks its finding, runs one step under a lease and
 //! records the result.
 //!
-//! A worker deals with repositories, replicas and agents. It depends on goals only through
+//! A worker deals with repositories, replicas and agents. It runs goal queries only through
 //! [`Recheck`]. Each attempt runs exactly one step and writes only under the epoch of its claim. If
 //! the lease is lost, the worker disconnects from the agent and writes nothing. The worker makes no
 //! planning decisions: an attempt whose plan is out of date ends as stale.
 
 use crate::metrics::WorkerMetrics;
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
-use trued_model::finding::Subject;
 use trued_model::rng::Rng;
 use trued_model::step::Step;
 use trued_notify::{AttemptNotifier, ReconcileTrigger};
-use trued_planner::RepairRegistry;
 use trued_queue::{AttemptHandler, WorkerPoolConfig};
 use trued_replication::push::PushCoordinator;
+use trued_revisions::ActiveDefinitions;
 use trued_rpc::AgentClient;
 use trued_upstream::OutboundSettings;
 
@@ -28,6 +26,7 @@ mod execute;
 mod lease;
 pub mod metrics;
 mod outcome;
+mod recheck;
 mod settings;
 mod snapshot;
 mod steps;
@@ -37,20 +36,9 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use settings::{BackupSettings, QueueSettings, WorkerSettings};
+pub use recheck::{GoalRechecker, Recheck};
+pub use settings::{BackupSettings, ProgramSettings, QueueSettings, WorkerSettings};
 pub use steps::ProgramRunner;
-
-/// Re-evaluates a goal for a single subject.
-pub trait Recheck: Send + Sync + 'static {
-    /// Returns whether the goal still reports the subject, or `None` if the query failed. On
-    /// `None`, additive repairs proceed because running one unnecessarily is harmless. Destructive
-    /// repairs wait.
-    fn is_still_violated<'a>(
-        &'a self,
-        goal: &'a str,
-        subject: &'a Subject,
-    ) -> BoxFuture<'a, Option<bool>>;
-}
 
 /// The storage that a worker uses, other than the database and the fileservers.
 #[derive(Debug, Clone, Default)]
@@ -73,11 +61,11 @@ pub struct Worker {
     pub agents: AgentClient,
     /// Lists and updates authoritative refs, for steps that write to a repository.
     pub coordinator: Arc<PushCoordinator>,
-    /// Current repair definitions, which provide each repair's backoff.
-    pub repairs: RepairRegistry,
+    /// The goals and repairs in force. The worker refreshes them before each recheck.
+    pub definitions: ActiveDefinitions,
     /// Rechecks a finding before its step runs.
     pub recheck: Arc<dyn Recheck>,
-    /// Controls whether operator-supplied programs run on this worker.
+    /// The operator-supplied programs that this worker may run.
     pub programs: ProgramRunner,
     pub stores: Stores,
     /// Notifications of claimable attempts.
@@ -133,13 +121,13 @@ impl Worker {
         programs.wait_for_exit().await;
     }
 
-    /// Returns the steps that this worker claims: all known steps, except `Exec` if programs are
-    /// not allowed.
+    /// Returns the steps that this worker claims: all known steps, except `Exec` if it has no
+    /// program.
     fn supported_steps(&self) -> Vec<Step> {
         Step::ALL
             .iter()
             .copied()
-            .filter(|step| !step.properties().runs_program || self.programs.allowed())
+            .filter(|step| !step.properties().runs_program || !self.programs.is_empty())
             .collect()
     }
 }

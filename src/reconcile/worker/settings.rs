@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use trued_model::settings::format::{
-    address, boolean, count, duration, lease, optional, parsed, path, positive_duration, size,
+    address, boolean, count, duration, lease, list, optional, parsed, path, positive_duration,
+    size, text,
 };
 use trued_model::settings_section;
 use trued_model::units::ByteSize;
@@ -35,12 +36,6 @@ settings_section! {
         /// HTTP without authentication. Empty disables them.
         #[format(optional(address()))]
         metrics_listen: Option<SocketAddr> = None,
-
-        /// Whether this worker runs exec repairs (operator-supplied programs). A program must be
-        /// listed in the worker's own repair files and be writable only by root or the worker's
-        /// user. If false, other workers run these attempts.
-        #[format(boolean())]
-        exec: bool = true,
 
         /// Directory for trial restores and mirror caches. It needs space for the largest
         /// repositories, and its contents are disposable. Empty uses the system's temporary
@@ -90,6 +85,21 @@ impl WorkerSettings {
     /// Returns the directory for disposable files. Other workers and programs may share it.
     pub fn scratch(&self) -> PathBuf {
         self.scratch_directory.clone().unwrap_or_else(std::env::temp_dir)
+    }
+}
+
+settings_section! {
+    /// The `[programs.NAME]` section.
+    pub struct ProgramSettings {
+        /// Absolute path and arguments of the program that repairs run with `program = "NAME"`.
+        /// Required. The file must be writable only by root or the worker's user.
+        #[format(list("strings", text()))]
+        command: Vec<String> = Vec::new(),
+
+        /// Whether the program changes nothing that matters, such as one that opens a ticket. Goals
+        /// that run any other program are destructive: they need confirmation and have a budget.
+        #[format(boolean())]
+        harmless: bool = false,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Test fleet for the worker: a real database and real RPCs to in-memory fake agents.
 
-use super::{ProgramRunner, Recheck, Worker, WorkerSettings};
+use super::{ProgramRunner, ProgramSettings, Recheck, Worker, WorkerSettings};
 use crate::metrics::WorkerMetrics;
 use axum::Router;
 use axum::body::{Body, Bytes};
@@ -19,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use trued_db::findings::{FindingMerge, MergeParams};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{Database, Engine, attempts, findings, repositories};
+use trued_goals::SqlEngine;
 use trued_model::attempt::Plan;
 use trued_model::checksum::Checksum;
 use trued_model::contents::EpochsResponse;
@@ -35,6 +36,7 @@ use trued_model::{ByteSize, Millis};
 use trued_notify::AttemptNotifier;
 use trued_planner::RepairSet;
 use trued_planner::testing::repair;
+use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_rpc::AgentClient;
 use trued_testkit::agent::{add_repository, done_response, reject, start_fileserver};
 use trued_testkit::mtls::{credentials, verified_grant};
@@ -96,6 +98,7 @@ pub(super) struct WorkerTestFleet {
     pub(super) ids: Vec<FileserverId>,
     pub(super) still_violated: Arc<AtomicBool>,
     repairs: RepairSet,
+    programs: BTreeMap<String, ProgramSettings>,
     open: Arc<AtomicUsize>,
     running: JoinSet<()>,
     separate_runtime: Option<tokio::runtime::Runtime>,
@@ -181,6 +184,7 @@ pub(super) async fn fleet(
         ids,
         still_violated: holds,
         repairs,
+        programs: BTreeMap::new(),
         open,
         running,
         separate_runtime: None,
@@ -236,7 +240,9 @@ impl WorkerTestFleet {
     /// Opens a finding for a key and enqueues an exec attempt that runs `script`.
     pub(super) async fn enqueue_exec(&mut self, script: &str, deadline: Duration) {
         let mut repair = repair(Step::Exec);
-        repair.exec = ["/bin/sh", "-c", script].map(str::to_owned).to_vec();
+        repair.program = Some("script".into());
+        let command = ["/bin/sh", "-c", script].map(str::to_owned).to_vec();
+        self.programs.insert("script".into(), ProgramSettings { command, harmless: true });
         self.repairs.by_name.insert(repair.name.clone(), Arc::new(repair));
         let finding = self.open_finding("a-key-goal", Subject::Key("backup".into()), "tell").await;
         let plan = Plan {
@@ -297,6 +303,8 @@ impl WorkerTestFleet {
             trued_planner::library::recovery_deadline,
             Arc::new(Rng::new(1)),
         );
+        let mut definitions = Definitions::builtin(SqlEngine::Sqlite);
+        definitions.repairs = Arc::new(self.repairs.clone());
         Worker {
             name: "w".into(),
             settings,
@@ -305,8 +313,8 @@ impl WorkerTestFleet {
             database: self.db().clone(),
             agents,
             coordinator: Arc::new(coordinator),
-            repairs: Arc::new(self.repairs.clone()).into(),
-            programs: ProgramRunner::new(true),
+            definitions: ActiveDefinitions::fixed(definitions),
+            programs: ProgramRunner::new(self.programs.clone()),
             stores: crate::Stores::default(),
             recheck: Arc::new(FixedRecheck(Arc::clone(&self.still_violated))),
             notifications: AttemptNotifier::in_process(),

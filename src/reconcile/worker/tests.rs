@@ -131,7 +131,7 @@ on_each_engine! {
         let mut fleet = fleet(scratch, 2, 2).await;
         fleet.enqueue_exec("echo done", secs(60)).await;
         let mut no_exec_worker = fleet.worker(fast_settings());
-        no_exec_worker.programs = ProgramRunner::new(false);
+        no_exec_worker.programs = ProgramRunner::default();
         let stop = fleet.start(no_exec_worker);
         fleet.enqueue(Step::Verify, None, 1).await;
         let others = async || fleet.query_i64("SELECT count(*) FROM attempt_history").await > 0;

@@ -12,12 +12,11 @@ use crate::health_tracker::HealthTracker;
 use crate::metrics::PushMetrics;
 use crate::push_recovery::{PushRecovery, RecoveryOutcome, RecoveryTimeouts};
 use bytes::Bytes;
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use trued_db::health::DatabaseState;
 use trued_db::pushes::{OwnPush, PushReplica};
-use trued_db::{Database, repairs, repositories};
+use trued_db::{Database, repositories, revisions};
 use trued_model::ByteSize;
 use trued_model::checksum::ChecksumKey;
 use trued_model::client::Client;
@@ -74,9 +73,9 @@ fn quorum_advice(disks: impl IntoIterator<Item = DiskState>) -> &'static str {
     }
 }
 
-/// Returns how long the recovery of a push may make no progress, given the repair files that the
-/// database stores, by name, and the repository's size.
-pub type RecoveryDeadline = fn(&BTreeMap<String, String>, ByteSize) -> Option<Duration>;
+/// Returns how long the recovery of a push may make no progress, given the text of the repair
+/// `recover-push` in force and the repository's size.
+pub type RecoveryDeadline = fn(Option<&str>, ByteSize) -> Option<Duration>;
 
 /// Shared state and dependencies for coordinating pushes.
 #[derive(Debug)]
@@ -151,14 +150,14 @@ impl PushCoordinator {
     }
 
     async fn recovery_timeouts(&self, id: RepositoryId) -> trued_db::Result<RecoveryTimeouts> {
-        let definitions = repairs::definitions(&self.database).await?;
+        let repair = revisions::active_text(&self.database, "repairs/recover-push.toml").await?;
         let repository = repositories::by_id(&self.database, id).await?;
         let size = repository.map_or(ByteSize::ZERO, |repository| repository.bytes);
         let PushSettings { lease, straggler_timeout, .. } = self.settings;
         Ok(RecoveryTimeouts {
             lease,
             straggler: straggler_timeout,
-            stall: (self.recovery_deadline)(&definitions, size),
+            stall: (self.recovery_deadline)(repair.as_deref(), size),
             ..RecoveryTimeouts::default()
         })
     }

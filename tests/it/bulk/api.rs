@@ -1,12 +1,12 @@
 //! The API without a controller, which would act on the findings under test.
 
-use super::doubles::{AcceptingStorage, fixed_goals};
+use super::doubles::{AcceptingStorage, IdleSimulator, fixed_goals};
 use ed25519_dalek::SigningKey;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use trued_admin::{Admin, ConfiguredLimits};
+use trued_admin::Admin;
 use trued_api::ApiState;
 use trued_api::auth::AuthConfig;
 use trued_db::Database;
@@ -19,14 +19,15 @@ use trued_testkit::placement::FirstAvailable;
 
 /// Serves the API on loopback until `tasks` stop. Returns its URL.
 pub async fn serve(db: &Database, tasks: &Shutdown) -> String {
-    let repairs = trued_planner::library::shipped().expect("load repairs");
     let admin = Admin {
         db: db.clone(),
         source: GoalEvaluator::new(db.url()).expect("create evaluator"),
-        limits: ConfiguredLimits { repairs: Arc::new(repairs).into(), in_flight: 2_000 },
-        config_overrides: Arc::default(),
+        definitions: fixed_goals(&[]),
+        in_flight: 2_000,
         default_schedule: None,
-        goal_files: fixed_goals(Vec::new()),
+        simulator: Arc::new(IdleSimulator),
+        file_watcher: None,
+        review_slots: Arc::default(),
         trigger: ReconcileTrigger::new(),
         storage: Arc::new(AcceptingStorage),
         fleet: "fleet".into(),

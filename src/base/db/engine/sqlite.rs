@@ -91,6 +91,20 @@ impl SqliteBackend {
         })
     }
 
+    /// Opens a file that is thrown away after use. Commits do not wait for the disk, and foreign
+    /// keys are not enforced, because it holds only part of a database.
+    pub(crate) async fn open_disposable(path: &str) -> Result<Self> {
+        let Self { options, health, .. } = Self::open(path).await?;
+        let options = (*options).clone().synchronous(SqliteSynchronous::Off).foreign_keys(false);
+        let pool = |size| SqlitePoolOptions::new().test_before_acquire(false).max_connections(size);
+        Ok(Self {
+            read: pool(2).connect_lazy_with(options.clone()),
+            write: pool(1).connect_lazy_with(options.clone()),
+            options: Arc::new(options),
+            health,
+        })
+    }
+
     /// Opens a connection outside the pools, for long-running work.
     pub(crate) async fn connect(&self) -> std::result::Result<SqliteConnection, sqlx::Error> {
         self.options.connect().await

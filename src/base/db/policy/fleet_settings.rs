@@ -1,7 +1,12 @@
 //! Fleet-wide settings that operators change at run time. They are read at every use, never cached.
 
-use crate::engine::transaction::Tx;
-use crate::{Database, DatabaseError, Engine, Result, SqlContext};
+use std::time::Duration;
+
+use trued_model::Timestamp;
+use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
+
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext, circuit_breakers};
 
 /// Locks the settings row until the transaction ends, to serialize changes to rows that may not
 /// exist yet. Does nothing on SQLite, where the transaction already holds the write lock.
@@ -37,22 +42,92 @@ pub async fn default_replication_factor(db: &Database) -> Result<u32> {
     })
 }
 
-/// Sets the default replication factor. Existing repositories and started imports keep theirs.
+/// Returns the lowest replication factor that a repository may be given.
+pub async fn min_replication_factor(db: &Database) -> Result<u32> {
+    let factor: i64 = db
+        .read(
+            r"/* fleet_settings::min_replication_factor */
+              SELECT min_replication_factor
+                FROM fleet_settings
+               WHERE id = 1",
+        )
+        .scalar()
+        .await
+        .sql_context("reading the minimum replication factor")?;
+    u32::try_from(factor).map_err(|_| {
+        DatabaseError::InvalidData(format!("minimum replication factor is out of range: {factor}"))
+    })
+}
+
+/// Sets the default replication factor, and the minimum if one is given. Existing repositories and
+/// started imports keep their factor.
 ///
 /// # Errors
-/// Fails if the schema does not allow the value.
-pub async fn set_default_replication_factor(db: &Database, replication_factor: u32) -> Result<()> {
+/// Fails if the schema does not allow a value, or the default would be below the minimum.
+pub async fn set_default_replication_factor(
+    db: &Database,
+    replication_factor: u32,
+    minimum: Option<u32>,
+) -> Result<()> {
     // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
     tx.query(
         r"/* fleet_settings::set_default_replication_factor */
           UPDATE fleet_settings
-             SET default_replication_factor = $1
+             SET default_replication_factor = $1,
+                 min_replication_factor = COALESCE(CAST($2 AS BIGINT), min_replication_factor)
            WHERE id = 1",
     )
     .bind(i64::from(replication_factor))
+    .bind(minimum.map(i64::from))
     .execute()
     .await
     .sql_context("setting the default replication factor")?;
+    tx.commit().await
+}
+
+/// Returns whether the database was rebuilt from the disks, and no operator has applied goals since.
+pub async fn awaits_goals(db: &Database) -> Result<bool> {
+    db.read(
+        r"/* fleet_settings::awaits_goals */
+          SELECT rebuilt_at IS NOT NULL
+            FROM fleet_settings
+           WHERE id = 1",
+    )
+    .scalar()
+    .await
+    .sql_context("checking for a rebuilt database")
+}
+
+/// Records a rebuild and trips its breaker, if the database lacks repositories or fileservers and
+/// has never had an operator's goals. Call it before filling the database.
+pub async fn mark_rebuilt_if_empty(db: &Database) -> Result<()> {
+    retry_conflicts(|| try_mark_rebuilt(db)).await
+}
+
+async fn try_mark_rebuilt(db: &Database) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    let marked: Option<Timestamp> = tx
+        .query(
+            r"/* fleet_settings::mark_rebuilt */
+              UPDATE fleet_settings
+                 SET rebuilt_at = (SELECT now FROM clock)
+               WHERE id = 1
+                 AND rebuilt_at IS NULL
+                 AND ((SELECT min(id) FROM repositories) IS NULL
+                      OR (SELECT min(id) FROM fileservers) IS NULL)
+                 AND NOT EXISTS (SELECT 1 FROM revision_files WHERE origin = 'operator')
+              RETURNING rebuilt_at",
+        )
+        .optional_scalar()
+        .await
+        .sql_context("recording a rebuild")?;
+    // Dispatch would trip the breaker too, but health must not depend on a dispatch round.
+    if let Some(at) = marked {
+        let cause = Some(REBUILT_CAUSE.to_owned());
+        let observation =
+            BreakerObservation { cause, at, reset_count: 1, reset_delay: Duration::ZERO };
+        circuit_breakers::apply_observation(&mut tx, REBUILT, &observation).await?;
+    }
     tx.commit().await
 }

@@ -1,11 +1,13 @@
 //! Runtime overrides of goal settings. Values are opaque to this module.
 
+use std::collections::BTreeMap;
+
 use trued_model::Timestamp;
 
 use crate::audit::PendingAuditEntry;
-use crate::engine::transaction::Tx;
+use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Strings;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, DatabaseError, Result, SqlContext, budgets};
 
 /// One override of a value in a goal's file.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -46,6 +48,18 @@ pub async fn put(
 ) -> Result<()> {
     // Only a transaction writes the handle's audit entries.
     let mut tx = Tx::begin(db).await?;
+    upsert(&mut tx, goal, name, value, actor, reason).await?;
+    tx.commit().await
+}
+
+async fn upsert(
+    tx: &mut Tx,
+    goal: &str,
+    name: &str,
+    value: &str,
+    actor: &str,
+    reason: &str,
+) -> Result<()> {
     // Without a `WHERE` clause, SQLite would parse `ON CONFLICT` as a join condition.
     tx.query(
         r"/* goal_overrides::put */
@@ -67,24 +81,108 @@ pub async fn put(
     .execute()
     .await
     .sql_context("setting a goal override")?;
-    tx.commit().await
+    Ok(())
 }
 
 /// Removes an override. Returns whether it existed.
 pub async fn remove(db: &Database, goal: &str, name: &str) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
-    let deleted = tx
-        .query(
-            r"/* goal_overrides::remove */
-              DELETE FROM goal_settings
-               WHERE goal = $1 AND name = $2",
-        )
-        .bind(goal)
-        .bind(name)
-        .execute()
-        .await
-        .sql_context("removing a goal override")?;
+    let deleted = delete(&mut tx, goal, name).await?;
     tx.commit_if_changed(deleted).await
+}
+
+async fn delete(tx: &mut Tx, goal: &str, name: &str) -> Result<u64> {
+    tx.query(
+        r"/* goal_overrides::remove */
+          DELETE FROM goal_settings
+           WHERE goal = $1 AND name = $2",
+    )
+    .bind(goal)
+    .bind(name)
+    .execute()
+    .await
+    .sql_context("removing a goal override")
+}
+
+/// What a change of overrides does to the goal's [allowance](crate::budgets).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AllowanceChange {
+    Keep,
+    /// The goal returns other rows now, which no earlier confirmation covers.
+    Revoke,
+    Grant(u64),
+}
+
+/// A reviewed change of one goal's overrides.
+#[derive(Debug, Clone, Copy)]
+pub struct OverrideChange<'a> {
+    pub goal: &'a str,
+    /// The revision that the review saw.
+    pub revision: i64,
+    /// The names and values of the goal's overrides that the review saw.
+    pub before: &'a BTreeMap<String, String>,
+    pub set: &'a [(String, String)],
+    pub unset: &'a [String],
+    pub allowance: AllowanceChange,
+    pub actor: &'a str,
+    pub reason: &'a str,
+}
+
+/// Applies the change in one transaction.
+///
+/// # Errors
+/// Returns [`DatabaseError::Rejected`] if the revision or the goal's overrides have changed since
+/// the review. Two changes that are each harmless may be destructive together.
+pub async fn change(db: &Database, change: OverrideChange<'_>) -> Result<()> {
+    retry_conflicts(|| try_change(db, change)).await
+}
+
+async fn try_change(db: &Database, change: OverrideChange<'_>) -> Result<()> {
+    let goal = change.goal;
+    let mut tx = Tx::begin(db).await?;
+    budgets::lock_goal(&mut tx, goal).await?;
+    if !is_as_reviewed(&mut tx, change).await? {
+        return Err(DatabaseError::Rejected(format!(
+            "goal {goal} or the revision changed during the request; try again"
+        )));
+    }
+
+    for (name, value) in change.set {
+        upsert(&mut tx, goal, name, value, change.actor, change.reason).await?;
+    }
+    for name in change.unset {
+        delete(&mut tx, goal, name).await?;
+    }
+    match change.allowance {
+        AllowanceChange::Keep => {}
+        AllowanceChange::Revoke => budgets::store_allowance(&mut tx, goal, None).await?,
+        AllowanceChange::Grant(subjects) => budgets::grant(&mut tx, goal, subjects).await?,
+    }
+    tx.commit().await
+}
+
+async fn is_as_reviewed(tx: &mut Tx, change: OverrideChange<'_>) -> Result<bool> {
+    let is_superseded: bool = tx
+        .query(
+            r"/* goal_overrides::is_superseded */
+              SELECT EXISTS (SELECT 1 FROM revisions WHERE number > $1)",
+        )
+        .bind(change.revision)
+        .scalar()
+        .await
+        .sql_context("checking for a later revision")?;
+    let stored: Vec<(String, String)> = tx
+        .query(
+            r"/* goal_overrides::of_goal */
+              SELECT name, value
+                FROM goal_settings
+               WHERE goal = $1",
+        )
+        .bind(change.goal)
+        .fetch_all()
+        .await
+        .sql_context("reading a goal's overrides")?;
+    Ok(!is_superseded && stored.into_iter().collect::<BTreeMap<_, _>>() == *change.before)
 }
 
 /// Deletes the overrides of these goals, so that a new goal with the same name does not inherit

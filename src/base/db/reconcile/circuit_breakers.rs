@@ -137,7 +137,7 @@ async fn write(tx: &mut Tx, breaker: &CircuitBreaker) -> Result<()> {
 }
 
 /// Overrides tripped breakers until their causes clear, and audits this in the same transaction.
-/// Returns the names of the breakers that were tripped.
+/// Returns the names of the breakers that were tripped. Skips [`circuit_breaker::REBUILT`].
 pub async fn approve(
     db: &Database,
     names: &[String],
@@ -156,7 +156,7 @@ async fn try_approve(
     let context = "approving a circuit breaker";
     let mut tx = Tx::begin(db).await?;
     let mut approved = Vec::new();
-    for name in names {
+    for name in names.iter().filter(|name| *name != circuit_breaker::REBUILT) {
         let row: Option<(Timestamp, String)> = tx
             .query(
                 r"/* circuit_breakers::approve */

@@ -1,7 +1,5 @@
-//! Stored state of goals: registration, definitions, status and evaluation history.
+//! Stored state of goals: registration, status and evaluation history.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use trued_model::goal::GoalStatus;
@@ -9,7 +7,7 @@ use trued_model::id::EvaluationId;
 use trued_model::report::EvaluationRow;
 use trued_model::{Millis, Timestamp};
 
-use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::engine::transaction::Tx;
 use crate::engine::values::Strings;
 use crate::{Database, DatabaseError, Engine, Result, SqlContext, goal_overrides, pauses};
 
@@ -18,8 +16,7 @@ pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
     db.read(
         r"/* goals::states */
           SELECT goal, state, findings, is_lower_bound, evaluated_at, finished_at, duration_ms,
-                 error, failures, file_error, digest, completed_digest, rolled_back_digest,
-                 rolled_back_at
+                 error, failures, digest, completed_digest
             FROM goal_states
            ORDER BY goal",
     )
@@ -33,8 +30,7 @@ pub async fn state(db: &Database, goal: &str) -> Result<Option<GoalStatus>> {
     db.read(
         r"/* goals::state */
           SELECT goal, state, findings, is_lower_bound, evaluated_at, finished_at, duration_ms,
-                 error, failures, file_error, digest, completed_digest, rolled_back_digest,
-                 rolled_back_at
+                 error, failures, digest, completed_digest
             FROM goal_states
            WHERE goal = $1",
     )
@@ -44,116 +40,72 @@ pub async fn state(db: &Database, goal: &str) -> Result<Option<GoalStatus>> {
     .sql_context("reading a goal's state")
 }
 
-/// Registers the complete set of goals, with their definition digests and load errors. The state of
-/// a new goal is unknown, as is that of a goal with no runnable version, whatever its state before
-/// a restart.
-///
-/// Deletes all other goals, closes their findings, and removes their overrides, pauses and mutes
-/// with audit entries. Unchanged rows are not written.
+/// Registers the complete set of goals without storing a revision, for scratch databases.
 pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
-    let removed: Vec<String> = states(db)
-        .await?
-        .into_iter()
-        .map(|state| state.goal)
-        .filter(|name| goals.iter().all(|goal| goal.goal != *name))
-        .collect();
-    register_partial(db, goals, &removed).await
-}
-
-/// Like [`register`], for when other processes may have additional goal files. Deletes only the
-/// goals in `removed`; any other goal may have just been added elsewhere.
-pub async fn register_partial(
-    db: &Database,
-    goals: &[GoalRegistration],
-    removed: &[String],
-) -> Result<()> {
-    retry_conflicts(|| try_register(db, goals, removed)).await
-}
-
-async fn try_register(db: &Database, goals: &[GoalRegistration], removed: &[String]) -> Result<()> {
-    let context = "registering goals";
-    let removed = Strings(removed.to_vec());
     let mut tx = Tx::begin(db).await?;
-    for goal in goals {
-        upsert_state(&mut tx, goal).await?;
-    }
-
-    for sql in removal_statements(tx.engine()) {
-        tx.query(sql).bind(&removed).execute().await.sql_context(context)?;
-    }
-    Box::pin(goal_overrides::delete_for_goals(&mut tx, &removed)).await?;
-    Box::pin(pauses::delete_for_goals(&mut tx, &removed)).await?;
+    replace_all(&mut tx, goals).await?;
     tx.commit().await
 }
 
-/// Inserts or updates a goal's row. Writes nothing if the row is up to date.
-async fn upsert_state(tx: &mut Tx, goal: &GoalRegistration) -> Result<()> {
-    let sql = r"/* goals::register */
-        INSERT INTO goal_states
-               (goal, state, digest, file_error, rolled_back_digest, rolled_back_at, text)
-        SELECT $1, 'unknown', $2, $3, $4,
-               CASE WHEN CAST($4 AS TEXT) IS NULL THEN NULL ELSE now END,
-               $5
-          FROM clock
-         WHERE true
-            ON CONFLICT (goal) DO UPDATE
-           SET digest = excluded.digest,
-               file_error = excluded.file_error,
-               rolled_back_digest = excluded.rolled_back_digest,
-               text = COALESCE(excluded.text, goal_states.text),
-               rolled_back_at = CASE
-                                  WHEN goal_states.rolled_back_digest
-                                       IS DISTINCT FROM excluded.rolled_back_digest
-                                  THEN excluded.rolled_back_at
-                                  ELSE goal_states.rolled_back_at
-                                END,
-               state = CASE
-                         WHEN excluded.digest IS NULL THEN 'unknown'
-                         ELSE goal_states.state
-                       END,
-               error = CASE
-                         WHEN excluded.digest IS NULL THEN excluded.file_error
-                         ELSE goal_states.error
-                       END
-         WHERE goal_states.digest IS DISTINCT FROM excluded.digest
-            OR goal_states.file_error IS DISTINCT FROM excluded.file_error
-            OR goal_states.rolled_back_digest IS DISTINCT FROM excluded.rolled_back_digest
-            OR (excluded.digest IS NULL AND goal_states.state <> 'unknown')
-            OR (goal_states.text IS NULL AND excluded.text IS NOT NULL)";
-    tx.query(sql)
-        .bind(&goal.goal)
-        .bind(&goal.digest)
-        .bind(&goal.file_error)
-        .bind(&goal.rolled_back_digest)
-        .bind(goal.definition.as_deref())
-        .execute()
-        .await
-        .sql_context("registering goals")?;
-    Ok(())
-}
-
-/// Returns the last active definition of each of `goals`, and of every goal whose edit was rolled
-/// back.
-pub async fn definitions(db: &Database, goals: Vec<String>) -> Result<BTreeMap<String, String>> {
-    let sql = db.engine().sql(
-        r"/* goals::definitions, sqlite */
-          SELECT goal, text
-            FROM goal_states
-           WHERE text IS NOT NULL
-             AND (rolled_back_digest IS NOT NULL OR goal IN (SELECT value FROM json_each($1)))",
-        r"/* goals::definitions, postgres */
-          SELECT goal, text
-            FROM goal_states
-           WHERE text IS NOT NULL AND (rolled_back_digest IS NOT NULL OR goal = ANY($1))",
-    );
-    let goals = Strings(goals);
-    let rows: Vec<(String, String)> = db
-        .read(sql)
-        .bind(&goals)
+/// Registers the complete set of goals. The state of a new goal is unknown.
+///
+/// Deletes all other goals with their queued attempts and circuit breakers, closes their findings,
+/// and removes their overrides, pauses and mutes with audit entries.
+pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Result<()> {
+    let context = "registering goals";
+    let registered: Vec<(String, Option<String>)> = tx
+        .query(
+            r"/* goals::digests */
+              SELECT goal, digest
+                FROM goal_states",
+        )
         .fetch_all()
         .await
-        .sql_context("reading stored goal definitions")?;
-    Ok(rows.into_iter().collect())
+        .sql_context(context)?;
+
+    for GoalRegistration { goal, digest } in goals {
+        // Even an upsert that changes nothing would wait for a running merge of the goal.
+        if registered.iter().any(|(name, old)| name == goal && old.as_ref() == Some(digest)) {
+            continue;
+        }
+        tx.query(
+            r"/* goals::register */
+              INSERT INTO goal_states (goal, state, digest)
+              VALUES ($1, 'unknown', $2)
+                  ON CONFLICT (goal) DO UPDATE
+                 SET digest = excluded.digest",
+        )
+        .bind(goal)
+        .bind(digest)
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
+
+    let names = registered.into_iter().map(|(name, _)| name);
+    let removed =
+        Strings(names.filter(|name| goals.iter().all(|kept| kept.goal != *name)).collect());
+    if removed.0.is_empty() {
+        return Ok(());
+    }
+    for sql in removal_statements(tx.engine()) {
+        tx.query(sql).bind(&removed).execute().await.sql_context(context)?;
+    }
+    Box::pin(goal_overrides::delete_for_goals(tx, &removed)).await?;
+    Box::pin(pauses::delete_for_goals(tx, &removed)).await
+}
+
+/// Returns the names of the met goals whose population is 0.
+pub async fn without_subjects(db: &Database) -> Result<Vec<String>> {
+    db.read(
+        r"/* goals::without_subjects */
+          SELECT goal
+            FROM goal_states
+           WHERE state = 'met' AND population = 0",
+    )
+    .scalars()
+    .await
+    .sql_context("finding goals without subjects")
 }
 
 /// Returns the number of subjects that the goal's last completed evaluation examined, if it
@@ -191,26 +143,16 @@ pub async fn record_population(db: &Database, goal: &str, population: Option<i64
 }
 
 /// Statements that close the findings of a set of goals and delete the goals and their circuit
-/// breakers. They record the removal time for [`lock`].
+/// breakers. The first waits for any running merge, so that the others see its findings.
 const fn removal_statements(engine: Engine) -> [&'static str; 6] {
     [
         engine.sql(
-            r"/* goals::record_removal, sqlite */
-              INSERT INTO counters (name, value)
-              SELECT 'goals_removed_at', now
-                FROM clock
-               WHERE EXISTS (SELECT 1
-                               FROM goal_states
-                              WHERE goal IN (SELECT value FROM json_each($1)))
-                  ON CONFLICT (name) DO UPDATE
-                 SET value = excluded.value",
-            r"/* goals::record_removal, postgres */
-              INSERT INTO counters (name, value)
-              SELECT 'goals_removed_at', now
-                FROM clock
-               WHERE EXISTS (SELECT 1 FROM goal_states WHERE goal = ANY($1))
-                  ON CONFLICT (name) DO UPDATE
-                 SET value = excluded.value",
+            r"/* goals::delete, sqlite */
+              DELETE FROM goal_states
+               WHERE goal IN (SELECT value FROM json_each($1))",
+            r"/* goals::delete, postgres */
+              DELETE FROM goal_states
+               WHERE goal = ANY($1)",
         ),
         engine.sql(
             r"/* goals::close, sqlite */
@@ -243,12 +185,12 @@ const fn removal_statements(engine: Engine) -> [&'static str; 6] {
                WHERE goal = ANY($1)",
         ),
         engine.sql(
-            r"/* goals::delete, sqlite */
-              DELETE FROM goal_states
-               WHERE goal IN (SELECT value FROM json_each($1))",
-            r"/* goals::delete, postgres */
-              DELETE FROM goal_states
-               WHERE goal = ANY($1)",
+            r"/* goals::delete_queued, sqlite */
+              DELETE FROM attempts
+               WHERE state = 'queued' AND goal IN (SELECT value FROM json_each($1))",
+            r"/* goals::delete_queued, postgres */
+              DELETE FROM attempts
+               WHERE state = 'queued' AND goal = ANY($1)",
         ),
         engine.sql(
             r"/* goals::audit_breakers, sqlite */
@@ -279,19 +221,12 @@ const fn removal_statements(engine: Engine) -> [&'static str; 6] {
     ]
 }
 
-/// A goal as loaded from its file.
+/// A goal of the revision in force.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GoalRegistration {
     pub goal: String,
-    /// Digest of the active definition, or `None` if no valid version was ever loaded.
-    pub digest: Option<String>,
-    /// The active definition. `None` keeps the stored one.
-    pub definition: Option<Arc<str>>,
-    /// Why the file on disk is not the active version.
-    pub file_error: Option<String>,
-    /// Digest of the definition on disk, if it never completed an evaluation and the previous
-    /// version runs instead.
-    pub rolled_back_digest: Option<String>,
+    /// Digest of the goal's file.
+    pub digest: String,
 }
 
 /// A goal's state, read while locking its row.
@@ -305,23 +240,27 @@ pub(crate) struct LockedGoal {
     pub(crate) finished_count: i64,
 }
 
-/// Locks a goal's row to record an evaluation that started at `started_at`, creating the row if the
-/// goal was never registered.
+/// Locks a goal's row to record an evaluation of the version with this digest. Overrides, which
+/// follow a `+` in the digest, are not compared.
 ///
 /// # Errors
-/// Fails if the goal was removed after `started_at`, since a recreated row would never be deleted.
-pub(crate) async fn lock(tx: &mut Tx, goal: &str, started_at: Timestamp) -> Result<LockedGoal> {
+/// Fails if a revision has changed or removed the goal, so that a controller that has not seen that
+/// revision yet changes nothing.
+pub(crate) async fn lock(tx: &mut Tx, goal: &str, digest: &str) -> Result<LockedGoal> {
     let context = "locking a goal";
-    // The update changes no value. It only takes the row lock.
+    let file_digest = digest.split_once('+').map_or(digest, |(file, _)| file);
+    // The update changes no value. It takes the row lock, and checks the digest again after
+    // waiting for it.
     let existing = tx
         .query(
             r"/* goals::lock */
               UPDATE goal_states
                  SET goal = goal
-               WHERE goal = $1
+               WHERE goal = $1 AND (digest IS NULL OR digest = $2)
               RETURNING finished_at, (SELECT now FROM clock) AS now, finished_count",
         )
         .bind(goal)
+        .bind(file_digest)
         .fetch_optional()
         .await
         .sql_context(context)?;
@@ -329,42 +268,40 @@ pub(crate) async fn lock(tx: &mut Tx, goal: &str, started_at: Timestamp) -> Resu
         return Ok(locked);
     }
 
-    // A separate statement, so that it sees a removal that the previous one waited for.
+    // Only a scratch database has no revision. It accepts goals that were never registered.
     let created = tx
         .query(
             r"/* goals::insert_state */
               INSERT INTO goal_states (goal, state)
               SELECT $1, 'unknown'
-                FROM clock
-               WHERE NOT EXISTS (SELECT 1
-                                   FROM counters
-                                  WHERE name = 'goals_removed_at' AND value >= $2)
+               WHERE NOT EXISTS (SELECT 1 FROM revisions)
                   ON CONFLICT (goal) DO UPDATE
                  SET goal = excluded.goal
+               WHERE goal_states.digest IS NULL
               RETURNING finished_at, (SELECT now FROM clock) AS now, finished_count",
         )
         .bind(goal)
-        .bind(started_at)
         .fetch_optional()
         .await
         .sql_context(context)?;
     created.ok_or_else(|| {
-        DatabaseError::Rejected(format!("goal {goal} was removed during its evaluation"))
+        DatabaseError::Rejected(format!("goal {goal} was changed or removed during its evaluation"))
     })
 }
 
 /// Records a failed evaluation and sets the goal's state to unknown. Findings are unchanged.
-/// Fails if the goal was removed during the evaluation.
+/// Fails if `digest` is not that of the goal in force.
 pub async fn record_failure(
     db: &Database,
     goal: &str,
+    digest: &str,
     started_at: Timestamp,
     duration: Duration,
     error: &str,
 ) -> Result<EvaluationId> {
     let context = "recording a failed evaluation";
     let mut tx = Tx::begin(db).await?;
-    lock(&mut tx, goal, started_at).await?;
+    lock(&mut tx, goal, digest).await?;
     tx.query(
         r"/* goals::record_failure */
           UPDATE goal_states

@@ -43,6 +43,13 @@ pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
                                    LIMIT $1) AS s)
                        + (SELECT count(*)
                             FROM (SELECT 1 AS n FROM replicas_ahead LIMIT $1) AS s)
+                       + (SELECT count(*)
+                            FROM (SELECT id
+                                    FROM repositories
+                                   WHERE replication_factor < 3
+                                     AND replication_factor
+                                         < (SELECT min_replication_factor FROM fleet_settings)
+                                   LIMIT $1) AS s)
                        + (SELECT CAST(COALESCE(sum(c.value), 0) AS BIGINT)
                             FROM fileservers f
                             JOIN counters c ON c.name = 'replicas@' || f.id
@@ -180,7 +187,8 @@ fn window_end(suspects: &BTreeSet<RepositoryId>, size: usize) -> Option<Reposito
 }
 
 /// Returns the first repositories above `after` that are miscounted, or have a replica that is out
-/// of sync, not live or ahead of the database.
+/// of sync, not live or ahead of the database, or have a factor below the minimum. Each such factor
+/// has its own term, so that the index returns its IDs in order.
 async fn flagged_after(
     db: &Database,
     after: RepositoryId,
@@ -215,6 +223,26 @@ async fn flagged_after(
                    WHERE repository_id > $1
                    ORDER BY 1
                    LIMIT $2) AS d
+           UNION
+          SELECT id
+            FROM (SELECT id
+                    FROM repositories
+                   WHERE replication_factor < 3 AND id > $1
+                     AND replication_factor = (SELECT 1
+                                                 FROM fleet_settings
+                                                WHERE min_replication_factor > 1)
+                   ORDER BY id
+                   LIMIT $2) AS e
+           UNION
+          SELECT id
+            FROM (SELECT id
+                    FROM repositories
+                   WHERE replication_factor < 3 AND id > $1
+                     AND replication_factor = (SELECT 2
+                                                 FROM fleet_settings
+                                                WHERE min_replication_factor > 2)
+                   ORDER BY id
+                   LIMIT $2) AS f
            ORDER BY 1
            LIMIT $2",
     )

@@ -260,6 +260,19 @@ async fn check_plan_is_current(
     if desired_factor != Some(change.to.into()) {
         return reject(format!("the goal no longer returns replication factor {}", change.to));
     }
+    let minimum: i64 = tx
+        .query(
+            r"/* repositories::minimum_factor */
+              SELECT min_replication_factor
+                FROM fleet_settings
+               WHERE id = 1",
+        )
+        .scalar()
+        .await
+        .sql_context("reading the minimum replication factor")?;
+    if i64::from(change.to) < minimum {
+        return reject(format!("the fleet's minimum replication factor is now {minimum}"));
+    }
     if repository.replication_factor != change.from {
         return reject(format!("the replication factor is no longer {}", change.from));
     }

@@ -38,8 +38,22 @@ async fn counts(db: &Database) -> Vec<i64> {
 }
 
 on_each_engine! {
+    async fn repositories_below_the_minimum_factor_are_degraded(db) {
+        let on = fileservers(db, 3).await;
+        repository(db, "triple", 3, &on).await;
+        repository(db, "pair", 2, &on[..2]).await;
+        repository(db, "single", 1, &on[..1]).await;
+        repository(db, "miscounted", 1, &on[..2]).await;
+        assert_eq!(counts(db).await, [2, 2, 0, 0]);
+        execute(db, "UPDATE fleet_settings SET min_replication_factor = 3").await;
+        assert_eq!(counts(db).await, [1, 3, 0, 0]);
+        execute(db, "UPDATE fleet_settings SET min_replication_factor = 1").await;
+        assert_eq!(counts(db).await, [4, 0, 0, 0]);
+    }
+
     async fn repositories_are_counted_by_availability(db) {
         let on = fileservers(db, 4).await;
+        execute(db, "UPDATE fleet_settings SET min_replication_factor = 1").await;
         let first = repository(db, "a", 3, &on[..3]).await;
         repository(db, "b", 3, &on[1..]).await;
         repository(db, "pair", 2, &on[..2]).await;

@@ -4,7 +4,7 @@
 use sqlx::{Connection as _, Executor as _, Row as _, SqliteConnection};
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::{BreakerThreshold, RESET_AFTER_EVALUATIONS};
-use trued_model::finding::{DESIRED_REPLICAS, Subject, Violation};
+use trued_model::finding::{Subject, Violation};
 use trued_model::goal::SubjectKind;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
@@ -34,16 +34,6 @@ fn replicas_on(fileservers: &[FileserverId]) -> Vec<Violation> {
     replicas.map(|replica| violation(replica, 100)).collect()
 }
 
-/// Violations that ask for a replication factor.
-fn factor_rows(ids: &[RepositoryId], factor: u32) -> Vec<Violation> {
-    let evidence = serde_json::Map::from_iter([(DESIRED_REPLICAS.to_owned(), factor.into())]);
-    let row = |id: &RepositoryId| Violation {
-        evidence: evidence.clone(),
-        ..violation(Subject::Repository(*id), 100)
-    };
-    ids.iter().map(row).collect()
-}
-
 /// Creates twelve repositories with three replicas each.
 async fn twelve_repositories(db: &crate::Database) -> Vec<RepositoryId> {
     let on = fileservers(db, 3).await;
@@ -55,51 +45,6 @@ async fn twelve_repositories(db: &crate::Database) -> Vec<RepositoryId> {
 }
 
 on_each_engine! {
-    async fn lowering_many_replication_factors_is_held_without_goal_breaker(db) {
-        let ids = twelve_repositories(db).await;
-        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:a'";
-        let step = Some(Step::SetReplication);
-        let setting = |at| MergeParams { step, ..merge_target("a", at) };
-        let lowering =
-            |count| [factor_rows(&ids[..count], 1), factor_rows(&ids[count..], 4)].concat();
-        merge(db, setting(next_tick(db).await), &lowering(5)).await;
-        assert_eq!(query_i64(db, held).await, 0, "raised factors do not count");
-        merge(db, setting(next_tick(db).await), &lowering(6)).await;
-        assert_eq!(query_i64(db, held).await, 12);
-        let names = ["removals:a".to_owned()];
-        circuit_breakers::approve(db, &names, "ann", "intended").await.unwrap();
-        merge(db, setting(next_tick(db).await), &lowering(12)).await;
-        assert!(circuit_breakers::all(db).await.unwrap().iter().all(|breaker| !breaker.tripped));
-
-        let few = |at| MergeParams { goal: "b".to_owned(), max_findings: 2, ..setting(at) };
-        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:b'";
-        merge(db, few(next_tick(db).await), &lowering(0)).await;
-        assert_eq!(query_i64(db, held).await, 0);
-        merge(db, few(next_tick(db).await), &lowering(12)).await;
-        assert_eq!(query_i64(db, held).await, 2, "rows beyond max-rows count too");
-    }
-
-    async fn lowering_in_small_batches_is_held(db) {
-        let ids = twelve_repositories(db).await;
-        let lowered_recently = r#"
-            INSERT INTO attempt_history
-                   (id, finding_id, goal, subject, repair, step, number, outcome, plan, bytes,
-                    epoch, queued_at, finished_at, message)
-            SELECT p.id, 0, 'a', '', 'r', 'set-replication', 1, 'succeeded',
-                   '{"factor_change": {"from": 3, "to": 1}}', 0, 0, now, now, ''
-              FROM repositories p, clock
-             ORDER BY p.id
-             LIMIT 4"#;
-        execute(db, lowered_recently).await;
-        let held = "SELECT count(*) FROM findings WHERE held_by = 'removals:a'";
-        let step = Some(Step::SetReplication);
-        for (count, expected) in [(1, 0), (2, 2)] {
-            let params = MergeParams { step, ..merge_target("a", next_tick(db).await) };
-            merge(db, params, &factor_rows(&ids[..count], 1)).await;
-            assert_eq!(query_i64(db, held).await, expected);
-        }
-    }
-
     async fn raised_replication_factor_explains_missing_replicas(db) {
         let ids = twelve_repositories(db).await;
         let rows = repository_rows(ids.iter().map(|id| id.0));
@@ -201,13 +146,7 @@ on_each_engine! {
     }
 
     async fn approval_does_not_survive_parameter_change(db) {
-        let declared = goals::GoalRegistration {
-            goal: "a".to_owned(),
-            digest: Some("d".to_owned()),
-            definition: None,
-            file_error: None,
-            rolled_back_digest: None,
-        };
+        let declared = goals::GoalRegistration { goal: "a".to_owned(), digest: "d".to_owned() };
         goals::register(db, &[declared]).await.unwrap();
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
         circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood")

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use trued_model::Timestamp;
 use trued_model::finding::{Deferral, Finding, FindingState, PriorityClass, Subject};
 use trued_model::goal::GoalState;
 use trued_model::id::{FileserverId, FindingId, RepositoryId};
@@ -159,37 +158,6 @@ on_each_engine! {
             Err(DatabaseError::Rejected(_))
         ));
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 3);
-    }
-
-    async fn stale_evaluation_does_not_resurrect_removed_goal(db) {
-        let name = "a".to_owned();
-        let digest = Some("d".to_owned());
-        let declared = goals::GoalRegistration {
-            goal: name,
-            digest,
-            definition: None,
-            file_error: None,
-            rolled_back_digest: None,
-        };
-        goals::register(db, &[declared]).await.unwrap();
-        let started_at = db.now().await.unwrap();
-        let mut merge = FindingMerge::new(db, merge_target("a", started_at));
-        merge.add(&repository_rows(1..=3)).await.unwrap();
-        goals::register(db, &[]).await.unwrap();
-        assert!(matches!(
-            merge.finish(Duration::from_millis(1)).await,
-            Err(DatabaseError::Rejected(_))
-        ));
-        assert!(
-            goals::record_failure(db, "a", started_at, Duration::from_millis(7), "it broke off")
-                .await
-                .is_err()
-        );
-        let left = "SELECT (SELECT count(*) FROM goal_states) + (SELECT count(*) FROM findings)";
-        assert_eq!(query_i64(db, left).await, 0);
-        next_tick(db).await;
-        evaluate(db, "a", &repository_rows(1..=3)).await;
-        assert_eq!(query_i64(db, left).await, 1 + 3, "a new goal with the same name is merged");
     }
 
     async fn clock_rollback_does_not_block_merge(db) {
@@ -426,116 +394,31 @@ on_each_engine! {
     }
 
     async fn removed_goal_closes_its_findings(db) {
-        let declared = |name: &str| goals::GoalRegistration {
-            goal: name.to_owned(),
-            digest: Some("d".to_owned()),
-            definition: Some("the text".into()),
-            file_error: None,
-            rolled_back_digest: None,
-        };
+        let declared =
+            |name: &str| goals::GoalRegistration { goal: name.to_owned(), digest: "d".to_owned() };
         goals::register(db, &[declared("a"), declared("b")]).await.unwrap();
         let states = goals::states(db).await.unwrap();
         assert!(
             states.iter().all(|state| state.state == GoalState::Unknown && state.digest.is_some())
         );
         evaluate(db, "a", &repository_rows(1..=3)).await;
-        let broken = goals::GoalRegistration {
-            file_error: Some("a.sql:1:1: no".to_owned()),
-            ..declared("a")
-        };
-        goals::register(db, &[broken]).await.unwrap();
+        goals::register(db, &[declared("a")]).await.unwrap();
         let states = goals::states(db).await.unwrap();
         assert_eq!(states.len(), 1);
         assert_eq!(states[0].state, GoalState::Unmet);
-        assert_eq!(states[0].file_error.as_deref(), Some("a.sql:1:1: no"));
-        // A controller that starts with an invalid file has no active version, so the goal is no
-        // longer evaluated.
-        let none = goals::GoalRegistration {
-            digest: None,
-            definition: None,
-            file_error: Some("a.sql:1:1: no".to_owned()),
-            ..declared("a")
-        };
-        goals::register(db, &[none]).await.unwrap();
-        let states = goals::states(db).await.unwrap();
-        assert_eq!(states[0].state, GoalState::Unknown);
-        assert_eq!(states[0].error.as_deref(), Some("a.sql:1:1: no"));
-        assert_eq!(
-            query_i64(db, "SELECT count(*) FROM findings").await,
-            3,
-            "the findings stay open"
-        );
-        let texts = async |goals: &[&str]| {
-            let goals = goals.iter().map(|goal| (*goal).to_owned()).collect();
-            goals::definitions(db, goals).await.unwrap().into_iter().collect::<Vec<_>>()
-        };
-        let stored = vec![("a".to_owned(), "the text".to_owned())];
-        assert_eq!(texts(&["a", "b"]).await, stored, "the text is kept as a fallback for startup");
-        assert_eq!(texts(&[]).await, vec![]);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 3);
         goals::register(db, &[]).await.unwrap();
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 0);
         assert_eq!(query_i64(db, "SELECT count(*) FROM finding_history").await, 3);
     }
 
-    async fn concurrently_added_goal_survives_removal_of_another(db) {
-        let declared = |name: &&str| goals::GoalRegistration {
-            goal: (*name).to_owned(),
-            digest: Some("d".to_owned()),
-            definition: None,
-            file_error: None,
-            rolled_back_digest: None,
-        };
-        let all = |names: &[&str]| names.iter().map(declared).collect::<Vec<_>>();
-        goals::register(db, &all(&["a", "b"])).await.unwrap();
-        // One controller sees that `b` was removed. Another declares its goals before the first
-        // records the removal.
-        goals::register_partial(db, &all(&["a", "new"]), &[]).await.unwrap();
-        evaluate(db, "new", &repository_rows(1..=3)).await;
-        goals::register_partial(db, &all(&["a"]), &["b".to_owned()]).await.unwrap();
-        let left = goals::states(db).await.unwrap().into_iter().map(|state| state.goal);
-        assert_eq!(left.collect::<Vec<_>>(), ["a", "new"]);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 3);
-    }
-
-    async fn rolled_back_edit_is_stored_with_timestamp(db) {
-        let declared = |digest: &str, rolled_back: Option<&str>| goals::GoalRegistration {
-            goal: "a".to_owned(),
-            digest: Some(digest.to_owned()),
-            definition: Some(format!("the text of {digest}").into()),
-            file_error: rolled_back.map(|_| "a.sql:1:1: timed out".to_owned()),
-            rolled_back_digest: rolled_back.map(str::to_owned),
-        };
-        let state = async || goals::states(db).await.unwrap().remove(0);
-        goals::register(db, &[declared("d", None)]).await.unwrap();
-        evaluate(db, "a", &repository_rows(1..=3)).await;
-        assert_eq!(state().await.completed_digest.as_deref(), Some("d"));
-        assert_eq!(state().await.rolled_back_at, None);
-        goals::register(db, &[declared("d", Some("edit"))]).await.unwrap();
-        let since = state().await.rolled_back_at;
-        assert!(since.is_some());
-        execute(db, "UPDATE goal_states SET rolled_back_at = 7").await;
-        goals::register(db, &[declared("e", Some("edit"))]).await.unwrap();
-        assert_eq!(state().await.rolled_back_digest.as_deref(), Some("edit"));
-        assert_eq!(state().await.rolled_back_at, Some(Timestamp::from_millis(7)));
-        let text = goals::definitions(db, vec![]).await.unwrap().remove("a");
-        assert_eq!(
-            text.as_deref(),
-            Some("the text of e"),
-            "the text is kept as a fallback for startup"
-        );
-        goals::register(db, &[declared("f", None)]).await.unwrap();
-        assert_eq!(state().await.rolled_back_digest, None);
-        assert_eq!(state().await.rolled_back_at, None);
-        assert_eq!(state().await.completed_digest.as_deref(), Some("d"));
-    }
-
     async fn failed_evaluation_changes_no_findings(db) {
         evaluate(db, "a", &repository_rows(1..=3)).await;
         let now = db.now().await.unwrap();
-        goals::record_failure(db, "a", now, Duration::from_millis(7), "it took too long")
+        goals::record_failure(db, "a", "d", now, Duration::from_millis(7), "it took too long")
             .await
             .unwrap();
-        goals::record_failure(db, "a", now, Duration::from_millis(7), "it took too long")
+        goals::record_failure(db, "a", "d", now, Duration::from_millis(7), "it took too long")
             .await
             .unwrap();
         let state = &goals::states(db).await.unwrap()[0];

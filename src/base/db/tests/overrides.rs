@@ -1,6 +1,5 @@
 //! Tests of goal pauses and overrides.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trued_model::circuit_breaker::BreakerThreshold;
@@ -8,7 +7,7 @@ use trued_model::finding::Deferral;
 
 use super::{evaluate, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows};
 use crate::findings::{self, BreakerCheck, MergeParams};
-use crate::{audit, circuit_breakers, goal_overrides, goals, pauses, repairs};
+use crate::{audit, circuit_breakers, goal_overrides, goals, pauses};
 
 const HELD: &str = "SELECT count(*) FROM findings WHERE state = 'held'";
 const READY: &str = "SELECT count(*) FROM findings WHERE state = 'ready'";
@@ -88,13 +87,8 @@ on_each_engine! {
     }
 
     async fn removing_goal_clears_and_audits_overrides_pauses_and_mutes(db) {
-        let declared = |name: &str, file_error: Option<&str>| goals::GoalRegistration {
-            goal: name.to_owned(),
-            digest: Some("d".to_owned()),
-            definition: None,
-            file_error: file_error.map(str::to_owned),
-            rolled_back_digest: None,
-        };
+        let declared =
+            |name: &str| goals::GoalRegistration { goal: name.to_owned(), digest: "d".to_owned() };
         let until = Some(db.now().await.unwrap() + Duration::from_mins(10));
         for goal in ["a", "b"] {
             goal_overrides::put(db, goal, "param.size", "1B", "anna", "look").await.unwrap();
@@ -109,14 +103,10 @@ on_each_engine! {
             set.chain(held).collect::<Vec<_>>().join(" ")
         };
         let all = left().await;
-        // A goal whose file is missing keeps running for ten minutes. Nothing is cleared, in case
-        // the file returns.
-        goals::register(db, &[declared("a", Some("the file is gone")), declared("b", None)])
-            .await
-            .unwrap();
+        goals::register(db, &[declared("a"), declared("b")]).await.unwrap();
         assert_eq!(left().await, all);
         for _ in 0..2 {
-            goals::register(db, &[declared("b", None)]).await.unwrap();
+            goals::register(db, &[declared("b")]).await.unwrap();
             assert_eq!(left().await, "b goal:b health:GOAL_UNMET:b health:REDIS_DOWN");
         }
         let (stored, _) = audit::page(db, &audit::AuditFilter::default(), None, 9).await.unwrap();
@@ -127,17 +117,6 @@ on_each_engine! {
         assert_eq!(stored.len(), 3, "{stored:?}");
         for entry in ["goal.unset a", "goal.resume a", "health.unmute GOAL_UNMET:a"] {
             assert!(stored.contains(&format!("trued {entry}")), "{stored:?}");
-        }
-    }
-
-    async fn stored_repair_definitions_match_current_set(db) {
-        for names in [&["a", "b"][..], &["b", "c"], &[]] {
-            let text = |name: &&str| ((*name).to_owned(), format!("{name} of {}", names.len()));
-            let stored: BTreeMap<String, String> = names.iter().map(text).collect();
-            for _ in 0..2 {
-                repairs::store(db, &stored).await.unwrap();
-                assert_eq!(repairs::definitions(db).await.unwrap(), stored);
-            }
         }
     }
 }

@@ -84,14 +84,42 @@ on_each_engine! {
         assert_eq!(query_i64(db, "SELECT count(*) FROM repository_labels").await, 0);
     }
 
+    async fn default_factor_is_never_below_the_minimum(db) {
+        assert_eq!(fleet_settings::min_replication_factor(db).await.unwrap(), 2);
+        for (default, minimum) in [(1, None), (2, Some(3)), (4, Some(4)), (3, Some(0))] {
+            let result = fleet_settings::set_default_replication_factor(db, default, minimum).await;
+            assert!(result.is_err(), "{default} with minimum {minimum:?}");
+        }
+        fleet_settings::set_default_replication_factor(db, 1, Some(1)).await.unwrap();
+        fleet_settings::set_default_replication_factor(db, 3, None).await.unwrap();
+        assert_eq!(fleet_settings::min_replication_factor(db).await.unwrap(), 1);
+    }
+
+    async fn rebuild_of_empty_database_trips_breaker_that_cannot_be_approved(db) {
+        fleet_settings::mark_rebuilt_if_empty(db).await.unwrap();
+        assert!(fleet_settings::awaits_goals(db).await.unwrap());
+        let names = ["rebuilt".to_owned()];
+        let approved = crate::circuit_breakers::approve(db, &names, "ann", "why").await.unwrap();
+        assert!(approved.is_empty());
+        let breakers = crate::circuit_breakers::all(db).await.unwrap();
+        assert!(breakers[0].tripped && breakers[0].name == "rebuilt", "{breakers:?}");
+    }
+
+    async fn restored_database_is_not_marked_as_rebuilt(db) {
+        let servers = fileservers(db, 2).await;
+        repository(db, "a", 2, &servers).await;
+        fleet_settings::mark_rebuilt_if_empty(db).await.unwrap();
+        assert!(!fleet_settings::awaits_goals(db).await.unwrap());
+    }
+
     async fn weight_and_default_replication_factor_are_stored(db) {
         let servers = fileservers(db, 2).await;
         crate::fileservers::set_weight(db, servers[1], 0).await.unwrap();
         let all = crate::fileservers::all(db).await.unwrap();
         assert_eq!([all[0].weight, all[1].weight], [100, 0]);
         assert_eq!(fleet_settings::default_replication_factor(db).await.unwrap(), 3);
-        fleet_settings::set_default_replication_factor(db, 4).await.unwrap();
-        assert!(fleet_settings::set_default_replication_factor(db, 0).await.is_err());
+        fleet_settings::set_default_replication_factor(db, 4, None).await.unwrap();
+        assert!(fleet_settings::set_default_replication_factor(db, 0, None).await.is_err());
         assert_eq!(fleet_settings::default_replication_factor(db).await.unwrap(), 4);
     }
 }

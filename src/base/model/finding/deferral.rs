@@ -112,6 +112,13 @@ pub enum Deferral {
         /// Circuit breaker name.
         name: String,
     },
+    /// The repair is destructive, and its goal has no budget left.
+    OverBudget {
+        /// Goal name.
+        goal: String,
+        /// The goal's daily budget, or `None` if no admin has confirmed the goal.
+        per_day: Option<u64>,
+    },
     /// The finding's fileserver is unreachable.
     FileserverDown {
         /// Fileserver name.
@@ -245,6 +252,7 @@ impl std::fmt::Display for Deferral {
             }
             Self::Paused { by, reason, .. } => write!(f, "paused by {by}: {reason}"),
             Self::BreakerTripped { name } => write!(f, "blocked by circuit breaker {name}"),
+            Self::OverBudget { goal, per_day } => write_over_budget(f, goal, *per_day),
             Self::FileserverDown { fileserver } => {
                 write!(f, "fileserver {fileserver} is unreachable")
             }
@@ -259,4 +267,16 @@ impl std::fmt::Display for Deferral {
             ),
         }
     }
+}
+
+fn write_over_budget(
+    f: &mut std::fmt::Formatter<'_>,
+    goal: &str,
+    per_day: Option<u64>,
+) -> std::fmt::Result {
+    match per_day {
+        Some(limit) => write!(f, "the budget for destructive repairs ({limit} a day) is spent")?,
+        None => f.write_str("no admin has confirmed this destructive repair")?,
+    }
+    write!(f, "; see `trued goal approve {goal}`")
 }

@@ -6,7 +6,7 @@
 use crate::change::{Change, changed};
 use crate::error::AdminError;
 use crate::state::Admin;
-use crate::validate::{check_replication_factor, check_repository_name};
+use crate::validate::{check_minimum_factor, check_replication_factor, check_repository_name};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -65,6 +65,8 @@ pub async fn plan(
         None => fleet_settings::default_replication_factor(&admin.db).await?,
     };
     check_replication_factor(replication_factor)?;
+    let minimum = fleet_settings::min_replication_factor(&admin.db).await?;
+    check_minimum_factor(replication_factor, minimum)?;
     let spec = ImportSpec { name, replication_factor, object_format, bytes, client_key };
     if repositories::by_name(&admin.db, &spec.name).await?.is_some() {
         return Err(AdminError::refused(format!("repository {:?} already exists", spec.name)));

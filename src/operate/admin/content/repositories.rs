@@ -1,20 +1,20 @@
 //! Operations that list, show and scrub repositories and set their replication factor.
 
 use crate::change::{Change, changed, unchanged};
-use crate::error::AdminError;
+use crate::error::{AdminError, check_role};
 use crate::lookup::{fileservers_by_id, find_repository, removed_repository};
 use crate::pagination::truncate_page;
 use crate::reconciliation::loaded_goals::goals_with_step;
 use crate::state::Admin;
-use crate::validate::check_replication_factor;
+use crate::validate::{check_minimum_factor, check_replication_factor};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use std::collections::BTreeMap;
 use trued_api_types::{
     ChangeResponse, DEFAULT_PAGE_SIZE, DefaultReplicationFactor, ExclusionReason,
-    LaggingReplicaList, MAX_PAGE_SIZE, PageQuery, QuarantinedReplicaDetails, ReplicaDetails,
-    RepositoryDetails, RepositoryList, RepositoryQuery, RepositorySummary, ScrubRequest,
-    SetReplicationFactorRequest,
+    LaggingReplicaList, MAX_MINIMUM_FACTOR, MAX_PAGE_SIZE, PageQuery, QuarantinedReplicaDetails,
+    ReplicaDetails, RepositoryDetails, RepositoryList, RepositoryQuery, RepositorySummary,
+    ScrubRequest, SetDefaultReplicationFactorRequest, SetReplicationFactorRequest,
 };
 use trued_db::labels::{self, LabelOwner};
 use trued_db::pushes::{self, PushBlockers};
@@ -26,7 +26,7 @@ use trued_model::fleet::{
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::operator::Operator;
+use trued_model::operator::{Operator, OperatorRole};
 use trued_model::step::Step;
 
 /// Number of candidates that one page of under-replicated repositories examines.
@@ -251,6 +251,8 @@ pub async fn set_replication_factor(
     request: SetReplicationFactorRequest,
 ) -> Result<ChangeResponse, AdminError> {
     check_replication_factor(request.replication_factor)?;
+    let minimum = fleet_settings::min_replication_factor(&admin.db).await?;
+    check_minimum_factor(request.replication_factor, minimum)?;
     let repository = find_repository(admin, &name).await?;
     if repository.replication_factor == request.replication_factor {
         let message = format!(
@@ -299,34 +301,50 @@ pub async fn default_replication_factor(
     admin: &Admin,
 ) -> Result<DefaultReplicationFactor, AdminError> {
     let replication_factor = fleet_settings::default_replication_factor(&admin.db).await?;
-    Ok(DefaultReplicationFactor { replication_factor })
+    let minimum = fleet_settings::min_replication_factor(&admin.db).await?;
+    Ok(DefaultReplicationFactor { replication_factor, minimum })
 }
 
-/// Sets the default replication factor. A value that the fleet cannot satisfy yet is accepted with
-/// a warning, because fileservers may be added later.
+/// Sets the default replication factor, and optionally the minimum. A value that the fleet cannot
+/// satisfy yet is accepted with a warning, because fileservers may be added later.
 pub async fn set_default_replication_factor(
     admin: &Admin,
     operator: Operator,
-    request: SetReplicationFactorRequest,
+    request: SetDefaultReplicationFactorRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let new_value = request.replication_factor;
     check_replication_factor(new_value)?;
-    let old_value = fleet_settings::default_replication_factor(&admin.db).await?;
+    if let Some(minimum) = request.minimum {
+        check_role(&operator, OperatorRole::Admin)?;
+        if !(1..=MAX_MINIMUM_FACTOR).contains(&minimum) {
+            return Err(AdminError::bad_request(format!(
+                "the minimum replication factor must be 1 to {MAX_MINIMUM_FACTOR}"
+            )));
+        }
+    }
+    let old = default_replication_factor(admin).await?;
+    let old_value = old.replication_factor;
+    let minimum = request.minimum.unwrap_or(old.minimum);
+    check_minimum_factor(new_value, minimum)?;
+
     let warning = shortfall_warning(&fileservers::all(&admin.db).await?, new_value);
     let describe = |state: &str| format!("the default replication factor {state}{warning}");
-    if old_value == new_value {
+    let mut detail = json!({ "was": old_value, "is": new_value });
+    let values = if minimum != old.minimum {
+        detail["minimum"] = json!({ "was": old.minimum, "is": minimum });
+        format!("{new_value}, with a minimum of {minimum} instead of {}", old.minimum)
+    } else if new_value != old_value {
+        format!("{new_value} instead of {old_value}")
+    } else {
         return Ok(unchanged(describe(&format!("is {new_value} already"))));
-    }
+    };
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = describe(&format!("would be {new_value} instead of {old_value}"));
+    let preview = describe(&format!("would be {values}"));
     let write = async {
-        let detail = json!({ "was": old_value, "is": new_value });
         let db = change.audited("repo.default-replicas", "fleet", detail);
-        fleet_settings::set_default_replication_factor(&db, new_value).await?;
-        let state =
-            format!("is now {new_value} instead of {old_value}; existing repositories keep theirs");
-        Ok(changed(describe(&state)))
+        fleet_settings::set_default_replication_factor(&db, new_value, request.minimum).await?;
+        Ok(changed(describe(&format!("is now {values}; existing repositories keep theirs"))))
     };
     change.apply(preview, write).await
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::collections::{BTreeSet, HashMap};
 use trued_db::audit::{self, AuditEvent};
 use trued_db::fleet::FleetIdentity;
-use trued_db::{components, fileservers, fleet, rebuild};
+use trued_db::{components, fileservers, fleet, fleet_settings, rebuild};
 use trued_model::checksum::ChecksumKey;
 use trued_model::grant::{Component, Credentials, Endpoint, Role};
 use trued_model::id::RepositoryId;
@@ -108,6 +108,10 @@ pub async fn run(
     // New IDs must exceed those on disk even if the clock is behind or the rebuild is interrupted.
     let highest = disks.iter().map(|disk| disk.highest).max().unwrap_or_default();
     if !options.dry_run {
+        // A fleet that has never stored a repository has nothing to protect.
+        if highest > RepositoryId::default() {
+            fleet_settings::mark_rebuilt_if_empty(&context.db).await?;
+        }
         rebuild::reserve_ids_through(&context.db, highest).await?;
     }
 
@@ -353,6 +357,8 @@ async fn register(
         AdminError::bad_request(format!("the agent at {url} does not know fileserver {name}"))
     })?;
 
+    // Also in a dry run, after which the database no longer looks empty.
+    fleet_settings::mark_rebuilt_if_empty(&context.db).await?;
     let id = fileservers::add(&context.db, name, rack, url, agent).await?;
     // The whole disk is about to be scanned, so count its replicas now. Otherwise they would appear
     // missing and be re-replicated before a controller checks it.

@@ -2,7 +2,6 @@
 
 use crate::monitoring::liveness;
 use crate::reconciliation::limits;
-use crate::reconciliation::loaded_goals::load_overrides;
 use crate::state::Admin;
 use std::time::Duration;
 use trued_api_types::{GoalForecast, LimitDetails};
@@ -58,9 +57,7 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
         return Ok(Vec::new());
     }
 
-    let entries = admin.goal_files.entries();
-    let overrides = load_overrides(db, &admin.config_overrides).await?;
-    let repairs = admin.limits.repairs.snapshot();
+    let definitions = admin.definitions.refresh().await?;
     let mut throughput_limits = throughput::binding_limits(admin, now).await?;
     let breakers = circuit_breakers::all(db).await?;
     let pauses = pauses::all(db).await?;
@@ -69,15 +66,13 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
 
     let mut outlooks = Vec::new();
     for (name, samples) in goals {
-        let entry = entries.iter().find(|entry| entry.name == name);
-        let running = entry.and_then(|entry| entry.with_overrides(&overrides).running);
-        let goal = running.as_deref();
-        if entry.is_some() && goal.is_none_or(|goal| goal.repair.is_none()) {
+        let goal = definitions.goals.get(&name);
+        if goal.is_some_and(|goal| goal.repair.is_none()) {
             continue;
         }
 
         let is_observed = goal.is_some_and(|goal| goal.mode != GoalMode::Repair);
-        let repair = goal.and_then(|goal| repairs.get(goal.repair.as_deref()?));
+        let repair = goal.and_then(|goal| definitions.repairs.get(goal.repair.as_deref()?));
         let blocked = if is_observed {
             Some("the goal is in observe mode".to_owned())
         } else if workers.is_outage() {

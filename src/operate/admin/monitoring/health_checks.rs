@@ -18,6 +18,7 @@ use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::goal::{GoalHealthCode, GoalState, GoalStatus};
 use trued_model::humanize::format_list;
 use trued_model::report::RepositoryCounts;
+use trued_model::revision::PendingChange;
 
 mod backlog;
 mod dependencies;
@@ -26,7 +27,6 @@ mod fileservers;
 pub(crate) mod gather;
 mod goals;
 pub mod muted;
-mod repairs;
 mod repositories;
 mod service;
 
@@ -69,8 +69,9 @@ pub const ALL: &[&str] = &[
     "GOAL_NO_DATA",
     "GOAL_STALE",
     "GOAL_INVALID",
-    "REPAIR_INVALID",
+    "GOALS_PENDING",
     "OVERRIDE_INVALID",
+    "GOALS_UNCONFIRMED",
     "BREAKER_OPEN",
     "BACKLOG_STALLED",
     "DRAIN_STALLED",
@@ -119,10 +120,10 @@ pub struct HealthInputs<'a> {
     pub overdue_goals: &'a [String],
     /// One message for each goal override that has no effect.
     pub invalid_overrides: &'a [String],
-    /// Error in the repair definition files, if any.
-    pub repair_file_error: Option<&'a str>,
-    /// `(goal, repair)` pairs of running goals whose repair file is missing.
-    pub missing_repair_files: &'a [(String, String)],
+    /// The files of the revision in force that this binary cannot parse, with their errors.
+    pub definition_errors: &'a BTreeMap<String, String>,
+    /// The change that `trued up` has not applied.
+    pub pending_change: Option<&'a PendingChange>,
     /// Database error, if any.
     pub database_error: Option<&'a str>,
     /// Redis error of this process, if Redis is configured and failing.
@@ -225,8 +226,9 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "GOAL_NO_DATA" => goals::goal_no_data(inputs),
         "GOAL_STALE" => goals::goal_stale(inputs),
         "GOAL_INVALID" => goals::goal_invalid(inputs),
-        "REPAIR_INVALID" => repairs::invalid(inputs),
+        "GOALS_PENDING" => goals::goals_pending(inputs),
         "OVERRIDE_INVALID" => goals::invalid_overrides(inputs),
+        "GOALS_UNCONFIRMED" => backlog::goals_unconfirmed(inputs),
         "BREAKER_OPEN" => backlog::circuit_breaker_tripped(inputs),
         "BACKLOG_STALLED" => {
             backlog::backlog_stalled(inputs).or_else(|| backlog::long_waits(inputs))

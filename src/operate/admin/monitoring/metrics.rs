@@ -19,10 +19,6 @@ trued_runtime::metrics! {
         goal_severity: Gauge[goal, severity],
         #[metric("goal_muted", "1 while the goal's warning is muted")]
         goal_muted: Gauge[goal],
-        #[metric("goal_file_error", "1 if the goal's file is invalid and not in use")]
-        goal_file_error: Gauge[goal],
-        #[metric("goal_file_errors", "Goals whose file is invalid and not in use")]
-        goal_file_errors: Gauge,
         #[metric("goals_paused", "Goals paused by an operator")]
         goals_paused: Gauge,
         #[metric("goal_evaluations", "Completed evaluations by outcome")]
@@ -80,7 +76,6 @@ impl FleetMetrics {
     pub fn set_goal_status(&self, status: &GoalStatus) {
         let goal = status.goal.as_str();
         self.goal_findings.with([goal]).set(status.findings);
-        self.goal_file_error.with([goal]).set(i64::from(status.file_error.is_some()));
         for variant in GoalState::ALL {
             self.goal_state.with([goal, variant.as_str()]).set(i64::from(*variant == status.state));
         }
@@ -99,7 +94,6 @@ impl FleetMetrics {
     /// Removes a goal's status gauges. Its counters stay.
     pub fn remove_goal(&self, goal: &str) {
         self.goal_findings.remove([goal]);
-        self.goal_file_error.remove([goal]);
         self.goal_muted.remove([goal]);
         for state in GoalState::ALL {
             self.goal_state.remove([goal, state.as_str()]);
@@ -109,8 +103,7 @@ impl FleetMetrics {
         }
     }
 
-    pub fn set_goal_counts(&self, file_errors: usize, paused: usize) {
-        self.goal_file_errors.set(gauge_value(file_errors));
+    pub fn set_paused_goals(&self, paused: usize) {
         self.goals_paused.set(gauge_value(paused));
     }
 

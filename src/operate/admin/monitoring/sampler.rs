@@ -18,13 +18,12 @@ use trued_db::{
     Database, DatabaseError, Result, candidates, drains, fileservers, goals, maintenance, pauses,
     report,
 };
-use trued_goals::Goal;
-use trued_goals::library::GoalEntry;
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
 use trued_model::fleet::{Availability, Fileserver, Health, Intent};
 use trued_model::goal::{GoalState, GoalStatus};
 use trued_notify::DeliveryCounts;
+use trued_revisions::Definitions;
 use trued_runtime::clock;
 use trued_runtime::periodic::Ticker;
 use trued_runtime::telemetry::metrics::Registry;
@@ -206,9 +205,8 @@ impl MetricsSampler {
     async fn sample_goals(&self, admin: &Admin, sample_state: &mut SampleState) -> Result<()> {
         let states = goals::states(&admin.db).await?;
         let pauses = pauses::all(&admin.db).await?;
-        let file_errors = states.iter().filter(|status| status.file_error.is_some()).count();
         let paused_goals = pauses.iter().filter(|pause| pause.goal().is_some()).count();
-        self.metrics.set_goal_counts(file_errors, paused_goals);
+        self.metrics.set_paused_goals(paused_goals);
         self.export_goals(&states, sample_state);
 
         let codes = goal_codes(admin);
@@ -216,7 +214,7 @@ impl MetricsSampler {
             let is_muted = health_checks::muted::is_goal_muted(&status.goal, &pauses, &codes);
             self.metrics.set_goal_muted(&status.goal, is_muted);
         }
-        export_severities(&self.metrics, &admin.goal_files.entries(), &states);
+        export_severities(&self.metrics, &admin.definitions.current(), &states);
         Ok(())
     }
 
@@ -349,9 +347,8 @@ impl MetricsSampler {
 }
 
 /// Exports each goal's severity as a metric for alerting. Skips goals that are not in the database.
-fn export_severities(metrics: &FleetMetrics, entries: &[GoalEntry], states: &[GoalStatus]) {
-    let known = |goal: &&Goal| states.iter().any(|status| status.goal == goal.name);
-    for goal in entries.iter().filter_map(|entry| entry.running.as_deref()).filter(known) {
+fn export_severities(metrics: &FleetMetrics, definitions: &Definitions, states: &[GoalStatus]) {
+    for goal in states.iter().filter_map(|status| definitions.goals.get(&status.goal)) {
         metrics.set_goal_severity(&goal.name, goal.severity);
     }
 }

@@ -9,7 +9,7 @@ use crate::fleet::fileservers::summaries;
 use crate::monitoring::health_checks::{self, HealthInputs, gather};
 use crate::monitoring::{forecasts, liveness};
 use crate::reconciliation::goal_status::goal_summary;
-use crate::reconciliation::loaded_goals::{find_running, goal_codes};
+use crate::reconciliation::loaded_goals::{goal_codes, sync_files};
 use crate::state::Admin;
 use crate::traffic::debug_rules;
 use facts::{ControlFacts, GoalFacts, RepositoryFacts};
@@ -17,6 +17,7 @@ use sections::{
     backlog_summary, backpressure, breaker_status, capacity, drain_summary, recent_traffic,
 };
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use trued_api_types::{
     BacklogSummary, CapacitySummary, FileserverSummary, FleetStatus, TrafficSummary,
@@ -40,6 +41,8 @@ pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
         return Ok(status_without_database(admin, &db_error.unwrap_or_default()));
     }
 
+    // Outside the timeout, which would blame the database for a slow review.
+    sync_files(admin).await;
     match tokio::time::timeout(STATUS_TIMEOUT, read_with_retries(admin)).await {
         Ok(Ok(status)) => Ok(status),
         Ok(Err(problem)) => match admin.db.health().problem() {
@@ -72,8 +75,7 @@ async fn read_with_retries(admin: &Admin) -> Result<FleetStatus, AdminError> {
 /// Builds the status reported while the database is unavailable.
 fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
     let redis_error = admin.redis_error();
-    let repair_file_error = admin.limits.repairs.load_error();
-    let missing_files = gather::missing_repair_files(admin);
+    let definitions = admin.definitions.current();
 
     let inputs = HealthInputs {
         goals: &[],
@@ -96,8 +98,8 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         stalled: &[],
         overdue_goals: &[],
         invalid_overrides: &[],
-        repair_file_error: repair_file_error.as_deref(),
-        missing_repair_files: &missing_files,
+        definition_errors: &definitions.errors,
+        pending_change: None,
         database_error: Some(db_error),
         redis_error: redis_error.as_deref(),
         dependency_errors: &[],
@@ -106,6 +108,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
     };
     FleetStatus {
         fleet_id: admin.fleet.clone(),
+        revision: definitions.revision,
         roles: Vec::new(),
         repositories: None,
         capacity: CapacitySummary::default(),
@@ -124,7 +127,6 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
 }
 
 async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, AdminError> {
-    admin.goal_files.reload().await;
     let counts = admin.snapshot.backlog(&admin.db).await?;
     let all = fileservers::active(&admin.db).await?;
     let (status, details) =
@@ -159,15 +161,15 @@ pub(crate) async fn assess(
 ) -> trued_db::Result<FleetStatus> {
     let db = &admin.db;
     let now = db.now().await?;
-    let entries = admin.goal_files.entries();
+    let definitions = admin.definitions.refresh().await?;
     // One sequence of these queries would exceed `STATUS_TIMEOUT` on a slow database. Three groups
     // run concurrently, which leaves most of the pool to the controller.
     let (goal_facts, control_facts, repository_facts) = tokio::join!(
-        GoalFacts::read(admin, &entries, now),
+        GoalFacts::read(admin, &definitions, now),
         ControlFacts::read(admin, now),
         RepositoryFacts::read(admin, counts, now)
     );
-    let GoalFacts { states, overdue, outlooks, invalid_overrides } = goal_facts?;
+    let GoalFacts { states, overdue, outlooks, pending_change, invalid_overrides } = goal_facts?;
     let ControlFacts { breakers, held, drains, pauses, components, key_errors, saturated } =
         control_facts?;
     let RepositoryFacts { repositories, unknown, ahead, recent_pushes, stalled } =
@@ -183,8 +185,6 @@ pub(crate) async fn assess(
     let lost_lfs = gather::lost_lfs_examples(db, &states, &goal_codes).await?;
     let goal_examples = gather::goal_examples(db, &states, &goal_codes).await?;
     let redis_error = admin.redis_error();
-    let repair_file_error = admin.limits.repairs.load_error();
-    let missing_files = gather::missing_repair_files(admin);
 
     let inputs = HealthInputs {
         goals: &states,
@@ -207,8 +207,8 @@ pub(crate) async fn assess(
         stalled: &stalled,
         overdue_goals: &overdue,
         invalid_overrides: &invalid_overrides,
-        repair_file_error: repair_file_error.as_deref(),
-        missing_repair_files: &missing_files,
+        definition_errors: &definitions.errors,
+        pending_change: pending_change.as_ref(),
         database_error: db_error,
         redis_error: redis_error.as_deref(),
         dependency_errors: &dependency_errors,
@@ -218,11 +218,12 @@ pub(crate) async fn assess(
     let health = health_checks::report(&inputs);
 
     let summary = |status: GoalStatus| {
-        let running_goal = find_running(&entries, &status.goal);
-        goal_summary(status, &pauses, running_goal)
+        let goal = definitions.goals.get(&status.goal).map(Arc::as_ref);
+        goal_summary(status, &pauses, goal)
     };
     Ok(FleetStatus {
         fleet_id: admin.fleet.clone(),
+        revision: definitions.revision,
         goals: states.into_iter().map(summary).collect(),
         roles,
         repositories,

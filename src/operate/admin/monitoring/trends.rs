@@ -1,7 +1,6 @@
 //! Reports the last hour of the fleet: traffic, backlog and notable events.
 
 use crate::error::AdminError;
-use crate::reconciliation::loaded_goals::find_running;
 use crate::state::Admin;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -75,9 +74,9 @@ pub async fn read(admin: &Admin) -> Result<Trends, AdminError> {
     let recorded_times = minutes.keys().copied().chain(samples.iter().map(|sample| sample.at));
     let since = recorded_times.fold(now - MIN_PERIOD, Timestamp::min).floor(MINUTE);
 
-    let entries = admin.goal_files.entries();
+    let definitions = admin.definitions.current();
     let has_repair =
-        |name: &str| find_running(&entries, name).is_some_and(|goal| goal.repair.is_some());
+        |name: &str| definitions.goals.get(name).is_some_and(|goal| goal.repair.is_some());
     let counts = goals::states(&admin.db)
         .await?
         .into_iter()

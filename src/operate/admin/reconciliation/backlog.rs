@@ -4,19 +4,20 @@ use crate::error::AdminError;
 use crate::lookup::find_fileserver;
 use crate::monitoring::forecasts::throughput;
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::{find_goal_status, find_running, goal_entries};
+use crate::reconciliation::loaded_goals::{find_goal_status, fresh_definitions};
 use crate::state::Admin;
 use std::str::FromStr;
+use std::sync::Arc;
 use trued_api_types::{BacklogList, BacklogQuery};
 use trued_db::goals::states;
 use trued_db::report::backlog::BacklogCursor;
 use trued_db::report::{self, BacklogFilter};
 use trued_goals::Goal;
-use trued_goals::library::GoalEntry;
 use trued_model::goal::{GoalMode, GoalState, GoalStatus};
 use trued_model::humanize::{format_count, format_list};
 use trued_model::keyword::UnknownKeyword;
 use trued_model::report::BacklogRow;
+use trued_revisions::Definitions;
 
 const DEFAULT_PAGE_SIZE: i64 = 100;
 
@@ -59,8 +60,8 @@ pub(crate) async fn ensure_goal_exists(
 async fn explain_empty(admin: &Admin, query: &BacklogQuery) -> Result<Option<String>, AdminError> {
     let Some(name) = &query.goal else { return Ok(None) };
     let status = find_goal_status(admin, name).await?;
-    let entries = goal_entries(admin).await?;
-    Ok(empty_backlog_reason(&status, find_running(&entries, name)))
+    let definitions = fresh_definitions(admin).await?;
+    Ok(empty_backlog_reason(&status, definitions.goals.get(name).map(Arc::as_ref)))
 }
 
 /// Parses the pagination cursor, if any: a finding ID for snapshots, or a position for the
@@ -92,9 +93,9 @@ fn empty_backlog_reason(status: &GoalStatus, goal: Option<&Goal>) -> Option<Stri
 
 /// Describes findings that get no repair, because an empty backlog alone would suggest that all
 /// goals are met.
-fn report_only_note(states: &[GoalStatus], entries: &[GoalEntry]) -> Option<String> {
+fn report_only_note(states: &[GoalStatus], definitions: &Definitions) -> Option<String> {
     let is_report_only = |status: &&GoalStatus| {
-        let goal = find_running(entries, &status.goal);
+        let goal = definitions.goals.get(&status.goal);
         status.findings > 0
             && goal.is_some_and(|goal| goal.repair.is_none() || goal.mode == GoalMode::Observe)
     };
@@ -139,7 +140,8 @@ pub async fn list(admin: &Admin, query: BacklogQuery) -> Result<BacklogList, Adm
     let note = if !is_empty {
         throughput_note(admin, &findings).await?
     } else if filter == BacklogFilter::default() {
-        report_only_note(&states(&admin.db).await?, &goal_entries(admin).await?)
+        let definitions = fresh_definitions(admin).await?;
+        report_only_note(&states(&admin.db).await?, &definitions)
     } else {
         explain_empty(admin, &query).await?
     };

@@ -1,19 +1,23 @@
-//! Operation that lets an operator approve a tripped circuit breaker.
+//! Operation that lets an operator approve a tripped circuit breaker or repairs over a budget.
 
 use crate::change::{Change, changed};
-use crate::error::{AdminError, did_you_mean};
+use crate::error::{AdminError, check_role, did_you_mean};
 use crate::reconciliation::goal_status::has_no_data;
-use crate::reconciliation::loaded_goals::find_goal_status;
+use crate::reconciliation::loaded_goals::{find_goal_status, fresh_definitions};
 use crate::state::Admin;
 use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{ApproveRequest, ChangeResponse};
-use trued_db::{circuit_breakers, goals};
-use trued_model::circuit_breaker::{name_for_goal, name_for_removals};
-use trued_model::operator::Operator;
+use trued_db::budgets::{self, GoalBudget};
+use trued_db::{circuit_breakers, goals, programs};
+use trued_model::circuit_breaker::{REBUILT, name_for_goal, name_for_removals};
+use trued_model::humanize::format_count;
+use trued_model::operator::{Operator, OperatorRole};
+use trued_revisions::check_confirmation;
 
 /// Releases a goal's circuit breakers, or one by name, until the cause clears. For a goal that is
-/// `GOAL_NO_DATA`, accepts its empty population.
+/// `GOAL_NO_DATA`, accepts its empty population. With `confirm`, instead allows the repairs that are
+/// over the goal's budget.
 pub async fn approve(
     admin: &Admin,
     operator: Operator,
@@ -22,11 +26,24 @@ pub async fn approve(
     let reason = reason(&request.reason)?;
     let (target, names) = match (&request.goal, &request.breaker) {
         (Some(goal), None) => (goal.clone(), vec![name_for_goal(goal), name_for_removals(goal)]),
+        (None, Some(breaker)) if breaker == REBUILT => {
+            return Err(AdminError::refused("circuit breaker rebuilt cannot be approved")
+                .hint("run trued goal apply DIR, or trued goal apply --builtin"));
+        }
         (None, Some(breaker)) => (breaker.clone(), vec![breaker.clone()]),
         _ => {
             return Err(AdminError::bad_request("specify either a goal or a circuit breaker"));
         }
     };
+
+    if let Some(confirmed) = request.confirm {
+        check_role(&operator, OperatorRole::Admin)?;
+        let Some(goal) = &request.goal else {
+            return Err(AdminError::bad_request("--confirm applies to a goal, not to a breaker"));
+        };
+        let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
+        return approve_over_budget(admin, &change, goal, confirmed).await;
+    }
 
     let all = circuit_breakers::all(&admin.db).await?;
     let tripped: Vec<String> =
@@ -36,6 +53,11 @@ pub async fn approve(
         None => None,
     };
     if no_data_goal.is_none() && !names.iter().any(|name| tripped.contains(name)) {
+        if let Some(goal) = &request.goal
+            && let Some(over) = find_over_budget(admin, goal).await?
+        {
+            return Err(over.unconfirmed_error());
+        }
         return Err(not_tripped_error(&target, &tripped));
     }
 
@@ -72,6 +94,54 @@ pub async fn approve(
         Ok(changed(messages.join("; ")))
     };
     change.apply(preview, write).await
+}
+
+/// A goal with findings that wait for its budget.
+struct OverBudget {
+    budget: GoalBudget,
+    waiting: u64,
+}
+
+impl OverBudget {
+    fn unconfirmed_error(&self) -> AdminError {
+        let goal = &self.budget.goal;
+        let repairs = format_count(self.waiting, "destructive repair");
+        AdminError::refused(format!("goal {goal} has {repairs} over its budget")).hint(format!(
+            "check `trued goal run {goal}`; an admin allows them with --confirm {}",
+            self.waiting
+        ))
+    }
+}
+
+async fn find_over_budget(admin: &Admin, goal: &str) -> Result<Option<OverBudget>, AdminError> {
+    let definitions = fresh_definitions(admin).await?;
+    let harmless = programs::harmless(&admin.db).await?;
+    let Some(budget) = definitions.budget_of(goal, &harmless) else { return Ok(None) };
+    let waiting = budgets::waiting(&admin.db, &budget).await?;
+    Ok((waiting > 0).then_some(OverBudget { budget, waiting }))
+}
+
+async fn approve_over_budget(
+    admin: &Admin,
+    change: &Change,
+    goal: &str,
+    confirmed: u64,
+) -> Result<ChangeResponse, AdminError> {
+    find_goal_status(admin, goal).await?;
+    let Some(over) = find_over_budget(admin, goal).await? else {
+        return Err(AdminError::not_found(format!("no repair of goal {goal} is over its budget"))
+            .hint("to approve a circuit breaker, omit --confirm"));
+    };
+    check_confirmation(Some(over.waiting), Some(confirmed))
+        .map_err(|_| over.unconfirmed_error())?;
+
+    let repairs = format_count(over.waiting, "destructive repair");
+    let write = async {
+        let db = change.audited("goal.approve", goal, json!({ "confirmed": over.waiting }));
+        budgets::approve(&db, &over.budget, over.waiting).await?;
+        Ok(changed(format!("goal {goal} may start {repairs}")))
+    };
+    change.apply(format!("goal {goal} would be allowed {repairs}"), write).await
 }
 
 fn not_tripped_error(target: &str, tripped: &[String]) -> AdminError {

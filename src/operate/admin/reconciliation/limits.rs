@@ -18,10 +18,10 @@ pub async fn list(admin: &Admin) -> Result<LimitList, AdminError> {
 pub(crate) async fn rows(admin: &Admin) -> trued_db::Result<Vec<LimitDetails>> {
     let rows = limits::all(&admin.db).await?;
     let overrides = override_values(&rows);
-    let definitions = admin.limits.repairs.snapshot();
+    let definitions = admin.definitions.current();
     let known = LimitOverrides {
-        repairs: &definitions,
-        in_flight: admin.limits.in_flight,
+        repairs: &definitions.repairs,
+        in_flight: admin.in_flight,
         overrides: &overrides,
     };
     Ok(known.all().into_iter().map(|effective| limit_details(effective, &rows)).collect())
@@ -35,18 +35,19 @@ pub async fn set(
     request: SetLimitRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let reason = reason(&request.reason)?;
+    admin.definitions.refresh().await?;
     let rows = limits::all(&admin.db).await?;
     let overrides = override_values(&rows);
-    let definitions = admin.limits.repairs.snapshot();
+    let definitions = admin.definitions.current();
     let known = LimitOverrides {
-        repairs: &definitions,
-        in_flight: admin.limits.in_flight,
+        repairs: &definitions.repairs,
+        in_flight: admin.in_flight,
         overrides: &overrides,
     };
 
     let effective = known.effective(&name).ok_or_else(|| {
         let problem = to_admin_error(&LimitError::Unknown { name: name.clone() }, &known);
-        if admin.goal_files.entries().iter().all(|goal| goal.name != name) {
+        if !definitions.goals.contains_key(&name) {
             return problem;
         }
         problem.hint(format!(

@@ -2,25 +2,30 @@
 //! database and audited.
 
 use crate::change::{Change, changed, unchanged};
-use crate::error::AdminError;
+use crate::error::{AdminError, check_role};
 use crate::expiry::{format_timestamp, resolve_expiry};
 use crate::monitoring::health_checks::muted;
 use crate::monitoring::mutes;
 use crate::reconciliation::goal_status::find_pause;
 use crate::reconciliation::loaded_goals::{
-    find_goal, find_goal_status, find_running, header_values, load_overrides, running,
+    evaluator, find_goal, find_goal_status, fresh_definitions, header_values,
 };
 use crate::state::Admin;
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use trued_api_types::{
     ChangeResponse, OverrideDetails, PauseGoalRequest, ResumeGoalRequest, SetOverridesRequest,
 };
-use trued_db::{DatabaseError, goal_overrides, pauses};
+use trued_db::goal_overrides::{self, AllowanceChange, OverrideChange};
+use trued_db::pauses;
 use trued_goals::overrides::{self, GoalOverride};
 use trued_goals::value::Unit;
 use trued_goals::{Goal, header};
-use trued_model::operator::Operator;
+use trued_model::humanize::format_count;
+use trued_model::operator::{Operator, OperatorRole};
+use trued_model::revision::ChangeReview;
+use trued_revisions::{Definitions, check_confirmation, review_overrides};
 
 /// Maximum length in bytes of a reason or value.
 const MAX_TEXT_BYTES: usize = 500;
@@ -32,25 +37,19 @@ pub async fn pause(
     name: String,
     request: PauseGoalRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    let status = find_goal_status(admin, &name).await?;
+    let definitions = fresh_definitions(admin).await?;
+    find_goal_status(admin, &name).await?;
     let reason = validate_text("reason", &request.reason)?;
     let until = resolve_expiry("a pause", admin.db.now().await?, request.until, request.for_ms)?;
     let end = format_timestamp(until);
 
-    let entries = admin.goal_files.entries();
-    let goal = find_running(&entries, &name);
-    let note = no_repair_note(goal);
+    let note = no_repair_note(definitions.written.get(&name).map(Arc::as_ref));
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("goal {name} would be paused until {end}{note}");
     let write = async {
         let db = change.audited("goal.pause", &name, json!({ "until": until }));
         pauses::put(&db, &pauses::goal_key(&name), &operator.name, reason, Some(until)).await?;
-        let running_version = match (&status.digest, &status.file_error) {
-            (Some(_), _) => "it is still evaluated".to_owned(),
-            (None, Some(error)) => format!("no version is running: {error}"),
-            (None, None) => "no version is running yet".to_owned(),
-        };
-        let message = format!("goal {name} is paused until {end}; {running_version}{note}");
+        let message = format!("goal {name} is paused until {end}; it is still evaluated{note}");
         Ok(changed(message))
     };
     change.apply(preview, write).await
@@ -94,53 +93,67 @@ pub async fn resume(
 
 /// Overrides settings of a goal's file.
 ///
-/// Overrides can be unset even if the goal's file is missing or invalid.
+/// If the goal is destructive afterwards, an admin must confirm the number of its subjects.
+/// Overrides can be unset even if the goal is gone or invalid.
 pub async fn set(
     admin: &Admin,
     operator: Operator,
     name: String,
     request: SetOverridesRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    let before = goal_overrides::all(&admin.db).await?;
-    let goal = match find_running_goal(admin, &name).await {
-        Ok(goal) => Some(goal),
-        Err(_) if request.set.is_empty() && before.iter().any(|row| row.goal == name) => None,
-        Err(error) => return Err(error),
-    };
+    let definitions = fresh_definitions(admin).await?;
+    let before: BTreeMap<String, String> = definitions
+        .overrides
+        .iter()
+        .filter(|setting| setting.goal == name)
+        .map(|setting| (setting.name.clone(), setting.value.clone()))
+        .collect();
+    let goal = definitions.written.get(&name).map(Arc::as_ref);
+    if !request.set.is_empty() || before.is_empty() {
+        find_goal(&definitions, &name)?;
+    }
 
     let reason = validate_text("reason", &request.reason)?;
     if request.set.is_empty() && request.unset.is_empty() {
         return Err(AdminError::bad_request("no overrides were given")
             .hint("use --mode, --schedule, --breaker-threshold, --param or --unset"));
     }
-    check_values(goal.as_deref(), &request.set)?;
+    check_values(goal, &request.set)?;
+    check_unset(goal, &name, &request.unset, &before)?;
 
-    let previous_value = |key: &str| {
-        let row = before.iter().find(|row| row.goal == name && row.name == key)?;
-        Some(row.value.clone())
+    // Observing is the emergency brake, so it must not wait for a query or fail with one.
+    let only_observes = request.unset.is_empty()
+        && request.set.iter().all(|(key, value)| key == "mode" && value == "observe");
+    let allowance = if goal.is_none() || only_observes {
+        AllowanceChange::Keep
+    } else {
+        let review = review_request(admin, &definitions, &name, &request).await?;
+        confirm(&operator, &name, &review, request.confirm)?
     };
-    if let Some(key) = request.unset.iter().find(|key| previous_value(key).is_none()) {
-        if let Some(goal) = &goal {
-            overrides::check_key(goal, key)
-                .map_err(|error| AdminError::bad_request(error.to_string()))?;
-        }
-        return Err(not_overridden_error(&name, key, &before));
-    }
 
-    let summary = describe_request(goal.as_deref(), &admin.config_overrides, &request);
+    let summary = describe_request(goal, &request);
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!("goal {name} would have {summary}");
     let write = async {
+        let detail = |key: &str, value: Option<&str>| json!({ "name": key, "was": before.get(key), "is": value });
+        let mut db = admin.db.clone();
         for (key, value) in &request.set {
-            let detail = json!({ "name": key, "was": previous_value(key), "is": value });
-            let db = change.audited("goal.set", &name, detail);
-            goal_overrides::put(&db, &name, key, value, &operator.name, reason).await?;
+            db = change.also_audited(&db, "goal.set", &name, detail(key, Some(value)));
         }
         for key in &request.unset {
-            let detail = json!({ "name": key, "was": previous_value(key), "is": null });
-            let db = change.audited("goal.unset", &name, detail);
-            goal_overrides::remove(&db, &name, key).await?;
+            db = change.also_audited(&db, "goal.unset", &name, detail(key, None));
         }
+        let reviewed = OverrideChange {
+            goal: &name,
+            revision: definitions.revision,
+            before: &before,
+            set: &request.set,
+            unset: &request.unset,
+            allowance,
+            actor: &operator.name,
+            reason,
+        };
+        goal_overrides::change(&db, reviewed).await?;
 
         // Evaluate now. Otherwise findings from the old value would look current until the next
         // scheduled run.
@@ -157,14 +170,67 @@ pub async fn set(
     change.apply(preview, write).await
 }
 
-async fn find_running_goal(admin: &Admin, name: &str) -> Result<Arc<Goal>, AdminError> {
-    let entry = find_goal(admin, name).await?;
-    // This process lists a deleted goal slightly longer than the database does. An override set
-    // then would apply to a future goal of the same name.
-    if entry.file_missing {
-        find_goal_status(admin, name).await?;
+fn check_unset(
+    goal: Option<&Goal>,
+    name: &str,
+    unset: &[String],
+    before: &BTreeMap<String, String>,
+) -> Result<(), AdminError> {
+    let Some(key) = unset.iter().find(|key| !before.contains_key(*key)) else { return Ok(()) };
+    if let Some(goal) = goal {
+        overrides::check_key(goal, key)
+            .map_err(|error| AdminError::bad_request(error.to_string()))?;
     }
-    running(&entry).cloned()
+    Err(not_overridden_error(name, key, before))
+}
+
+/// Reviews the goal with the overrides that it has after the request.
+async fn review_request(
+    admin: &Admin,
+    definitions: &Arc<Definitions>,
+    name: &str,
+    request: &SetOverridesRequest,
+) -> Result<ChangeReview, AdminError> {
+    let mut after = definitions.overrides.clone();
+    for (key, value) in &request.set {
+        after.retain(|setting| setting.goal != name || setting.name != *key);
+        after.push(GoalOverride {
+            goal: name.to_owned(),
+            name: key.clone(),
+            value: value.clone(),
+            origin: "this request".to_owned(),
+        });
+    }
+    after.retain(|setting| setting.goal != name || !request.unset.contains(&setting.name));
+
+    let _slot = admin.review_slots.acquire().await?;
+    let evaluator = evaluator(admin, definitions);
+    Ok(review_overrides(&admin.db, &evaluator, Arc::clone(definitions), name, after).await?)
+}
+
+/// Checks the caller's role and confirmation against the review.
+fn confirm(
+    operator: &Operator,
+    name: &str,
+    review: &ChangeReview,
+    confirmed: Option<u64>,
+) -> Result<AllowanceChange, AdminError> {
+    if !review.errors.is_empty() {
+        return Err(AdminError::bad_request(review.errors.join("; ")));
+    }
+    let Some(subjects) = review.confirmation else {
+        let was_run = !review.goals.is_empty();
+        return Ok(if was_run { AllowanceChange::Revoke } else { AllowanceChange::Keep });
+    };
+    check_role(operator, OperatorRole::Admin)?;
+    check_confirmation(Some(subjects), confirmed).map_err(|_| {
+        let effect = review.goals.iter().find_map(|preview| preview.destructive.as_ref());
+        let description = effect.map_or("is destructive", |effect| effect.description.as_str());
+        let affected = format_count(subjects, "subject");
+        AdminError::refused(format!("goal {name} {description}; this change affects {affected}"))
+            .hint(format!("if that is intended, repeat the command with --confirm {subjects}"))
+    })?;
+    Ok(AllowanceChange::Grant(subjects))
 }
 
 /// Validates new values by applying them in order to a copy of the goal.
@@ -185,18 +251,14 @@ fn check_values(goal: Option<&Goal>, set: &[(String, String)]) -> Result<(), Adm
 }
 
 /// Describes the values that a goal has once the request is applied.
-fn describe_request(
-    goal: Option<&Goal>,
-    configured: &[GoalOverride],
-    request: &SetOverridesRequest,
-) -> String {
+fn describe_request(goal: Option<&Goal>, request: &SetOverridesRequest) -> String {
     let mut parts: Vec<_> =
         request.set.iter().map(|(key, value)| format!("{key} = {value}")).collect();
     if let Some(last) = parts.last_mut() {
         let is_single = request.set.len() == 1;
         last.push_str(if is_single { " until it is unset" } else { " until they are unset" });
     }
-    parts.extend(request.unset.iter().map(|key| describe_fallback(goal, configured, key)));
+    parts.extend(request.unset.iter().map(|key| describe_fallback(goal, key)));
     parts.join(", ") + no_effect_note(goal, &request.set)
 }
 
@@ -223,17 +285,8 @@ fn is_negative_quantity(goal: &Goal, key: &str, value: &str) -> bool {
 }
 
 /// Describes the value that applies after an override is unset, and its origin.
-fn describe_fallback(goal: Option<&Goal>, configured: &[GoalOverride], key: &str) -> String {
+fn describe_fallback(goal: Option<&Goal>, key: &str) -> String {
     let Some(goal) = goal else { return format!("no override for {key}") };
-    let is_applicable = |setting: &&GoalOverride| {
-        setting.goal == goal.name
-            && setting.name == key
-            && overrides::apply_override(&mut goal.clone(), key, &setting.value).is_ok()
-    };
-    if let Some(setting) = configured.iter().rfind(is_applicable) {
-        return format!("{key} = {} again, from {}", setting.value, setting.origin);
-    }
-
     let file_value = match key.strip_prefix("param.") {
         Some(param) => header::param(&goal.text, param).map(str::to_owned),
         None => header_values(goal, key).pop(),
@@ -255,12 +308,8 @@ fn no_effect_note(goal: Option<&Goal>, set: &[(String, String)]) -> &'static str
     }
 }
 
-fn not_overridden_error(name: &str, key: &str, all: &[goal_overrides::GoalOverride]) -> AdminError {
-    let set: Vec<_> = all
-        .iter()
-        .filter(|setting| setting.goal == name)
-        .map(|setting| setting.name.as_str())
-        .collect();
+fn not_overridden_error(name: &str, key: &str, before: &BTreeMap<String, String>) -> AdminError {
+    let set: Vec<_> = before.keys().map(String::as_str).collect();
     let hint = if set.is_empty() {
         format!(
             "it has no run-time overrides; `trued goal show {name}` shows the origin of each value"
@@ -272,40 +321,30 @@ fn not_overridden_error(name: &str, key: &str, all: &[goal_overrides::GoalOverri
 }
 
 /// Returns a message for each override that targets an unknown goal or has an invalid value.
-pub async fn invalid_overrides(admin: &Admin) -> Result<Vec<String>, DatabaseError> {
-    let entries = admin.goal_files.entries();
-    let names: Vec<_> = entries.iter().map(|entry| entry.name.as_str()).collect();
-    let goal = |name: &str| find_running(&entries, name);
-    let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
-    let mut errors = overrides::unknown_goal_errors(&overrides, &names);
-    errors.extend(overrides::invalid_override_errors(&overrides, goal));
-    Ok(errors)
+pub fn invalid_overrides(definitions: &Definitions) -> Vec<String> {
+    let names: Vec<_> = definitions.written.keys().map(String::as_str).collect();
+    let goal = |name: &str| definitions.written.get(name).map(Arc::as_ref);
+    let mut errors = overrides::unknown_goal_errors(&definitions.overrides, &names);
+    errors.extend(overrides::invalid_override_errors(&definitions.overrides, goal));
+    errors
 }
 
 /// Returns one goal's overrides as listed by `show`.
-pub async fn override_details(
-    admin: &Admin,
-    goal: Option<&Goal>,
-    name: &str,
-) -> Result<Vec<OverrideDetails>, AdminError> {
-    let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
-    let settings: Vec<_> = overrides.into_iter().filter(|setting| setting.goal == name).collect();
-    let details = settings.iter().enumerate().map(|(index, setting)| {
-        let later = settings[index + 1..].iter().find(|other| other.name == setting.name);
-        let validation_error = goal.and_then(|goal| {
-            overrides::apply_override(&mut goal.clone(), &setting.name, &setting.value).err()
+pub fn override_details(definitions: &Definitions, name: &str) -> Vec<OverrideDetails> {
+    let goal = definitions.written.get(name);
+    let settings = definitions.overrides.iter().filter(|setting| setting.goal == name);
+    let details = settings.map(|setting| {
+        let error = goal.and_then(|goal| {
+            overrides::apply_override(&mut Goal::clone(goal), &setting.name, &setting.value).err()
         });
-        let error = validation_error
-            .map(|error| error.to_string())
-            .or_else(|| later.map(|later| format!("superseded: {}", later.origin)));
         OverrideDetails {
             name: setting.name.clone(),
             value: setting.value.clone(),
             origin: setting.origin.clone(),
-            error,
+            error: error.map(|error| error.to_string()),
         }
     });
-    Ok(details.collect())
+    details.collect()
 }
 
 /// Trims `text` and checks its length. `label` names it in the error.
@@ -367,22 +406,10 @@ mod tests {
         let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- mode: observe\n\
              -- param: size = 1GiB\n--\nSELECT 'a' AS key WHERE :size > 0;\n";
         let goal = Goal::parse(std::path::Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
-        let summary = |key: &str| describe_fallback(Some(&goal), &[], key);
+        let summary = |key: &str| describe_fallback(Some(&goal), key);
         assert_eq!(summary("param.size"), "param.size = 1GiB again, from its file");
         assert_eq!(summary("mode"), "mode = observe again, from its file");
         assert_eq!(summary("breaker"), "the default breaker again");
-        let set = |value: &str, line: u32| GoalOverride {
-            goal: "x".into(),
-            name: "param.size".into(),
-            value: value.into(),
-            origin: format!("trued.toml:{line}"),
-        };
-        let configured = [set("2GiB", 3), set("soon", 4)];
-        let message = describe_fallback(Some(&goal), &configured, "param.size");
-        assert_eq!(
-            message, "param.size = 2GiB again, from trued.toml:3",
-            "an invalid override is ignored"
-        );
-        assert_eq!(describe_fallback(None, &configured, "mode"), "no override for mode");
+        assert_eq!(describe_fallback(None, "mode"), "no override for mode");
     }
 }

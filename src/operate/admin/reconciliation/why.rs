@@ -6,19 +6,20 @@ use crate::fleet::{drains, fileservers};
 use crate::lookup::{find_fileserver, find_fileserver_by_id, find_repository, look_up_repository};
 use crate::pagination::truncate_page;
 use crate::reconciliation::goal_status::find_pause;
-use crate::reconciliation::loaded_goals::{find_running, goal_entries};
+use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::state::Admin;
+use std::sync::Arc;
 use trued_api_types::{SubjectGoalResult, SubjectQuery, SubjectReport};
 use trued_db::goals;
 use trued_db::pauses::{self, Pause};
 use trued_db::report::{TimelineSubject, keyed, timeline};
-use trued_goals::library::GoalEntry;
 use trued_goals::schedule::Timetable;
 use trued_model::Timestamp;
 use trued_model::finding::Subject;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::goal::{GoalState, GoalStatus, SubjectKind};
 use trued_model::report::BacklogRow;
+use trued_revisions::Definitions;
 
 /// Maximum number of open findings, and of active attempts, in a report.
 const MAX_OPEN_ITEMS: i64 = 200;
@@ -48,7 +49,7 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
     let open = timeline::open(&admin.db, timeline_subject, MAX_OPEN_ITEMS + 1).await?;
     let (open, more) = truncate_page(open, MAX_OPEN_ITEMS);
     let states = goals::states(&admin.db).await?;
-    let entries = goal_entries(admin).await?;
+    let definitions = fresh_definitions(admin).await?;
     let mut attempts = timeline::live(&admin.db, timeline_subject, MAX_OPEN_ITEMS).await?;
     attempts.extend(timeline::finished(&admin.db, timeline_subject, MAX_FINISHED_ITEMS).await?);
     let pauses = pauses::all(&admin.db).await?;
@@ -64,9 +65,9 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
 
     let results = states.into_iter().map(|status| {
         let is_outdated = predates_repository(&status, created_at);
-        let result = goal_result(status, &open, more, &entries, &pauses);
+        let result = goal_result(status, &open, more, &definitions, &pauses);
         if is_outdated && result.findings.is_empty() {
-            mark_unevaluated(admin, result, &entries, now)
+            mark_unevaluated(admin, result, &definitions, now)
         } else {
             result
         }
@@ -106,9 +107,9 @@ async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, Admin
             AdminError::not_found(format!("no goal has reported a finding for {subject:?}"));
         return Err(problem.hint("`trued goal run NAME` lists the keys that a goal returns"));
     }
-    let entries = goal_entries(admin).await?;
+    let definitions = fresh_definitions(admin).await?;
     let is_about_keys = |name: &str| {
-        find_running(&entries, name).is_some_and(|goal| goal.subject == SubjectKind::Key)
+        definitions.goals.get(name).is_some_and(|goal| goal.subject == SubjectKind::Key)
     };
     let pauses = pauses::all(&admin.db).await?;
     let mut states = goals::states(&admin.db).await?;
@@ -124,7 +125,7 @@ async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, Admin
         evacuation: None,
         goals: states
             .into_iter()
-            .map(|status| goal_result(status, &open, false, &entries, &pauses))
+            .map(|status| goal_result(status, &open, false, &definitions, &pauses))
             .collect(),
         flags: Vec::new(),
         attempts,
@@ -138,12 +139,12 @@ fn goal_result(
     status: GoalStatus,
     open: &[BacklogRow],
     more: bool,
-    entries: &[GoalEntry],
+    definitions: &Definitions,
     pauses: &[Pause],
 ) -> SubjectGoalResult {
     let findings: Vec<_> =
         open.iter().filter(|finding| finding.goal == status.goal).cloned().collect();
-    let running_goal = find_running(entries, &status.goal);
+    let running_goal = definitions.goals.get(&status.goal).map(Arc::as_ref);
     let row_limit = running_goal.map_or(u64::MAX, |goal| goal.max_rows);
     SubjectGoalResult {
         unknown_reason: if findings.is_empty() {
@@ -175,12 +176,12 @@ fn predates_repository(status: &GoalStatus, created_at: Option<Timestamp>) -> bo
 fn mark_unevaluated(
     admin: &Admin,
     result: SubjectGoalResult,
-    entries: &[GoalEntry],
+    definitions: &Definitions,
     now: Timestamp,
 ) -> SubjectGoalResult {
-    let running_goal = find_running(entries, &result.goal);
+    let running_goal = definitions.goals.get(&result.goal).map(Arc::as_ref);
     let default_schedule = admin.default_schedule.as_ref();
-    let repairs = admin.limits.repairs.snapshot();
+    let repairs = &definitions.repairs;
     let timetable = running_goal
         .and_then(|goal| Timetable::for_goal(goal, default_schedule, &repairs.preemptible_names()));
     let due_at = timetable.and_then(|timetable| timetable.after(now).next());

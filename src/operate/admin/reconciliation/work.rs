@@ -5,6 +5,7 @@ use crate::error::{AdminError, did_you_mean};
 use crate::pagination::truncate_page;
 use crate::reconciliation::backlog::{database_filter, ensure_goal_exists, parse_cursor};
 use crate::reconciliation::limits;
+use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::state::Admin;
 use crate::validate::{duration_within, reason};
 use std::time::Duration;
@@ -176,6 +177,7 @@ pub async fn cancel_attempt(
 
 /// Lists all repairs with their effective limits.
 pub async fn repairs(admin: &Admin) -> Result<RepairList, AdminError> {
+    let definitions = fresh_definitions(admin).await?;
     let in_flight = report::activity::in_flight(&admin.db).await?;
     let limits = limits::rows(admin).await?;
     let details = |repair: &Repair| {
@@ -185,7 +187,7 @@ pub async fn repairs(admin: &Admin) -> Result<RepairList, AdminError> {
             summary: repair.summary.clone(),
             subject: repair.subject.to_string(),
             step: repair.step.to_string(),
-            exec: repair.exec.clone(),
+            program: repair.program.clone(),
             in_flight: in_flight
                 .iter()
                 .find(|(name, _)| *name == repair.name)
@@ -203,9 +205,13 @@ pub async fn repairs(admin: &Admin) -> Result<RepairList, AdminError> {
             stuck_after: repair.retry.stuck_after,
         }
     };
-    let definitions = admin.limits.repairs.snapshot();
     Ok(RepairList {
-        repairs: definitions.by_name.values().map(|definition| details(definition)).collect(),
+        repairs: definitions
+            .repairs
+            .by_name
+            .values()
+            .map(|definition| details(definition))
+            .collect(),
     })
 }
 

@@ -16,14 +16,14 @@ fn remote_peer() -> ConnectInfo<SocketAddr> {
 }
 
 impl ApiFixture {
-    async fn token(&self, name: &str, role: &str) -> String {
+    pub(super) async fn token(&self, name: &str, role: &str) -> String {
         let payload = json!({ "name": name, "role": role, "reason": "a test" });
         let (status, created) = self.send("POST", "/api/v1/tokens", Some(payload)).await;
         assert_eq!(status, StatusCode::OK, "{created}");
         created["token"].as_str().unwrap().to_owned()
     }
 
-    async fn send_remote(
+    pub(super) async fn send_remote(
         &self,
         method: &str,
         path: &str,
@@ -42,7 +42,7 @@ impl ApiFixture {
 
 /// Returns a route's path with dummy parameter values.
 fn concrete_path(path: &str) -> String {
-    format!("/api/v1{}", path.replace("{name}", "x").replace("{id}", "1"))
+    format!("/api/v1{}", path.replace("{name}", "x").replace("{id}", "1").replace("{number}", "1"))
 }
 
 /// Returns the route of every operation that is served.
@@ -355,12 +355,11 @@ async fn viewers_cannot_run_custom_queries() {
         let token = format!("Bearer {}", fixture.token(&format!("a-{role}"), role).await);
         let bearer = ("authorization", token.as_str());
         let json = ("content-type", "application/json");
-        let payload = json!({ "path": "x.sql", "text": text }).to_string();
-        let api =
-            fixture.send_remote("POST", "/api/v1/goals/diff", &[json, bearer], &payload).await;
+        let payload = json!({ "source": { "edit": { "goals/x.sql": text } } }).to_string();
+        let api = fixture.send_remote("POST", "/api/v1/plan", &[json, bearer], &payload).await;
         let form = ("content-type", "application/x-www-form-urlencoded");
-        let payload = format!("form_token={form_token}&text={text}");
-        let page = fixture.send_remote("POST", "/goals/x/diff", &[form, bearer], &payload).await;
+        let payload = format!("form_token={form_token}&file=goals/x.sql&text={text}");
+        let page = fixture.send_remote("POST", "/editor", &[form, bearer], &payload).await;
         for response in [api, page] {
             assert_eq!(
                 response.status() == StatusCode::FORBIDDEN,

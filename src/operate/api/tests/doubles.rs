@@ -1,30 +1,38 @@
-//! Stand-ins for the agents and the goal files.
+//! Stand-ins for the agents, the goals and the simulator.
 
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use trued_admin::GoalFiles;
+use trued_admin::Simulator;
 use trued_admin::storage::{RefOutcome, Storage};
-use trued_goals::library::GoalEntry;
+use trued_goals::{Goal, SqlEngine};
 use trued_model::fleet::Fileserver;
 use trued_model::id::RepositoryId;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
+use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_model::wire::push::RefCommand;
+use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_runtime::body::ByteStream;
 
-/// Returns goal files that never change.
-pub(super) fn fixed_goals(entries: Vec<GoalEntry>) -> Arc<dyn GoalFiles> {
-    Arc::new(FixedGoals(entries))
+/// Returns the built-in repairs with only these goals. They never change, and ignore overrides.
+pub(super) fn fixed_goals(goals: &[&Goal]) -> ActiveDefinitions {
+    let mut definitions = Definitions::builtin(SqlEngine::Sqlite);
+    let named = goals.iter().map(|goal| (goal.name.clone(), Arc::new(Goal::clone(goal))));
+    definitions.written = named.collect();
+    definitions.goals = definitions.written.clone();
+    ActiveDefinitions::fixed(definitions)
 }
 
-struct FixedGoals(Vec<GoalEntry>);
+/// Predicts that nothing happens.
+pub(super) struct IdleSimulator;
 
-impl GoalFiles for FixedGoals {
-    fn entries(&self) -> Vec<GoalEntry> {
-        self.0.clone()
-    }
-
-    fn reload(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {})
+impl Simulator for IdleSimulator {
+    fn run<'a>(
+        &'a self,
+        _: Arc<Definitions>,
+        _: Arc<Definitions>,
+        _: &'a Scenario,
+    ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>> {
+        Box::pin(async { Ok(SimulationReport::default()) })
     }
 }
 

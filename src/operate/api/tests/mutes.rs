@@ -2,27 +2,30 @@
 
 use super::dry_runs::{RUNNING_GOAL, fixtures};
 use super::reporting::merge;
-use crate::tests::doubles::fixed_goals;
 use axum::http::StatusCode;
 use serde_json::json;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 use trued_db::{goals, pauses};
 use trued_goals::Goal;
 use trued_goals::overrides::GoalOverride;
-use trued_model::Timestamp;
+use trued_model::revision::RevisionFiles;
+use trued_revisions::{ActiveDefinitions, Definitions};
 
 #[tokio::test]
 async fn muted_code_is_listed_and_expires() {
     for mut fixture in fixtures().await {
         let stray = GoalOverride {
-            goal: "gone".into(),
-            name: "mode".into(),
-            value: "observe".into(),
-            origin: "trued.toml:5".into(),
+            goal: "copies-are-many".into(),
+            name: "param.gone".into(),
+            value: "1".into(),
+            origin: "set by ann".into(),
         };
-        fixture.api.admin.config_overrides = Arc::new(vec![stray]);
+        let operator = [("goals/copies-are-many.sql".to_owned(), RUNNING_GOAL.to_owned())].into();
+        let files = RevisionFiles { builtin: trued_revisions::builtin_files(), operator };
+        let admin = &mut fixture.api.admin;
+        let definitions = Definitions::parse(1, files, vec![stray], admin.source.engine());
+        admin.definitions = ActiveDefinitions::fixed(definitions);
         let health = async || fixture.send("GET", "/api/v1/status", None).await.1["health"].clone();
         assert_eq!(health().await["codes"], json!(["OVERRIDE_INVALID"]));
         let path = "/api/v1/health/override_invalid/mute";
@@ -161,19 +164,7 @@ async fn warning_of_goal_with_unmutable_code_cannot_be_muted() {
     for mut fixture in fixtures().await {
         let text = "-- goal: kept\n-- summary: K.\n-- subject: repository\n-- health: NO_REPLICA\n\
                     SELECT id AS repository_id FROM repositories WHERE replica_count = 0;\n";
-        let admin = &mut fixture.api.admin;
-        let goal =
-            Arc::new(Goal::parse(Path::new("kept.sql"), text, admin.source.engine()).unwrap());
-        goals::record_failure(
-            &admin.db,
-            "kept",
-            Timestamp::from_millis(1),
-            Duration::from_millis(1),
-            "timed out",
-        )
-        .await
-        .unwrap();
-        admin.goal_files = fixed_goals(vec![super::dry_runs::entry(&goal)]);
+        fixture.declare(text).await;
         let payload = json!({ "for_ms": 3_600_000, "reason": "known" });
         let (_, body) =
             fixture.send("POST", "/api/v1/health/GOAL_UNMET:kept/mute", Some(payload)).await;
@@ -185,14 +176,7 @@ async fn warning_of_goal_with_unmutable_code_cannot_be_muted() {
 #[tokio::test]
 async fn goal_name_takes_precedence_over_similar_code() {
     for fixture in fixtures().await {
-        let declared = goals::GoalRegistration {
-            goal: "headroom-remains".into(),
-            digest: Some("d".into()),
-            definition: None,
-            file_error: None,
-            rolled_back_digest: None,
-        };
-        goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
+        fixture.register("headroom-remains", "d").await;
         let payload = json!({ "for_ms": 3_600_000, "reason": "disks are ordered" });
         let (_, body) =
             fixture.send("POST", "/api/v1/health/headroom-remains/mute", Some(payload)).await;

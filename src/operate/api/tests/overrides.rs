@@ -2,17 +2,12 @@
 //! engines.
 
 use super::ApiFixture;
-use super::dry_runs::{RUNNING_GOAL, edited, entry, fixtures, seed_fleet};
+use super::dry_runs::{RUNNING_GOAL, fixtures, seed_fleet};
 use super::reporting::merge;
 use crate::tests::doubles::fixed_goals;
 use axum::http::StatusCode;
 use serde_json::json;
-use std::path::Path;
-use std::sync::Arc;
 use trued_db::goal_overrides;
-use trued_db::goals::{self, GoalRegistration};
-use trued_goals::Goal;
-use trued_goals::overrides::GoalOverride;
 use trued_model::cron;
 
 /// A goal with a parameter. Returns repositories whose replication factor is below it.
@@ -25,31 +20,11 @@ const PARAMETERIZED_GOAL: &str = "\
 SELECT id AS repository_id FROM repositories WHERE replication_factor < :least
 ";
 
-/// Makes this text the running goal, in the API and in the database.
-async fn declare(fixture: &mut ApiFixture, text: &str) {
-    let path = Path::new("goals/copies-are-many.sql");
-    let goal = Arc::new(Goal::parse(path, text, fixture.api.admin.source.engine()).unwrap());
-    let declared = GoalRegistration {
-        goal: goal.name.clone(),
-        digest: Some(goal.digest.clone()),
-        definition: None,
-        file_error: None,
-        rolled_back_digest: None,
-    };
-    goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
-    fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
-}
-
 #[tokio::test]
 async fn set_and_unset_apply_immediately() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        let engine = fixture.api.admin.source.engine();
-        let running = Arc::new(
-            Goal::parse(Path::new("goals/copies-are-many.sql"), PARAMETERIZED_GOAL, engine)
-                .unwrap(),
-        );
-        fixture.api.admin.goal_files = fixed_goals(vec![entry(&running)]);
+        fixture.install(&[PARAMETERIZED_GOAL]).await;
         let path = "/api/v1/goals/copies-are-many/settings";
         let run = "/api/v1/goals/copies-are-many/run";
         let total =
@@ -84,7 +59,7 @@ async fn set_and_unset_apply_immediately() {
 #[tokio::test]
 async fn summary_uses_overridden_parameter() {
     for mut fixture in fixtures().await {
-        declare(&mut fixture, &PARAMETERIZED_GOAL.replace("enough copies", ":least copies")).await;
+        fixture.install(&[&PARAMETERIZED_GOAL.replace("enough copies", ":least copies")]).await;
         let goal = "/api/v1/goals/copies-are-many";
         let summary =
             async |fixture: &ApiFixture| fixture.send("GET", goal, None).await.1["summary"].clone();
@@ -100,7 +75,7 @@ async fn summary_uses_overridden_parameter() {
 #[tokio::test]
 async fn pausing_goal_without_repair_reports_no_effect() {
     for mut fixture in fixtures().await {
-        declare(&mut fixture, PARAMETERIZED_GOAL).await;
+        fixture.declare(PARAMETERIZED_GOAL).await;
         let path = "/api/v1/goals/copies-are-many/pause";
         let response = async |fixture: &ApiFixture, dry_run: bool| {
             let payload =
@@ -124,7 +99,7 @@ async fn pausing_goal_without_repair_reports_no_effect() {
             status["goals"][0]["paused"]["no_effect"].clone()
         };
         assert_eq!(holds_nothing(&fixture).await, json!(true));
-        declare(&mut fixture, RUNNING_GOAL).await;
+        fixture.declare(RUNNING_GOAL).await;
         let response = response(&fixture, false).await;
         assert!(
             response.contains("is paused until") && !response.contains("has no effect"),
@@ -139,32 +114,23 @@ async fn pausing_goal_without_repair_reports_no_effect() {
 async fn invalid_overrides_raise_health_code() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        let set = |goal: &str, name: &str, line: u32| GoalOverride {
-            goal: goal.into(),
-            name: name.into(),
-            value: "observe".into(),
-            origin: format!("trued.toml:{line}"),
-        };
-        let valid = set("copies-are-many", "mode", 2);
-        let unknown_goal = set("copies-are-mny", "mode", 5);
-        let invalid = set("copies-are-many", "param.age", 3);
-        fixture.api.admin.config_overrides = Arc::new(vec![valid.clone(), unknown_goal, invalid]);
+        fixture.install(&[PARAMETERIZED_GOAL]).await;
+        let path = "/api/v1/goals/copies-are-many/settings";
+        let set = json!({ "set": [["param.least", "2"]], "reason": "look" });
+        assert_eq!(fixture.send("PUT", path, Some(set)).await.0, StatusCode::OK);
+        // This version has no such parameter.
+        fixture.install(&[RUNNING_GOAL]).await;
         let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
         assert_eq!(status["health"]["codes"], json!(["OVERRIDE_INVALID"]), "{status}");
-        let response = status["health"]["details"][0]["message"].as_str().unwrap();
-        let (first, second) = response.split_once("; trued.toml:3: ").unwrap();
-        let suggestion = "unknown goal \"copies-are-mny\"; did you mean \"copies-are-many\"?";
-        assert_eq!(first, format!("trued.toml:5: mode set for {suggestion}"));
-        assert!(
-            second.starts_with("goal.copies-are-many.param.age: goal copies-are-many has no"),
-            "{second}"
-        );
+        let message = status["health"]["details"][0]["message"].as_str().unwrap();
+        assert!(message.contains("goal copies-are-many has no"), "{message}");
         let (_, text) = fixture.send("GET", "/metrics", None).await;
         assert!(
             text.as_str().unwrap().contains("trued_health_code{code=\"OVERRIDE_INVALID\"} 1"),
             "{text}"
         );
-        fixture.api.admin.config_overrides = Arc::new(vec![valid]);
+        let unset = json!({ "unset": ["param.least"], "reason": "gone" });
+        assert_eq!(fixture.send("PUT", path, Some(unset)).await.0, StatusCode::OK);
         let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
         assert_eq!(status["health"]["codes"], json!([]), "{status}");
         fixture.scratch.close().await;
@@ -175,14 +141,7 @@ async fn invalid_overrides_raise_health_code() {
 async fn override_is_validated_and_shows_origin() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        let declared = GoalRegistration {
-            goal: "copies-are-many".into(),
-            digest: Some("d".into()),
-            definition: None,
-            file_error: None,
-            rolled_back_digest: None,
-        };
-        goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
+        fixture.install(&[RUNNING_GOAL]).await;
         let path = "/api/v1/goals/copies-are-many/settings";
         let invalid = json!({ "set": [["param.age", "3d"]], "reason": "look first" });
         assert_eq!(fixture.send("PUT", path, Some(invalid)).await.0, StatusCode::BAD_REQUEST);
@@ -195,12 +154,12 @@ async fn override_is_validated_and_shows_origin() {
         assert_eq!(first["name"], json!("mode"));
         assert_eq!(first["value"], json!("observe"));
         assert!(first["origin"].as_str().unwrap().ends_with(": look first"), "{details}");
-        // Overrides also apply to a diff.
-        let payload =
-            edited(&RUNNING_GOAL.replace("replication_factor < 3", "replication_factor = 3"));
-        let (_, diff) = fixture.send("POST", "/api/v1/goals/diff", Some(payload)).await;
-        assert_eq!(diff["added"], json!(2), "{diff}");
-        assert_eq!(diff["attempts"], json!(0), "{diff}");
+        // Overrides also apply to a plan.
+        let text = RUNNING_GOAL.replace("replication_factor < 3", "replication_factor = 3");
+        let payload = json!({ "source": { "edit": { "goals/copies-are-many.sql": text } } });
+        let (_, plan) = fixture.send("POST", "/api/v1/plan", Some(payload)).await;
+        assert_eq!(plan["review"]["goals"][0]["rows"], json!(2), "{plan}");
+        assert_eq!(plan["review"]["goals"][0]["repair"], json!(null), "{plan}");
         let invalid = json!({ "unset": ["mod"], "reason": "seen" });
         let (status, response) = fixture.send("PUT", path, Some(invalid)).await;
         let unknown = "goal copies-are-many has no key \"mod\"; did you mean \"mode\"? (keys: \
@@ -217,43 +176,14 @@ async fn override_is_validated_and_shows_origin() {
 }
 
 #[tokio::test]
-async fn override_of_deleted_goal_can_be_unset() {
+async fn removed_goal_loses_its_overrides_and_accepts_none() {
     for mut fixture in fixtures().await {
-        seed_fleet(&mut fixture).await;
-        let path = "/api/v1/goals/copies-are-many/settings";
-        let set = json!({ "set": [["mode", "observe"]], "reason": "look first" });
-        assert_eq!(fixture.send("PUT", path, Some(set.clone())).await.0, StatusCode::OK);
-        fixture.api.admin.goal_files = fixed_goals(Vec::new());
-        let codes =
-            async || fixture.send("GET", "/api/v1/status", None).await.1["health"]["codes"].clone();
-        assert_eq!(codes().await, json!(["OVERRIDE_INVALID"]));
-        assert_eq!(fixture.send("PUT", path, Some(set)).await.0, StatusCode::NOT_FOUND);
-        let invalid = json!({ "unset": ["breaker"], "reason": "seen" });
-        let (status, response) = fixture.send("PUT", path, Some(invalid)).await;
-        assert_eq!(status, StatusCode::BAD_REQUEST, "{response}");
-        assert_eq!(response["hint"], json!("current overrides: mode"), "{response}");
-        let unset = json!({ "unset": ["mode"], "reason": "seen" });
-        let (status, response) = fixture.send("PUT", path, Some(unset.clone())).await;
-        assert_eq!(status, StatusCode::OK, "{response}");
-        assert_eq!(response["changed"], json!(true), "{response}");
-        assert_eq!(codes().await, json!([]));
-        assert_eq!(fixture.send("PUT", path, Some(unset)).await.0, StatusCode::NOT_FOUND);
-        fixture.scratch.close().await;
-    }
-}
-
-#[tokio::test]
-async fn rejects_override_of_deleted_goal_still_in_memory() {
-    for mut fixture in fixtures().await {
-        declare(&mut fixture, PARAMETERIZED_GOAL).await;
-        let mut listed = fixture.api.admin.goal_files.entries();
-        listed[0].file_missing = true;
-        fixture.api.admin.goal_files = fixed_goals(listed);
+        fixture.install(&[RUNNING_GOAL]).await;
         let path = "/api/v1/goals/copies-are-many/settings";
         let set = json!({ "set": [["mode", "observe"]], "reason": "look first" });
         let (status, response) = fixture.send("PUT", path, Some(set.clone())).await;
-        assert_eq!(status, StatusCode::OK, "the file may be restored: {response}");
-        goals::register(&fixture.api.admin.db, &[]).await.unwrap();
+        assert_eq!(status, StatusCode::OK, "{response}");
+        fixture.install(&[]).await;
         assert_eq!(fixture.send("PUT", path, Some(set)).await.0, StatusCode::NOT_FOUND);
         assert!(
             goal_overrides::all(&fixture.api.admin.db).await.unwrap().is_empty(),
@@ -266,34 +196,11 @@ async fn rejects_override_of_deleted_goal_still_in_memory() {
 #[tokio::test]
 async fn shows_default_schedule() {
     for mut fixture in fixtures().await {
-        declare(&mut fixture, PARAMETERIZED_GOAL).await;
+        fixture.declare(PARAMETERIZED_GOAL).await;
         let default_schedule = cron::parse("0 */2 * * * *").unwrap();
         fixture.api.admin.default_schedule = Some(default_schedule);
         let (_, details) = fixture.send("GET", "/api/v1/goals/copies-are-many", None).await;
         assert_eq!(details["default_schedule"], "0 */2 * * * *", "{details}");
-        fixture.scratch.close().await;
-    }
-}
-
-#[tokio::test]
-async fn shows_deleted_goal_from_stored_text() {
-    for fixture in fixtures().await {
-        let path = "goals/copies-are-many.sql";
-        let goal =
-            Goal::parse(Path::new(path), PARAMETERIZED_GOAL, fixture.api.admin.source.engine())
-                .unwrap();
-        let declared = GoalRegistration {
-            goal: goal.name.clone(),
-            digest: Some(goal.digest.clone()),
-            definition: Some(Arc::clone(&goal.text)),
-            file_error: Some(format!("{path}: the file is missing")),
-            rolled_back_digest: None,
-        };
-        goals::register(&fixture.api.admin.db, &[declared]).await.unwrap();
-        let (_, details) = fixture.send("GET", "/api/v1/goals/copies-are-many", None).await;
-        assert_eq!(details["summary"], goal.summary, "{details}");
-        assert_eq!(details["path"], json!(path), "{details}");
-        assert_eq!(details["subject"], json!("repository"), "{details}");
         fixture.scratch.close().await;
     }
 }
@@ -305,7 +212,7 @@ async fn empty_backlog_explains_report_only_goal() {
         for (text, why) in
             [(PARAMETERIZED_GOAL, "has no repair"), (observes.as_str(), "is in observe mode")]
         {
-            declare(&mut fixture, text).await;
+            fixture.declare(text).await;
             let (_, list) = fixture.send("GET", "/api/v1/backlog?goal=copies-are-many", None).await;
             let note = format!(
                 "goal copies-are-many {why}: `trued goal run copies-are-many` lists its violations"
@@ -324,18 +231,11 @@ async fn empty_backlog_explains_report_only_goal() {
 async fn empty_backlog_counts_report_only_findings() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
-        let goal = |name: &str| {
-            let text = PARAMETERIZED_GOAL.replace("copies-are-many", name);
-            let path = format!("goals/{name}.sql");
-            Arc::new(
-                Goal::parse(Path::new(&path), &text, fixture.api.admin.source.engine()).unwrap(),
-            )
-        };
+        let goal = |name: &str| fixture.parse(&PARAMETERIZED_GOAL.replace("copies-are-many", name));
         let first = goal("copies-are-many");
         let other = goal("copies-are-few");
         merge(&fixture, &first, 1).await;
-        let entries = [entry(&first), entry(&other)];
-        fixture.api.admin.goal_files = fixed_goals(entries.to_vec());
+        fixture.api.admin.definitions = fixed_goals(&[&first, &other]);
         let note = async || fixture.send("GET", "/api/v1/backlog", None).await.1["note"].clone();
         let expected =
             "no repairs pending; 1 finding is report-only: `trued goal run copies-are-many`";

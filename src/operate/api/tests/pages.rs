@@ -2,18 +2,13 @@
 //! engines.
 
 use super::ApiFixture;
-use super::dry_runs::{RUNNING_GOAL, entry, fixtures};
+use super::dry_runs::{RUNNING_GOAL, fixtures};
 use super::replicas::import_repository;
-use crate::tests::doubles::fixed_goals;
 use axum::http::StatusCode;
-use std::path::Path;
-use std::sync::Arc;
-use trued_db::goals::{self, GoalRegistration};
 use trued_db::mirrors::{self, MirrorSettings};
 use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry};
 use trued_db::testing::backlog::SyntheticBacklog;
 use trued_db::{backups, components, repositories};
-use trued_goals::Goal;
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::grant::Role;
 use trued_model::id::FileserverId;
@@ -36,17 +31,7 @@ pub(super) fn section<'a>(page: &'a str, id: &str) -> &'a str {
 /// Installs the goal that owns the findings of a [`SyntheticBacklog`].
 async fn install_goal(fixture: &mut ApiFixture) {
     let text = RUNNING_GOAL.replace("copies-are-many", "copies-suffice").replace("few", "<b>");
-    let engine = fixture.api.admin.source.engine();
-    let goal = Arc::new(Goal::parse(Path::new("copies-suffice.sql"), &text, engine).unwrap());
-    let registration = GoalRegistration {
-        goal: goal.name.clone(),
-        digest: Some(goal.digest.clone()),
-        definition: Some(Arc::clone(&goal.text)),
-        file_error: None,
-        rolled_back_digest: None,
-    };
-    goals::register(&fixture.api.admin.db, &[registration]).await.unwrap();
-    fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
+    fixture.declare(&text).await;
 }
 
 #[tokio::test]

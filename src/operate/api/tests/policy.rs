@@ -103,8 +103,43 @@ async fn default_replication_factor_applies_to_new_imports() {
     let response = set(4, false).await.1;
     assert!(response["changed"] == true && !response.to_string().contains("warning"), "{response}");
     assert_eq!(set(4, false).await.1["changed"], false);
-    assert_eq!(get(&fixture, path).await, json!({ "replication_factor": 4 }));
+    assert_eq!(get(&fixture, path).await, json!({ "replication_factor": 4, "minimum": 2 }));
     assert_eq!([planned("started").await, planned("new").await], [3, 4]);
     assert_eq!(fixture.plan("explicit").await.replication_factor, 3);
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn factor_below_the_minimum_is_refused() {
+    let fixture = fixture().await;
+    fixture.add_fileservers(3).await;
+    let plan = fixture.plan("a").await;
+    let finish = format!("/api/v1/imports/{}/finish", plan.id);
+    fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+    let default = "/api/v1/default-replication-factor";
+    let one = json!({ "replication_factor": 1 });
+    let import = json!({
+        "name": "b", "object_format": "sha1", "replication_factor": 1,
+        "bytes": 10, "client_key": CLIENT_KEY,
+    });
+    let requests = [
+        ("POST", "/api/v1/imports", import),
+        ("PUT", "/api/v1/repositories/a/replication-factor", one.clone()),
+        ("PUT", default, one),
+    ];
+    for (method, path, payload) in requests.clone() {
+        let (code, body) = fixture.send(method, path, Some(payload)).await;
+        assert_eq!(code, StatusCode::BAD_REQUEST, "{path}");
+        assert!(body.to_string().contains("minimum replication factor is 2"), "{body}");
+    }
+
+    for (minimum, expected) in [(4, StatusCode::BAD_REQUEST), (1, StatusCode::OK)] {
+        let payload = json!({ "replication_factor": 4, "minimum": minimum });
+        assert_eq!(fixture.send("PUT", default, Some(payload)).await.0, expected);
+    }
+    for (method, path, payload) in requests {
+        let (code, body) = fixture.send(method, path, Some(payload)).await;
+        assert!(code.is_success(), "{path}: {body}");
+    }
     fixture.scratch.close().await;
 }

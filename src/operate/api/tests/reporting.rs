@@ -2,12 +2,10 @@
 //! engines.
 
 use super::ApiFixture;
-use super::dry_runs::{entry, fixtures};
-use crate::tests::doubles::fixed_goals;
+use super::dry_runs::fixtures;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams};
 use trued_db::{circuit_breakers, components, fileservers};
@@ -19,7 +17,6 @@ use trued_model::fleet::Health;
 use trued_model::grant::Role;
 use trued_model::id::RepositoryId;
 use trued_model::{Millis, Timestamp};
-use trued_planner::RepairSet;
 use trued_testkit::mtls::component;
 
 /// A goal with a repair and the default circuit breaker.
@@ -43,6 +40,7 @@ async fn merge_subjects(
     goal: &Goal,
     subjects: impl Iterator<Item = Subject>,
 ) {
+    fixture.register(&goal.name, &goal.digest).await;
     let db = &fixture.api.admin.db;
     let into = MergeParams {
         goal: goal.name.clone(),
@@ -115,10 +113,7 @@ async fn no_forecast_while_awaiting_approval() {
 #[tokio::test]
 async fn forecast_respects_the_start_limit() {
     let mut fixture = super::fixture().await;
-    let path = Path::new("goals/everything-is-wrong.sql");
-    let engine = fixture.api.admin.source.engine();
-    let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
-    fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
+    let goal = fixture.declare(MATCH_ALL_GOAL).await;
     let limit = json!({ "value": "3", "reason": "slow disks", "dry_run": false });
     let path = "/api/v1/limits/re-replicate.starts_per_minute";
     assert_eq!(fixture.send("PUT", path, Some(limit)).await.0, StatusCode::OK);
@@ -255,55 +250,10 @@ async fn partitioned_controller_raises_health_code() {
 }
 
 #[tokio::test]
-async fn invalid_repair_file_is_reported_until_fixed() {
-    for fixture in fixtures().await {
-        let repairs = &fixture.api.admin.limits.repairs;
-        repairs.set_load_error(Some("repairs/trim.toml:7: no".into()));
-        let wrong = status(&fixture).await;
-        assert!(raises(&wrong, "REPAIR_INVALID"), "{wrong}");
-        repairs.set_load_error(None);
-        assert!(!raises(&status(&fixture).await, "REPAIR_INVALID"));
-        fixture.scratch.close().await;
-    }
-}
-
-#[tokio::test]
-async fn missing_repair_file_is_reported_before_restart() {
-    for mut fixture in fixtures().await {
-        let path = Path::new("goals/everything-is-wrong.sql");
-        let engine = fixture.api.admin.source.engine();
-        let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
-        fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
-        let repairs = fixture.api.admin.limits.repairs.clone();
-        let all = repairs.snapshot();
-        let without = |name: &str| {
-            let mut left = RepairSet::clone(&all);
-            left.by_name.remove(name);
-            left
-        };
-        repairs.update(&without("trim"));
-        assert!(!raises(&status(&fixture).await, "REPAIR_INVALID"), "no goal uses this repair");
-        repairs.update(&without("re-replicate"));
-        let after_deletion = status(&fixture).await;
-        assert!(raises(&after_deletion, "REPAIR_INVALID"), "{after_deletion}");
-        assert!(
-            after_deletion["health"].to_string().contains("everything-is-wrong"),
-            "{after_deletion}"
-        );
-        repairs.update(&all);
-        assert!(!raises(&status(&fixture).await, "REPAIR_INVALID"), "the file was restored");
-        fixture.scratch.close().await;
-    }
-}
-
-#[tokio::test]
 async fn goal_is_unevaluated_for_newer_repository() {
     for mut fixture in fixtures().await {
         fixture.add_fileservers(3).await;
-        let path = Path::new("goals/everything-is-wrong.sql");
-        let engine = fixture.api.admin.source.engine();
-        let goal = Arc::new(Goal::parse(path, MATCH_ALL_GOAL, engine).unwrap());
-        fixture.api.admin.goal_files = fixed_goals(vec![entry(&goal)]);
+        let goal = fixture.declare(MATCH_ALL_GOAL).await;
         let default_schedule = cron::parse("0 */2 * * * *").unwrap();
         fixture.api.admin.default_schedule = Some(default_schedule);
         merge(&fixture, &goal, 0).await;
@@ -347,6 +297,28 @@ async fn why_reports_key_subjects() {
         let (_, why) = request("db%201").await;
         assert_eq!(why["closed"][0]["goal"], "backups-work", "{why}");
         assert_eq!(request("db%202").await.0, StatusCode::NOT_FOUND);
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn met_goal_with_empty_population_is_labelled_and_healthy() {
+    for mut fixture in fixtures().await {
+        fixture.install(&[]).await;
+        let admin = &fixture.api.admin;
+        let name = "factors-suffice";
+        let definitions = admin.definitions.current();
+        merge(&fixture, &definitions.goals[name], 0).await;
+        let codes = status(&fixture).await["health"]["codes"].clone();
+        for (population, expected) in [(0, json!(true)), (1, Value::Null)] {
+            trued_db::goals::record_population(&admin.db, name, Some(population)).await.unwrap();
+            let (_, list) = fixture.send("GET", "/api/v1/goals", None).await;
+            let mut goals = list["goals"].as_array().unwrap().iter();
+            let row = goals.find(|row| row["name"] == name).unwrap();
+            assert_eq!(row["state"], "met", "{row}");
+            assert_eq!(row["no_subjects"], expected, "{row}");
+            assert_eq!(status(&fixture).await["health"]["codes"], codes);
+        }
         fixture.scratch.close().await;
     }
 }

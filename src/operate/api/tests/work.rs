@@ -1,7 +1,6 @@
 //! Tests limits, bulk backlog actions and stall detection through the API.
 
 use super::{ApiFixture, Body, Request, fixture, loopback_peer, public_key, router, to_bytes};
-use crate::tests::doubles::fixed_goals;
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -230,14 +229,10 @@ async fn ui_bulk_action_applies_only_to_previewed_findings() {
 #[tokio::test]
 async fn goal_overridden_to_observe_mode_has_no_estimate() {
     let mut fixture = fixture().await;
-    let admin = &mut fixture.api.admin;
-    let goals = trued_goals::builtin::builtin_goals(admin.source.engine()).unwrap();
-    let entries: Vec<_> =
-        goals.into_iter().map(|goal| super::dry_runs::entry(&std::sync::Arc::new(goal))).collect();
-    admin.goal_files = fixed_goals(entries);
-    let db = admin.db.clone();
+    fixture.install(&[]).await;
+    let db = fixture.api.admin.db.clone();
     for sql in [
-        "INSERT INTO goal_states (goal, state, findings) VALUES ('replicas-suffice', 'unmet', 50)",
+        "UPDATE goal_states SET state = 'unmet', findings = 50 WHERE goal = 'replicas-suffice'",
         r"INSERT INTO evaluations
                  (goal, started_at, duration_ms, findings, opened, closed, changed)
           SELECT 'replicas-suffice', now - 9000, 1, 60, 60, 0, 0

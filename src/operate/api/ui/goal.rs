@@ -1,4 +1,4 @@
-//! The goal list and the goal page: query, current rows, history, edit preview and action forms.
+//! The goal list and the goal page: query, current rows, history and action forms.
 
 use super::chart::{Chart, Series, Shape, Unit};
 use super::finding::display_value;
@@ -17,12 +17,10 @@ use std::fmt::Write as _;
 use trued_admin::Admin;
 use trued_admin::reconciliation::{backlog, circuit_breakers, goal_tools, goals, overrides};
 use trued_api_types::{
-    ApproveRequest, ChangeResponse, DiffGoalRequest, EvaluateGoalsRequest, GoalDetails, GoalDiff,
-    GoalHistory, GoalList, GoalPlan, HistoryQuery, PauseGoalRequest, ResumeGoalRequest,
-    SetOverridesRequest, needs_attention,
+    ApproveRequest, ChangeResponse, EvaluateGoalsRequest, GoalDetails, GoalHistory, GoalList,
+    GoalPlan, HistoryQuery, PauseGoalRequest, ResumeGoalRequest, SetOverridesRequest,
 };
 use trued_model::goal::GoalState;
-use trued_model::goal_check::GoalDiffRow;
 use trued_model::humanize::format_count;
 use trued_model::report::{BacklogRow, EvaluationRow};
 use trued_model::{Millis, Timestamp};
@@ -33,8 +31,6 @@ const CHART_EVALUATIONS: i64 = 500;
 const MAX_ROWS_SHOWN: i64 = 25;
 /// Maximum number of evidence columns shown. The finding page has the others.
 const MAX_COLUMNS_SHOWN: usize = 6;
-/// Maximum number of differences shown.
-const MAX_DIFF_ROWS: usize = 50;
 
 const MILLIS_PER_MINUTE: i64 = 60_000;
 
@@ -110,59 +106,6 @@ pub async fn explain(
     page(&ExplainPage { layout: PageLayout::new("/goals", &user), plan })
 }
 
-/// Fields of the goal editor form.
-#[derive(Debug, Deserialize)]
-pub struct GoalEditForm {
-    text: String,
-}
-
-struct DiffRow {
-    /// `added`, `removed` or `changed`.
-    change: &'static str,
-    subject_name: String,
-    row: GoalDiffRow,
-}
-
-#[derive(Template)]
-#[template(path = "diff.html")]
-struct DiffPage {
-    layout: PageLayout,
-    name: String,
-    text: String,
-    rows: Vec<DiffRow>,
-    diff: GoalDiff,
-}
-
-/// `POST /goals/{name}/diff`: previews an edit without changing anything.
-pub async fn diff(
-    State(admin): State<Admin>,
-    user: UiUser,
-    Path(name): Path<String>,
-    Form(edit): Form<GoalEditForm>,
-) -> PageResult {
-    // Browsers submit CRLF line endings.
-    let text = edit.text.replace("\r\n", "\n");
-    let request = DiffGoalRequest {
-        path: format!("{name}.sql"),
-        text: text.clone(),
-        limit: Some(MAX_DIFF_ROWS),
-    };
-    let mut diff = goal_tools::diff(&admin, request).await?;
-
-    let mut rows = Vec::new();
-    for row in std::mem::take(&mut diff.rows) {
-        let subject_id = row.subject.to_string();
-        let subject_name = diff.names.get(&subject_id).cloned().unwrap_or(subject_id);
-        let change = match row.sign {
-            '+' => "added",
-            '-' => "removed",
-            _ => "changed",
-        };
-        rows.push(DiffRow { change, subject_name, row });
-    }
-    page(&DiffPage { layout: PageLayout::new("/goals", &user), name, text, rows, diff })
-}
-
 /// Fields of the goal action forms. Each form uses a subset.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -212,6 +155,7 @@ pub async fn approve(
     let request = ApproveRequest {
         goal: Some(name.clone()),
         breaker: None,
+        confirm: None,
         reason: form.reason,
         dry_run: false,
     };
@@ -310,7 +254,7 @@ fn urgency(goal: &GoalDetails) -> u8 {
         GoalState::Unknown => 0,
         _ if goal.row.error.is_some() => 1,
         GoalState::Unmet => 2,
-        GoalState::Met if needs_attention(&goal.row) => 3,
+        GoalState::Met if goal.row.is_paused() => 3,
         GoalState::Met => 4,
     }
 }

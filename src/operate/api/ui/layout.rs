@@ -20,6 +20,7 @@ pub const NAV_ITEMS: &[(&str, &str)] = &[
     ("/fileservers", "Fileservers"),
     ("/fleet", "Fleet map"),
     ("/goals", "Goals"),
+    ("/revisions", "Revisions"),
     ("/backlog", "Backlog"),
     ("/attempts", "Attempts"),
     ("/limits", "Limits"),

@@ -17,7 +17,7 @@ use trued_admin::monitoring::trends::{self, NotableEvent, Timed};
 use trued_admin::reconciliation::backlog;
 use trued_api_types::{
     BacklogForecast, BacklogQuery, BacklogSummary, FileserverSummary, FleetStatus, GoalForecast,
-    GoalSummary, HealthLevel, needs_attention,
+    GoalSummary, HealthLevel,
 };
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
@@ -112,7 +112,7 @@ impl OverviewPage {
     /// Returns the goals that are not met or need attention, each with its time remaining.
     fn notable_goals(&self) -> Vec<(&GoalSummary, String)> {
         let is_notable = |goal: &&GoalSummary| {
-            goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal)
+            goal.state != GoalState::Met || goal.error.is_some() || goal.is_paused()
         };
         let goals = self.status.goals.iter().filter(is_notable);
         goals.map(|goal| (goal, format_eta(goal, &self.status.forecasts))).collect()
@@ -278,6 +278,7 @@ mod tests {
     #[test]
     fn forecast_names_bottleneck() {
         let goal = GoalSummary {
+            no_subjects: false,
             name: "replicas-suffice".into(),
             state: GoalState::Unmet,
             findings: 3,
@@ -285,8 +286,6 @@ mod tests {
             evaluated_at: None,
             duration_ms: None,
             error: None,
-            file_error: None,
-            no_version: false,
             health: None,
             paused: None,
         };

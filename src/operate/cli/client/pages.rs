@@ -4,7 +4,7 @@ use super::ApiClient;
 use trued_api_types::operation::{Operation, encoding};
 use trued_api_types::{
     AuditList, GitTokenList, JoinTokenList, LaggingReplicaList, MirrorList, PageQuery, PushList,
-    RepositoryList, SshKeyList, TokenList,
+    RepositoryList, RevisionList, SshKeyList, TokenList,
 };
 
 /// A response that holds part of a list.
@@ -50,6 +50,7 @@ impl_page!(LaggingReplicaList, String, replicas);
 impl_page!(MirrorList, String, mirrors);
 impl_page!(PushList, i64, pushes);
 impl_page!(RepositoryList, String, repositories);
+impl_page!(RevisionList, i64, revisions);
 impl_page!(SshKeyList, String, keys);
 impl_page!(TokenList, String, tokens);
 

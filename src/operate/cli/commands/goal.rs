@@ -1,5 +1,6 @@
 //! `trued goal`: its subcommands and their dispatch.
 
+mod apply;
 mod check;
 mod control;
 mod evaluate;
@@ -7,11 +8,13 @@ pub(super) mod files;
 mod fixtures;
 mod inspect;
 mod new;
+pub(super) mod revisions;
 mod show;
 
 use crate::args::{ChangeArgs, EndArgs, GlobalArgs};
 use crate::failure::Exit;
 use crate::help::examples;
+use apply::ApplyArgs;
 use clap::{Args, Subcommand};
 use control::GoalOverrideArgs;
 use new::NewGoalArgs;
@@ -32,15 +35,15 @@ pub enum GoalSubcommand {
     /// List goals.
     #[command(after_help = examples(&["trued goal list"]))]
     List,
-    /// Show a goal and its active query, and report if the file on disk differs.
+    /// Show a goal and its active query.
     #[command(after_help = examples(&["trued goal show replicas-match"]))]
     Show {
         /// Goal name.
         name: String,
     },
     /// Check syntax, columns, query plan and lint rules of goal files on the real database engine.
-    /// Defaults to all goals in the directory. Exit code 1 if a file is invalid; the controller
-    /// does not load such a file.
+    /// Defaults to the goals in the data directory, else in `./goals`, and the built-in goals.
+    /// Exit code 1 if a file is invalid.
     #[command(after_help = examples(&["trued goal check goals/racks-differ.sql"]))]
     Check {
         /// Goal names or files.
@@ -72,20 +75,24 @@ pub enum GoalSubcommand {
         limit: usize,
     },
     /// Approve a tripped circuit breaker, so that repairs run until its cause is resolved. For a
-    /// goal without data (`GOAL_NO_DATA`), accept that state from now on.
+    /// goal without data (`GOAL_NO_DATA`), accept that state from now on. With --confirm, approve
+    /// the findings that exceed the goal's budget instead.
+    ///
+    /// Without a name or --breaker, apply the change that `trued up` has left pending.
     #[command(after_help = examples(&[
         "trued goal approve replicas-suffice --reason 'rack lost in a fire'",
+        "trued goal approve scratch-expires --confirm 412 --reason 'end of term'",
+        "trued goal approve",
     ]))]
     Approve {
-        /// Goal whose circuit breakers have tripped.
-        #[arg(required_unless_present = "breaker")]
+        /// Goal whose circuit breakers have tripped, or whose budget is used up.
         name: Option<String>,
         /// Approve a circuit breaker by name, such as `offline` or `rack:r1`. `trued status` lists
         /// the tripped ones.
-        #[arg(long, value_name = "NAME", conflicts_with = "name")]
+        #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "confirm"])]
         breaker: Option<String>,
         #[command(flatten)]
-        change: ChangeArgs,
+        args: ApplyArgs,
     },
     /// Evaluate goals now and wait for the result. Defaults to all goals.
     #[command(after_help = examples(&["trued goal evaluate replicas-match"]))]
@@ -96,16 +103,50 @@ pub enum GoalSubcommand {
         #[arg(long, default_value = "60s", value_parser = value::duration, value_name = "DURATION")]
         timeout: Duration,
     },
-    /// Compare an edited file with the active version on current data. Read-only. Exit code 1 if
-    /// the file is invalid.
-    #[command(after_help = examples(&["trued goal diff goals/racks-differ.sql"]))]
-    Diff {
-        /// The edited goal file.
-        file: PathBuf,
-        /// Maximum number of rows to show per kind of change.
+    /// Make the goals and repairs in a directory the active revision, on top of the built-ins.
+    /// Shows the plan and asks first. Your goals that are not in the directory are removed.
+    #[command(after_help = examples(&[
+        "trued goal apply ./fleet --reason 'archive on hard disks'",
+        "trued goal apply ./fleet --confirm 412 --reason 'expire scratch repositories'",
+        "trued goal apply --builtin --yes",
+    ]))]
+    Apply {
+        /// Directory that contains `goals` and `repairs`.
+        #[arg(value_name = "DIR", required_unless_present = "builtin")]
+        directory: Option<PathBuf>,
+        /// Use only the built-in goals and repairs.
+        #[arg(long, conflicts_with = "directory")]
+        builtin: bool,
+        #[command(flatten)]
+        args: ApplyArgs,
+    },
+    /// Apply your files of an earlier revision as a new revision. This restores files, not data:
+    /// see `trued goal undo`.
+    #[command(after_help = examples(&["trued goal rollback 7 --reason 'moves too much'"]))]
+    Rollback {
+        /// Revision number. Defaults to the one before the active revision.
+        #[arg(value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
+        number: Option<i64>,
+        #[command(flatten)]
+        args: ApplyArgs,
+    },
+    /// List revisions, newest first, or show what one changed.
+    #[command(after_help = examples(&["trued goal revisions", "trued goal revisions 7"]))]
+    Revisions {
+        /// Revision to show.
+        #[arg(value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
+        number: Option<i64>,
+        /// Maximum number of revisions.
         #[arg(long, default_value_t = 20, value_name = "N")]
         limit: usize,
     },
+    /// Write your goals and repairs from the active revision to a directory. Never overwrites a
+    /// file.
+    #[command(after_help = examples(&[
+        "trued goal export ./fleet",
+        "trued goal export ./fleet racks-differ",
+    ]))]
+    Export(revisions::ExportArgs),
     /// Show the query plan of an active goal.
     #[command(after_help = examples(&["trued goal explain racks-differ"]))]
     Explain {
@@ -122,12 +163,12 @@ pub enum GoalSubcommand {
         limit: usize,
     },
     /// Run goal fixtures (tests/NAME.toml next to the goal files) on a scratch database. Defaults
-    /// to all goals in the directory. Exit code 1 if a case fails.
+    /// to the same goals as `check`. Exit code 1 if a case fails.
     #[command(after_help = examples(&["trued goal test racks-differ"]))]
     Test {
         /// Goal names or files.
         #[arg(value_name = "NAME|FILE")]
-        goals: Vec<String>,
+        goals: Vec<PathBuf>,
         /// Also run on this PostgreSQL server. The role must be allowed to create databases.
         #[arg(long, env = "TRUED_TEST_POSTGRES_URL", value_name = "URL", hide_env_values = true)]
         postgres: Option<String>,
@@ -168,12 +209,24 @@ pub enum GoalSubcommand {
         name: String,
         #[command(flatten)]
         values: GoalOverrideArgs,
+        /// Number of subjects that a destructive goal affects after the change. Requires an admin.
+        #[arg(long, value_name = "N")]
+        confirm: Option<u64>,
         /// Reason to record in the audit log.
         #[arg(long, value_name = "TEXT")]
         reason: String,
         /// Show the change without applying it.
         #[arg(long)]
         dry_run: bool,
+    },
+    /// Restore the replication factors that a revision lowered and the repositories that it
+    /// removed, and list what cannot be reversed. Roll back first.
+    #[command(after_help = examples(&["trued goal undo 7 --dry-run"]))]
+    Undo {
+        /// The revision that was in force when the repairs started.
+        revision: i64,
+        #[command(flatten)]
+        change: ChangeArgs,
     },
 }
 
@@ -188,13 +241,24 @@ pub async fn run(global: &GlobalArgs, args: GoalCommand) -> anyhow::Result<Exit>
         }
         GoalSubcommand::New { name, template } => new::run(global, &name, &template).await,
         GoalSubcommand::Run { name, limit } => evaluate::run_query(global, &name, limit).await,
-        GoalSubcommand::Approve { name, breaker, change } => {
-            control::approve(global, name, breaker, change).await
+        GoalSubcommand::Approve { name: None, breaker: None, args } => {
+            apply::approve_pending(global, args).await
+        }
+        GoalSubcommand::Approve { name, breaker, args } => {
+            control::approve(global, name, breaker, args).await
         }
         GoalSubcommand::Evaluate { names, timeout } => {
             evaluate::evaluate(global, &names, timeout).await
         }
-        GoalSubcommand::Diff { file, limit } => inspect::diff(global, &file, limit).await,
+        GoalSubcommand::Apply { directory, args, .. } => {
+            apply::apply(global, directory.as_deref(), args).await
+        }
+        GoalSubcommand::Rollback { number, args } => apply::rollback(global, number, args).await,
+        GoalSubcommand::Revisions { number: Some(number), .. } => {
+            revisions::show(global, number).await
+        }
+        GoalSubcommand::Revisions { number: None, limit } => revisions::list(global, limit).await,
+        GoalSubcommand::Export(args) => revisions::export(global, &args).await,
         GoalSubcommand::Explain { name } => inspect::explain(global, &name).await,
         GoalSubcommand::History { name, limit } => inspect::history(global, &name, limit).await,
         GoalSubcommand::Test { goals, postgres } => {
@@ -206,8 +270,9 @@ pub async fn run(global: &GlobalArgs, args: GoalCommand) -> anyhow::Result<Exit>
             control::pause(global, &name, &request).await
         }
         GoalSubcommand::Resume { name, change } => control::resume(global, &name, change).await,
-        GoalSubcommand::Set { name, values, reason, dry_run } => {
-            let request = values.into_request(reason, dry_run)?;
+        GoalSubcommand::Undo { revision, change } => control::undo(global, revision, change).await,
+        GoalSubcommand::Set { name, values, confirm, reason, dry_run } => {
+            let request = values.into_request(confirm, reason, dry_run)?;
             control::set(global, &name, &request).await
         }
     }

@@ -12,7 +12,8 @@ use trued_db::goals_role::RoleStatus;
 use trued_db::{Database, SchemaState, dashboards_role};
 use trued_model::humanize::format_count;
 use trued_server::database::{
-    ensure_fleet, ensure_goals_role, newer_schema_error, open, open_existing, require_url,
+    Migrated, ensure_fleet, ensure_goals_role, migrate, newer_schema_error, open, open_existing,
+    require_url,
 };
 
 #[derive(Debug, Args)]
@@ -56,7 +57,7 @@ pub(crate) struct Migration {
 
 /// Applies pending migrations, and creates the fleet ID and the database roles if they are missing.
 pub(crate) async fn apply(db: &Database, config: &Config) -> anyhow::Result<Migration> {
-    let applied = db.migrate().await?;
+    let Migrated { applied, builtins } = migrate(db).await?;
     let fleet = ensure_fleet(db).await?;
 
     let schema = match applied {
@@ -64,6 +65,10 @@ pub(crate) async fn apply(db: &Database, config: &Config) -> anyhow::Result<Migr
         count => format!("applied {}", format_count(count, "migration")),
     };
     let mut lines = vec![format!("{schema}; fleet {}", fleet.fleet_id)];
+    if let Some(revision) = builtins.revision {
+        lines.push(format!("stored the built-in goals and repairs as revision {revision}"));
+    }
+    lines.extend(builtins.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines.extend(describe_goals_role(&ensure_goals_role(db, config).await?));
     lines.extend(describe_dashboards_role(&dashboards_role::ensure(db).await?));
     Ok(Migration { applied, fleet: fleet.fleet_id, message: lines.join("\n") })

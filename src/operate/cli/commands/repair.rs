@@ -1,17 +1,16 @@
 //! `trued repair`: lists repairs with their effective limits and validates repair files.
 
+use super::goal::files::{RepairFile, repairs};
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
 use crate::failure::Exit;
 use crate::help::examples;
 use crate::output::{self, format_duration};
-use crate::settings::repair_files;
 use clap::{Args, Subcommand};
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use trued_api_types::{GetRepair, LimitSource, ListRepairs, RepairDetails};
 use trued_model::humanize::format_count;
-use trued_planner::{Repair, library};
 
 #[derive(Debug, Args)]
 pub struct RepairCommand {
@@ -30,8 +29,8 @@ pub enum RepairSubcommand {
         /// Repair name.
         name: String,
     },
-    /// Validate repair files. Defaults to those in `repairs.directory`, else those in the data
-    /// directory, else the built-in repairs. Exit code 1 if a file is invalid.
+    /// Validate repair files. Defaults to those in the data directory, else those in `./repairs`,
+    /// and the built-in repairs. Exit code 1 if a file is invalid.
     #[command(after_help = examples(&["trued repair check repairs/resync.toml"]))]
     Check {
         /// Repair files.
@@ -44,7 +43,7 @@ pub async fn run(global: &GlobalArgs, args: RepairCommand) -> anyhow::Result<Exi
     match args.subcommand {
         RepairSubcommand::List => list(global).await,
         RepairSubcommand::Show { name } => show(global, &name).await,
-        RepairSubcommand::Check { files } => check(global, files),
+        RepairSubcommand::Check { files } => check(global, &files),
     }
 }
 
@@ -97,7 +96,10 @@ async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
 
 fn render(row: &RepairDetails) -> String {
     let mut text = format!("REPAIR      {}: {}\n", row.name, row.summary);
-    let step = if row.exec.is_empty() { row.step.clone() } else { row.exec.join(" ") };
+    let step = match &row.program {
+        Some(program) => format!("program {program}"),
+        None => row.step.clone(),
+    };
     let _ = writeln!(text, "ACTION      {step} on a {}; {} in flight", row.subject, row.in_flight);
     let _ = writeln!(
         text,
@@ -129,63 +131,34 @@ fn render(row: &RepairDetails) -> String {
     text
 }
 
-#[derive(Debug)]
-struct CheckedFile {
-    name: String,
-    result: Result<Repair, String>,
+fn to_json(file: &RepairFile) -> serde_json::Value {
+    let problem = file.result.as_ref().err();
+    serde_json::json!({ "file": file.path, "valid": problem.is_none(), "problem": problem })
 }
 
-impl CheckedFile {
-    fn to_json(&self) -> serde_json::Value {
-        let problem = self.result.as_ref().err();
-        serde_json::json!({ "file": self.name, "valid": problem.is_none(), "problem": problem })
-    }
-
-    fn to_line(&self) -> String {
-        match &self.result {
-            Ok(repair) => format!("{}: ok: {}", self.name, repair.summary),
-            // The message already names the file.
-            Err(message) => message.clone(),
-        }
+fn to_line(file: &RepairFile) -> String {
+    match &file.result {
+        Ok(repair) => format!("{}: ok: {}", file.path, repair.summary),
+        // The message already names the file.
+        Err(message) => message.clone(),
     }
 }
 
 /// Validates each file separately, so that all errors are reported in one run.
-fn check(global: &GlobalArgs, files: Vec<PathBuf>) -> anyhow::Result<Exit> {
-    let files = if files.is_empty() { repair_files(global)? } else { Some(files) };
-    let checked = parse_all(files.as_deref());
+fn check(global: &GlobalArgs, files: &[PathBuf]) -> anyhow::Result<Exit> {
+    let checked = if files.is_empty() {
+        repairs(global)?
+    } else {
+        files.iter().map(|file| RepairFile::read(file)).collect()
+    };
 
-    let json: Vec<_> = checked.iter().map(CheckedFile::to_json).collect();
+    let json: Vec<_> = checked.iter().map(to_json).collect();
     output::print_value(global.output, &serde_json::json!({ "files": json }), || {
-        checked.iter().map(CheckedFile::to_line).collect::<Vec<_>>().join("\n")
+        checked.iter().map(to_line).collect::<Vec<_>>().join("\n")
     })?;
 
     let is_valid = checked.iter().all(|file| file.result.is_ok());
     Ok(if is_valid { Exit::Done } else { Exit::Failed })
-}
-
-/// Parses the files, or the built-in repairs for `None`.
-fn parse_all(files: Option<&[PathBuf]>) -> Vec<CheckedFile> {
-    let mut checked = Vec::new();
-    if let Some(files) = files {
-        for file in files {
-            checked
-                .push(CheckedFile { name: file.display().to_string(), result: parse_file(file) });
-        }
-    } else {
-        for &(repair, text) in library::SHIPPED {
-            let name = format!("built-in/{repair}.toml");
-            let result = Repair::parse(repair, &name, text).map_err(|error| error.to_string());
-            checked.push(CheckedFile { name, result });
-        }
-    }
-    checked
-}
-
-fn parse_file(file: &Path) -> Result<Repair, String> {
-    let name = file.file_stem().unwrap_or_default().to_string_lossy();
-    let text = library::read(file).map_err(|error| format!("{}: {error}", file.display()))?;
-    Repair::parse(&name, &file.display().to_string(), &text).map_err(|error| error.to_string())
 }
 
 #[cfg(test)]
@@ -193,27 +166,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_defaults_to_the_builtin_repairs() {
-        let results = parse_all(None);
-        assert_eq!(results.len(), library::SHIPPED.len());
-        assert!(results.iter().all(|file| file.result.is_ok()), "{results:?}");
-    }
-
-    #[test]
     fn check_reports_location_and_suggestion() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("verify.toml");
         let valid = include_str!("../../../../repairs/verify.toml");
         std::fs::write(&file, valid).unwrap();
-        assert_eq!(parse_file(&file).unwrap().name, "verify");
+        assert_eq!(RepairFile::read(&file).result.unwrap().name, "verify");
         std::fs::write(&file, valid.replace("per_rack", "per_rak")).unwrap();
-        let message = parse_file(&file).unwrap_err();
+        let message = RepairFile::read(&file).result.unwrap_err();
         assert!(
             message.contains("verify.toml:") && message.contains("did you mean per_rack?"),
             "{message}"
         );
         std::fs::write(&file, valid.replace("\"verify\"", "\"verfy\"")).unwrap();
-        let message = parse_file(&file).unwrap_err();
+        let message = RepairFile::read(&file).result.unwrap_err();
         assert!(message.contains("did you mean verify?"), "{message}");
     }
 }

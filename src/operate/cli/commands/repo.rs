@@ -26,9 +26,9 @@ use trued_api_types::{
     AdoptReplica, AdoptReplicaRequest, BackupStatus, GetDefaultReplicationFactor, GetRepository,
     LabelRepositories, ListRepositories, QuarantinedReplicaDetails, RemoveRepository,
     RemoveRepositoryRequest, RenameRepository, RenameRepositoryRequest, RepositoryDetails,
-    RepositoryList, RepositoryQuery, RepositorySummary, SetDefaultReplicationFactor, SetHead,
-    SetHeadRequest, SetReplicationFactor, SetReplicationFactorRequest, UndeleteRepository,
-    UndeleteRepositoryRequest,
+    RepositoryList, RepositoryQuery, RepositorySummary, SetDefaultReplicationFactor,
+    SetDefaultReplicationFactorRequest, SetHead, SetHeadRequest, SetReplicationFactor,
+    SetReplicationFactorRequest, UndeleteRepository, UndeleteRepositoryRequest,
 };
 use trued_model::Timestamp;
 use trued_model::fleet::{ObjectFormat, quorum};
@@ -189,6 +189,11 @@ pub enum RepoSubcommand {
         /// New default replication factor. Omit it to show the current one.
         #[arg(value_parser = parse_replication_factor)]
         replicas: Option<u32>,
+        /// Also set the lowest factor that any repository may be given, from 1 to 3. Requires the
+        /// admin role.
+        #[arg(long, value_name = "N", requires = "replicas")]
+        #[arg(value_parser = parse_replication_factor)]
+        minimum: Option<u32>,
         #[command(flatten)]
         change: ChangeArgs,
     },
@@ -246,8 +251,8 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
         RepoSubcommand::SetReplicas { name, replicas: replication_factor, change } => {
             set_replicas(global, &name, replication_factor, change).await
         }
-        RepoSubcommand::DefaultReplicas { replicas, change } => {
-            default_replicas(global, replicas, change).await
+        RepoSubcommand::DefaultReplicas { replicas, minimum, change } => {
+            default_replicas(global, replicas, minimum, change).await
         }
         RepoSubcommand::Label(args) => label::run(global, LabelRepositories, args).await,
     }
@@ -390,6 +395,7 @@ async fn set_replicas(
 async fn default_replicas(
     global: &GlobalArgs,
     replication_factor: Option<u32>,
+    minimum: Option<u32>,
     change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
@@ -398,8 +404,9 @@ async fn default_replicas(
         output::print_value(global.output, &default, || default.replication_factor.to_string())?;
         return Ok(Exit::Done);
     };
-    let request = SetReplicationFactorRequest {
+    let request = SetDefaultReplicationFactorRequest {
         replication_factor,
+        minimum,
         reason: change.reason,
         dry_run: change.dry_run,
     };

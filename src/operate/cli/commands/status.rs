@@ -16,7 +16,7 @@ use std::time::Duration;
 use trued_api_types::{
     BacklogForecast, BackpressureStatus, CircuitBreakerStatus, DrainSummary, FileserverSummary,
     FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, MutedCode,
-    RoleCount, mutes, needs_attention,
+    RoleCount, mutes,
 };
 use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
@@ -74,7 +74,7 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> anyhow::Result<Exit>
 /// Returns 7 if a goal is unknown or inactive or the database cannot record evaluations, and
 /// otherwise 3 unless the level is `HEALTH_OK`.
 fn exit_code(status: &FleetStatus) -> Exit {
-    let is_unknown = |goal: &GoalSummary| goal.no_version || goal.state == GoalState::Unknown;
+    let is_unknown = |goal: &GoalSummary| goal.state == GoalState::Unknown;
     if is_database_down(status) || status.goals.iter().any(is_unknown) {
         return Exit::Unknown;
     }
@@ -219,13 +219,11 @@ fn detail_lists(
     let is_listed = |goal: &&GoalSummary| {
         let is_quiet =
             goal.state == GoalState::Met || (is_routine_work(goal) && extent == Extent::OneScreen);
-        !is_quiet || goal.error.is_some() || needs_attention(goal)
+        !is_quiet || goal.error.is_some() || goal.is_paused()
     };
     let mut goals: Vec<_> = status.goals.iter().filter(is_listed).collect();
-    // Lists are trimmed from the end, so invalid files come first, then errors, then other goals.
-    goals.sort_by_key(|goal| {
-        (goal.file_error.is_none(), goal.error.is_none(), goal.state == GoalState::Met)
-    });
+    // Lists are trimmed from the end, so errors come first.
+    goals.sort_by_key(|goal| (goal.error.is_none(), goal.state == GoalState::Met));
 
     let mut breakers: Vec<_> = status.breakers.iter().collect();
     breakers.sort_by_key(|breaker| !breaker.tripped);
@@ -244,7 +242,7 @@ fn detail_lists(
     ]
 }
 
-/// Formats the state, file error and pause of a goal that needs attention.
+/// Formats the state and pause of a goal that needs attention.
 fn format_goal(status: &FleetStatus, goal: &GoalSummary, now: Timestamp) -> String {
     // A forecast does not apply while the goal is paused.
     let forecast = status.forecasts.iter().find(|item| item.goal == goal.name && !goal.is_paused());
@@ -252,16 +250,6 @@ fn format_goal(status: &FleetStatus, goal: &GoalSummary, now: Timestamp) -> Stri
     let mut text =
         wrap_text(&format!("{}{forecast_text}", format_goal_state(goal)), WIDTH, "    ") + "\n";
 
-    if let Some(error) = &goal.file_error {
-        // Do not truncate: the location and code are the useful parts.
-        let description = if goal.no_version {
-            "invalid file; no version is active"
-        } else {
-            "invalid file; using the previous version"
-        };
-        text += &wrap_text(&format!("    {description}: {error}"), WIDTH, "      ");
-        text.push('\n');
-    }
     if let Some(pause) = &goal.paused {
         let until = pause
             .until
@@ -421,9 +409,8 @@ fn goals_line(status: &FleetStatus) -> String {
     if paused > 0 {
         let _ = write!(line, "   {paused} paused");
     }
-    let invalid = goals.iter().filter(|goal| goal.file_error.is_some()).count();
-    if invalid > 0 {
-        let _ = write!(line, "   {invalid} with an invalid file");
+    if status.revision > 0 {
+        let _ = write!(line, "   revision {}", status.revision);
     }
     line
 }
@@ -434,10 +421,7 @@ fn format_goal_state(goal: &GoalSummary) -> String {
         let bound = if goal.is_lower_bound { "at least " } else { "" };
         let _ = write!(line, ", {bound}{}", counted(goal.findings, "finding"));
     }
-    // `format_goal` shows a file error on its own line.
-    if let Some(error) = &goal.error
-        && goal.error != goal.file_error
-    {
+    if let Some(error) = &goal.error {
         let _ = write!(line, ": {error}");
     }
     line

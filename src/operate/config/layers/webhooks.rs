@@ -101,7 +101,7 @@ impl ConfigLayers {
     }
 }
 
-fn is_valid_name(name: &str) -> bool {
+pub(super) fn is_valid_name(name: &str) -> bool {
     let is_valid = |character| matches!(character, 'a'..='z' | '0'..='9' | '-' | '_');
     !name.is_empty() && name.len() <= MAX_NAME_LEN && name.chars().all(is_valid)
 }

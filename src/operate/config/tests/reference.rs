@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use trued_controller::WebhookSettings;
 use trued_model::settings::{Key, RawValue};
+use trued_worker::ProgramSettings;
 
 use crate::Config;
 
@@ -34,7 +35,9 @@ fn row(key: &Key) -> String {
 fn tables() -> String {
     let mut config = Config::default();
     let mut webhook = WebhookSettings::default();
+    let mut program = ProgramSettings::default();
     let mut sections = config.sections();
+    sections.push(("programs.NAME", program.fields()));
     sections.push(("webhooks.NAME", webhook.fields()));
     let mut text = String::new();
     for (section, fields) in sections {

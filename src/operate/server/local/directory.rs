@@ -5,7 +5,8 @@
 //! DIR/lock               held by the running `trued up`
 //! DIR/up.json            API URL, while running
 //! DIR/ports.json         port of each agent, reused across restarts
-//! DIR/shipped.json       digests of the last built-in goals and repairs
+//! DIR/goals/, repairs/   the operator's files, applied when they are saved
+//! DIR/applied.json       those files as they were last applied
 //! DIR/trued.db           the database, unless another is configured
 //! DIR/keys/NAME.json     credentials of each component
 //! DIR/fileservers/NAME/  storage root of each agent
@@ -62,7 +63,7 @@ const ALLOWED_ENTRIES: [&str; 15] = [
     "version.next",
     "keys",
     "ports.json",
-    "shipped.json",
+    "applied.json",
     "up.json",
     "trued.db",
     "trued.db-shm",

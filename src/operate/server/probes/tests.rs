@@ -41,7 +41,7 @@ fn exposed() -> String {
     fleet.set_goal_status(&status);
     fleet.set_goal_severity("a", Severity::High);
     fleet.set_goal_muted("a", false);
-    fleet.set_goal_counts(0, 0);
+    fleet.set_paused_goals(0);
     fleet.count_evaluations("a", GoalState::Unmet, 1);
     fleet.set_forecasts([("a", 60)].into_iter());
     fleet.count_attempts("resync", "succeeded", 1);

@@ -4,10 +4,11 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use trued_admin::monitoring::sampler::MetricsSampler;
-use trued_admin::{Admin, ConfiguredLimits};
+use trued_admin::{Admin, FileWatcher};
 use trued_api::ApiState;
 use trued_api::auth::AuthConfig;
 use trued_api::settings::LoopbackAccess;
+use trued_controller::simulate::Simulator;
 use trued_controller::webhooks::WebhookDispatcher;
 use trued_controller::{Controller, ControllerSettings};
 use trued_model::grant::Credentials;
@@ -18,8 +19,8 @@ use trued_runtime::shutdown::Shutdown;
 use super::ProcessContext;
 use crate::ServerError;
 use crate::admin_storage::AgentStorage;
-use crate::files::WatchedGoalFiles;
 use crate::listeners::ApiListener;
+use crate::simulator::ControllerSimulator;
 
 impl ProcessContext {
     /// Publishes the settings that goals and workers take from a controller.
@@ -31,16 +32,17 @@ impl ProcessContext {
     }
 
     /// Starts a controller and the API, after [`Self::publish_settings`].
-    pub(crate) async fn start_controller(
+    pub(crate) fn start_controller(
         &self,
         shutdown: &Shutdown,
         credentials: &Credentials,
         api_listener: ApiListener,
+        file_watcher: Option<Arc<dyn FileWatcher>>,
     ) -> anyhow::Result<()> {
-        let controller = self.controller(credentials).await?;
-        let api = self.api_state(shutdown, credentials)?;
+        let controller = self.controller(credentials)?;
+        let api = self.api_state(shutdown, credentials, file_watcher)?;
         start_metrics_sampler(shutdown, api.clone());
-        self.start_shared_tasks(shutdown, Some(&self.db));
+        self.start_shared_tasks(shutdown);
         self.receive_triggers(shutdown);
         self.start_webhooks(shutdown, &credentials.component.name)?;
         shutdown.spawn_once(controller.run(shutdown.token()));
@@ -49,20 +51,18 @@ impl ProcessContext {
         Ok(())
     }
 
-    async fn controller(&self, credentials: &Credentials) -> anyhow::Result<Controller> {
+    fn controller(&self, credentials: &Credentials) -> anyhow::Result<Controller> {
         let agents = self.agent_client(credentials)?;
         let previous_agents = match crate::credentials::previous(credentials) {
             Some(previous) => Some(self.agent_client(&previous)?),
             None => None,
         };
-        let goals = self.goal_reloader.lock().await.library();
         Ok(Controller {
             name: credentials.component.name.clone(),
             settings: self.controller_settings(),
             database: self.db.clone(),
             source: self.evaluator.clone(),
-            goals,
-            repairs: self.repairs.clone(),
+            definitions: self.definitions.clone(),
             agents,
             previous_agents,
             notifier: self.notifications.clone(),
@@ -77,7 +77,6 @@ impl ProcessContext {
         let config = &self.config;
         ControllerSettings {
             goals: config.goals.clone(),
-            overrides: config.goal_overrides.clone(),
             fleet: config.fleet,
             heartbeat: config.heartbeat,
             dispatch: config.dispatch,
@@ -91,10 +90,11 @@ impl ProcessContext {
         &self,
         shutdown: &Shutdown,
         credentials: &Credentials,
+        file_watcher: Option<Arc<dyn FileWatcher>>,
     ) -> anyhow::Result<ApiState> {
         let http = &self.config.http;
         Ok(ApiState {
-            admin: self.admin(shutdown, credentials)?,
+            admin: self.admin(shutdown, credentials, file_watcher)?,
             sampler: Arc::new(MetricsSampler::new(&self.registry)),
             auth: AuthConfig {
                 trusts_loopback: http.loopback == LoopbackAccess::Admin,
@@ -104,26 +104,31 @@ impl ProcessContext {
         })
     }
 
-    fn admin(&self, shutdown: &Shutdown, credentials: &Credentials) -> anyhow::Result<Admin> {
+    fn admin(
+        &self,
+        shutdown: &Shutdown,
+        credentials: &Credentials,
+        file_watcher: Option<Arc<dyn FileWatcher>>,
+    ) -> anyhow::Result<Admin> {
         let signing_key =
             credentials.signing_key().context("the credentials contain no valid signing key")?;
         let coordinator = self.push_coordinator(shutdown, credentials)?;
-        let goal_files = WatchedGoalFiles {
-            goals: self.goals.clone(),
-            reloader: Arc::clone(&self.goal_reloader),
-            tasks: shutdown.tasks(),
-        };
+        let simulator = Simulator::new(
+            self.db.clone(),
+            self.evaluator.clone(),
+            self.controller_settings(),
+            self.agent_client(credentials)?,
+        );
         let max_utilization = self.config.fleet.max_utilization;
         Ok(Admin {
             db: self.db.clone(),
             source: self.evaluator.clone(),
-            limits: ConfiguredLimits {
-                repairs: self.repairs.clone(),
-                in_flight: self.config.dispatch.in_flight,
-            },
-            config_overrides: Arc::clone(&self.configured_overrides),
+            definitions: self.definitions.clone(),
+            in_flight: self.config.dispatch.in_flight,
             default_schedule: self.config.goals.schedule.clone(),
-            goal_files: Arc::new(goal_files),
+            simulator: Arc::new(ControllerSimulator(simulator)),
+            file_watcher,
+            review_slots: Arc::default(),
             trigger: self.trigger.clone(),
             storage: Arc::new(AgentStorage(Arc::new(coordinator))),
             fleet: self.fleet.fleet_id.clone(),

@@ -3,21 +3,30 @@
 use std::sync::Arc;
 
 use tokio::net::TcpListener;
-use trued_goals::session::RecheckBatcher;
+use trued_db::programs::{self, Program};
 use trued_model::grant::Credentials;
 use trued_object_store::Store;
 use trued_runtime::http::Proxies;
 use trued_runtime::shutdown::Shutdown;
 use trued_upstream::OutboundSettings;
-use trued_worker::{ProgramRunner, Stores, Worker};
+use trued_worker::{GoalRechecker, ProgramRunner, Stores, Worker};
 
 use super::ProcessContext;
 use crate::dependencies::monitor_store;
-use crate::files::GoalRechecker;
 use crate::membership::wait_until_trusted;
 use crate::stores;
 
 impl ProcessContext {
+    /// Publishes the names of a worker's programs, so that reviews know which ones are harmless.
+    pub(crate) async fn publish_programs(&self, worker: &Credentials) -> anyhow::Result<()> {
+        let configured = self.config.programs.iter();
+        let declared: Vec<_> = configured
+            .map(|(name, program)| Program { name: name.clone(), harmless: program.harmless })
+            .collect();
+        Ok(programs::replace(&self.db, &worker.component.id, &declared).await?)
+    }
+
+    /// Starts a worker, after [`Self::publish_programs`].
     pub(crate) fn start_worker(
         &self,
         shutdown: &Shutdown,
@@ -26,7 +35,7 @@ impl ProcessContext {
         let backup_store = stores::backup_store(&self.config)?;
         monitor_store(backup_store.as_ref(), shutdown);
         let worker = self.worker(shutdown, credentials, backup_store.clone())?;
-        self.start_shared_tasks(shutdown, None);
+        self.start_shared_tasks(shutdown);
         self.receive_notifications(shutdown);
         let process = shutdown.clone();
         shutdown.spawn_once(async move {
@@ -55,12 +64,9 @@ impl ProcessContext {
             database: self.db.clone(),
             agents: self.agent_client(credentials)?,
             coordinator: Arc::new(self.push_coordinator(shutdown, credentials)?),
-            repairs: self.repairs.clone(),
-            recheck: Arc::new(GoalRechecker {
-                rechecks: RecheckBatcher::new(self.evaluator.clone()),
-                goals: self.goals.clone(),
-            }),
-            programs: ProgramRunner::new(self.config.worker.exec),
+            definitions: self.definitions.clone(),
+            recheck: Arc::new(GoalRechecker::new(self.evaluator.clone(), self.definitions.clone())),
+            programs: ProgramRunner::new(self.config.programs.clone()),
             stores: Stores { backup: backup_store, lfs: self.lfs_store() },
             notifications: self.notifications.clone(),
             trigger: self.trigger.clone(),

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::{
-    self, BreakerObservation, CircuitBreaker, OFFLINE, PARTITIONED, START,
+    self, BreakerObservation, CircuitBreaker, OFFLINE, PARTITIONED, REBUILT, REBUILT_CAUSE, START,
 };
 use trued_model::finding::{Finding, PriorityClass};
 use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
@@ -120,6 +120,8 @@ pub struct BreakerInput<'a> {
     /// Time at which the heartbeat results were read, by the local clock.
     pub observed_at: Timestamp,
     pub fileservers: &'a [Fileserver],
+    /// Whether the database was rebuilt and no operator has applied goals since.
+    pub awaits_goals: bool,
     /// Time to wait for a rack that is completely down.
     pub rack_grace_period: Duration,
     /// For each breaker that is waiting to reset and holds findings: the start time of their goal's
@@ -161,6 +163,9 @@ pub fn checks(
 /// Returns the reason for each breaker whose cause is present, by breaker name.
 fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
     let mut causes = rack_outage_causes(input);
+    if input.awaits_goals {
+        causes.insert(REBUILT.to_owned(), REBUILT_CAUSE.to_owned());
+    }
     if let Some(cause) = mass_offline_cause(input.fileservers) {
         causes.insert(OFFLINE.to_owned(), cause);
     }
@@ -187,8 +192,8 @@ fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
 
 /// Returns how long a breaker stays tripped after its cause has cleared.
 fn reset_delay(name: &str, input: &BreakerInput<'_>, breakers: &[CircuitBreaker]) -> Duration {
-    // The startup condition cannot recur, so it needs no reset delay.
-    if name == START {
+    // These conditions cannot recur, so they need no reset delay.
+    if name == START || name == REBUILT {
         return Duration::ZERO;
     }
     let breaker = breakers.iter().find(|breaker| breaker.name == name);
@@ -262,6 +267,9 @@ pub fn blocking_breaker(
         return Some(name.to_owned());
     }
 
+    if is_tripped(REBUILT) && step.is_some_and(|step| depends_on_policy(finding, step)) {
+        return Some(REBUILT.to_owned());
+    }
     if finding.priority_class == PriorityClass::LastReplica {
         return None;
     }
@@ -282,6 +290,16 @@ pub fn blocking_breaker(
     // Prefer a rack's breaker, which is more specific than the fleet-wide one.
     let breaker = breakers.iter().filter(applies).min_by_key(|breaker| breaker.name == OFFLINE)?;
     replicated_if_hosts_return(finding, view).then(|| breaker.name.clone())
+}
+
+/// Whether goals that a rebuild lost could forbid this repair. Saving a last replica matters more
+/// than where its copy goes.
+fn depends_on_policy(finding: &Finding, step: Step) -> bool {
+    let properties = step.properties();
+    properties.is_destructive
+        || properties.runs_program
+        || step == Step::SetReplication
+        || (properties.creates_replica && finding.priority_class != PriorityClass::LastReplica)
 }
 
 /// Whether a re-replication breaker covers this fileserver. It still does after the fileserver

@@ -20,9 +20,9 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
 use trued_planner::view::RuleResult;
 use trued_planner::{Repair, RepairSet};
+use trued_revisions::Definitions;
 
 use crate::ControllerContext;
-use crate::evaluate::registry::{ActiveGoals, enforced_placement_rules};
 
 /// Time for which a result is reused. A changed label takes this long to affect placement.
 const RESULT_TTL: Duration = Duration::from_secs(10);
@@ -54,6 +54,18 @@ pub(crate) struct PlacementRules {
 }
 
 impl PlacementRules {
+    /// Waits for the running queries, and returns whether there were any.
+    pub(crate) async fn finish_queries(&mut self) -> bool {
+        let mut waited = false;
+        for rule in &mut self.rules {
+            if let Some(joined) = rule.running.join_next().await {
+                rule.store(joined, Instant::now());
+                waited = true;
+            }
+        }
+        waited
+    }
+
     /// Adds the ready findings of the current batch to those that a round selected.
     pub(crate) async fn add_waiting(
         &self,
@@ -66,7 +78,7 @@ impl PlacementRules {
         let ids: Vec<_> = self.batch.iter().copied().collect();
         let waiting = findings::ready_for_repositories(&shared.database, &ids, MAX_REREAD).await?;
         let known: BTreeSet<_> = selected.iter().map(|finding| finding.id).collect();
-        let repairs = shared.repairs.snapshot();
+        let repairs = shared.repairs();
         selected.extend(waiting.into_iter().filter(|finding| {
             !known.contains(&finding.id) && placing_repair(&repairs, finding).is_some()
         }));
@@ -81,14 +93,13 @@ impl PlacementRules {
         selected: Vec<Finding>,
         now: Instant,
     ) -> CheckedFindings {
-        let active = shared.active_goals();
-        let repairs = shared.repairs.snapshot();
+        let active = shared.definitions.current();
         self.refresh(&active, fileservers, now);
 
         let mut checked = CheckedFindings::default();
         let mut waiting = BTreeSet::new();
         for finding in selected {
-            if let Some(repair) = placing_repair(&repairs, &finding)
+            if let Some(repair) = placing_repair(&active.repairs, &finding)
                 && let Some(id) = finding.subject.repository()
             {
                 let cached: Option<Vec<_>> =
@@ -116,14 +127,14 @@ impl PlacementRules {
     }
 
     /// Drops the state of changed rules, collects finished queries and expires results.
-    fn refresh(&mut self, active: &ActiveGoals, fileservers: &[Fileserver], now: Instant) {
+    fn refresh(&mut self, active: &Definitions, fileservers: &[Fileserver], now: Instant) {
         let newest = fileservers.iter().map(|server| server.id).max();
         if std::mem::replace(&mut self.newest_fileserver, newest) != newest {
             self.rules.clear();
         }
 
         let mut previous = std::mem::take(&mut self.rules);
-        for goal in enforced_placement_rules(active) {
+        for goal in active.placement_rules() {
             let unchanged = previous.iter().position(|rule| rule.goal == goal);
             let mut rule = match unchanged {
                 Some(index) => previous.swap_remove(index),
@@ -145,10 +156,11 @@ pub(crate) fn placing_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> O
 
 /// Returns an error if a finding's goal may be a rule that this controller does not enforce yet.
 /// Another controller can load a goal first, and its replicas must not move to arbitrary places.
-fn unknown_rule(active: &ActiveGoals, name: &str) -> Option<RuleResult> {
-    let is_known = active.get(name).is_some_and(|version| {
-        version.goal.kind != GoalKind::Placement || version.goal.is_enforced_placement_rule()
-    });
+fn unknown_rule(active: &Definitions, name: &str) -> Option<RuleResult> {
+    let is_known = active
+        .goals
+        .get(name)
+        .is_some_and(|goal| goal.kind != GoalKind::Placement || goal.is_enforced_placement_rule());
     let error = "the dispatching controller has not loaded it yet";
     (!is_known).then(|| RuleResult { goal: name.to_owned(), forbidden: Err(error.into()) })
 }
@@ -197,7 +209,13 @@ impl RuleCache {
         self.results
             .retain(|id, cached| (!is_full && now < cached.expires_at) || batch.contains(id));
 
-        let Some(joined) = self.running.try_join_next() else { return };
+        if let Some(joined) = self.running.try_join_next() {
+            self.store(joined, now);
+        }
+    }
+
+    /// Caches the result of a finished query.
+    fn store(&mut self, joined: Result<QueryResult, tokio::task::JoinError>, now: Instant) {
         match joined.unwrap_or_else(|panic| Err(panic.to_string())) {
             Ok(results) => {
                 let expires_at = now + RESULT_TTL;

@@ -36,7 +36,7 @@ impl FloodGuard {
         goal: &Goal,
         before: Option<&GoalStatus>,
     ) -> Self {
-        let repairs = shared.repairs.snapshot();
+        let repairs = shared.repairs();
         let repair = goal.repair.as_deref().and_then(|name| repairs.get(name));
         let urgent =
             goal.mode == GoalMode::Repair && repair.is_some_and(|repair| !repair.is_preemptible());

@@ -10,7 +10,7 @@ use tracing::Instrument as _;
 use trued_db::error::format_chain;
 use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
 use trued_db::goals::{self, record_failure};
-use trued_goals::session::{EvaluationSummary, GoalError};
+use trued_goals::session::EvaluationSummary;
 use trued_goals::{Goal, overrides};
 use trued_model::finding::Violation;
 use trued_model::goal::{GoalMode, GoalState, GoalStatus, NO_DATA_CODE};
@@ -35,30 +35,10 @@ const MAX_BACKOFF_STEPS: i32 = 64;
 pub(crate) enum EvaluationResult {
     /// All rows were received.
     Completed,
-    /// The evaluation timed out, with this message.
-    TimedOut(String),
-    /// The evaluation failed for another reason.
+    /// The query or the merge failed or timed out.
     Failed,
     /// The database was unreachable, so nothing was written and the goal's state is unchanged.
     DatabaseDown,
-}
-
-/// Cause of a failed evaluation.
-struct EvaluationFailure {
-    message: String,
-    timed_out: bool,
-}
-
-impl From<String> for EvaluationFailure {
-    fn from(message: String) -> Self {
-        Self { message, timed_out: false }
-    }
-}
-
-impl From<GoalError> for EvaluationFailure {
-    fn from(problem: GoalError) -> Self {
-        Self { message: problem.message, timed_out: problem.timed_out }
-    }
 }
 
 /// A request to evaluate a goal.
@@ -113,14 +93,11 @@ async fn evaluate_in_span(
             }
             EvaluationResult::Completed
         }
-        Err(EvaluationFailure { message, timed_out }) => {
+        Err(message) => {
             add(&shared.metrics.evaluation_failures, 1);
             let written =
                 report_failure(shared, &request, started_at, start.elapsed(), &message).await;
-            if !written {
-                return EvaluationResult::DatabaseDown;
-            }
-            if timed_out { EvaluationResult::TimedOut(message) } else { EvaluationResult::Failed }
+            if written { EvaluationResult::Failed } else { EvaluationResult::DatabaseDown }
         }
     }
 }
@@ -133,7 +110,7 @@ async fn query_and_merge(
     flood: &mut FloodGuard,
     started_at: Timestamp,
     start: Instant,
-) -> Result<MergeSummary, EvaluationFailure> {
+) -> Result<MergeSummary, String> {
     let goal = request.goal;
     let refreshed_at =
         if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
@@ -150,7 +127,8 @@ async fn query_and_merge(
 
     // If both failed, the merge is the cause: the session lost its receiver.
     let mut merge = merge?;
-    let EvaluationSummary { truncated, population, .. } = evaluated?;
+    let EvaluationSummary { truncated, population, .. } =
+        evaluated.map_err(|problem| problem.message)?;
     let previous = check_population(shared, goal, population).await?;
 
     merge.set_population(population);
@@ -167,13 +145,12 @@ async fn query_and_merge(
 
 /// Builds the error for the outer deadline. The query has ended by then, so writing its results is
 /// what took too long.
-fn write_timeout_error(goal: &Goal, limit: Duration) -> EvaluationFailure {
-    let message = format!(
+fn write_timeout_error(goal: &Goal, limit: Duration) -> String {
+    format!(
         "{}: results were not written within {} s: the database is slow or a table is locked",
         goal.path.display(),
         limit.as_secs()
-    );
-    EvaluationFailure { message, timed_out: true }
+    )
 }
 
 /// Rejects an evaluation whose population has dropped to zero. Such a result means missing data and
@@ -224,7 +201,7 @@ fn merge_params(
     lag: Duration,
 ) -> MergeParams {
     let repair = goal.repair.clone().filter(|_| goal.mode == GoalMode::Repair);
-    let repairs = shared.repairs.snapshot();
+    let repairs = shared.repairs();
     let definition = repair.as_ref().and_then(|name| repairs.get(name));
     let retry = definition.map(|repair| repair.retry);
     let step = definition.map(|repair| repair.step);
@@ -321,7 +298,10 @@ async fn report_failure(
         duration_ms = Millis::from(elapsed).0,
         "evaluation failed; the goal is unknown"
     );
-    if let Err(error) = record_failure(&shared.database, name, started_at, elapsed, error).await {
+    let digest = &request.goal.digest;
+    if let Err(error) =
+        record_failure(&shared.database, name, digest, started_at, elapsed, error).await
+    {
         tracing::warn!(
             error = &error as &dyn std::error::Error,
             "failed to record the evaluation failure"
@@ -348,9 +328,7 @@ mod tests {
     fn write_timeout_does_not_blame_query() {
         let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT 'a' AS key;\n";
         let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
-        let EvaluationFailure { message, timed_out } =
-            write_timeout_error(&goal, Duration::from_secs(45));
-        assert!(timed_out);
+        let message = write_timeout_error(&goal, Duration::from_secs(45));
         assert!(message.starts_with("x.sql: results were not written within 45 s"), "{message}");
     }
 }

@@ -270,6 +270,7 @@ on_each_engine! {
             })
             .await;
         fixture.write_goal("copies-abound", FLOOD_GOAL);
+        fixture.apply().await;
         let waits = r"
             SELECT count(*)
               FROM findings
@@ -281,6 +282,7 @@ on_each_engine! {
             .await;
         // This finding is newer and less urgent than all the others.
         fixture.write_goal("pushes-end", LOW_PRIORITY_GOAL);
+        fixture.apply().await;
         fixture
             .wait_until("the other repair", async |fixture| {
                 attempts::live(fixture.db())
@@ -557,6 +559,7 @@ on_each_engine! {
             .wait_until("offline", async |fixture| health(fixture, 2).await == Health::Offline)
             .await;
         fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
+        fixture.apply().await;
         let waits = "SELECT count(*) FROM findings WHERE deferral->>'why' = 'no_destination'";
         fixture
             .wait_until("a no-destination deferral", async |fixture| {

@@ -51,7 +51,7 @@ impl BreakerSetting {
     }
 
     /// Returns the limit for a goal whose repair performs `step`. The default does not apply to
-    /// `set-replication`: raising a factor risks no data, and lowering has a stricter breaker.
+    /// `set-replication`: raising a factor risks no data, and lowering has a budget.
     pub fn limit_for(self, step: Option<Step>) -> Option<BreakerThreshold> {
         if step == Some(Step::SetReplication) && self == Self::DEFAULT {
             return None;

@@ -23,7 +23,7 @@ pub struct CheckedGoal {
 /// Validates a goal definition: its syntax, its repair and the safety lint rules, and that the
 /// database can prepare and plan its queries. Executes no query of the goal.
 ///
-/// This is the only definition of a valid goal. The library and the `trued goal` commands all call
+/// This is the only definition of a valid goal. Reviews and the `trued goal` commands all call
 /// it, so add new checks here and not in a caller.
 ///
 /// # Errors
@@ -47,7 +47,7 @@ pub async fn check(
 }
 
 /// Rejects a file that is the variant for another engine.
-pub(super) fn check_variant(path: &Path, engine: SqlEngine) -> Result<(), GoalFileError> {
+pub fn check_variant(path: &Path, engine: SqlEngine) -> Result<(), GoalFileError> {
     match stem(path) {
         Some((name, Some(other))) if other != engine => {
             let other = other.as_str();
@@ -61,7 +61,7 @@ pub(super) fn check_variant(path: &Path, engine: SqlEngine) -> Result<(), GoalFi
 }
 
 /// Checks that the goal's repair exists and accepts its subject kind.
-pub(super) fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalError> {
+pub fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalError> {
     let Some(repair) = &goal.repair else { return Ok(()) };
     let reject = |message: String| {
         let at = goal.text.find("repair:").unwrap_or(0);

@@ -1,15 +1,11 @@
-//! Lists and reads the files of a goals directory.
+//! Recognizes and reads goal files.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use super::GoalFile;
 use crate::diagnostic::{GoalFileError, utf8, whole_file_error};
 use crate::file::{MAX_FILE_BYTES, stem, too_long_error};
 use crate::sqlstate::FILE;
-
-/// Maximum number of goal files in a directory. A typical fleet has dozens.
-const MAX_FILES: usize = 1_000;
 
 /// Whether a path names a goal file, as opposed to a hidden file or editor backup.
 pub fn is_goal_file(path: &Path) -> bool {
@@ -17,29 +13,6 @@ pub fn is_goal_file(path: &Path) -> bool {
     stem(path).is_some()
         && !name.as_encoded_bytes().starts_with(b".")
         && !name.as_encoded_bytes().starts_with(b"#")
-}
-
-/// Lists the goal files in a directory, sorted by name.
-pub(super) async fn list_goal_files(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut entries = tokio::fs::read_dir(dir).await?;
-    let mut files = Vec::new();
-    while let Some(entry) = entries.next_entry().await? {
-        if is_goal_file(Path::new(&entry.file_name())) && !entry.file_type().await?.is_dir() {
-            files.push(entry.path());
-        }
-        if files.len() > MAX_FILES {
-            return Err(io::Error::other(format!("more than {MAX_FILES} goals")));
-        }
-    }
-    files.sort();
-    Ok(files)
-}
-
-pub(super) async fn read_goal_file(path: PathBuf) -> GoalFile {
-    match read_text(&path).await {
-        Ok(text) => GoalFile::Text { path, text },
-        Err(error) => GoalFile::Unreadable { path, reason: error.to_string() },
-    }
 }
 
 /// Reads the text of a goal file.

@@ -1,30 +1,11 @@
-//! Tracks the repairs that goals can name, whose files can also change at run time.
+//! Checks a goal against the repair that it names.
 
 use trued_model::goal::SubjectKind;
 
-use super::{GoalLibrary, RepairSubjects};
+use super::RepairSubjects;
 use crate::contract::Column;
 use crate::session::GoalError;
 use crate::{Goal, sqlstate};
-
-impl GoalLibrary {
-    /// Updates the known repairs. The next [`Self::reload`] revalidates goals whose repair
-    /// changed, as well as invalid goals, which the change may have fixed.
-    pub fn set_repairs(&mut self, repairs: RepairSubjects) {
-        if self.repairs == repairs {
-            return;
-        }
-        let before = std::mem::replace(&mut self.repairs, repairs);
-        // Revalidating a rolled-back goal would activate the failed version again.
-        for slot in self.slots.values_mut().filter(|slot| slot.entry.rolled_back.is_none()) {
-            let named = slot.entry.running.as_ref().and_then(|goal| goal.repair.as_ref());
-            let has_changed = named.is_some_and(|name| before.get(name) != self.repairs.get(name));
-            if has_changed || slot.entry.error.is_some() {
-                slot.validated = None;
-            }
-        }
-    }
-}
 
 /// Checks that the query returns the column that the step of the goal's repair reads.
 pub(super) fn check_required_column(

@@ -5,7 +5,6 @@
 //! values. Only `summary` and the action are required, plus `subject` for a program.
 
 use std::ops::{Range, RangeInclusive};
-use std::path::{Component, Path};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -31,10 +30,6 @@ const ATTEMPTS_RANGE: RangeInclusive<i64> = 1..=1_000;
 const MAX_NAME_BYTES: usize = 64;
 const MAX_SUMMARY_BYTES: usize = 200;
 
-/// Command lines are written by hand, so small limits suffice.
-const MAX_ARGUMENTS: usize = 64;
-const MAX_ARGUMENT_BYTES: usize = 8 << 10;
-
 /// A repair file before validation. The spans give errors their line numbers.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -42,6 +37,8 @@ struct RawRepair {
     summary: Spanned<String>,
     subject: Option<Spanned<String>>,
     step: Option<Spanned<String>>,
+    program: Option<Spanned<String>>,
+    /// Accepted only to explain what replaces it.
     exec: Option<Spanned<Vec<String>>>,
     distinct_rack: Option<Spanned<bool>>,
     #[serde(default)]
@@ -192,14 +189,14 @@ pub(super) fn parse(name: &str, file: &str, text: &str) -> Result<Repair, Repair
     let source = SourceFile { file, text };
     check_name(name).map_err(|message| source.error(None, message))?;
     let raw: RawRepair = toml::from_str(text).map_err(|error| source.syntax_error(&error))?;
-    let Action { step, exec } = parse_action(&source, &raw)?;
+    let Action { step, program } = parse_action(&source, &raw)?;
     Ok(Repair {
         name: name.to_owned(),
         summary: parse_summary(&source, &raw.summary)?,
         subject: parse_subject(&source, raw.subject.as_ref(), step)?,
         step,
         distinct_rack: parse_distinct_rack(&source, raw.distinct_rack.as_ref(), step)?,
-        exec,
+        program,
         throttle: parse_throttle(&source, &raw.throttle)?,
         deadline: parse_deadline(&source, &raw.deadline)?,
         retry: parse_retry(&source, &raw.retry)?,
@@ -266,60 +263,52 @@ fn parse_summary(
     Ok(text.to_owned())
 }
 
-/// What a repair does: a built-in step, or [`Step::Exec`] with a command line.
+/// What a repair does: a built-in step, or [`Step::Exec`] with a program.
 struct Action {
     step: Step,
-    exec: Vec<String>,
+    program: Option<String>,
 }
 
 fn parse_action(source: &SourceFile<'_>, raw: &RawRepair) -> Result<Action, RepairFileError> {
-    match (&raw.step, &raw.exec) {
+    if let Some(exec) = &raw.exec {
+        let message = format!(
+            "exec: replace it with program = \"NAME\", and add [programs.NAME] with command = {:?} \
+             to the workers' configuration",
+            exec.get_ref()
+        );
+        return Err(source.error(Some(exec.span()), message));
+    }
+    match (&raw.step, &raw.program) {
         (Some(step), None) => match source.keyword("step", step)? {
             Step::Exec => {
-                let message =
-                    "step: to run a program, replace step with exec = [\"/path/to/program\", …]";
+                let message = "step: to run a program, replace step with program = \"NAME\"";
                 Err(source.error(Some(step.span()), message))
             }
-            step => Ok(Action { step, exec: Vec::new() }),
+            step => Ok(Action { step, program: None }),
         },
-        (None, Some(exec)) => {
-            check_program(exec.get_ref())
-                .map_err(|message| source.error(Some(exec.span()), message))?;
-            Ok(Action { step: Step::Exec, exec: exec.get_ref().clone() })
+        (None, Some(program)) => {
+            check_program(program.get_ref())
+                .map_err(|message| source.error(Some(program.span()), message))?;
+            Ok(Action { step: Step::Exec, program: Some(program.get_ref().clone()) })
         }
-        (Some(_), Some(exec)) => {
-            Err(source.error(Some(exec.span()), "exec: set either step or exec, not both"))
+        (Some(_), Some(program)) => {
+            Err(source.error(Some(program.span()), "program: set either step or program, not both"))
         }
         (None, None) => {
-            Err(source
-                .error(None, "missing action: set step = \"…\" or exec = [\"/path/to/program\"]"))
+            Err(source.error(None, "missing action: set step = \"…\" or program = \"NAME\""))
         }
     }
 }
 
-/// Validates an argument list. It is never run through a shell or looked up in `PATH`.
-fn check_program(exec: &[String]) -> Result<(), String> {
-    let Some(program) = exec.first() else {
-        return Err("exec: the list is empty; start it with the program's path".to_owned());
-    };
-    let is_normalized = Path::new(program)
-        .components()
-        .all(|part| matches!(part, Component::RootDir | Component::Normal(_)));
-    if !program.starts_with('/') || !is_normalized || program.ends_with('/') {
-        return Err(format!("exec: {program:?} is not the absolute path of a program"));
+/// A repair only names its program, so that access to the database cannot run arbitrary commands.
+fn check_program(name: &str) -> Result<(), String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    if (1..=MAX_NAME_BYTES).contains(&name.len()) && name.bytes().all(is_allowed) {
+        return Ok(());
     }
-
-    if exec.len() > MAX_ARGUMENTS
-        || exec.iter().map(String::len).sum::<usize>() > MAX_ARGUMENT_BYTES
-    {
-        return Err(format!(
-            "exec: more than {MAX_ARGUMENTS} arguments or {MAX_ARGUMENT_BYTES} bytes"
-        ));
-    }
-    match exec.iter().find(|argument| argument.contains('\0')) {
-        Some(argument) => Err(format!("exec: {argument:?} contains a zero byte")),
-        None => Ok(()),
-    }
+    Err(format!(
+        "program: {name:?} is not the NAME of a [programs.NAME] in a worker's configuration"
+    ))
 }
 
 fn parse_throttle(source: &SourceFile<'_>, raw: &RawThrottle) -> Result<Throttle, RepairFileError> {

@@ -98,9 +98,9 @@ fn partial_table_keeps_other_defaults() {
 
 #[test]
 fn program_needs_subject_and_is_stuck_before_it_blocks_pushes() {
-    let error = parse_keys("exec = [\"/bin/true\"]").unwrap_err();
+    let error = parse_keys("program = \"tell\"").unwrap_err();
     assert!(error.message.starts_with("missing subject"), "{error}");
-    let retry = parse_keys("exec = [\"/bin/true\"]\nsubject = \"repository\"").unwrap().retry;
+    let retry = parse_keys("program = \"tell\"\nsubject = \"repository\"").unwrap().retry;
     assert!(retry.lock_after > retry.stuck_after);
 }
 
@@ -148,36 +148,32 @@ fn errors_name_line_key_and_allowed_values() {
 }
 
 #[test]
-fn exec_accepts_any_subject_and_excludes_step() {
+fn program_accepts_any_subject_and_excludes_step() {
     for subject in ["repository", "replica", "fileserver", "key"] {
         let text = VALID_FILE.replacen("\"repository\"", &format!("{subject:?}"), 1).replacen(
             "step    = \"replicate\"",
-            "exec = [\"/usr/local/bin/tell\", \"--team\", \"storage\"]",
+            "program = \"tell\"",
             1,
         );
         let repair = Repair::parse("tell", "f", &text).unwrap();
         assert_eq!(repair.step, Step::Exec);
-        assert_eq!(repair.exec[1].as_str(), "--team");
+        assert_eq!(repair.program.as_deref(), Some("tell"));
         assert_eq!(repair.subject.as_str(), subject);
     }
     let step = "step    = \"replicate\"";
     let errors = [
-        parse_error(step, "exec = []"),
-        parse_error(step, "exec = [\"tell\"]"),
-        parse_error(step, "exec = [\"/usr/../bin/tell\"]"),
-        parse_error(step, "exec = \"/bin/sh -c true\""),
-        parse_error(step, "exec = [\"/bin/sh\"]\nstep = \"verify\""),
+        parse_error(step, "exec = [\"/bin/tell\", \"-v\"]"),
+        parse_error(step, "program = \"/bin/tell\""),
+        parse_error(step, "program = \"tell\"\nstep = \"verify\""),
         parse_error(step, "step = \"exec\""),
         parse_error(step, ""),
     ];
     insta::assert_snapshot!(errors.join("\n"), @r#"
-    repairs/re-replicate.toml:5: exec: the list is empty; start it with the program's path
-    repairs/re-replicate.toml:5: exec: "tell" is not the absolute path of a program
-    repairs/re-replicate.toml:5: exec: "/usr/../bin/tell" is not the absolute path of a program
-    repairs/re-replicate.toml:5: exec: invalid type: string "/bin/sh -c true", expected a sequence
-    repairs/re-replicate.toml:5: exec: set either step or exec, not both
-    repairs/re-replicate.toml:5: step: to run a program, replace step with exec = ["/path/to/program", …]
-    repairs/re-replicate.toml:1: missing action: set step = "…" or exec = ["/path/to/program"]
+    repairs/re-replicate.toml:5: exec: replace it with program = "NAME", and add [programs.NAME] with command = ["/bin/tell", "-v"] to the workers' configuration
+    repairs/re-replicate.toml:5: program: "/bin/tell" is not the NAME of a [programs.NAME] in a worker's configuration
+    repairs/re-replicate.toml:5: program: set either step or program, not both
+    repairs/re-replicate.toml:5: step: to run a program, replace step with program = "NAME"
+    repairs/re-replicate.toml:1: missing action: set step = "…" or program = "NAME"
     "#);
 }
 

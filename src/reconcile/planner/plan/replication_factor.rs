@@ -27,6 +27,11 @@ pub(super) fn plan(
             "the goal must return {DESIRED_REPLICAS} between 1 and {MAX_REPLICATION_FACTOR}"
         ),
     })?;
+    let minimum = fleet.min_replication_factor;
+    if to < minimum {
+        let reason = format!("replication factor {to} is below the fleet's minimum of {minimum}");
+        return Err(Deferral::Stuck { reason });
+    }
     let from = view.repository.replication_factor;
     // Lowering an unreachable factor is an improvement, even if the result is still too high.
     if to > from {
@@ -108,6 +113,14 @@ mod tests {
             assert_eq!(plan.destination_id, None);
             assert!(!plan.write_lock);
         }
+    }
+
+    #[test]
+    fn factor_below_the_minimum_is_refused() {
+        let fleet = FleetView { min_replication_factor: 2, ..four_fileservers() };
+        assert!(plan_for(&fleet, json!(2)).is_ok());
+        let refusal = plan_for(&fleet, json!(1)).unwrap_err().to_string();
+        assert!(refusal.contains("below the fleet's minimum of 2"), "{refusal}");
     }
 
     #[test]

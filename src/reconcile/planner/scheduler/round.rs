@@ -114,6 +114,7 @@ const fn recheck_delay(deferral: &Deferral) -> Option<Duration> {
         Deferral::NotEnoughSpace { .. }
         | Deferral::Paused { .. }
         | Deferral::BreakerTripped { .. }
+        | Deferral::OverBudget { .. }
         | Deferral::Stuck { .. }
         | Deferral::Undone { .. }
         | Deferral::AwaitingConfirmation { .. } => Some(Duration::from_mins(1)),

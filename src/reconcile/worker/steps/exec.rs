@@ -1,14 +1,15 @@
 //! The exec step: runs an operator-supplied program for one finding.
 //!
-//! The program always comes from the local repair file, never from the database. It receives the
+//! A repair only names its program; the command is in the worker's configuration. It receives the
 //! finding as one JSON object on standard input, and runs with a cleared environment in its own
 //! process group. Exit code 0 means success, 75 means try later (no retry is used) and any other
 //! code is a failure. The last line of output becomes the result message. The whole group is killed
 //! at the deadline. The goal's next evaluation determines whether the program helped.
 
 use super::{StepContext, StepResult};
-use crate::Worker;
 use crate::outcome::StepOutcome;
+use crate::{ProgramSettings, Worker};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
 use trued_db::{fileservers, findings, repositories};
@@ -23,23 +24,21 @@ mod tests;
 /// Exit code for a temporary failure (`EX_TEMPFAIL` in sysexits).
 const EX_TEMPFAIL: i32 = 75;
 
-/// Controls whether programs may run on this worker, and tracks the cleanup of programs whose
-/// attempt has ended.
-#[derive(Debug, Clone)]
+/// The programs of a worker. Also tracks the cleanup of those whose attempt has ended.
+#[derive(Debug, Clone, Default)]
 pub struct ProgramRunner {
-    allowed: bool,
+    by_name: BTreeMap<String, ProgramSettings>,
     reaper: TaskTracker,
 }
 
 impl ProgramRunner {
-    /// Creates a runner. If `allowed` is false, exec attempts are left to other workers.
-    pub fn new(allowed: bool) -> Self {
-        Self { allowed, reaper: TaskTracker::new() }
+    /// Creates a runner. Without programs, exec attempts are left to other workers.
+    pub fn new(by_name: BTreeMap<String, ProgramSettings>) -> Self {
+        Self { by_name, reaper: TaskTracker::new() }
     }
 
-    /// Whether this worker claims exec attempts.
-    pub const fn allowed(&self) -> bool {
-        self.allowed
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_name.is_empty()
     }
 
     /// Waits for cancelled programs to exit, for at most twice their termination timeout.
@@ -91,16 +90,17 @@ struct SubjectInput {
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let StepContext { worker, attempt, .. } = step;
-    let command = worker
-        .repairs
-        .snapshot()
-        .get(&attempt.repair)
-        .map(|repair| repair.exec.clone())
-        .unwrap_or_default();
-    let Some(executable) = command.first() else {
+    let definitions = worker.definitions.current();
+    let repair = definitions.repairs.get(&attempt.repair);
+    let Some(name) = repair.and_then(|repair| repair.program.as_deref()) else {
+        return Err(StepOutcome::Stale(format!("repair {} runs no program now", attempt.repair)));
+    };
+    let program = worker.programs.by_name.get(name);
+    let Some((executable, arguments)) = program.and_then(|program| program.command.split_first())
+    else {
         return Err(StepOutcome::Unavailable(format!(
-            "this worker has no repair file with a program for {}",
-            attempt.repair
+            "worker {} has no [programs.{name}] in its configuration",
+            worker.name
         )));
     };
     let failed = |error: subprocess::ProgramError| StepOutcome::failed(error.to_string());
@@ -114,7 +114,7 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let input = encode_input(attempt, &finding, subject, timeout)?;
 
     let exit =
-        subprocess::run(&path, &command[1..], &input, timeout, None, &worker.programs.reaper).await;
+        subprocess::run(&path, arguments, &input, timeout, None, &worker.programs.reaper).await;
     Ok(exit_outcome(&exit.map_err(failed)?, timeout))
 }
 

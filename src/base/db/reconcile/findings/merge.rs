@@ -185,8 +185,9 @@ impl FindingMerge {
     /// urgent and a second one opens the rest.
     ///
     /// # Errors
-    /// Returns [`DatabaseError::Rejected`] if a subject was returned twice or a later evaluation
-    /// was already merged. A failed merge changes nothing.
+    /// Returns [`DatabaseError::Rejected`] if a subject was returned twice, a later evaluation was
+    /// already merged, or a revision has changed or removed the goal. A failed merge changes
+    /// nothing.
     pub async fn finish(mut self, duration: Duration) -> Result<MergeSummary> {
         if self.tx.is_none()
             && !self.count.truncated
@@ -375,7 +376,7 @@ async fn try_open_remaining(
     open_context: &OpenContext,
 ) -> Result<i64> {
     incoming::configure_planner(tx).await?;
-    let goal = goals::lock(tx, &params.goal, params.started_at).await?;
+    let goal = goals::lock(tx, &params.goal, &params.digest).await?;
     // If a later evaluation was merged between the two transactions, its rows take precedence.
     let remaining = if goal.finished_count == open_context.sequence {
         params.max_findings - count_open(tx, params).await?

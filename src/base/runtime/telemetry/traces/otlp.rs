@@ -115,6 +115,11 @@ pub fn set_parent(span: &tracing::Span, parent: TraceParent) {
 /// now. It bypasses `tracing`, which cannot start a span in the past.
 pub fn emit_attempt_root(fleet: &str, attempt: AttemptId, finding: &Finding) {
     let Some(provider) = PROVIDER.get() else { return };
+    // Work that runs without a subscriber, such as a plan's simulation, leaves no traces either.
+    if tracing::dispatcher::get_default(tracing::Dispatch::is::<tracing::subscriber::NoSubscriber>)
+    {
+        return;
+    }
     let opened_at = UNIX_EPOCH + finding.opened_at.since(Timestamp::EPOCH);
     let attributes = [
         KeyValue::new("attempt.id", attempt.0),

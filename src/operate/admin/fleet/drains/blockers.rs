@@ -44,8 +44,9 @@ pub(super) async fn repair_obstacles(
     id: FileserverId,
 ) -> Result<RepairObstacles, AdminError> {
     // A drain needs replacement replicas, not better placed or additional ones.
-    let repairs = admin.limits.repairs.snapshot();
-    let unrelated = repairs
+    let definitions = admin.definitions.current();
+    let unrelated = definitions
+        .repairs
         .by_name
         .values()
         .filter(|repair| repair.is_relocation() || repair.step == Step::SetReplication);

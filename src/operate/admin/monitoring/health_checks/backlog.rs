@@ -3,7 +3,7 @@
 use super::{HealthInputs, Problem, summarize_names};
 use std::collections::BTreeMap;
 use trued_db::report::backlog::FAILING_AFTER;
-use trued_model::circuit_breaker::{PARTITIONED, START};
+use trued_model::circuit_breaker::{PARTITIONED, REBUILT, START};
 use trued_model::finding::FindingState;
 use trued_model::humanize::format_count;
 
@@ -37,10 +37,19 @@ pub(super) fn repair_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
     ))
 }
 
+pub(super) fn goals_unconfirmed(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let breaker =
+        inputs.breakers.iter().find(|breaker| breaker.tripped && breaker.name == REBUILT)?;
+    Some(Problem::new(
+        format!("{}; placement and deletion are on hold", breaker.reason),
+        "trued goal apply DIR, or trued goal apply --builtin if you had no goals of your own",
+    ))
+}
+
 pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let tripped = || {
         inputs.breakers.iter().filter(|breaker| {
-            breaker.tripped && breaker.name != PARTITIONED && breaker.name != START
+            breaker.tripped && ![PARTITIONED, REBUILT, START].contains(&breaker.name.as_str())
         })
     };
     let names = summarize_names(tripped().map(|breaker| breaker.name.as_str()))?;

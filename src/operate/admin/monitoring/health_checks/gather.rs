@@ -1,7 +1,6 @@
 //! Reads the inputs of the health checks that take more than one query or need the loaded goals.
 
 use super::{MAX_NAMES, StalledRepair, most_findings};
-use crate::reconciliation::loaded_goals::load_overrides;
 use crate::state::Admin;
 use chrono::DateTime;
 use std::collections::BTreeMap;
@@ -9,7 +8,6 @@ use std::time::Duration;
 use trued_db::report::backlog::ReadyBacklog;
 use trued_db::report::{self, BacklogCounts, activity, tally};
 use trued_db::{Database, Result};
-use trued_goals::library::GoalEntry;
 use trued_model::Timestamp;
 use trued_model::finding::STALLED_AFTER;
 use trued_model::goal::{GoalHealthCode, GoalStatus, SubjectKind};
@@ -58,24 +56,16 @@ pub(crate) async fn stalled(
 
 /// Returns the names of goals that are overdue for evaluation, which their stored state does not
 /// show. Skips goals whose schedule this process does not know.
-pub(crate) async fn overdue_goals(
-    admin: &Admin,
-    states: &[GoalStatus],
-    now: Timestamp,
-) -> Result<Vec<String>> {
-    let overrides = load_overrides(&admin.db, &admin.config_overrides).await?;
-    let entries = admin.goal_files.entries();
+pub(crate) fn overdue_goals(admin: &Admin, states: &[GoalStatus], now: Timestamp) -> Vec<String> {
+    let definitions = admin.definitions.current();
     let is_overdue = |status: &&GoalStatus| {
-        let entry = entries.iter().find(|entry| entry.name == status.goal);
-        let Some(goal) = entry.and_then(|entry| entry.with_overrides(&overrides).running) else {
-            return false;
-        };
+        let Some(goal) = definitions.goals.get(&status.goal) else { return false };
         let schedule = goal.schedule.as_ref().or(admin.default_schedule.as_ref());
         schedule
             .zip(status.evaluated_at)
             .is_some_and(|(schedule, at)| is_late(schedule, at, now - goal.timeout))
     };
-    Ok(states.iter().filter(is_overdue).map(|status| status.goal.clone()).collect())
+    states.iter().filter(is_overdue).map(|status| status.goal.clone()).collect()
 }
 
 /// Whether [`MISSED_EVALUATIONS`] evaluations have been due since `evaluated_at`.
@@ -118,24 +108,10 @@ pub(crate) async fn lost_lfs_examples(
     trued_db::lfs::reported_repositories(db, &status.goal, MAX_NAMES).await
 }
 
-/// Returns `(goal, repair)` pairs of running goals whose repair file is missing.
-pub(crate) fn missing_repair_files(admin: &Admin) -> Vec<(String, String)> {
-    let missing = admin.limits.repairs.deleted();
-    if missing.is_empty() {
-        return Vec::new();
-    }
-    let affected = |entry: &GoalEntry| {
-        let repair =
-            entry.running.as_ref()?.repair.as_ref().filter(|name| missing.contains(*name))?;
-        Some((entry.name.clone(), repair.clone()))
-    };
-    admin.goal_files.entries().iter().filter_map(affected).collect()
-}
-
 /// Returns the names of the repairs that add a missing replica or update a stale one.
 pub(crate) fn restoring_repairs(admin: &Admin) -> Vec<String> {
-    let repairs = admin.limits.repairs.snapshot();
-    let restoring = repairs.by_name.values().filter(|repair| {
+    let definitions = admin.definitions.current();
+    let restoring = definitions.repairs.by_name.values().filter(|repair| {
         matches!(repair.step, Step::Replicate | Step::Resync) && !repair.is_relocation()
     });
     restoring.map(|repair| repair.name.clone()).collect()

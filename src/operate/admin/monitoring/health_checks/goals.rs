@@ -33,7 +33,7 @@ pub(super) fn goal_stale(inputs: &HealthInputs<'_>) -> Option<Problem> {
 
     let example = failing().find(|status| status.error.is_some()).or_else(|| failing().next());
     let hint = match example {
-        Some(status) => error_hint(status, status.error.as_deref(), "GOAL_STALE"),
+        Some(status) => stale_hint(status),
         None => "check that the controllers are running and read their logs; \
                  docs/runbook/GOAL_STALE.md"
             .to_owned(),
@@ -42,38 +42,38 @@ pub(super) fn goal_stale(inputs: &HealthInputs<'_>) -> Option<Problem> {
     (!messages.is_empty()).then(|| Problem::new(messages.join("; "), hint))
 }
 
-/// Distinguishes a bad edit of a running goal, which is not urgent, from a goal with no running
-/// version, which checks nothing.
+/// Distinguishes a file in force that cannot be used, which checks nothing, from a saved change
+/// that was not applied, which is not urgent.
 pub(super) fn goal_invalid(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let invalid = || inputs.goals.iter().filter(|status| status.file_error.is_some());
-    let first = invalid().next()?;
-    let idle = invalid().filter(|status| status.digest.is_none());
-    let edited = invalid().filter(|status| status.digest.is_some());
-
     let mut messages = Vec::new();
-    if let Some(names) = summarize_names(idle.map(|status| status.goal.as_str())) {
-        messages.push(format!("{names}: invalid file; no version is running"));
+    if let Some(paths) = summarize_names(inputs.definition_errors.keys().map(String::as_str)) {
+        messages.push(format!("{paths}: invalid in this version of trued, and not running"));
     }
-    if let Some(names) = summarize_names(edited.map(|status| status.goal.as_str())) {
-        messages.push(format!("{names}: invalid file; using the previous version"));
+    let rejected = inputs.pending_change.filter(|change| !change.errors.is_empty());
+    if let Some(change) = rejected {
+        messages
+            .push(format!("the saved files are invalid; revision {} stays in force", change.base));
     }
-    let hint = error_hint(first, first.file_error.as_deref(), "GOAL_INVALID");
-    Some(Problem::new(messages.join("; "), hint))
+    let error = inputs.definition_errors.values().next().or_else(|| rejected?.errors.first())?;
+    Some(Problem::new(messages.join("; "), format!("{error}; docs/runbook/GOAL_INVALID.md")))
 }
 
-/// Reports overrides that have no effect.
-///
-/// `config check` rejects invalid overrides, but startup only reports them, so that a controller
-/// can always start.
+/// Reports a valid change that waits for confirmation.
+pub(super) fn goals_pending(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let change = inputs.pending_change.filter(|change| change.errors.is_empty())?;
+    let message = format!("a saved change waits for confirmation: {}", change.summary);
+    Some(Problem::new(message, "review and apply it with trued goal approve, or undo the edit"))
+}
+
+/// Reports overrides that have no effect, usually because the goal's file has changed since.
 pub(super) fn invalid_overrides(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let message = format_list_with(inputs.invalid_overrides, MAX_NAMES, "; ");
-    let hint = "the override has no effect: fix or remove it (trued config check, trued goal set \
-         NAME --unset KEY)";
+    let hint = "the override has no effect: fix or remove it (trued goal set NAME --unset KEY)";
     (!message.is_empty()).then(|| Problem::new(message, hint))
 }
 
 /// Builds a hint from the error, the command that shows details and the runbook page.
-fn error_hint(status: &GoalStatus, error: Option<&str>, code: &str) -> String {
-    let error = error.map_or_else(String::new, |error| format!("{error}; "));
-    format!("{error}trued goal show {}; docs/runbook/{code}.md", status.goal)
+fn stale_hint(status: &GoalStatus) -> String {
+    let error = status.error.as_ref().map_or_else(String::new, |error| format!("{error}; "));
+    format!("{error}trued goal show {}; docs/runbook/GOAL_STALE.md", status.goal)
 }

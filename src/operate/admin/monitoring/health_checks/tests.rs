@@ -27,14 +27,12 @@ pub(crate) fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
         duration_ms: Some(Millis(2)),
         error: None,
         failures: 0,
-        file_error: None,
         digest: None,
         completed_digest: None,
-        rolled_back_digest: None,
-        rolled_back_at: None,
     }
 }
 
+static NO_ERRORS: BTreeMap<String, String> = BTreeMap::new();
 static NO_EXAMPLES: BTreeMap<String, Vec<String>> = BTreeMap::new();
 
 pub(crate) fn facts<'a>(
@@ -63,8 +61,8 @@ pub(crate) fn facts<'a>(
         stalled: &[],
         overdue_goals: &[],
         invalid_overrides: &[],
-        repair_file_error: None,
-        missing_repair_files: &[],
+        definition_errors: &NO_ERRORS,
+        pending_change: None,
         database_error: None,
         redis_error: None,
         dependency_errors: &[],
@@ -195,6 +193,14 @@ fn idle_drain_without_progress_is_stalled() {
         "copying a replica may take hours"
     );
     assert!(raised(Drain { left: 0, ..drain }, deadline + tick).is_empty());
+}
+
+#[test]
+fn rebuilt_database_asks_for_goals_instead_of_approval() {
+    let empty_backlog = BacklogCounts::default();
+    let health = report(&facts(&[], &empty_backlog, &[breaker("rebuilt")]));
+    assert_eq!(health.codes, ["GOALS_UNCONFIRMED"]);
+    assert!(health.details[0].hint.starts_with("trued goal apply DIR"));
 }
 
 #[test]
@@ -487,25 +493,43 @@ fn low_headroom_is_a_mutable_warning() {
 }
 
 #[test]
-fn invalid_file_reports_whether_previous_version_runs() {
+fn pending_change_is_invalid_or_waits_for_confirmation() {
     let none = BacklogCounts::default();
-    let bad = |name: &str, digest: Option<&str>| GoalStatus {
-        file_error: Some(format!("goals/{name}.sql:7:12: no")),
-        digest: digest.map(str::to_owned),
-        ..goal(name, GoalState::Met, 0)
+    let health = |errors: Vec<String>| {
+        let change = PendingChange {
+            base: 4,
+            at: Timestamp::EPOCH,
+            files: BTreeMap::new(),
+            summary: "adds a".into(),
+            errors,
+            confirmation: Some(3),
+        };
+        report(&HealthInputs { pending_change: Some(&change), ..facts(&[], &none, &[]) })
     };
+    let waiting = health(Vec::new());
+    assert_eq!(waiting.level, HealthLevel::Warning);
+    assert_eq!(waiting.codes, ["GOALS_PENDING"]);
+    let invalid = health(vec!["goals/a.sql:7:12: no".into()]);
+    assert_eq!(invalid.codes, ["GOAL_INVALID"]);
+    let raised = &invalid.details[0];
+    assert_eq!(raised.message, "the saved files are invalid; revision 4 stays in force");
+    assert_eq!(raised.hint, "goals/a.sql:7:12: no; docs/runbook/GOAL_INVALID.md");
+}
+
+#[test]
+fn file_in_force_that_cannot_be_parsed_is_a_warning() {
+    let none = BacklogCounts::default();
+    let errors = BTreeMap::from([("repairs/a.toml".to_owned(), "repairs/a.toml:7: no".to_owned())]);
+    let health = report(&HealthInputs { definition_errors: &errors, ..facts(&[], &none, &[]) });
+    assert_eq!(health.level, HealthLevel::Warning);
+    assert_eq!(health.codes, ["GOAL_INVALID"]);
+    assert_eq!(health.details[0].hint, "repairs/a.toml:7: no; docs/runbook/GOAL_INVALID.md");
+}
+
+#[test]
+fn hint_for_stale_goal_starts_with_its_error() {
+    let none = BacklogCounts::default();
     let health = |goals: &[GoalStatus]| report(&facts(goals, &none, &[])).details.remove(0);
-    let new = bad("new", None);
-    let old = bad("old", Some("d"));
-    let idle = "new: invalid file; no version is running";
-    let runs = "old: invalid file; using the previous version";
-    assert_eq!(health(std::slice::from_ref(&new)).message, idle);
-    assert_eq!(health(std::slice::from_ref(&old)).message, runs);
-    let both = health(&[old, new]);
-    assert_eq!(both.code.as_str(), "GOAL_INVALID");
-    assert_eq!(both.message, format!("{idle}; {runs}"));
-    let hint = "goals/old.sql:7:12: no; trued goal show old; docs/runbook/GOAL_INVALID.md";
-    assert_eq!(both.hint, hint);
     let late = GoalStatus {
         failures: 3,
         error: Some("timed out".into()),

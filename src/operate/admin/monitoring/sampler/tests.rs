@@ -34,15 +34,13 @@ async fn removes_metrics_of_deleted_goal() {
     let db = scratch.database();
     let sampler = MetricsSampler::default();
     let mut sample_state = SampleState::default();
-    for (names, exported) in [(&["kept", "gone"][..], true), (&["kept"], false)] {
-        let declared = names.iter().map(|name| goals::GoalRegistration {
-            goal: (*name).to_owned(),
-            digest: None,
-            definition: None,
-            file_error: Some("bad".to_owned()),
-            rolled_back_digest: None,
-        });
-        goals::register(db, &declared.collect::<Vec<_>>()).await.unwrap();
+    for exported in [true, false] {
+        let sql = if exported {
+            "INSERT INTO goal_states (goal, state) VALUES ('kept', 'unknown'), ('gone', 'unknown')"
+        } else {
+            "DELETE FROM goal_states WHERE goal = 'gone'"
+        };
+        trued_db::testing::query(db, sql).execute().await.unwrap();
         sampler.export_goals(&goals::states(db).await.unwrap(), &mut sample_state);
         let text = sampler.registry.text();
         assert!(text.contains("trued_goal_state{goal=\"kept\",state=\"unknown\"} 1"), "{text}");

@@ -5,7 +5,6 @@ use crate::monitoring::health_checks::{
     KEY_ERROR_WINDOW, PUSH_FAILURE_WINDOW, SATURATION_WINDOW, StalledRepair, gather,
 };
 use crate::monitoring::liveness;
-use crate::reconciliation::goal_status::with_file_errors;
 use crate::reconciliation::overrides;
 use crate::state::Admin;
 use std::collections::BTreeMap;
@@ -15,26 +14,33 @@ use trued_db::pauses::{self, Pause};
 use trued_db::pushes::{self, RecentPushCounts};
 use trued_db::report::BacklogCounts;
 use trued_db::{Result, circuit_breakers, components, goals, inventory};
-use trued_goals::library::GoalEntry;
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::goal::GoalStatus;
 use trued_model::report::RepositoryCounts;
+use trued_model::revision::PendingChange;
+use trued_revisions::Definitions;
 
 pub(super) struct GoalFacts {
     pub(super) states: Vec<GoalStatus>,
     pub(super) overdue: Vec<String>,
     pub(super) outlooks: Vec<Outlook>,
     pub(super) invalid_overrides: Vec<String>,
+    pub(super) pending_change: Option<PendingChange>,
 }
 
 impl GoalFacts {
-    pub(super) async fn read(admin: &Admin, entries: &[GoalEntry], now: Timestamp) -> Result<Self> {
-        let states = with_file_errors(goals::states(&admin.db).await?, entries);
+    pub(super) async fn read(
+        admin: &Admin,
+        definitions: &Definitions,
+        now: Timestamp,
+    ) -> Result<Self> {
+        let states = goals::states(&admin.db).await?;
         Ok(Self {
-            overdue: gather::overdue_goals(admin, &states, now).await?,
+            overdue: gather::overdue_goals(admin, &states, now),
             outlooks: forecasts::outlooks(admin, now).await?,
-            invalid_overrides: overrides::invalid_overrides(admin).await?,
+            invalid_overrides: overrides::invalid_overrides(definitions),
+            pending_change: trued_db::revisions::pending(&admin.db).await?,
             states,
         })
     }

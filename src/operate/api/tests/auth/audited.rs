@@ -23,7 +23,7 @@ const UNAUDITED_ROUTES: [&str; 7] = [
     "/repositories/{name}/lfs-objects/missing",
     "/goals/check",
     "/goals/evaluate",
-    "/goals/diff",
+    "/plan",
     "/mirrors/{name}/sync",
     "/repositories/{name}/compare",
 ];
@@ -139,15 +139,11 @@ async fn record_push(fixture: &ApiFixture, repository: RepositoryId) {
 async fn change_repositories(checker: &mut AuditChecker) {
     let text = "-- goal: checked\n-- summary: C.\n-- subject: replica\n-- repair: scrub\n\
                 SELECT repository_id, fileserver_id FROM replicas WHERE scrubbed_at = 0;\n";
-    let admin = &mut checker.fixture.api.admin;
-    let goal = trued_goals::Goal::parse("checked.sql".as_ref(), text, admin.source.engine());
-    let mut entries = admin.goal_files.entries();
-    entries.push(dry_runs::entry(&std::sync::Arc::new(goal.unwrap())));
-    let text =
+    let purging =
         text.replace("checked", "pruned").replace("repair: scrub", "repair: purge-unreachable");
-    let goal = trued_goals::Goal::parse("pruned.sql".as_ref(), &text, admin.source.engine());
-    entries.push(dry_runs::entry(&std::sync::Arc::new(goal.unwrap())));
-    admin.goal_files = fixed_goals(entries);
+    let goals = [checker.fixture.parse(text), checker.fixture.parse(&purging)];
+    let admin = &mut checker.fixture.api.admin;
+    admin.definitions = fixed_goals(&goals.each_ref());
     trued_db::backups::publish_store(&admin.db, Some("/backups")).await.unwrap();
     checker.change("POST", "/repositories/{name}/backup", "a", json!({ "reason": REASON })).await;
     checker.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": REASON })).await;
@@ -230,20 +226,26 @@ async fn change_imports(checker: &mut AuditChecker) {
 
 async fn change_goals(checker: &mut AuditChecker) {
     let goal = "copies-are-many";
-    let declared = GoalRegistration {
-        goal: goal.into(),
-        digest: Some("1".into()),
-        definition: None,
-        file_error: None,
-        rolled_back_digest: None,
-    };
-    goals::register(&checker.fixture.api.admin.db, &[declared]).await.unwrap();
+    checker.fixture.install(&[]).await;
+    checker.last = checker.latest().await["id"].as_i64().unwrap();
+    let source = json!({ "files": { "goals/copies-are-many.sql": dry_runs::RUNNING_GOAL } });
+    let payload = json!({ "source": source, "base": 1, "reason": REASON });
+    checker.change("POST", "/revisions", "", payload).await;
     let for_a_while = json!({ "for_ms": 60_000, "reason": REASON });
     let reason = json!({ "reason": REASON });
     checker.change("POST", "/goals/{name}/pause", goal, for_a_while.clone()).await;
     checker.change("POST", "/goals/{name}/resume", goal, reason.clone()).await;
     let payload = json!({ "set": [["mode", "observe"]], "reason": REASON });
     checker.change("PUT", "/goals/{name}/settings", goal, payload).await;
+    let lowered = r"
+        INSERT INTO destructive_actions
+               (finding_id, goal, digest, revision, subject, repository_id, step, previous_factor,
+                confirmed, at)
+        SELECT id, 'gone', 'd', 1, 'repository:' || id, id, 'set-replication',
+               replication_factor + 1, TRUE, 1
+          FROM repositories";
+    trued_db::testing::query(&checker.fixture.api.admin.db, lowered).execute().await.unwrap();
+    checker.change("POST", "/undo", "", json!({ "revision": 1, "reason": REASON })).await;
     checker.change("POST", "/health/{name}/mute", "OVERRIDE_INVALID", for_a_while).await;
     checker.change("POST", "/health/{name}/unmute", "OVERRIDE_INVALID", reason).await;
     let observation = BreakerObservation {

@@ -87,7 +87,7 @@ fn print_outcomes(format: OutputFormat, outcomes: &[GoalCheckOutcome]) -> anyhow
     Ok(())
 }
 
-/// Whether the file has the name of a built-in goal. Built-in and custom goals share a directory.
+/// Whether the file has the name of a built-in goal.
 fn is_builtin(file: &Path) -> bool {
     file.file_name().is_some_and(|name| FILES.iter().any(|(builtin, _)| name == *builtin))
 }
@@ -141,8 +141,7 @@ async fn check_on_database(
     let config = settings::load(global, &[])?;
     let db = database::open_existing(url).await?;
     let evaluator = goal_evaluator::build(&config, &db).await?;
-    let repairs = settings::repairs(global)?;
-    let repair_subjects = repairs.subjects();
+    let repair_subjects = files::repair_subjects(global)?;
 
     let result = match library::check(file, text, &evaluator, &repair_subjects).await {
         // Such an error says nothing about the file, so it must not mark the file as invalid.

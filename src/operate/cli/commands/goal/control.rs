@@ -1,5 +1,6 @@
-//! `trued goal approve`, `pause`, `resume` and `set`: change how an active goal runs.
+//! `trued goal approve`, `pause`, `resume`, `set` and `undo`: change how an active goal runs.
 
+use super::apply::ApplyArgs;
 use crate::args::{ChangeArgs, GlobalArgs, validate_schedule};
 use crate::client::ApiClient;
 use crate::command_hint::command;
@@ -8,7 +9,7 @@ use crate::output;
 use clap::Args;
 use trued_api_types::{
     ApproveBreakers, ApproveRequest, PauseGoal, PauseGoalRequest, ResumeGoal, ResumeGoalRequest,
-    SetOverrides, SetOverridesRequest,
+    SetOverrides, SetOverridesRequest, UndoRevision, UndoRevisionRequest,
 };
 
 /// Overrides for the settings in a goal's file.
@@ -36,6 +37,7 @@ pub struct GoalOverrideArgs {
 impl GoalOverrideArgs {
     pub(super) fn into_request(
         self,
+        confirm: Option<u64>,
         reason: String,
         dry_run: bool,
     ) -> Result<SetOverridesRequest, CliError> {
@@ -48,7 +50,7 @@ impl GoalOverrideArgs {
             }
         }
         set.extend(parse_params(&self.params)?);
-        Ok(SetOverridesRequest { set, unset: self.unset, reason, dry_run })
+        Ok(SetOverridesRequest { set, unset: self.unset, confirm, reason, dry_run })
     }
 }
 
@@ -79,11 +81,12 @@ pub(super) async fn approve(
     global: &GlobalArgs,
     goal: Option<String>,
     breaker: Option<String>,
-    change: ChangeArgs,
+    args: ApplyArgs,
 ) -> anyhow::Result<Exit> {
+    let ApplyArgs { confirm, change, .. } = args;
     let reason =
         change.reason.ok_or_else(|| CliError::missing_reason("approving requires --reason"))?;
-    let request = ApproveRequest { goal, breaker, reason, dry_run: change.dry_run };
+    let request = ApproveRequest { goal, breaker, confirm, reason, dry_run: change.dry_run };
     let changed = ApiClient::new(global)?.call_with(ApproveBreakers, &request).await?;
     output::print_change(global.output, &changed)
 }
@@ -116,7 +119,20 @@ pub(super) async fn set(
     name: &str,
     request: &SetOverridesRequest,
 ) -> anyhow::Result<Exit> {
-    let changed = ApiClient::new(global)?.call_with(SetOverrides::new(name), request).await?;
+    // The server runs the goal's query to count its subjects.
+    let client = ApiClient::new(global)?.with_long_timeout();
+    let changed = client.call_with(SetOverrides::new(name), request).await?;
+    output::print_change(global.output, &changed)
+}
+
+pub(super) async fn undo(
+    global: &GlobalArgs,
+    revision: i64,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = UndoRevisionRequest { revision, reason: change.reason, dry_run: change.dry_run };
+    let client = ApiClient::new(global)?.with_long_timeout();
+    let changed = client.call_with(UndoRevision, &request).await?;
     output::print_change(global.output, &changed)
 }
 

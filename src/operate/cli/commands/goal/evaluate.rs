@@ -1,7 +1,7 @@
 //! `trued goal run`, which only reads, and `trued goal evaluate`, which updates the findings.
 
 use super::check;
-use super::show::{format_overrides, goals_table, warn_version_mismatch};
+use super::show::{format_overrides, goals_table};
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::client::ApiClient;
 use crate::command_hint::command;
@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use trued_api_types::{
     EvaluateGoals, EvaluateGoalsRequest, GetGoal, GetStatus, GoalRun, GoalRunQuery, GoalSummary,
-    RunGoal,
+    HistoryQuery, ListRevisions, RunGoal,
 };
 use trued_model::finding::{DUPLICATE_SUBJECT_HINT, PlanHints, Subject, Violation};
 use trued_model::goal::GoalState;
@@ -72,7 +72,6 @@ fn print_run_notes(name: &str, run: &GoalRun, duration_ms: Millis) {
              {DUPLICATE_SUBJECT_HINT}"
         );
     }
-    warn_version_mismatch(name, run.other_version.as_ref());
 }
 
 /// Returns the first subject that appears more than once.
@@ -114,10 +113,8 @@ pub(super) async fn evaluate(
         let status = client.call(GetStatus).await?;
         let requested: Vec<_> =
             status.goals.into_iter().filter(|goal| accepted.goals.contains(&goal.name)).collect();
-        // A goal without an active version is never evaluated; its state is already unknown.
-        let is_finished = |goal: &GoalSummary| {
-            goal.no_version || goal.evaluated_at.is_some_and(|at| at >= accepted.at)
-        };
+        let is_finished =
+            |goal: &GoalSummary| goal.evaluated_at.is_some_and(|at| at >= accepted.at);
         if requested.iter().all(is_finished) {
             break requested;
         }
@@ -131,30 +128,38 @@ pub(super) async fn evaluate(
 
     let list = serde_json::json!({ "goals": goals });
     output::print_value(global.output, &list, || goals_table(goals.iter()))?;
+    let query = HistoryQuery { before: None, limit: Some(1) };
+    let pending = client.call_with(ListRevisions, &query).await?.pending;
+    let mut concerns_pending = names.is_empty();
     for name in names {
         // The evaluation has finished, so failing to fetch the overrides must not fail the command.
         let Ok(goal) = client.call(GetGoal::new(name.as_str())).await else { continue };
         for line in format_overrides(&goal.settings) {
             eprintln!("{name}: {line}");
         }
+        if let (Some(pending), Some(path)) = (&pending, &goal.path) {
+            concerns_pending |=
+                pending.files.get(path).is_some_and(|saved| goal.text.as_ref() != Some(saved));
+        }
     }
     if let Some(found) = goals.iter().find(|goal| goal.findings > 0) {
         eprintln!("`{}` shows its findings", command(global, &format!("goal run {}", found.name)));
     }
 
-    // The user probably wants to test an edit. The table truncates errors, so print the file error
-    // in full.
-    let invalid_files: Vec<_> =
-        goals.iter().filter_map(|goal| Some((&goal.name, goal.file_error.as_ref()?))).collect();
-    for (name, error) in &invalid_files {
-        eprintln!("{name}: the current file was not evaluated: {error}");
+    // The user probably wants to test an edit, so the result of the old text must not pass for it.
+    let Some(pending) = pending.filter(|_| concerns_pending) else { return Ok(exit_code(&goals)) };
+    eprintln!("a saved change has not been applied, so the current file was not evaluated");
+    for error in &pending.errors {
+        eprintln!("{}", output::escape_control_chars(error));
     }
-    Ok(if invalid_files.is_empty() { exit_code(&goals) } else { Exit::Unknown })
+    if pending.errors.is_empty() {
+        eprintln!("`{}` shows its plan", command(global, "goal approve"));
+    }
+    Ok(Exit::Unknown)
 }
 
 fn exit_code(goals: &[GoalSummary]) -> Exit {
-    // The state of a goal without an active version is out of date.
-    if goals.iter().any(|goal| goal.no_version || goal.state == GoalState::Unknown) {
+    if goals.iter().any(|goal| goal.state == GoalState::Unknown) {
         return Exit::Unknown;
     }
     if goals.iter().any(|goal| goal.state == GoalState::Unmet) { Exit::Open } else { Exit::Done }
@@ -164,8 +169,9 @@ fn exit_code(goals: &[GoalSummary]) -> Exit {
 mod tests {
     use super::*;
 
-    fn goal(state: GoalState, no_version: bool) -> GoalSummary {
+    fn goal(state: GoalState) -> GoalSummary {
         GoalSummary {
+            no_subjects: false,
             name: "a".into(),
             state,
             findings: 0,
@@ -173,8 +179,6 @@ mod tests {
             evaluated_at: None,
             duration_ms: None,
             error: None,
-            file_error: None,
-            no_version,
             health: None,
             paused: None,
         }
@@ -216,15 +220,9 @@ mod tests {
     }
 
     #[test]
-    fn goal_without_active_version_exits_unknown() {
-        assert_eq!(
-            exit_code(&[goal(GoalState::Met, true), goal(GoalState::Unmet, false)]),
-            Exit::Unknown
-        );
-        assert_eq!(
-            exit_code(&[goal(GoalState::Met, false), goal(GoalState::Unmet, false)]),
-            Exit::Open
-        );
-        assert_eq!(exit_code(&[goal(GoalState::Met, false)]), Exit::Done);
+    fn unknown_goal_takes_precedence_over_findings() {
+        assert_eq!(exit_code(&[goal(GoalState::Unknown), goal(GoalState::Unmet)]), Exit::Unknown);
+        assert_eq!(exit_code(&[goal(GoalState::Met), goal(GoalState::Unmet)]), Exit::Open);
+        assert_eq!(exit_code(&[goal(GoalState::Met)]), Exit::Done);
     }
 }

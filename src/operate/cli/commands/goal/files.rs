@@ -2,68 +2,113 @@
 
 use super::GoalSubcommand;
 use crate::args::GlobalArgs;
-use crate::failure::CliError;
-use crate::settings;
+use crate::failure::{CliError, Exit};
 use anyhow::Context as _;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use tempfile::TempDir;
 use trued_goals::file::{is_valid_name, stem};
-use trued_goals::library;
+use trued_goals::{builtin, library};
 use trued_model::humanize;
+use trued_model::revision::DefinitionFiles;
+use trued_planner::{Repair, RepairSet};
 
 /// Maximum number of goal names listed in a hint.
 const MAX_LISTED_GOALS: usize = 40;
 
-pub enum GoalDirectory {
-    /// The configured directory, or the one in the data directory.
-    Local(PathBuf),
-    /// A temporary copy of the built-in goals and their fixtures.
-    Builtin(TempDir),
-}
-
-impl std::ops::Deref for GoalDirectory {
-    type Target = Path;
-
-    fn deref(&self) -> &Path {
-        match self {
-            Self::Local(path) => path,
-            Self::Builtin(directory) => directory.path(),
-        }
-    }
-}
-
-/// Returns `goals.directory`, else the goals in the data directory, else the built-in goals.
-pub fn directory(global: &GlobalArgs) -> anyhow::Result<GoalDirectory> {
-    let config = settings::load(global, &[])?;
-    let data_goals = Some(global.data.join("goals")).filter(|path| path.is_dir());
-    if let Some(path) = config.goals.directory.or(data_goals) {
-        return Ok(GoalDirectory::Local(path));
-    }
-
-    let copy = TempDir::with_prefix("built-in-goals-").context("creating a temporary directory")?;
-    library::write_builtin(copy.path()).context("copying the built-in goals")?;
-    Ok(GoalDirectory::Builtin(copy))
+/// Returns `DATA/KIND` if it exists, else `./KIND` if that does. `kind` is `goals` or `repairs`.
+fn local_directory(global: &GlobalArgs, kind: &str) -> Option<PathBuf> {
+    [global.data.join(kind), PathBuf::from(kind)].into_iter().find(|path| path.is_dir())
 }
 
 /// Returns the directory for new goals, which may not exist.
-pub fn editable_directory(global: &GlobalArgs) -> anyhow::Result<PathBuf> {
-    let config = settings::load(global, &[])?;
-    Ok(config.goals.directory.unwrap_or_else(|| global.data.join("goals")))
+pub fn editable_directory(global: &GlobalArgs) -> PathBuf {
+    local_directory(global, "goals").unwrap_or_else(|| global.data.join("goals"))
+}
+
+/// Reads the goals and repairs of a directory that is to be planned or applied.
+pub fn read_definitions(directory: &Path) -> Result<DefinitionFiles, CliError> {
+    if !directory.is_dir() {
+        return Err(CliError::usage(format!("{} is not a directory", directory.display())));
+    }
+    trued_revisions::read_directory(directory)
+        .map_err(|error| CliError::new(Exit::Failed, error.to_string()))
+}
+
+/// The result of parsing a local or built-in repair file.
+#[derive(Debug)]
+pub struct RepairFile {
+    pub path: String,
+    pub result: Result<Repair, String>,
+}
+
+impl RepairFile {
+    pub fn read(file: &Path) -> Self {
+        let name = file.file_stem().unwrap_or_default().to_string_lossy();
+        let path = file.display().to_string();
+        let result = match trued_planner::library::read(file) {
+            Ok(text) => Repair::parse(&name, &path, &text).map_err(|error| error.to_string()),
+            Err(error) => Err(format!("{path}: {error}")),
+        };
+        Self { path, result }
+    }
+}
+
+/// Parses the local repairs, and the built-in repairs that they do not replace.
+pub fn repairs(global: &GlobalArgs) -> anyhow::Result<Vec<RepairFile>> {
+    // Repairs belong to the goals beside them.
+    let beside_goals =
+        local_directory(global, "goals").map(|goals| goals.with_file_name("repairs"));
+    let directory = beside_goals.or_else(|| local_directory(global, "repairs"));
+    let local = match directory.filter(|path| path.is_dir()) {
+        Some(directory) => list_matching(&directory, is_repair_file)?,
+        None => Vec::new(),
+    };
+
+    let mut files: Vec<_> = local.iter().map(|path| RepairFile::read(path)).collect();
+    for &(name, text) in trued_planner::library::SHIPPED {
+        if !local.iter().any(|path| path.file_stem().is_some_and(|stem| stem == name)) {
+            let path = format!("built-in/{name}.toml");
+            let result = Repair::parse(name, &path, text).map_err(|error| error.to_string());
+            files.push(RepairFile { path, result });
+        }
+    }
+    Ok(files)
+}
+
+fn is_repair_file(path: &Path) -> bool {
+    let is_hidden = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
+    !is_hidden && path.extension().is_some_and(|extension| extension == "toml")
+}
+
+/// Returns the repairs that local goals can name. Fails if a repair file is invalid.
+pub fn repair_subjects(global: &GlobalArgs) -> anyhow::Result<library::RepairSubjects> {
+    let mut by_name = BTreeMap::new();
+    for file in repairs(global)? {
+        let repair = file.result.map_err(CliError::usage)?;
+        by_name.insert(repair.name.clone(), Arc::new(repair));
+    }
+    Ok(RepairSet { by_name }.subjects())
 }
 
 /// Returns the goal files in a directory, sorted by path.
-pub fn list(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn list(directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    list_matching(directory, library::is_goal_file)
+}
+
+fn list_matching(directory: &Path, is_wanted: fn(&Path) -> bool) -> anyhow::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory).map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound => missing_directory_error(directory),
-        _ => CliError::usage(format!("goals directory {}: {error}", directory.display())),
+        _ => CliError::usage(format!("cannot read {}: {error}", directory.display())),
     })?;
     let entries = entries.collect::<Result<Vec<_>, _>>().map_err(|error| {
-        CliError::usage(format!("goals directory {}: {error}", directory.display()))
+        CliError::usage(format!("cannot read {}: {error}", directory.display()))
     })?;
     let mut all: Vec<_> = entries
         .iter()
         .map(std::fs::DirEntry::path)
-        .filter(|path| !path.is_dir() && library::is_goal_file(path))
+        .filter(|path| !path.is_dir() && is_wanted(path))
         .collect();
     all.sort();
     Ok(all)
@@ -89,8 +134,7 @@ pub fn is_superseded(path: &Path, engine: &str) -> bool {
 
 fn missing_directory_error(directory: &Path) -> CliError {
     CliError::usage(format!("goals directory {} does not exist", directory.display())).hint(
-        "run this command in the directory that contains `trued-data`, pass --data DIR, or set \
-         `goals.directory` in the configuration",
+        "run this command in a directory that has `trued-data` or `goals`, or pass --data DIR",
     )
 }
 
@@ -115,6 +159,10 @@ pub fn paths_for_new_goal(directory: &Path, name: &str) -> Result<NewGoalPaths, 
     if let Some(existing) = find_by_name(directory, name) {
         return Err(already_exists_error(&existing));
     }
+    if builtin::FILES.iter().any(|(file, _)| file.strip_suffix(".sql") == Some(name)) {
+        return Err(CliError::usage(format!("the built-in goal {name} already exists"))
+            .hint(format!("choose another name, or edit a copy: `trued goal export DIR {name}`")));
+    }
     if fixture.exists() {
         return Err(already_exists_error(&fixture));
     }
@@ -127,7 +175,7 @@ pub fn already_exists_error(path: &Path) -> CliError {
 }
 
 /// Resolves a goal name or path to a file.
-pub fn resolve(directory: &Path, goal: &str) -> anyhow::Result<PathBuf> {
+fn resolve(directory: &Path, goal: &str) -> anyhow::Result<PathBuf> {
     let path = Path::new(goal);
     let has_extension = path.extension().is_some_and(|kind| kind == "sql" || kind == "toml");
     if has_extension || goal.contains('/') {
@@ -148,24 +196,46 @@ pub fn resolve(directory: &Path, goal: &str) -> anyhow::Result<PathBuf> {
 pub struct ResolvedFiles {
     pub paths: Vec<PathBuf>,
     /// Keeps a temporary copy of the built-in goals for as long as `paths` may point into it.
-    _directory: Option<GoalDirectory>,
+    _builtins: Option<TempDir>,
 }
 
-/// Resolves arguments that may each be a file or a goal name. No arguments mean all goals.
+/// Resolves arguments that may each be a file or a goal name. No arguments mean all goals. A local
+/// goal replaces the built-in goal of the same name.
 pub fn resolve_arguments(global: &GlobalArgs, files: &[PathBuf]) -> anyhow::Result<ResolvedFiles> {
     if !files.is_empty() && files.iter().all(|file| as_goal_name(file).is_none()) {
-        return Ok(ResolvedFiles { paths: files.to_vec(), _directory: None });
+        return Ok(ResolvedFiles { paths: files.to_vec(), _builtins: None });
     }
 
-    let goals = directory(global)?;
-    let mut paths = if files.is_empty() { list(&goals)? } else { Vec::new() };
-    for file in files {
-        match as_goal_name(file) {
-            Some(name) => paths.push(resolve(&goals, name)?),
-            None => paths.push(file.clone()),
-        }
+    let builtins = copy_builtins().context("copying the built-in goals")?;
+    let local = local_directory(global, "goals");
+    let local = local.as_deref();
+    let is_local = |name: &str| local.is_some_and(|local| find_by_name(local, name).is_some());
+
+    let mut paths = Vec::new();
+    if files.is_empty() {
+        paths = list(builtins.path())?;
+        paths.retain(|path| stem(path).is_some_and(|(name, _)| !is_local(name)));
+        paths.extend(local.map(list).transpose()?.unwrap_or_default());
     }
-    Ok(ResolvedFiles { paths, _directory: Some(goals) })
+    for file in files {
+        let Some(name) = as_goal_name(file) else {
+            paths.push(file.clone());
+            continue;
+        };
+        paths.push(match find_by_name(builtins.path(), name) {
+            Some(builtin) if !is_local(name) => builtin,
+            _ => resolve(&editable_directory(global), name)?,
+        });
+    }
+    Ok(ResolvedFiles { paths, _builtins: Some(builtins) })
+}
+
+fn copy_builtins() -> std::io::Result<TempDir> {
+    let copy = TempDir::with_prefix("built-in-goals-")?;
+    for (name, text) in builtin::FILES {
+        std::fs::write(copy.path().join(name), text)?;
+    }
+    Ok(copy)
 }
 
 /// Returns the argument as a goal name, unless it looks like a path or names an existing file.
@@ -204,7 +274,11 @@ pub fn validate_goal_names(subcommand: &GoalSubcommand) -> Result<(), CliError> 
         GoalSubcommand::List
         | GoalSubcommand::Check { .. }
         | GoalSubcommand::Approve { .. }
-        | GoalSubcommand::Diff { .. }
+        | GoalSubcommand::Apply { .. }
+        | GoalSubcommand::Rollback { .. }
+        | GoalSubcommand::Revisions { .. }
+        | GoalSubcommand::Export(_)
+        | GoalSubcommand::Undo { .. }
         | GoalSubcommand::Test { .. } => Ok(()),
     }
 }
@@ -224,10 +298,8 @@ fn reject_path(name: &str) -> Result<(), CliError> {
     if !name.contains(['/', '.']) {
         return Ok(());
     }
-    Err(CliError::usage(format!("{name} is a path; pass the goal name instead")).hint(
-        "this command works on goals that the fleet has loaded; `trued goal check` and `diff` \
-         take files",
-    ))
+    Err(CliError::usage(format!("{name} is a path; pass the goal name instead"))
+        .hint("this command works on active goals; `trued goal check` and `trued plan` take files"))
 }
 
 /// Returns the sorted names of the goals in a directory.
@@ -318,6 +390,29 @@ mod tests {
                 .message
                 .contains("does not exist")
         );
+    }
+
+    #[test]
+    fn local_files_overlay_the_builtins() {
+        use clap::Parser as _;
+        let data = tempfile::tempdir().unwrap();
+        let goal = data.path().join("goals/racks-differ.sqlite.sql");
+        builtin::write_new(&goal, "").unwrap();
+        builtin::write_new(&data.path().join("repairs/verify.toml"), "invalid").unwrap();
+        let line = ["trued", "--data", data.path().to_str().unwrap(), "goal", "list"];
+        let global = crate::commands::Arguments::try_parse_from(line).unwrap().global;
+
+        let all = resolve_arguments(&global, &[]).unwrap();
+        assert_eq!(all.paths.len(), builtin::FILES.len());
+        let named =
+            resolve_arguments(&global, &["racks-differ".into(), "replicas-match".into()]).unwrap();
+        assert_eq!(named.paths[0], goal);
+        assert!(named.paths[1].is_file());
+        assert!(paths_for_new_goal(&editable_directory(&global), "replicas-match").is_err());
+
+        let repairs = repairs(&global).unwrap();
+        assert_eq!(repairs.len(), trued_planner::library::SHIPPED.len());
+        assert_eq!(repairs.iter().filter(|file| file.result.is_err()).count(), 1);
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use super::{check, files};
 use crate::args::{GlobalArgs, OutputFormat};
 use crate::failure::{CliError, Exit, format_chain};
-use crate::{output, settings};
+use crate::output;
 use anyhow::Context as _;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use trued_db::scratch;
 use trued_goals::fixture::{self, Fixture, FixtureDatabase};
 use trued_goals::session::GoalEvaluator;
-use trued_goals::{Goal, SqlEngine, file, library, lint};
+use trued_goals::{Goal, SqlEngine, builtin, file, library, lint};
 use trued_model::goal::SubjectKind;
 
 #[derive(Debug, Serialize)]
@@ -33,19 +33,19 @@ struct FixtureCaseOutcome {
 
 pub async fn run(
     global: &GlobalArgs,
-    goals: &[String],
+    goals: &[PathBuf],
     postgres: Option<&str>,
 ) -> anyhow::Result<Exit> {
-    let directory = files::directory(global)?;
-    let files = resolve_goal_files(&directory, goals)?;
+    let files = files::resolve_arguments(global, goals)?;
+    files.paths.iter().try_for_each(|path| files::validate_path(path))?;
 
     let mut outcomes = Vec::new();
     let sqlite = scratch::ScratchDatabase::create(None).await?;
-    run_fixtures(global, &sqlite, &files, &mut outcomes).await?;
+    run_fixtures(global, &sqlite, &files.paths, &mut outcomes).await?;
     sqlite.close().await;
     if let Some(url) = postgres.filter(|url| !url.is_empty()) {
         let postgres_scratch = create_postgres_scratch(url).await?;
-        run_fixtures(global, &postgres_scratch, &files, &mut outcomes).await?;
+        run_fixtures(global, &postgres_scratch, &files.paths, &mut outcomes).await?;
         postgres_scratch.close().await;
     }
 
@@ -103,13 +103,6 @@ fn format_outcome(entry: &FixtureCaseOutcome) -> String {
     text
 }
 
-fn resolve_goal_files(directory: &Path, goals: &[String]) -> anyhow::Result<Vec<PathBuf>> {
-    if goals.is_empty() {
-        return files::list(directory);
-    }
-    goals.iter().map(|goal| files::resolve(directory, goal)).collect()
-}
-
 async fn run_fixtures(
     global: &GlobalArgs,
     scratch: &scratch::ScratchDatabase,
@@ -121,7 +114,7 @@ async fn run_fixtures(
     let mut writer = FixtureDatabase::connect(scratch.url())
         .await
         .context("connecting to a scratch database")?;
-    let repairs = settings::repairs(global)?.subjects();
+    let repairs = files::repair_subjects(global)?;
     let engine = evaluator.engine();
 
     for path in files.iter().filter(|path| files::applies_to_engine(path, engine.as_str())) {
@@ -183,9 +176,15 @@ fn fixture_path(path: &Path, name: &str) -> PathBuf {
     path.with_file_name("tests").join(format!("{name}.toml"))
 }
 
+/// A goal with the name of a built-in uses the built-in fixture unless it has its own.
 fn load_fixture(path: &Path, name: &str, kind: SubjectKind) -> Result<Fixture, String> {
     let location = fixture_path(path, name);
-    let text = std::fs::read_to_string(&location).map_err(|error| match error.kind() {
+    let builtin = builtin::FIXTURES.iter().find(|(file, _)| location.ends_with(file));
+    let text = match builtin {
+        Some((_, text)) if !location.exists() => Ok((*text).to_owned()),
+        _ => std::fs::read_to_string(&location),
+    };
+    let text = text.map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound => {
             format!("missing fixture {}; see docs/reference/fixtures.md", location.display())
         }

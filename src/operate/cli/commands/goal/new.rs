@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use clap::Args;
 use serde::Serialize;
 use std::path::Path;
-use trued_api_types::{CheckGoal, CheckGoalRequest, GetGoal, OverrideDetails};
+use trued_api_types::{CheckGoal, CheckGoalRequest};
 use trued_goals::builtin::write_new;
 use trued_goals::header;
 use trued_goals::template::GoalTemplate;
@@ -47,7 +47,7 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
             .hint("see the `subject: key` recipes in docs/how-to/write-a-goal.md")
     })?;
     let files::NewGoalPaths { file, fixture } =
-        files::paths_for_new_goal(&files::editable_directory(global)?, name)?;
+        files::paths_for_new_goal(&files::editable_directory(global), name)?;
 
     let request =
         CheckGoalRequest { path: file.display().to_string(), text: template.goal.clone() };
@@ -59,15 +59,8 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
         return Ok(Exit::Failed);
     }
 
-    // A lookup failure is expected for a new name.
-    if let Ok(deleted) = client.call(GetGoal::new(name)).await
-        && let Some(warning) = leftover_overrides_warning(global, name, &deleted.settings)
-    {
-        eprintln!("warning: {warning}");
-    }
-
     if !args.dry_run {
-        // The fleet loads a goal as soon as its file appears, so write the fixture first.
+        // `trued up` applies a goal as soon as its file appears, so write the fixture first.
         write(&fixture, &template.fixture)?;
         write(&file, &template.goal)?;
     }
@@ -91,6 +84,7 @@ fn next_steps(global: &GlobalArgs, name: &str, goal: &str) -> String {
         ["test", "evaluate"].map(|verb| command(global, &format!("goal {verb} {name}")));
     format!(
         "Edit the condition and the fixture, then run `{test}`.\n\
+         `trued up` applies its own directory; elsewhere, run `trued goal apply DIR`.\n\
          The goal is evaluated as soon as it is loaded, and then {}.\n\
          `{evaluate}` evaluates it now.",
         describe_schedule(goal)
@@ -106,23 +100,6 @@ fn describe_schedule(text: &str) -> String {
         }
         None => "on the default schedule".to_owned(),
     }
-}
-
-/// Warns about overrides left by a deleted goal of the same name, which would apply to the new
-/// goal.
-fn leftover_overrides_warning(
-    global: &GlobalArgs,
-    name: &str,
-    settings: &[OverrideDetails],
-) -> Option<String> {
-    let first = settings.first()?;
-    let all: Vec<_> =
-        settings.iter().map(|setting| format!("{} = {}", setting.name, setting.value)).collect();
-    let unset = command(global, &format!("goal set {name} --unset {} --reason TEXT", first.name));
-    Some(format!(
-        "overrides of a deleted goal with this name still apply: {}; remove them with `{unset}`",
-        all.join(", ")
-    ))
 }
 
 fn write(path: &Path, text: &str) -> anyhow::Result<()> {
@@ -159,7 +136,7 @@ mod tests {
         );
         let nightly =
             "as soon as it is loaded, and then nightly: `0 15 3 * * *` (UTC; at most once an hour";
-        assert!(message.contains(nightly) && message.lines().count() == 3, "{message}");
+        assert!(message.contains(nightly) && message.lines().count() == 4, "{message}");
         let default_message = next_steps(
             &arguments.global,
             "disks-have-room",

@@ -3,10 +3,8 @@
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
 use crate::failure::Exit;
-use crate::output::{self, format_duration, format_optional_timestamp, format_timestamp, truncate};
-use trued_api_types::{
-    GetGoal, GoalDetails, GoalPause, GoalSummary, ListGoals, OverrideDetails, RunningVersion,
-};
+use crate::output::{self, format_duration, format_optional_timestamp, truncate};
+use trued_api_types::{GetGoal, GoalDetails, GoalPause, GoalSummary, ListGoals, OverrideDetails};
 use trued_model::goal::Severity;
 use trued_model::humanize::pluralize;
 use trued_model::{Millis, Timestamp};
@@ -14,9 +12,6 @@ use trued_runtime::clock;
 
 /// Maximum width of an error in the goal table, in characters.
 const ERROR_WIDTH: usize = 72;
-
-/// Number of digest characters shown to identify a version.
-const DIGEST_WIDTH: usize = 12;
 
 pub(super) async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let list = ApiClient::new(global)?.call(ListGoals).await?;
@@ -36,6 +31,7 @@ pub(super) fn goals_table<'a>(goals: impl Iterator<Item = &'a GoalSummary>) -> S
         let short_error = truncate(error, ERROR_WIDTH);
         is_truncated |= short_error != error;
 
+        let empty = if goal.no_subjects { " (no subjects)" } else { "" };
         let pause = if goal.is_paused() { " (paused)" } else { "" };
         let evaluated = match goal.evaluated_at {
             Some(at) => format!("{} ago", format_duration(now.since(at))),
@@ -47,7 +43,7 @@ pub(super) fn goals_table<'a>(goals: impl Iterator<Item = &'a GoalSummary>) -> S
         };
         rows.push(vec![
             goal.name.clone(),
-            format!("{}{pause}", goal.state),
+            format!("{}{empty}{pause}", goal.state),
             format_finding_count(goal),
             evaluated,
             duration,
@@ -76,9 +72,6 @@ pub(super) async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit
 
 fn render(goal: &GoalDetails, now: Timestamp) -> String {
     let dash = || "-".to_owned();
-    // If the file could not be loaded, its settings are unknown, so do not show the defaults.
-    let default_or_dash =
-        |default_value: &str| if goal.row.no_version { dash() } else { default_value.to_owned() };
     let default_schedule = match &goal.default_schedule {
         Some(schedule) => format!("{schedule}, the default"),
         None => "the default".to_owned(),
@@ -95,12 +88,10 @@ fn render(goal: &GoalDetails, now: Timestamp) -> String {
         ),
         format!("evaluated {}", format_optional_timestamp(goal.row.evaluated_at, now)),
         format!("subject   {}", goal.subject.clone().unwrap_or_else(dash)),
-        format!("repair    {}", goal.repair.clone().unwrap_or_else(|| default_or_dash("none"))),
+        format!("repair    {}", goal.repair.as_deref().unwrap_or("none")),
         format!("severity  {}", goal.severity.map_or("-", Severity::as_str)),
-        format!(
-            "schedule  {}",
-            goal.schedule.clone().unwrap_or_else(|| default_or_dash(&default_schedule))
-        ),
+        format!("schedule  {}", goal.schedule.as_deref().unwrap_or(&default_schedule)),
+        format!("origin    {}", goal.origin),
         format!("file      {}", goal.path.clone().unwrap_or_else(dash)),
     ];
 
@@ -117,22 +108,9 @@ fn render(goal: &GoalDetails, now: Timestamp) -> String {
             setting.name, setting.value, setting.origin
         ));
     }
-    lines.extend(problem_lines(goal, now));
+    lines.extend(goal.row.error.iter().map(|error| format!("ERROR     {error}")));
     lines.extend(goal.text.iter().map(|text| format!("\n{}", text.trim_end())));
     lines.join("\n")
-}
-
-/// Lists the errors and any version mismatch. They can share one cause, which is shown only once.
-fn problem_lines(goal: &GoalDetails, now: Timestamp) -> Vec<String> {
-    let mut errors: Vec<&String> = goal.row.error.iter().chain(&goal.row.file_error).collect();
-    errors.dedup();
-
-    let mut lines: Vec<_> = errors.iter().map(|error| format!("ERROR     {error}")).collect();
-    if let Some(other) = &goal.other_version {
-        let include_reason = !errors.contains(&&other.reason);
-        lines.push(format!("ACTIVE    {}", describe_version_mismatch(other, include_reason, now)));
-    }
-    lines
 }
 
 fn format_pause(pause: &GoalPause, now: Timestamp) -> String {
@@ -170,35 +148,6 @@ pub(super) fn format_overrides(settings: &[OverrideDetails]) -> Vec<String> {
         .collect()
 }
 
-/// Describes how the active version differs from the file on disk, and which of the two the output
-/// refers to.
-fn describe_version_mismatch(
-    other: &RunningVersion,
-    include_reason: bool,
-    now: Timestamp,
-) -> String {
-    let digest = other.digest.get(..DIGEST_WIDTH).unwrap_or(&other.digest);
-    let since = other
-        .since
-        .map_or_else(String::new, |since| format!(", since {}", format_timestamp(since, now)));
-    let reason = if include_reason { format!(": {}", other.reason) } else { String::new() };
-    if other.without_file {
-        return format!("its last version, whose file is missing (digest {digest}…){reason}");
-    }
-    let described = if other.shown { "the active version" } else { "the file" };
-    format!(
-        "a version that differs from its file{since} (digest {digest}…){reason}; this output \
-         refers to {described}"
-    )
-}
-
-/// Warns on stderr if the active version differs from the file.
-pub(super) fn warn_version_mismatch(name: &str, other: Option<&RunningVersion>) {
-    if let Some(other) = other {
-        eprintln!("{name} runs {}", describe_version_mismatch(other, true, clock::now()));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -206,6 +155,7 @@ mod tests {
 
     fn goal(name: &str, error: Option<String>) -> GoalSummary {
         GoalSummary {
+            no_subjects: false,
             name: name.into(),
             state: GoalState::Unknown,
             findings: 0,
@@ -213,49 +163,22 @@ mod tests {
             evaluated_at: None,
             duration_ms: None,
             error,
-            file_error: None,
-            no_version: false,
             health: None,
             paused: None,
         }
     }
 
     #[test]
-    fn shows_invalid_file_path_and_each_error_once() {
-        let row = |error: &str, no_version| GoalSummary {
-            file_error: Some("goals/a.sql:7:12: no".into()),
-            no_version,
-            ..goal("a", Some(error.into()))
-        };
-        let json = |row: &GoalSummary| {
-            let mut json = serde_json::to_value(row).unwrap();
-            json["failures"] = 0.into();
-            json["path"] = "goals/a.sql".into();
-            json
-        };
-        let shown =
-            |json| render(&serde_json::from_value::<GoalDetails>(json).unwrap(), Timestamp::EPOCH);
-        let new = shown(json(&row("goals/a.sql:7:12: no", true)));
-        assert!(
-            new.contains("schedule  -\nfile      goals/a.sql\nERROR     goals/a.sql:7:12: no"),
-            "{new}"
-        );
-        let mut default_value = json(&row("timed out", false));
-        default_value["default_schedule"] = "0 */2 * * * *".into();
-        let default_value = shown(default_value);
-        assert!(
-            default_value.contains("schedule  0 */2 * * * *, the default\n"),
-            "{default_value}"
-        );
-        let mut both = json(&row("timed out", false));
-        both["other_version"] =
-            serde_json::json!({ "digest": "d", "reason": "goals/a.sql:7:12: no", "shown": true });
-        let both = shown(both);
-        assert!(
-            both.contains("ERROR     timed out\nERROR     goals/a.sql:7:12: no\nACTIVE"),
-            "{both}"
-        );
-        assert_eq!(both.matches("7:12: no").count(), 1, "{both}");
+    fn shows_origin_default_schedule_and_error() {
+        let mut json = serde_json::to_value(goal("a", Some("timed out".into()))).unwrap();
+        json["failures"] = 0.into();
+        json["origin"] = "overridden".into();
+        json["path"] = "goals/a.sql".into();
+        json["default_schedule"] = "0 */2 * * * *".into();
+        let shown = render(&serde_json::from_value(json).unwrap(), Timestamp::EPOCH);
+        let expected = "schedule  0 */2 * * * *, the default\norigin    overridden\n\
+                        file      goals/a.sql\nERROR     timed out";
+        assert!(shown.contains(expected), "{shown}");
     }
 
     #[test]
@@ -279,32 +202,11 @@ mod tests {
     }
 
     #[test]
-    fn describes_mismatch_between_active_version_and_file() {
-        let other = RunningVersion {
-            digest: "0123456789abcdef".into(),
-            since: Some(Timestamp::from_secs(1_767_225_600)),
-            reason: "x.sql:7:1: timed out after 2s".into(),
-            shown: true,
-            without_file: false,
-        };
-        assert_eq!(
-            describe_version_mismatch(&other, true, Timestamp::from_secs(1_767_225_660)),
-            "a version that differs from its file, since 2026-01-01 00:00:00Z (1m00s ago) \
-             (digest 0123456789ab…): x.sql:7:1: timed out after 2s; this output refers to the \
-             active version"
-        );
-        let reason = "x.sql was deleted".to_owned();
-        let deleted = RunningVersion { reason, since: None, without_file: true, ..other.clone() };
-        assert_eq!(
-            describe_version_mismatch(&deleted, true, Timestamp::EPOCH),
-            "its last version, whose file is missing (digest 0123456789ab…): x.sql was deleted"
-        );
-        let file = RunningVersion { shown: false, since: None, ..other };
-        assert_eq!(
-            describe_version_mismatch(&file, false, Timestamp::EPOCH),
-            "a version that differs from its file (digest 0123456789ab…); this output refers to \
-             the file"
-        );
+    fn list_labels_goals_without_subjects() {
+        let met = GoalSummary { state: GoalState::Met, ..goal("a", None) };
+        assert!(!goals_table([&met].into_iter()).contains("no subjects"));
+        let empty = GoalSummary { no_subjects: true, ..met };
+        assert!(goals_table([&empty].into_iter()).contains("met (no subjects)"));
     }
 
     #[test]

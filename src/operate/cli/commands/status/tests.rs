@@ -16,6 +16,7 @@ fn render(status: &FleetStatus, now: Timestamp) -> String {
 
 fn status() -> FleetStatus {
     let goal = |name: &str, state, findings, error: Option<&str>| GoalSummary {
+        no_subjects: false,
         name: name.into(),
         state,
         findings,
@@ -23,8 +24,6 @@ fn status() -> FleetStatus {
         evaluated_at: Some(Timestamp::from_secs(1)),
         duration_ms: Some(Millis(2)),
         error: error.map(Into::into),
-        file_error: None,
-        no_version: false,
         health: None,
         paused: None,
     };
@@ -66,6 +65,7 @@ fn status() -> FleetStatus {
             shed: 0,
             pushes: 8,
         },
+        revision: 0,
         goals: vec![
             goal("racks-differ", GoalState::Met, 0, None),
             goal("replicas-match", GoalState::Unmet, 3, None),
@@ -137,7 +137,7 @@ fn output_fits_one_screen_and_keeps_each_kind_of_detail() {
     let goal = bad.goals[1].clone();
     let down = bad.fileservers[1].clone();
     bad.goals.extend((0..20).map(|n| GoalSummary { name: format!("goal-{n}"), ..goal.clone() }));
-    bad.goals.push(GoalSummary { file_error: Some("z.sql:7:12: no".into()), ..goal });
+    bad.goals.push(GoalSummary { error: Some("z.sql:7:12: no".into()), ..goal });
     bad.fileservers
         .extend((3..=40).map(|n| FileserverSummary { name: format!("fs-{n}"), ..down.clone() }));
     bad.notes.push("a long note ".repeat(12));
@@ -365,11 +365,10 @@ fn shows_remaining_mute_time() {
 }
 
 #[test]
-fn shows_pause_and_invalid_file_of_met_goal() {
+fn shows_revision_and_pause_of_met_goal() {
     let mut report = status();
     report.goals.truncate(1);
-    report.goals[0].file_error = Some("goals/racks-differ.sql:7:12: no such column: rack".into());
-    report.goals[0].error = report.goals[0].file_error.clone();
+    report.revision = 7;
     report.goals[0].paused = Some(GoalPause {
         by: "local".into(),
         reason: "a rack moves".into(),
@@ -381,12 +380,9 @@ fn shows_pause_and_invalid_file_of_met_goal() {
     let lines: Vec<_> =
         text.lines().filter(|line| line.contains("GOALS") || line.starts_with("  ")).collect();
     insta::assert_snapshot!(lines.join("\n"), @r"
-    GOALS       1 met   0 unmet   1 paused   1 with an invalid file
+    GOALS       1 met   0 unmet   1 paused   revision 7
       racks-differ is met
-        invalid file; using the previous version: goals/racks-differ.sql:7:12: no
-          such column: rack
         PAUSED for 1m00s by local: a rack moves
-      → trued goal show racks-differ # show the full error
       fs-2 is offline, 1,200 replicas, does not count
     ");
 }
@@ -414,21 +410,6 @@ fn pause_without_repair_is_not_highlighted() {
 }
 
 #[test]
-fn invalid_file_without_active_version_is_unknown() {
-    let mut report = status();
-    report.goals.truncate(1);
-    report.goals[0].file_error = Some("goals/racks-differ.sql:7:12: no".into());
-    report.goals[0].no_version = true;
-    let text = render(&report, Timestamp::from_secs(39));
-    assert!(
-        text.contains("    invalid file; no version is active: goals/racks-differ.sql:7:12: no\n"),
-        "{text}"
-    );
-    assert!(!text.contains("using the previous version"), "{text}");
-    assert_eq!(exit_code(&report), Exit::Unknown, "its state is out of date");
-}
-
-#[test]
 fn unknown_exit_code_takes_precedence_over_open() {
     let mut report = status();
     assert_eq!(exit_code(&report), Exit::Unknown);
@@ -453,7 +434,8 @@ fn json_format_is_stable() {
         r#""degraded":{"count":1200,"examples":[]},"read_only":{"count":0,"examples":[]},"#,
         r#""unavailable":{"count":0,"examples":[]}},"capacity":{"total":100,"used":25,"free":65,"#,
         r#""max_utilization":25},"traffic":{"period_ms":120000,"requests":400,"bytes":600,"#,
-        r#""cache_hits":100,"shed":0,"pushes":8},"goals":[{"name":"racks-differ","state":"met","#,
+        r#""cache_hits":100,"shed":0,"pushes":8},"revision":0,"#,
+        r#""goals":[{"name":"racks-differ","state":"met","#,
         r#""findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},"#,
         r#"{"name":"replicas-match","state":"unmet","findings":3,"is_lower_bound":true,"#,
         r#""evaluated_at":1000,"duration_ms":2,"error":null},{"name":"replicas-suffice","#,

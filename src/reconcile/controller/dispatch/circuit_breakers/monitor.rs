@@ -44,6 +44,7 @@ impl BreakerMonitor {
         let input = BreakerInput {
             reachability: reachability.as_ref(),
             observed_at: clock::now(),
+            awaits_goals: trued_db::fleet_settings::awaits_goals(db).await?,
             fileservers,
             rack_grace_period: shared.settings.fleet.rack_grace,
             last_evaluated: &last_evaluated,
@@ -114,7 +115,7 @@ pub(crate) async fn hold_blocked(
     }
     let mut unblocked = Vec::new();
     let mut held: BTreeMap<String, Vec<FindingId>> = BTreeMap::new();
-    let repairs = shared.repairs.snapshot();
+    let repairs = shared.repairs();
     for finding in selected {
         let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
         match blocking_breaker(&finding, repair.map(|repair| repair.step), fleet, rows) {

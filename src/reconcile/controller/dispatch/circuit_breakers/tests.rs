@@ -97,6 +97,7 @@ fn input<'a>(
     BreakerInput {
         reachability: Some(reachability),
         observed_at: now,
+        awaits_goals: false,
         fileservers,
         rack_grace_period: Duration::from_hours(1),
         last_evaluated: &NONE,
@@ -230,6 +231,35 @@ fn tripped(name: &str) -> CircuitBreaker {
         reset_delay: Duration::ZERO,
     };
     circuit_breaker::next_state(name, None, &check).unwrap()
+}
+
+#[test]
+fn rebuilt_breaker_trips_at_once_and_resets_when_goals_are_applied() {
+    let reachability = all_responded(4);
+    let servers = fleet(4, 0);
+    let applied = input(&reachability, &servers, at(1));
+    assert_eq!(names(&checks(&BreakerInput { awaits_goals: true, ..applied }, &[])), [REBUILT]);
+    let changes = checks(&applied, &[tripped(REBUILT)]);
+    let after = circuit_breaker::next_state(REBUILT, Some(tripped(REBUILT)), &changes[0].1);
+    assert!(after.unwrap().is_reset());
+}
+
+#[test]
+fn rebuilt_breaker_allows_only_repairs_that_keep_data_safe() {
+    let view = view(fleet(4, 0), &[1, 2]);
+    let is_held = |finding: &Finding, step| {
+        blocking_breaker(finding, Some(step), &view, &[tripped(REBUILT)]).is_some()
+    };
+    let finding = under_replicated(1, 1);
+    let last = Finding { priority_class: PriorityClass::LastReplica, ..finding.clone() };
+    for step in [Step::Resync, Step::RecoverPush, Step::Verify, Step::BackUp] {
+        assert!(!is_held(&finding, step), "{step}");
+    }
+    for step in [Step::Remove, Step::Purge, Step::ExpireBackups, Step::SetReplication, Step::Exec] {
+        assert!(is_held(&finding, step) && is_held(&last, step), "{step}");
+    }
+    assert!(is_held(&finding, Step::Replicate) && is_held(&finding, Step::Move));
+    assert!(!is_held(&last, Step::Replicate));
 }
 
 #[test]

@@ -1,15 +1,11 @@
 //! Tests of the cache, with a simulated clock. `crate::tests::placement_rules` runs the loops.
 
-use std::path::Path;
-
 use trued_db::fileservers;
 use trued_db::scratch::ScratchDatabase;
-use trued_goals::SqlEngine;
 use trued_model::step::Step;
 use trued_planner::testing::{replica_finding, under_replicated};
 
 use super::*;
-use crate::evaluate::registry::GoalVersion;
 use crate::testing::{ControllerFixture, fast_settings, fileserver, setup};
 
 const FAILING: &str = "abs(-9223372036854775807 - 1 + 0 * fileserver_id) > 0";
@@ -28,21 +24,21 @@ impl Fixture {
         let fleet = setup(ScratchDatabase::sqlite().await.unwrap(), 3).await;
         fleet.repository("one", 3, 2).await;
         fleet.repository("two", 3, 2).await;
-        let shared = fleet.controller(fast_settings()).await.into_context().0;
+        let shared = fleet.controller(fast_settings()).await.into_context();
         let fileservers = fileservers::all(fleet.db()).await.unwrap();
         Self { fleet, shared, fileservers, rules: PlacementRules::default(), now: Instant::now() }
     }
 
     /// Activates the goal `rule`, which forbids the placements that match a condition.
-    fn activate(&self, mode: &str, condition: &str) {
+    async fn activate(&self, mode: &str, condition: &str) {
         let text = format!(
             "-- goal: rule\n-- summary: A rule.\n-- kind: placement\n-- subject: replica\n\
              -- repair: relocate\n-- mode: {mode}\n\n\
              SELECT repository_id, fileserver_id FROM placements WHERE {condition}\n"
         );
-        let goal = Arc::new(Goal::parse(Path::new("rule.sql"), &text, SqlEngine::Sqlite).unwrap());
-        let active = [("rule".to_owned(), GoalVersion { goal, fallback: None })];
-        self.shared.goals.send_replace(Arc::new(active.into()));
+        self.fleet.write_goal("rule", &text);
+        self.fleet.apply().await;
+        self.shared.definitions.refresh().await.unwrap();
     }
 
     fn check(&mut self, selected: Vec<Finding>) -> CheckedFindings {
@@ -75,10 +71,10 @@ impl Fixture {
 #[tokio::test]
 async fn only_enforced_rules_and_new_replicas_cause_a_query() {
     let mut fixture = Fixture::new().await;
-    fixture.activate("observe", "fileserver = 'fs-2'");
+    fixture.activate("observe", "fileserver = 'fs-2'").await;
     assert_eq!(fixture.check(vec![under_replicated(1, 1)]).findings.len(), 1);
     assert!(!fixture.is_querying());
-    fixture.activate("repair", "fileserver = 'fs-2'");
+    fixture.activate("repair", "fileserver = 'fs-2'").await;
     let resync = replica_finding(2, Step::Resync, 2, 1);
     assert_eq!(fixture.check(vec![resync.clone()]).findings.len(), 1);
     assert!(!fixture.is_querying());
@@ -89,7 +85,7 @@ async fn only_enforced_rules_and_new_replicas_cause_a_query() {
 #[tokio::test]
 async fn results_last_until_expiry_an_edit_or_a_new_fileserver() {
     let mut fixture = Fixture::new().await;
-    fixture.activate("repair", "repository = 'one' AND rack = 'rack-2'");
+    fixture.activate("repair", "repository = 'one' AND rack = 'rack-2'").await;
     assert_eq!(fixture.result(1).await, Ok(vec![2]));
     assert_eq!(fixture.result(2).await, Ok(vec![]));
     fixture.fleet.execute("UPDATE fileservers SET rack_id = 2 WHERE id = 3").await;
@@ -97,7 +93,7 @@ async fn results_last_until_expiry_an_edit_or_a_new_fileserver() {
     assert!(!fixture.is_querying());
     fixture.now += RESULT_TTL;
     assert_eq!(fixture.result(1).await, Ok(vec![2, 3]));
-    fixture.activate("repair", "fileserver = 'fs-3'");
+    fixture.activate("repair", "fileserver = 'fs-3'").await;
     assert_eq!(fixture.result(1).await, Ok(vec![3]));
     fixture.fileservers.push(fileserver(4));
     assert_eq!(fixture.round(1), None);
@@ -106,7 +102,7 @@ async fn results_last_until_expiry_an_edit_or_a_new_fileserver() {
 #[tokio::test]
 async fn failed_rule_backs_off_and_blocks_no_finding() {
     let mut fixture = Fixture::new().await;
-    fixture.activate("repair", FAILING);
+    fixture.activate("repair", FAILING).await;
     let error = fixture.result(1).await.unwrap_err();
     assert_eq!(fixture.round(2), Some(Err(Arc::clone(&error))));
     assert!(!fixture.is_querying());
@@ -125,7 +121,7 @@ async fn batch_is_read_again_when_the_round_selects_other_findings() {
         SELECT 'g', 'repository:' || id, id, 're-replicate', 0, 1, '{}', '{}', 1, 1, 'ready', 1
           FROM repositories";
     fixture.fleet.execute(insert).await;
-    fixture.activate("repair", "fileserver = 'fs-2'");
+    fixture.activate("repair", "fileserver = 'fs-2'").await;
     assert_eq!(fixture.round(2), None);
     let mut selected = Vec::new();
     for _ in 0..2 {
@@ -143,6 +139,6 @@ async fn move_waits_until_this_controller_enforces_its_rule() {
         checked.rule_results.values().flatten().any(|result| result.forbidden.is_err())
     };
     assert!(is_unavailable(fixture.check(vec![finding.clone()])));
-    fixture.activate("observe", "fileserver = 'fs-1'");
+    fixture.activate("observe", "fileserver = 'fs-1'").await;
     assert!(is_unavailable(fixture.check(vec![finding])));
 }

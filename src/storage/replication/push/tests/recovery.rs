@@ -6,7 +6,7 @@ use crate::push_recovery::{
 };
 use trued_db::history::{self, HistoryTable};
 use trued_db::pushes::PushHandle;
-use trued_db::repairs;
+use trued_db::revisions::{self, NewRevision};
 use trued_model::{ByteSize, Timestamp};
 
 async fn recover(fleet: &TestFleet) -> RecoveryOutcome {
@@ -153,13 +153,14 @@ on_each_engine! {
         let fleet = fleet(scratch, 3).await;
         let coordinator = crate::push::PushCoordinator {
             recovery_deadline: |stored, bytes| {
-                let base: u64 = stored.get("recover-push")?.parse().ok()?;
+                let base: u64 = stored?.parse().ok()?;
                 Some(Duration::from_secs(base + bytes.as_u64()))
             },
             ..crate::push::testing::coordinator(fleet.db().clone())
         };
-        let stored = [("recover-push".to_owned(), "7".to_owned())].into();
-        repairs::store(fleet.db(), &stored).await.unwrap();
+        let mut revision = NewRevision::default();
+        revision.files.operator.insert("repairs/recover-push.toml".to_owned(), "7".to_owned());
+        revisions::store(fleet.db(), &revision).await.unwrap();
         let repository = fleet.current_repository().await;
         assert_eq!(
             coordinator.recovery_timeouts(repository.id).await.unwrap().stall,

@@ -103,7 +103,7 @@ async fn merge(
 /// evaluation is accepted. Returns the database time and the evaluation's sequence number.
 async fn lock_goal(tx: &mut Tx, params: &MergeParams) -> Result<(Timestamp, i64)> {
     let goals::LockedGoal { finished_at, now, finished_count } =
-        goals::lock(tx, &params.goal, params.started_at).await?;
+        goals::lock(tx, &params.goal, &params.digest).await?;
     if finished_at.is_some_and(|finished| finished > params.started_at && finished <= now) {
         return Err(DatabaseError::Rejected(format!(
             "a later evaluation of {} was already merged",

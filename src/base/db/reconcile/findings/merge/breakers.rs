@@ -56,9 +56,6 @@ async fn check_removal_breaker(
 ) -> Result<Option<String>> {
     let observation = match params.step {
         Some(Step::Remove) => observed(removal_trip_reason(tx, returned).await?, now),
-        Some(Step::SetReplication) => {
-            observed(lowering_trip_reason(tx, params, returned, now).await?, now)
-        }
         _ => inapplicable(now),
     };
     update_breaker(tx, &circuit_breaker::name_for_removals(&params.goal), &observation).await
@@ -306,71 +303,6 @@ async fn removal_trip_reason(tx: &mut Tx, returned: i64) -> Result<Option<String
         .sql_context("counting unexplained removals")?;
     Ok((unexplained > limit)
         .then(|| format!("{unexplained} unexplained removals exceed the limit of {limit}")))
-}
-
-/// Period in which the factors that a goal has already lowered count towards its limit. Otherwise
-/// small batches could lower every repository within minutes.
-const LOWERING_WINDOW: Duration = Duration::from_hours(1);
-
-/// Returns the reason to trip the removal breaker, if a goal lowers too many replication factors.
-async fn lowering_trip_reason(
-    tx: &mut Tx,
-    params: &MergeParams,
-    returned: i64,
-    now: Timestamp,
-) -> Result<Option<String>> {
-    if returned == 0 {
-        return Ok(None);
-    }
-
-    let limit = circuit_breaker::max_lowered(counter_value(tx, "repositories").await?);
-    // A subquery looks up each repository. A join would read them all, because a merge disables
-    // nested loops.
-    let (stored, lowered): (i64, i64) = tx
-        .query(
-            r"/* findings::count_lowered */
-              SELECT count(*),
-                     count(CASE
-                             WHEN CAST(i.evidence->>'desired_replicas' AS BIGINT) < (
-                                    SELECT p.replication_factor
-                                      FROM repositories p
-                                     WHERE p.id = i.repository_id)
-                             THEN 1
-                           END)
-                FROM incoming i",
-        )
-        .uncached()
-        .fetch_one()
-        .await
-        .sql_context("counting lowered replication factors")?;
-    if lowered == 0 {
-        return Ok(None);
-    }
-
-    let recent: i64 = tx
-        .query(
-            r"/* findings::recently_lowered */
-              SELECT count(*)
-                FROM attempt_history
-               WHERE finished_at > $2
-                 AND finished_at <= $3
-                 AND goal = $1
-                 AND outcome = 'succeeded'
-                 AND step = 'set-replication'
-                 AND CAST(plan->'factor_change'->>'to' AS BIGINT)
-                     < CAST(plan->'factor_change'->>'from' AS BIGINT)",
-        )
-        .bind(&params.goal)
-        .bind(now - LOWERING_WINDOW)
-        .bind(now)
-        .scalar()
-        .await
-        .sql_context("counting recently lowered replication factors")?;
-
-    // Rows beyond `max-rows` were discarded, so they are assumed to lower a factor too.
-    let total = recent + lowered + (returned - stored);
-    Ok((total > limit)
-        .then(|| format!("{total} lowered replication factors exceed the limit of {limit}")))
 }
 
 /// Holds the findings that could start. Running attempts continue.

@@ -1,0 +1,12 @@
+-- goal:       factors-suffice
+-- summary:    No repository has a replication factor below the fleet's minimum.
+-- subject:    repository
+-- population: repositories
+-- reason:     replication factor {replication_factor} is below the fleet's minimum
+--
+-- The minimum is at most 3. Saying so lets the query use an index.
+SELECT id AS repository_id, replication_factor
+  FROM repositories
+ WHERE replication_factor < 3
+   AND replication_factor < (SELECT min_replication_factor FROM fleet_settings)
+   AND removed_at IS NULL;

@@ -1,0 +1,313 @@
+//! Revisions of the goal and repair files, and the change that waits to become the next one.
+//!
+//! Revisions are immutable and never deleted, so reading one needs no transaction.
+
+use std::collections::BTreeMap;
+
+use sqlx::types::Json;
+use trued_model::Timestamp;
+use trued_model::revision::{DefinitionFiles, PendingChange, Revision, RevisionFiles};
+
+use crate::audit::{AuditEvent, PendingAuditEntry};
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::goals::{self, GoalRegistration};
+use crate::{Database, Result, SqlContext};
+
+/// Returns the number of the revision in force, or 0 if there is none.
+pub async fn latest_number(db: &Database) -> Result<i64> {
+    db.read(
+        r"/* revisions::latest_number */
+          SELECT COALESCE(max(number), 0)
+            FROM revisions",
+    )
+    .scalar()
+    .await
+    .sql_context("reading the revision in force")
+}
+
+pub async fn get(db: &Database, number: i64) -> Result<Option<Revision>> {
+    db.read(
+        r"/* revisions::get */
+          SELECT number, at, actor, reason, summary
+            FROM revisions
+           WHERE number = $1",
+    )
+    .bind(number)
+    .fetch_optional()
+    .await
+    .sql_context("reading a revision")
+}
+
+/// Returns up to `limit` revisions with numbers below `before`, newest first.
+pub async fn list(db: &Database, before: i64, limit: i64) -> Result<Vec<Revision>> {
+    db.read(
+        r"/* revisions::list */
+          SELECT number, at, actor, reason, summary
+            FROM revisions
+           WHERE number < $1
+           ORDER BY number DESC
+           LIMIT $2",
+    )
+    .bind(before)
+    .bind(limit)
+    .fetch_all()
+    .await
+    .sql_context("listing revisions")
+}
+
+/// Returns the files of a revision. An unknown revision has none.
+pub async fn files(db: &Database, number: i64) -> Result<RevisionFiles> {
+    let rows: Vec<(String, String, String)> = db
+        .read(
+            r"/* revisions::files */
+              SELECT f.origin, f.path, t.text
+                FROM revision_files f
+                JOIN definition_texts t ON t.digest = f.digest
+               WHERE f.revision = $1",
+        )
+        .bind(number)
+        .fetch_all()
+        .await
+        .sql_context("reading the files of a revision")?;
+
+    let mut files = RevisionFiles::default();
+    for (origin, path, text) in rows {
+        let group = if origin == "operator" { &mut files.operator } else { &mut files.builtin };
+        group.insert(path, text);
+    }
+    Ok(files)
+}
+
+/// Returns the text at `path` in the revision in force: the operator's, or else the built-in one.
+pub async fn active_text(db: &Database, path: &str) -> Result<Option<String>> {
+    db.read(
+        r"/* revisions::active_text */
+          SELECT t.text
+            FROM revision_files f
+            JOIN definition_texts t ON t.digest = f.digest
+           WHERE f.revision = (SELECT max(number) FROM revisions) AND f.path = $1
+           ORDER BY f.origin DESC
+           LIMIT 1",
+    )
+    .bind(path)
+    .optional_scalar()
+    .await
+    .sql_context("reading a definition")
+}
+
+/// A revision to store, with its effects on the state of goals.
+#[derive(Debug, Clone, Default)]
+pub struct NewRevision {
+    /// The revision that must still be in force, or 0 for the first.
+    pub base: i64,
+    pub actor: String,
+    pub reason: String,
+    pub summary: String,
+    pub files: RevisionFiles,
+    /// All goals of the revision. Any other goal is deleted.
+    pub goals: Vec<GoalRegistration>,
+    /// The errors of goals that cannot run, by goal. Their state becomes unknown.
+    pub invalid_goals: BTreeMap<String, String>,
+    /// The new `budget_allowance` of each changed goal.
+    pub allowances: BTreeMap<String, Option<i64>>,
+    /// Whether the revision confirms the goals after a rebuild.
+    pub by_operator: bool,
+}
+
+/// Puts a revision in force in one transaction. Returns `None` and changes nothing if its base is
+/// no longer in force.
+pub async fn store(db: &Database, new: &NewRevision) -> Result<Option<Revision>> {
+    retry_conflicts(|| Box::pin(try_store(db, new))).await
+}
+
+async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>> {
+    let context = "storing a revision";
+    let mut tx = Tx::begin(db).await?;
+    // Concurrent transactions wait here for the one that inserted the number first.
+    let inserted: Option<Revision> = tx
+        .query(
+            r"/* revisions::insert */
+              INSERT INTO revisions (number, at, actor, reason, summary)
+              SELECT CAST($1 AS BIGINT) + 1, now, $2, $3, $4
+                FROM clock
+               WHERE (SELECT COALESCE(max(number), 0) FROM revisions) = $1
+                  ON CONFLICT (number) DO NOTHING
+              RETURNING number, at, actor, reason, summary",
+        )
+        .bind(new.base)
+        .bind(&new.actor)
+        .bind(&new.reason)
+        .bind(&new.summary)
+        .fetch_optional()
+        .await
+        .sql_context(context)?;
+    let Some(revision) = inserted else { return Ok(None) };
+
+    insert_files(&mut tx, revision.number, "builtin", &new.files.builtin).await?;
+    insert_files(&mut tx, revision.number, "operator", &new.files.operator).await?;
+    goals::replace_all(&mut tx, &new.goals).await?;
+    update_goals(&mut tx, new).await?;
+    delete_pending(&mut tx).await?;
+    if new.by_operator {
+        tx.query(
+            r"/* revisions::confirm_rebuild */
+              UPDATE fleet_settings
+                 SET rebuilt_at = NULL
+               WHERE id = 1 AND rebuilt_at IS NOT NULL",
+        )
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
+
+    let confirmed: BTreeMap<_, _> =
+        new.allowances.iter().filter(|(_, subjects)| subjects.is_some()).collect();
+    let entry = PendingAuditEntry::from(&AuditEvent {
+        actor: &new.actor,
+        action: "goal.apply",
+        subject: &format!("revision {}", revision.number),
+        reason: Some(new.reason.as_str()).filter(|reason| !reason.is_empty()),
+        detail: serde_json::json!({ "summary": new.summary, "confirmed": confirmed }),
+    });
+    entry.insert(&mut tx).await?;
+    tx.commit().await?;
+    Ok(Some(revision))
+}
+
+async fn insert_files(
+    tx: &mut Tx,
+    revision: i64,
+    origin: &str,
+    files: &DefinitionFiles,
+) -> Result<()> {
+    let context = "storing the files of a revision";
+    for (path, text) in files {
+        let digest = blake3::hash(text.as_bytes()).to_hex().to_string();
+        tx.query(
+            r"/* revisions::insert_text */
+              INSERT INTO definition_texts (digest, text)
+              VALUES ($1, $2)
+                  ON CONFLICT (digest) DO NOTHING",
+        )
+        .bind(&digest)
+        .bind(text)
+        .execute()
+        .await
+        .sql_context(context)?;
+        tx.query(
+            r"/* revisions::insert_file */
+              INSERT INTO revision_files (revision, origin, path, digest)
+              VALUES ($1, $2, $3, $4)",
+        )
+        .bind(revision)
+        .bind(origin)
+        .bind(path)
+        .bind(&digest)
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
+    Ok(())
+}
+
+async fn update_goals(tx: &mut Tx, new: &NewRevision) -> Result<()> {
+    let context = "updating the goals of a revision";
+    for (goal, allowance) in &new.allowances {
+        tx.query(
+            r"/* revisions::set_allowance */
+              UPDATE goal_states
+                 SET budget_allowance = $2
+               WHERE goal = $1",
+        )
+        .bind(goal)
+        .bind(*allowance)
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
+    for (goal, error) in &new.invalid_goals {
+        tx.query(
+            r"/* revisions::mark_invalid */
+              UPDATE goal_states
+                 SET state = 'unknown',
+                     error = $2
+               WHERE goal = $1",
+        )
+        .bind(goal)
+        .bind(error)
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
+    Ok(())
+}
+
+#[derive(sqlx_macros::FromRow)]
+struct PendingRow {
+    base: i64,
+    at: Timestamp,
+    files: Json<DefinitionFiles>,
+    summary: String,
+    errors: Json<Vec<String>>,
+    confirmation: Option<i64>,
+}
+
+pub async fn pending(db: &Database) -> Result<Option<PendingChange>> {
+    let row: Option<PendingRow> = db
+        .read(
+            r"/* revisions::pending */
+              SELECT base, at, files, summary, errors, confirmation
+                FROM pending_change
+               WHERE id = 1",
+        )
+        .fetch_optional()
+        .await
+        .sql_context("reading the pending change")?;
+    Ok(row.map(|row| PendingChange {
+        base: row.base,
+        at: row.at,
+        files: row.files.0,
+        summary: row.summary,
+        errors: row.errors.0,
+        confirmation: row.confirmation.map(i64::unsigned_abs),
+    }))
+}
+
+/// Replaces or deletes the pending change.
+pub async fn set_pending(db: &Database, change: Option<&PendingChange>) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    let Some(change) = change else {
+        delete_pending(&mut tx).await?;
+        return tx.commit().await;
+    };
+    tx.query(
+        r"/* revisions::set_pending */
+          INSERT INTO pending_change (id, base, at, files, summary, errors, confirmation)
+          VALUES (1, $1, $2, $3, $4, $5, $6)
+              ON CONFLICT (id) DO UPDATE
+             SET base = excluded.base,
+                 at = excluded.at,
+                 files = excluded.files,
+                 summary = excluded.summary,
+                 errors = excluded.errors,
+                 confirmation = excluded.confirmation",
+    )
+    .bind(change.base)
+    .bind(change.at)
+    .bind(Json(&change.files))
+    .bind(&change.summary)
+    .bind(Json(&change.errors))
+    .bind(change.confirmation.map(|subjects| i64::try_from(subjects).unwrap_or(i64::MAX)))
+    .execute()
+    .await
+    .sql_context("storing the pending change")?;
+    tx.commit().await
+}
+
+async fn delete_pending(tx: &mut Tx) -> Result<()> {
+    tx.query("/* revisions::delete_pending */ DELETE FROM pending_change")
+        .execute()
+        .await
+        .sql_context("deleting the pending change")?;
+    Ok(())
+}

@@ -1,0 +1,227 @@
+//! The private SQLite copy on which a plan runs. Its `clock` is a table, so time passes only when
+//! the simulation says so. The statements here stand in for heartbeats and operators.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use sqlx::types::Json;
+use sqlx::{SqlSafeStr as _, SqlStr};
+use tempfile::TempDir;
+use tokio::sync::Semaphore;
+use trued_model::finding::Finding;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::simulation::NewFileserver;
+use trued_model::{ByteSize, Millis, Timestamp};
+
+use crate::engine::sqlite::SqliteBackend;
+use crate::engine::transaction::Tx;
+use crate::query::Query;
+use crate::{Database, MAX_CONCURRENT_MERGES, Pools, Result, SqlContext as _};
+
+pub use snapshot::{Snapshot, spread_repositories};
+
+mod snapshot;
+
+const CONTEXT: &str = "updating a plan's database";
+/// Most findings that are read at once.
+const MAX_FINDINGS: i64 = 100_000;
+
+/// Attempts that were live in the snapshot start again, since no worker would finish them.
+const RESTART_ATTEMPTS: [&str; 7] = [
+    r"DELETE FROM replicas
+       WHERE state = 'creating'
+         AND (repository_id, fileserver_id)
+             IN (SELECT repository_id, destination_id FROM attempts)",
+    r"UPDATE findings
+         SET state = 'ready'
+       WHERE state = 'running'",
+    r"UPDATE repositories
+         SET write_lock_until = NULL, write_lock_reason = NULL, write_lock_attempt = NULL
+       WHERE write_lock_attempt IS NOT NULL",
+    "DELETE FROM attempts",
+    // New rows must not reuse an ID of the history.
+    r"DELETE FROM sqlite_sequence
+       WHERE name IN ('attempts', 'findings')",
+    r"INSERT INTO sqlite_sequence (name, seq)
+      VALUES ('attempts', 1 << 52), ('findings', 1 << 52)",
+    "ANALYZE",
+];
+
+/// Labels a statement that is built at run time or valid only on the copy. Such a statement cannot
+/// be prepared on a fleet's database, so its label differs in form from those that tests prepare.
+#[allow(clippy::disallowed_types, reason = "the text comes from this module and the schema")]
+fn labelled(label: &str, sql: &str) -> SqlStr {
+    sqlx::AssertSqlSafe(format!("/*simulation::{label}*/ {sql}")).into_sql_str()
+}
+
+/// A database for one simulation. Deleted on drop.
+#[derive(Debug)]
+pub struct SimulationDatabase {
+    database: Database,
+    /// Held for its `Drop`, which deletes the files.
+    _directory: TempDir,
+}
+
+impl SimulationDatabase {
+    /// Creates an empty, migrated database that never waits for the disk.
+    pub async fn create() -> Result<Self> {
+        let directory = tempfile::tempdir().map_err(sqlx::Error::Io).sql_context(CONTEXT)?;
+        let path = directory.path().join("plan.db").display().to_string();
+        let database = Database {
+            url: format!("sqlite:{path}"),
+            pools: Pools::Sqlite(SqliteBackend::open_disposable(&path).await?),
+            merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)),
+            audit_entries: Vec::new(),
+        };
+        database.migrate().await?;
+        Ok(Self { database, _directory: directory })
+    }
+
+    pub const fn database(&self) -> &Database {
+        &self.database
+    }
+
+    fn write(&self, label: &str, sql: &str) -> Query<'static> {
+        self.database.write(labelled(label, sql))
+    }
+
+    /// Fills the database and stops its clock at the time of the snapshot.
+    pub async fn restore(&self, snapshot: &Snapshot) -> Result<()> {
+        let mut tx = Tx::begin(&self.database).await?;
+        for sql in ["DROP VIEW clock", "CREATE TABLE clock (now BIGINT NOT NULL)"] {
+            run(tx.query(labelled("stop_clock", sql))).await?;
+        }
+        run(tx.query(labelled("start", "INSERT INTO clock VALUES ($1)")).bind(snapshot.now))
+            .await?;
+        snapshot.write(&mut tx).await?;
+        for sql in RESTART_ATTEMPTS {
+            run(tx.query(labelled("restart_attempts", sql))).await?;
+        }
+        tx.commit().await
+    }
+
+    /// Sets the time, and does what heartbeats and lease renewals would have done until then.
+    pub async fn set_clock(&self, now: Timestamp) -> Result<()> {
+        let mut tx = Tx::begin(&self.database).await?;
+        for sql in [
+            "UPDATE clock SET now = $1",
+            "UPDATE fileservers SET seen_at = $1 WHERE health = 'online'",
+            "UPDATE attempts SET lease_until = $1 + 60000 WHERE state = 'running'",
+        ] {
+            run(tx.query(labelled("set_clock", sql)).bind(now)).await?;
+        }
+        tx.commit().await
+    }
+
+    /// Moves recorded traffic forward, so that waiting does not make every repository look idle.
+    pub async fn shift_traffic(&self, by: Duration) -> Result<()> {
+        // The detour through negative times avoids collisions in the primary key.
+        let negate = "UPDATE traffic_minutes SET minute = -(minute + $1 / 60000 * 60000)";
+        run(self.write("shift_traffic", negate).bind(Millis::from(by))).await?;
+        run(self.write("shift_traffic", "UPDATE traffic_minutes SET minute = -minute")).await
+    }
+
+    /// Records what a heartbeat would report after replicas and the quarantine have grown by these
+    /// amounts. The quarantine counts only on a fileserver that reports its whole disk.
+    pub async fn change_disk_use(
+        &self,
+        fileserver: FileserverId,
+        replicas: i64,
+        quarantine: i64,
+    ) -> Result<()> {
+        let sql = r"
+            UPDATE fileservers
+               SET disk_used = max(0, disk_used + $2 + whole_disk * $3),
+                   disk_free = max(0, disk_free - $2 - $3)
+             WHERE id = $1";
+        run(self.write("disk_use", sql).bind(fileserver).bind(replicas).bind(quarantine)).await
+    }
+
+    /// Makes a fileserver one that has been offline since `since` and is past its grace period.
+    pub async fn lose(&self, fileserver: FileserverId, since: Timestamp) -> Result<()> {
+        let sql = r"
+            UPDATE fileservers
+               SET health = 'offline', health_since = $2, counts_for_replication = FALSE
+             WHERE id = $1";
+        run(self.write("lose", sql).bind(fileserver).bind(since)).await
+    }
+
+    /// Adds an empty, online fileserver.
+    pub async fn add(&self, name: &str, new: &NewFileserver, capacity: ByteSize) -> Result<()> {
+        let rack = "INSERT OR IGNORE INTO racks (name) VALUES ($1)";
+        run(self.write("add_rack", rack).bind(new.rack.as_str())).await?;
+        let fileserver = r"
+            INSERT INTO fileservers
+                   (name, rack_id, url, health, health_since, counts_for_replication, capacity,
+                    disk_free, seen_at)
+            SELECT $1, k.id, 'https://simulated.invalid', 'online', now, TRUE, $3, $3, now
+              FROM racks k, clock
+             WHERE k.name = $2";
+        let query = self.write("add_fileserver", fileserver);
+        run(query.bind(name).bind(new.rack.as_str()).bind(capacity)).await?;
+        let labels = r"
+            INSERT INTO fileserver_labels (fileserver_id, key, value)
+            SELECT f.id, l.key, l.value
+              FROM fileservers f, json_each($2) l
+             WHERE f.name = $1";
+        run(self.write("add_labels", labels).bind(name).bind(Json(&new.labels))).await
+    }
+
+    /// Registers these goals with their file digests, and drops the findings of all others.
+    pub async fn keep_goals(&self, digests: &BTreeMap<String, String>) -> Result<()> {
+        for sql in [
+            r"INSERT INTO goal_states (goal, state, digest)
+              SELECT key, 'unknown', value
+                FROM json_each($1)
+               WHERE TRUE
+                  ON CONFLICT (goal) DO UPDATE
+                 SET digest = excluded.digest, population = NULL",
+            r"DELETE FROM findings
+               WHERE goal NOT IN (SELECT key FROM json_each($1))",
+        ] {
+            run(self.write("keep_goals", sql).bind(Json(digests))).await?;
+        }
+        Ok(())
+    }
+
+    /// Sets the number of subjects that an operator has confirmed for a goal.
+    pub async fn set_allowance(&self, goal: &str, subjects: Option<i64>) -> Result<()> {
+        let sql = "UPDATE goal_states SET budget_allowance = $2 WHERE goal = $1";
+        run(self.write("set_allowance", sql).bind(goal).bind(subjects)).await
+    }
+
+    /// Ends the hold after a rebuild, as an apply does.
+    pub async fn confirm_goals(&self) -> Result<()> {
+        run(self.write("confirm_goals", "UPDATE fleet_settings SET rebuilt_at = NULL")).await
+    }
+
+    /// Returns the open findings that have a repair.
+    pub async fn findings(&self) -> Result<Vec<Finding>> {
+        let sql = r"
+            SELECT *
+              FROM findings
+             WHERE repair IS NOT NULL
+             ORDER BY id
+             LIMIT $1";
+        let query = self.database.read(labelled("findings", sql)).bind(MAX_FINDINGS);
+        query.fetch_all().await.sql_context(CONTEXT)
+    }
+
+    /// Returns the name of every repository, including removed ones.
+    pub async fn names(&self) -> Result<BTreeMap<RepositoryId, String>> {
+        let sql = r"
+            SELECT id, COALESCE(removed_name, name)
+              FROM repositories
+             UNION ALL
+            SELECT repository_id, name
+              FROM tombstones";
+        let rows = self.database.read(labelled("names", sql)).fetch_all().await;
+        let rows: Vec<(RepositoryId, String)> = rows.sql_context(CONTEXT)?;
+        Ok(rows.into_iter().collect())
+    }
+}
+
+async fn run(query: Query<'_>) -> Result<()> {
+    query.execute().await.map(drop).sql_context(CONTEXT)
+}

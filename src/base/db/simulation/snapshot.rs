@@ -1,0 +1,260 @@
+//! Reads the rows that a simulation needs, as JSON, so that they can cross engines.
+
+use std::fmt::Write as _;
+
+use trued_model::Timestamp;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::published::PUBLISHED;
+
+use super::{SimulationDatabase, labelled};
+use crate::engine::transaction::Tx;
+use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext as _};
+
+const CONTEXT: &str = "copying the database for a plan";
+/// Rows per table. A table with more is reported as cut.
+const MAX_ROWS: usize = 100_000;
+const MAX_BYTES: usize = 128 << 20;
+/// Tables of which only the newest rows are copied.
+const HISTORIES: [&str; 6] =
+    ["attempt_history", "audit_log", "evaluations", "finding_history", "push_events", "pushes"];
+const HISTORY_ROWS: i64 = 10_000;
+/// Published tables that the copy derives, or that belong to running processes.
+const NOT_COPIED: [&str; 7] = [
+    "candidates",
+    "clock",
+    "counters",
+    "definition_texts",
+    "leases",
+    "revision_files",
+    "revisions",
+];
+
+/// One consistent state of the published tables.
+#[derive(Debug)]
+pub struct Snapshot {
+    pub now: Timestamp,
+    /// Tables that have more rows than a snapshot holds.
+    pub cut: Vec<&'static str>,
+    tables: Vec<TableRows>,
+}
+
+#[derive(Debug)]
+struct TableRows {
+    table: Table,
+    /// An array of rows, each an array of values.
+    json: String,
+}
+
+#[derive(Debug)]
+struct Table {
+    name: &'static str,
+    columns: Vec<Column>,
+}
+
+#[derive(Debug, sqlx_macros::FromRow)]
+struct Column {
+    name: String,
+    kind: String,
+}
+
+impl Column {
+    fn is_binary(&self) -> bool {
+        matches!(self.kind.as_str(), "BLOB" | "BYTEA")
+    }
+
+    fn to_json(&self, engine: Engine) -> String {
+        let name = format!("\"{}\"", self.name);
+        match engine {
+            Engine::Sqlite if self.is_binary() => {
+                format!("CASE WHEN {name} IS NOT NULL THEN hex({name}) END")
+            }
+            Engine::Postgres if self.is_binary() => format!("encode({name}, 'hex')"),
+            _ if matches!(self.kind.as_str(), "TEXT" | "JSONB") => format!("CAST({name} AS TEXT)"),
+            _ => name,
+        }
+    }
+}
+
+impl Table {
+    /// `sample` is a list of IDs.
+    fn select(&self, engine: Engine, sample: Option<&str>) -> String {
+        let name = self.name;
+        let values: Vec<_> = self.columns.iter().map(|column| column.to_json(engine)).collect();
+        let array = engine.sql("json_array", "json_build_array");
+        let mut sql =
+            format!("SELECT CAST({array}({}) AS TEXT) FROM {name} WHERE TRUE", values.join(", "));
+        let has_repository = self.columns.iter().any(|column| column.name == "repository_id");
+        let _ = match sample {
+            Some(ids) if name == "repositories" => write!(sql, " AND id IN ({ids})"),
+            Some(ids) if has_repository => write!(sql, " AND repository_id IN ({ids})"),
+            _ => Ok(()),
+        };
+        if HISTORIES.contains(&name) {
+            let _ = write!(sql, " AND id > (SELECT max(id) FROM {name}) - {HISTORY_ROWS}");
+        }
+        sql.push_str(match name {
+            // No router would finish an open push, which would block its repository forever.
+            "pushes" => " AND state IN ('committed', 'aborted')",
+            "traffic_minutes" => " ORDER BY minute DESC",
+            _ => "",
+        });
+        format!("{sql} LIMIT {MAX_ROWS}")
+    }
+
+    fn insert(&self) -> String {
+        let names: Vec<_> =
+            self.columns.iter().map(|column| format!("\"{}\"", column.name)).collect();
+        let value = |(index, column): (usize, &Column)| {
+            let function = if column.is_binary() { "unhex" } else { "" };
+            format!("{function}(value->>{index})")
+        };
+        let values: Vec<_> = self.columns.iter().enumerate().map(value).collect();
+        format!(
+            "INSERT OR REPLACE INTO {} ({}) SELECT {} FROM json_each($1)",
+            self.name,
+            names.join(", "),
+            values.join(", ")
+        )
+    }
+}
+
+impl Snapshot {
+    /// Reads `live` in one read-only transaction. `sample` limits the repositories, and `layout`
+    /// tells which columns there are.
+    pub async fn read(
+        live: &Database,
+        layout: &SimulationDatabase,
+        sample: Option<&[RepositoryId]>,
+    ) -> Result<Self> {
+        let tables = tables(layout.database()).await?;
+        let sample = sample.map(|ids| {
+            let ids: Vec<_> = ids.iter().map(|id| id.0.to_string()).collect();
+            if ids.is_empty() { "NULL".to_owned() } else { ids.join(", ") }
+        });
+        let mut tx = begin_read_only(live).await?;
+        let now = tx.query(labelled("now", "SELECT now FROM clock")).scalar().await;
+        let mut snapshot =
+            Self { now: now.sql_context(CONTEXT)?, cut: Vec::new(), tables: Vec::new() };
+        let mut bytes = 0;
+        for table in tables {
+            let sql = labelled("read", &table.select(live.engine(), sample.as_deref()));
+            let rows: Vec<String> =
+                tx.query(sql).uncached().scalars().await.sql_context(CONTEXT)?;
+            if rows.len() == MAX_ROWS && table.name != "traffic_minutes" {
+                snapshot.cut.push(table.name);
+            }
+            let json = format!("[{}]", rows.join(","));
+            bytes += json.len();
+            if bytes > MAX_BYTES {
+                let message = format!("the copy exceeds {} MiB", MAX_BYTES >> 20);
+                return Err(DatabaseError::Rejected(message));
+            }
+            snapshot.tables.push(TableRows { table, json });
+        }
+        tx.commit().await?;
+        Ok(snapshot)
+    }
+
+    pub(super) async fn write(&self, tx: &mut Tx) -> Result<()> {
+        for TableRows { table, json } in &self.tables {
+            let query = tx.query(labelled("write", &table.insert())).bind(json.as_str());
+            query.execute().await.sql_context(CONTEXT)?;
+        }
+        Ok(())
+    }
+}
+
+async fn begin_read_only(db: &Database) -> Result<Tx> {
+    match db.pools() {
+        Pools::Sqlite(file) => file.read.begin().await.map(Tx::Sqlite),
+        Pools::Postgres(server) => {
+            let handle = server.pool_handle();
+            let begun = handle.begin("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await;
+            begun.map(|transaction| Tx::Postgres(transaction, handle))
+        }
+    }
+    .sql_context(CONTEXT)
+}
+
+/// Lists the published tables without their derived columns. Views have no columns here.
+async fn tables(scratch: &Database) -> Result<Vec<Table>> {
+    let sql = r"
+        SELECT c.name, upper(c.type) AS kind
+          FROM sqlite_schema s, pragma_table_info(s.name) c
+         WHERE s.type = 'table'
+           AND s.name = $1
+           AND NOT (s.name = 'repositories' AND c.name IN ('replica_count', 'rack_count'))";
+    let mut names: Vec<&'static str> = PUBLISHED.to_vec();
+    // Dispatch must know which programs are harmless, and what is left of each budget.
+    names.extend(["programs", "destructive_actions"]);
+    names.retain(|name| !NOT_COPIED.contains(name));
+    // The triggers on `replicas` count them by repository and rack, so those must exist.
+    names.sort_by_key(|name| (*name == "replicas", *name));
+    names.dedup();
+
+    let mut tables = Vec::new();
+    for name in names {
+        let query = scratch.read(labelled("columns", sql)).bind(name);
+        let columns: Vec<Column> = query.fetch_all().await.sql_context(CONTEXT)?;
+        if !columns.is_empty() {
+            tables.push(Table { name, columns });
+        }
+    }
+    Ok(tables)
+}
+
+/// Returns up to `count` repositories, spread evenly over the range of IDs, with one index lookup
+/// each. With `on`, they have a replica on that fileserver.
+pub async fn spread_repositories(
+    db: &Database,
+    on: Option<FileserverId>,
+    count: i64,
+) -> Result<Vec<RepositoryId>> {
+    let context = "sampling repositories";
+    let (first, last): (Option<i64>, Option<i64>) = db
+        .read(
+            r"/* simulation::id_range */
+              SELECT (SELECT min(id) FROM repositories), (SELECT max(id) FROM repositories)",
+        )
+        .fetch_one()
+        .await
+        .sql_context(context)?;
+    let Some((first, last)) = first.zip(last) else { return Ok(Vec::new()) };
+    // IDs follow the clock, so an import leaves a dense run. Each point therefore takes several.
+    let run = 4;
+    let points = (count / run).max(1);
+    let spacing = (last - first) / points;
+
+    let mut found = Vec::new();
+    let mut after = 0;
+    for point in 0..points {
+        let from = (first + spacing * point).max(after);
+        let query = match on {
+            None => db.read(
+                r"/* simulation::repositories_from */
+                  SELECT id
+                    FROM repositories
+                   WHERE id >= $1
+                   ORDER BY id
+                   LIMIT $2",
+            ),
+            Some(_) => db.read(
+                r"/* simulation::replicas_from */
+                  SELECT repository_id
+                    FROM replicas
+                   WHERE fileserver_id = $3 AND repository_id >= $1
+                   ORDER BY repository_id
+                   LIMIT $2",
+            ),
+        };
+        let mut query = query.bind(from).bind(run);
+        if let Some(fileserver) = on {
+            query = query.bind(fileserver);
+        }
+        let ids: Vec<RepositoryId> = query.scalars().await.sql_context(context)?;
+        let Some(highest) = ids.last() else { break };
+        after = highest.0 + 1;
+        found.extend(ids);
+    }
+    Ok(found)
+}

@@ -1,0 +1,112 @@
+//! Tests of storing revisions, and of the fence against evaluations of an old one.
+
+use std::time::Duration;
+
+use trued_model::Timestamp;
+use trued_model::revision::PendingChange;
+
+use super::{evaluate, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows};
+use crate::findings::{FindingMerge, MergeParams};
+use crate::goals::{self, GoalRegistration};
+use crate::revisions::{self, NewRevision};
+use crate::{Database, DatabaseError};
+
+/// Returns a revision with the goal `a` at this digest, or without goals.
+fn revision(base: i64, digest: Option<&str>) -> NewRevision {
+    let goal = |digest: &str| GoalRegistration { goal: "a".to_owned(), digest: digest.to_owned() };
+    NewRevision { base, goals: digest.map(goal).into_iter().collect(), ..NewRevision::default() }
+}
+
+async fn store(db: &Database, new: &NewRevision) {
+    revisions::store(db, new).await.unwrap().unwrap();
+}
+
+/// Checks that an evaluation of `a` at digest `d` can record neither a result nor a failure.
+async fn assert_fenced(db: &Database) {
+    let now = next_tick(db).await;
+    for rows in [Vec::new(), repository_rows(7..=9)] {
+        let mut merge = FindingMerge::new(db, merge_target("a", now));
+        merge.add(&rows).await.unwrap();
+        assert!(matches!(merge.finish(Duration::ZERO).await, Err(DatabaseError::Rejected(_))));
+    }
+    let failure = goals::record_failure(db, "a", "d", now, Duration::ZERO, "it broke off").await;
+    assert!(matches!(failure, Err(DatabaseError::Rejected(_))));
+}
+
+on_each_engine! {
+    async fn concurrent_revisions_of_one_base_store_one(db) {
+        let candidates = ["d", "e", "f", "g"].map(|digest| revision(0, Some(digest)));
+        let stores = candidates.iter().map(|new| revisions::store(db, new));
+        let results = futures::future::try_join_all(stores).await.unwrap();
+        assert_eq!(results.iter().flatten().count(), 1);
+        let winner = &candidates[results.iter().position(Option::is_some).unwrap()];
+        let state = goals::state(db, "a").await.unwrap().unwrap();
+        assert_eq!(state.digest.as_ref(), Some(&winner.goals[0].digest));
+        let audited = "SELECT count(*) FROM audit_log WHERE action = 'goal.apply'";
+        assert_eq!(query_i64(db, audited).await, 1);
+        assert_eq!(revisions::store(db, &revision(5, None)).await.unwrap(), None);
+    }
+
+    async fn evaluation_of_replaced_text_changes_nothing(db) {
+        store(db, &revision(0, Some("d"))).await;
+        evaluate(db, "a", &[]).await;
+        store(db, &revision(1, Some("e"))).await;
+        assert_fenced(db).await;
+
+        let started_at = next_tick(db).await;
+        let params = MergeParams { digest: "e+values".to_owned(), ..merge_target("a", started_at) };
+        merge(db, params, &repository_rows(1..=2)).await;
+        assert_fenced(db).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 2);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM evaluations").await, 2);
+    }
+
+    async fn stale_evaluation_does_not_resurrect_removed_goal(db) {
+        store(db, &revision(0, Some("d"))).await;
+        evaluate(db, "a", &repository_rows(1..=3)).await;
+        let mut running = FindingMerge::new(db, merge_target("a", next_tick(db).await));
+        running.add(&repository_rows(1..=3)).await.unwrap();
+        store(db, &revision(1, None)).await;
+        assert!(matches!(running.finish(Duration::ZERO).await, Err(DatabaseError::Rejected(_))));
+        assert_fenced(db).await;
+        let left = "SELECT (SELECT count(*) FROM goal_states) + (SELECT count(*) FROM findings)";
+        assert_eq!(query_i64(db, left).await, 0);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM finding_history").await, 3);
+
+        store(db, &revision(2, Some("d"))).await;
+        evaluate(db, "a", &repository_rows(1..=3)).await;
+        assert_eq!(query_i64(db, left).await, 1 + 3, "a new goal with the same name is merged");
+    }
+
+    async fn operator_text_is_active_and_old_revisions_keep_theirs(db) {
+        let path = "repairs/a.toml";
+        let mut new = revision(0, None);
+        new.files.builtin.insert(path.to_owned(), "shipped".to_owned());
+        new.files.operator.insert(path.to_owned(), "mine".to_owned());
+        store(db, &new).await;
+        assert_eq!(revisions::active_text(db, path).await.unwrap().as_deref(), Some("mine"));
+        let first = new.files.clone();
+        new.base = 1;
+        new.files.operator.clear();
+        store(db, &new).await;
+        assert_eq!(revisions::active_text(db, path).await.unwrap().as_deref(), Some("shipped"));
+        assert_eq!(revisions::files(db, 1).await.unwrap(), first);
+    }
+
+    async fn revision_clears_the_pending_change(db) {
+        let change = PendingChange {
+            base: 0,
+            at: Timestamp::from_millis(1),
+            files: [("goals/a.sql".to_owned(), "text".to_owned())].into(),
+            summary: "adds a".to_owned(),
+            errors: vec!["no".to_owned()],
+            confirmation: Some(3),
+        };
+        for _ in 0..2 {
+            revisions::set_pending(db, Some(&change)).await.unwrap();
+        }
+        assert_eq!(revisions::pending(db).await.unwrap(), Some(change));
+        store(db, &revision(0, None)).await;
+        assert_eq!(revisions::pending(db).await.unwrap(), None);
+    }
+}

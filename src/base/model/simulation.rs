@@ -1,0 +1,307 @@
+//! What a plan asks, and what its simulation found.
+
+use std::collections::BTreeMap;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::humanize::{
+    format_count, format_duration, format_list, format_number, format_size, percent,
+};
+use crate::labels::Labels;
+use crate::{ByteSize, Millis};
+
+/// Most subjects that a group lists by name.
+pub const MAX_LISTED_SUBJECTS: usize = 1_000;
+/// Subjects and disks that a line of the report names.
+const EXAMPLES: usize = 5;
+
+/// Events to simulate.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Scenario {
+    /// Fileservers or racks that fail and do not return.
+    pub lose: Vec<String>,
+    /// Fileservers or racks to evacuate.
+    pub evacuate: Vec<String>,
+    /// Empty fileservers to add.
+    pub add: Vec<NewFileserver>,
+}
+
+impl Scenario {
+    pub fn is_empty(&self) -> bool {
+        self.lose.is_empty() && self.evacuate.is_empty() && self.add.is_empty()
+    }
+}
+
+/// An empty fileserver that a scenario adds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NewFileserver {
+    /// An existing or a new rack.
+    pub rack: String,
+    /// The default is the median of the fleet.
+    #[serde(default)]
+    pub capacity: Option<ByteSize>,
+    #[serde(default)]
+    pub labels: BTreeMap<String, String>,
+}
+
+impl NewFileserver {
+    /// Checks the rack, the capacity and the labels.
+    pub fn check(&self) -> Result<(), String> {
+        let is_allowed = |c: char| c.is_ascii_graphic() && c != '=';
+        if self.rack.is_empty() || self.rack.len() > 255 || !self.rack.chars().all(is_allowed) {
+            return Err("a new fileserver starts with its rack, as in rack-4,capacity=4TiB".into());
+        }
+        if self.capacity == Some(ByteSize::ZERO) {
+            return Err("the capacity of a new fileserver must not be 0".into());
+        }
+        Labels(self.labels.clone()).check().map_err(|error| error.to_string())
+    }
+}
+
+impl FromStr for NewFileserver {
+    type Err = String;
+
+    /// Parses `RACK[,capacity=SIZE][,KEY=VALUE]...`.
+    fn from_str(text: &str) -> Result<Self, String> {
+        let mut parts = text.split(',');
+        let mut new = Self { rack: parts.next().unwrap_or_default().to_owned(), ..Self::default() };
+        for part in parts {
+            let (key, value) =
+                part.split_once('=').ok_or_else(|| format!("{part:?} is not KEY=VALUE"))?;
+            let is_repeated = if key == "capacity" {
+                let capacity = value.parse::<ByteSize>().map_err(|error| error.to_string())?;
+                new.capacity.replace(capacity).is_some()
+            } else {
+                new.labels.insert(key.to_owned(), value.to_owned()).is_some()
+            };
+            if is_repeated {
+                return Err(format!("{key:?} is given more than once"));
+            }
+        }
+        new.check()?;
+        Ok(new)
+    }
+}
+
+/// The difference that a change or a scenario makes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SimulationReport {
+    /// New replicas that are not moves.
+    pub created: u64,
+    pub moved: u64,
+    /// Removed replicas, other than the old replicas of moves.
+    pub removed: u64,
+    /// Repositories whose replicas or replication factor change.
+    pub repositories: u64,
+    /// Bytes transferred.
+    pub bytes: ByteSize,
+    /// Replication factors raised.
+    pub raised: u64,
+    /// Replication factors lowered.
+    pub lowered: u64,
+    /// Subjects for which a program runs.
+    pub programs: u64,
+    /// Time spent working, without grace periods and other delays.
+    pub duration_ms: Millis,
+    /// The limit that determines the duration.
+    pub binding_limit: Option<String>,
+    /// Disks whose use changes, largest change first.
+    pub disks: Vec<DiskChange>,
+    /// Findings that cannot be repaired.
+    pub blocked: Vec<SubjectGroup>,
+    /// Purges, expired backups, surplus replicas, and programs that are not harmless.
+    pub deleted: Vec<SubjectGroup>,
+    pub conflicts: Vec<GoalConflict>,
+    /// Circuit breakers that will trip. The figures assume that they are approved.
+    pub approvals: Vec<String>,
+    /// Attempts that also happen without the change.
+    pub pending_anyway: u64,
+    /// Set if the figures are scaled from a sample.
+    pub sample: Option<Sample>,
+    /// Why something was not simulated.
+    pub incomplete: Vec<String>,
+}
+
+/// Subjects of one goal that share a reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SubjectGroup {
+    pub goal: String,
+    pub reason: String,
+    pub count: u64,
+    /// Up to 1,000 subjects, by name.
+    pub subjects: Vec<String>,
+}
+
+/// A fileserver's disk use before and after.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiskChange {
+    pub fileserver: String,
+    pub capacity: ByteSize,
+    pub before: ByteSize,
+    pub after: ByteSize,
+}
+
+/// Two goals that undo or exclude each other.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GoalConflict {
+    #[schema(value_type = Vec<String>)]
+    pub goals: [String; 2],
+    pub repositories: u64,
+    /// The name of one of the repositories.
+    pub example: String,
+}
+
+/// The size of a sample.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Sample {
+    pub simulated: u64,
+    /// Repositories in the fleet.
+    pub repositories: u64,
+}
+
+/// A line of a printed plan. The closing sentence has an empty label.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ReportLine {
+    pub label: String,
+    pub text: String,
+}
+
+/// Why there is no report.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum SimulationError {
+    /// The scenario is wrong, for example because it names an unknown fileserver.
+    #[error("{0}")]
+    Invalid(String),
+    #[error("too many plans are running; try again shortly")]
+    Busy,
+    #[error("the simulation failed: {0}")]
+    Failed(String),
+}
+
+impl SimulationReport {
+    /// Returns the wording that the CLI and the web UI print.
+    pub fn lines(&self) -> Vec<ReportLine> {
+        let mut lines = Vec::new();
+        let mut add = |label: &str, text: String| {
+            lines.push(ReportLine { label: label.to_owned(), text });
+        };
+        for (label, count, noun) in [
+            ("create", self.created, "replica"),
+            ("move", self.moved, "replica"),
+            ("remove", self.removed, "replica"),
+            ("raise", self.raised, "replication factor"),
+            ("lower", self.lowered, "replication factor"),
+            ("run", self.programs, "program"),
+        ] {
+            if count > 0 {
+                add(label, format_count(count, noun));
+            }
+        }
+        if self.repositories > 0 {
+            add("total", self.describe_total());
+        }
+        for (label, groups) in [("blocked", &self.blocked), ("delete", &self.deleted)] {
+            for group in groups {
+                add(label, group.describe());
+            }
+        }
+        for GoalConflict { goals: [first, second], repositories, example } in &self.conflicts {
+            let count = format_count(*repositories, "repository");
+            add("conflict", format!("{first} and {second} disagree on {count}, such as {example}"));
+        }
+        if !self.disks.is_empty() {
+            let disks: Vec<_> = self.disks.iter().map(DiskChange::describe).collect();
+            add("disks", format_list(&disks, EXAMPLES));
+        }
+        for approval in &self.approvals {
+            add("approval", format!("{approval}; the figures assume that it is approved"));
+        }
+        if self.pending_anyway > 0 {
+            let attempts = format_count(self.pending_anyway, "attempt");
+            add("pending", format!("{attempts} also without this change, not counted above"));
+        }
+        if let Some(Sample { simulated, repositories }) = self.sample {
+            let simulated = format_number(simulated.cast_signed());
+            let all = format_count(repositories, "repository");
+            add("sample", format!("estimated from {simulated} of {all}"));
+        }
+        for reason in &self.incomplete {
+            add("incomplete", reason.clone());
+        }
+        let closing = self.reassurances().join(" ");
+        if !closing.is_empty() {
+            add("", closing);
+        }
+        lines
+    }
+
+    fn describe_total(&self) -> String {
+        let limit = self.binding_limit.as_ref().map(|name| format!(" (limit: {name})"));
+        format!(
+            "{}, {}, about {}{}",
+            format_count(self.repositories, "repository"),
+            format_size(self.bytes),
+            format_duration(self.duration_ms.to_duration()),
+            limit.unwrap_or_default()
+        )
+    }
+
+    /// States what does not happen, which an incomplete simulation cannot know.
+    fn reassurances(&self) -> Vec<&'static str> {
+        let claims = [
+            (self.repositories == 0 && self.deleted.is_empty(), "No replica changes."),
+            (self.deleted.is_empty(), "Nothing is deleted."),
+            (self.conflicts.is_empty(), "No goals conflict."),
+        ];
+        let known = claims.into_iter().filter(|(holds, _)| *holds && self.incomplete.is_empty());
+        known.map(|(_, text)| text).collect()
+    }
+}
+
+impl SubjectGroup {
+    fn describe(&self) -> String {
+        let Self { goal, reason, count, subjects } = self;
+        let examples = subjects[..subjects.len().min(EXAMPLES)].join(", ");
+        let more = if *count > subjects.len().min(EXAMPLES) as u64 { ", ..." } else { "" };
+        format!("{} of {goal}: {reason} ({examples}{more})", format_count(*count, "subject"))
+    }
+}
+
+impl DiskChange {
+    fn describe(&self) -> String {
+        let [before, after] =
+            [self.before, self.after].map(|used| percent(used.as_i64(), self.capacity.as_i64()));
+        if before == after {
+            let (before, after) = (format_size(self.before), format_size(self.after));
+            return format!("{} {before} -> {after}", self.fileserver);
+        }
+        format!("{} {before}% -> {after}%", self.fileserver)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_fileserver_has_a_rack_a_capacity_and_labels() {
+        let new: NewFileserver = "r4,capacity=2GiB,disk=hdd".parse().unwrap();
+        assert_eq!((new.rack.as_str(), new.capacity), ("r4", Some(ByteSize::gib(2))));
+        assert_eq!(new.labels["disk"], "hdd");
+        for invalid in ["", "disk=hdd", "r,hdd", "r,capacity=0", "r,capacity=x", "r,a=b,a=c"] {
+            assert!(invalid.parse::<NewFileserver>().is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn incomplete_report_does_not_claim_that_nothing_is_deleted() {
+        let mut report = SimulationReport::default();
+        assert!(report.lines()[0].text.contains("Nothing is deleted. No goals conflict."));
+        report.incomplete.push("out of time".into());
+        let labels: Vec<_> = report.lines().into_iter().map(|line| line.label).collect();
+        assert_eq!(labels, ["incomplete"]);
+    }
+}

@@ -1,0 +1,326 @@
+//! Operation that reverses a revision's destructive repairs. A rollback restores files, not data.
+
+use crate::change::{Change, unchanged};
+use crate::error::AdminError;
+use crate::reconciliation::loaded_goals::fresh_definitions;
+use crate::state::Admin;
+use serde_json::json;
+use std::collections::BTreeSet;
+use trued_api_types::{ChangeResponse, UndoRevisionRequest};
+use trued_db::budgets::{self, DestructiveAction};
+use trued_db::{DatabaseError, repositories, revisions, route_leases};
+use trued_goals::overrides::effective_digest;
+use trued_model::humanize::format_count;
+use trued_model::id::{FindingId, RepositoryId};
+use trued_model::operator::Operator;
+use trued_model::step::Step;
+use trued_revisions::Definitions;
+
+/// Actions read per statement.
+const PAGE_SIZE: i64 = 5_000;
+/// Reversals per request. Each is a transaction, and may call agents.
+const MAX_REVERSALS: usize = 500;
+/// Irreversible actions that a response names.
+const MAX_LISTED: usize = 50;
+
+/// What can still be reversed of the destructive repairs of some revisions.
+#[derive(Debug, Default)]
+pub struct Reversible {
+    /// Replication factors that are still lower than before.
+    pub factors: u64,
+    /// Repositories that are removed but not yet purged.
+    pub repositories: u64,
+    pub irreversible: u64,
+    /// The revisions that have something to reverse.
+    pub revisions: BTreeSet<i64>,
+    /// The first [`MAX_REVERSALS`].
+    reversals: Vec<Reversal>,
+    /// Descriptions of the first [`MAX_LISTED`] irreversible actions.
+    losses: Vec<String>,
+    /// Names and digests of the goals whose actions can be reversed.
+    versions: BTreeSet<(String, String)>,
+}
+
+impl Reversible {
+    /// Describes what remains and how to reverse it, or returns `None` if nothing remains.
+    pub fn note(&self) -> Option<String> {
+        let mut parts = Vec::new();
+        if !self.revisions.is_empty() {
+            let commands: Vec<_> =
+                self.revisions.iter().map(|number| format!("`trued goal undo {number}`")).collect();
+            parts.push(format!("to restore {}, run {}", self.counts(), commands.join(", ")));
+        }
+        if self.irreversible > 0 {
+            let repairs = format_count(self.irreversible, "destructive repair");
+            parts.push(format!("{repairs} cannot be reversed"));
+        }
+        (!parts.is_empty()).then(|| parts.join("; "))
+    }
+
+    fn counts(&self) -> String {
+        describe_counts(self.factors, self.repositories)
+    }
+
+    fn add(&mut self, action: &DestructiveAction) {
+        match assess(action) {
+            Assessment::Intact => {}
+            Assessment::Lost(why) => {
+                self.irreversible += 1;
+                if self.losses.len() < MAX_LISTED {
+                    let subject = action.name.clone().unwrap_or_else(|| action.subject.clone());
+                    self.losses.push(format!("{subject} (goal {}): {why}", action.goal));
+                }
+            }
+            Assessment::Reversible(reversal) => {
+                match reversal.kind {
+                    ReversalKind::RestoreFactor { .. } => self.factors += 1,
+                    ReversalKind::Undelete => self.repositories += 1,
+                }
+                self.revisions.insert(action.revision);
+                self.versions.insert((action.goal.clone(), action.digest.clone()));
+                if self.reversals.len() < MAX_REVERSALS {
+                    self.reversals.push(reversal);
+                }
+            }
+        }
+    }
+
+    fn loss_lines(&self) -> Vec<String> {
+        let mut lines: Vec<_> =
+            self.losses.iter().map(|loss| format!("cannot reverse {loss}")).collect();
+        let unlisted = self.irreversible - self.losses.len() as u64;
+        if unlisted > 0 {
+            lines.push(format!("cannot reverse {unlisted} more: see table destructive_actions"));
+        }
+        lines
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Reversal {
+    repository: RepositoryId,
+    name: String,
+    kind: ReversalKind,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReversalKind {
+    RestoreFactor { current: i64, previous: u32 },
+    Undelete,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum Assessment {
+    /// The repair never took effect, or was reversed already.
+    Intact,
+    Reversible(Reversal),
+    Lost(&'static str),
+}
+
+fn assess(action: &DestructiveAction) -> Assessment {
+    const PROGRAM_RAN: &str = "its program may have had other effects";
+    let ran_program = action.step == Step::Exec.as_str();
+    if !ran_program && action.previous_factor.is_none() {
+        return Assessment::Lost("the repair deletes data");
+    }
+    let Some(repository) = action.repository_id else { return Assessment::Lost(PROGRAM_RAN) };
+    let (Some(name), Some(current)) = (&action.name, action.replication_factor) else {
+        return Assessment::Lost("the repository was purged");
+    };
+
+    let previous = action.previous_factor.and_then(|factor| u32::try_from(factor).ok());
+    let kind = match (previous, action.removed_at) {
+        (None, Some(removed_at)) if removed_at >= action.at => ReversalKind::Undelete,
+        (None, _) => return Assessment::Lost(PROGRAM_RAN),
+        (Some(previous), _) if current >= i64::from(previous) => return Assessment::Intact,
+        (Some(_), Some(_)) => return Assessment::Lost("the repository is removed"),
+        (Some(previous), None) => ReversalKind::RestoreFactor { current, previous },
+    };
+    Assessment::Reversible(Reversal { repository, name: name.clone(), kind })
+}
+
+/// Assesses the destructive repairs that started under the revisions `from_revision` to
+/// `to_revision`, inclusive.
+pub async fn reversible(
+    admin: &Admin,
+    from_revision: i64,
+    to_revision: i64,
+) -> Result<Reversible, AdminError> {
+    let mut found = Reversible::default();
+    let mut revision = from_revision;
+    let mut after = FindingId::default();
+    loop {
+        let page = budgets::actions(&admin.db, revision, to_revision, after, PAGE_SIZE).await?;
+        let Some(last) = page.last() else { return Ok(found) };
+        revision = last.revision;
+        after = last.finding_id;
+        for action in &page {
+            found.add(action);
+        }
+    }
+}
+
+/// Restores the replication factors that a revision lowered and undeletes the repositories that its
+/// programs removed. Can be repeated, and continues where an earlier request stopped.
+pub async fn undo(
+    admin: &Admin,
+    operator: Operator,
+    request: UndoRevisionRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let number = request.revision;
+    if revisions::get(&admin.db, number).await?.is_none() {
+        return Err(AdminError::not_found(format!("revision {number} not found"))
+            .hint("`trued goal revisions` lists them"));
+    }
+    let found = reversible(admin, number, number).await?;
+    let definitions = fresh_definitions(admin).await?;
+    check_not_repeated(&definitions, &found)?;
+
+    let with_losses = |first: String| [vec![first], found.loss_lines()].concat().join("\n");
+    if found.reversals.is_empty() {
+        return Ok(unchanged(with_losses(format!("revision {number} left nothing to restore"))));
+    }
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let preview = with_losses(format!("{} would be restored", found.counts()));
+    change.apply(preview, reverse_all(admin, &change, number, &found)).await
+}
+
+/// Refuses while a goal is in force as it was. A goal that changed since then needed a new
+/// confirmation to stay destructive.
+fn check_not_repeated(definitions: &Definitions, found: &Reversible) -> Result<(), AdminError> {
+    for (name, digest) in &found.versions {
+        let Some(goal) = definitions.goals.get(name) else { continue };
+        if definitions.repair_of(goal).is_some() && effective_digest(goal) == *digest {
+            return Err(AdminError::refused(format!("goal {name} would repeat its repairs")).hint(
+                format!(
+                    "first run `trued goal rollback` or `trued goal set {name} --mode observe`"
+                ),
+            ));
+        }
+    }
+    Ok(())
+}
+
+async fn reverse_all(
+    admin: &Admin,
+    change: &Change,
+    revision: i64,
+    found: &Reversible,
+) -> Result<ChangeResponse, AdminError> {
+    let mut factors = 0;
+    let mut undeleted = Vec::new();
+    let mut failures = Vec::new();
+    let mut seen = BTreeSet::new();
+    for reversal in &found.reversals {
+        // Of several actions on one repository, the first has the original factor.
+        if !seen.insert(reversal.repository) {
+            continue;
+        }
+        match reverse(admin, change, revision, reversal).await {
+            Ok(()) if reversal.kind == ReversalKind::Undelete => {
+                undeleted.push(reversal.repository);
+            }
+            Ok(()) => factors += 1,
+            Err(DatabaseError::Rejected(why)) => {
+                failures.push(format!("cannot restore {}: {why}", reversal.name));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    for &repository in &undeleted {
+        route_leases::wait_for_outdated(&admin.db, repository).await;
+    }
+
+    let mut lines = vec![format!("restored {}", describe_counts(factors, undeleted.len() as u64))];
+    let remaining = found.factors + found.repositories - found.reversals.len() as u64;
+    if remaining > 0 {
+        lines.push(format!("{remaining} more can be restored: run the command again"));
+    }
+    lines.extend(failures);
+    lines.extend(found.loss_lines());
+    Ok(ChangeResponse { message: lines.join("\n"), changed: factors > 0 || !undeleted.is_empty() })
+}
+
+async fn reverse(
+    admin: &Admin,
+    change: &Change,
+    revision: i64,
+    reversal: &Reversal,
+) -> trued_db::Result<()> {
+    let id = reversal.repository;
+    let name = &reversal.name;
+    match reversal.kind {
+        ReversalKind::RestoreFactor { current, previous } => {
+            let detail = json!({ "was": current, "is": previous, "undoes": revision });
+            let db = change.audited("repo.set-replicas", name, detail);
+            repositories::set_replication_factor(&db, id, previous).await?;
+        }
+        ReversalKind::Undelete => {
+            let detail = json!({ "id": id, "was": name, "undoes": revision });
+            let db = change.audited("repo.undelete", name, detail);
+            repositories::undelete(&db, id, name).await?;
+            admin.storage.deliver_removal_markers(id).await;
+        }
+    }
+    Ok(())
+}
+
+fn describe_counts(factors: u64, repositories: u64) -> String {
+    format!(
+        "{} and {}",
+        format_count(factors, "replication factor"),
+        format_count(repositories, "removed repository")
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::Timestamp;
+
+    fn action(step: Step) -> DestructiveAction {
+        DestructiveAction {
+            finding_id: FindingId(1),
+            goal: "g".into(),
+            digest: "d".into(),
+            revision: 2,
+            subject: "repository:1".into(),
+            repository_id: Some(RepositoryId(1)),
+            step: step.as_str().into(),
+            previous_factor: None,
+            at: Timestamp::from_secs(10),
+            name: Some("a".into()),
+            replication_factor: Some(2),
+            removed_at: None,
+        }
+    }
+
+    #[test]
+    fn restores_factor_only_while_it_is_lower() {
+        let lowered_from = |factor| {
+            let previous_factor = Some(factor);
+            assess(&DestructiveAction { previous_factor, ..action(Step::SetReplication) })
+        };
+        assert!(matches!(lowered_from(3), Assessment::Reversible(_)));
+        assert_eq!(lowered_from(2), Assessment::Intact);
+    }
+
+    #[test]
+    fn undeletes_only_what_was_removed_after_a_program_started() {
+        let removed = |step, seconds| {
+            let removed_at = Some(Timestamp::from_secs(seconds));
+            assess(&DestructiveAction { removed_at, ..action(step) })
+        };
+        assert!(matches!(removed(Step::Exec, 11), Assessment::Reversible(_)));
+        assert!(matches!(removed(Step::Exec, 9), Assessment::Lost(_)));
+        assert!(matches!(removed(Step::Remove, 11), Assessment::Lost(_)));
+    }
+
+    #[test]
+    fn purged_repository_is_listed_as_lost() {
+        let mut found = Reversible::default();
+        found.add(&DestructiveAction { name: None, ..action(Step::Exec) });
+        let expected = "cannot reverse repository:1 (goal g): the repository was purged";
+        assert_eq!(found.loss_lines(), [expected]);
+    }
+}

@@ -1,0 +1,114 @@
+//! Tests the confirmation of destructive overrides, the approval of repairs that are over budget,
+//! and undo.
+
+use super::{ApiFixture, fixture};
+use axum::http::StatusCode;
+use serde_json::json;
+use trued_admin::reconciliation::overrides;
+use trued_api_types::SetOverridesRequest;
+use trued_db::testing::query;
+use trued_db::{goal_overrides, repositories, revisions};
+use trued_model::id::RepositoryId;
+use trued_model::operator::{Operator, OperatorRole};
+
+const LOWERING_GOAL: &str = "\
+-- goal:    two-suffice
+-- summary: Two replicas suffice.
+-- subject: repository
+-- repair:  set-replication
+--
+SELECT id AS repository_id, 2 AS desired_replicas FROM repositories WHERE replication_factor > 2
+";
+
+/// Creates a repository with three replicas and installs [`LOWERING_GOAL`].
+async fn seed(fixture: &mut ApiFixture) -> RepositoryId {
+    fixture.add_fileservers(3).await;
+    let plan = fixture.plan("a").await;
+    let finish = format!("/api/v1/imports/{}/finish", plan.id);
+    fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+    fixture.install(&[LOWERING_GOAL]).await;
+    plan.id
+}
+
+#[tokio::test]
+async fn shortening_retention_needs_an_admin_and_a_confirmation() {
+    let mut fixture = fixture().await;
+    seed(&mut fixture).await;
+    let admin = &fixture.api.admin;
+    let set = async |role, confirm| {
+        let request = SetOverridesRequest {
+            set: vec![("param.age".into(), "0s".into())],
+            confirm,
+            reason: "disks are full".into(),
+            ..SetOverridesRequest::default()
+        };
+        let operator = Operator { name: "ann".into(), role };
+        overrides::set(admin, operator, "quarantine-purged".into(), request).await
+    };
+
+    let error = set(OperatorRole::Operator, Some(0)).await.unwrap_err();
+    assert!(error.message.ends_with("requires admin"), "{error:?}");
+    for confirm in [None, Some(1_000)] {
+        let error = set(OperatorRole::Admin, confirm).await.unwrap_err();
+        assert!(error.hint.unwrap().ends_with("--confirm 0"));
+    }
+    assert!(goal_overrides::all(&admin.db).await.unwrap().is_empty());
+    assert!(set(OperatorRole::Admin, Some(0)).await.unwrap().changed);
+}
+
+#[tokio::test]
+async fn approval_needs_the_number_of_waiting_findings() {
+    let mut fixture = fixture().await;
+    seed(&mut fixture).await;
+    let db = &fixture.api.admin.db;
+    let evaluated = "UPDATE goal_states SET budget_allowance = NULL, completed_digest = digest";
+    query(db, evaluated).execute().await.unwrap();
+    let finding = r#"
+        INSERT INTO findings
+               (goal, subject, repository_id, repair, priority_class, priority, hints, evidence,
+                opened_at, opened_evaluation, state, next_at)
+        SELECT 'two-suffice', 'repository:' || id, id, 'set-replication', 0, 1, '{}',
+               '{"desired_replicas": 2}', 1, 1, 'ready', 1
+          FROM repositories"#;
+    query(db, finding).execute().await.unwrap();
+
+    for confirm in [None, Some(0), Some(1)] {
+        let request = json!({ "goal": "two-suffice", "confirm": confirm, "reason": "intended" });
+        let (status, response) =
+            fixture.send("POST", "/api/v1/breakers/approve", Some(request)).await;
+        assert_eq!(status == StatusCode::OK, confirm == Some(1), "{response}");
+    }
+    let allowance = "SELECT budget_allowance FROM goal_states WHERE goal = 'two-suffice'";
+    assert_eq!(query(db, allowance).scalar::<i64>().await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn undo_restores_factors_once_the_goal_has_stopped() {
+    let mut fixture = fixture().await;
+    let id = seed(&mut fixture).await;
+    let db = &fixture.api.admin.db;
+    let charge = r"
+        INSERT INTO destructive_actions
+               (finding_id, goal, digest, revision, subject, repository_id, step, previous_factor,
+                confirmed, at)
+        SELECT 1, g.goal, g.digest, (SELECT max(number) FROM revisions), 'repository:' || p.id,
+               p.id, 'set-replication', 3, TRUE, 1
+          FROM goal_states g, repositories p
+         WHERE g.goal = 'two-suffice'";
+    query(db, charge).execute().await.unwrap();
+    repositories::set_replication_factor(db, id, 2).await.unwrap();
+    let revision = revisions::latest_number(db).await.unwrap();
+    let undo = async |dry_run: bool| {
+        let request = json!({ "revision": revision, "dry_run": dry_run });
+        fixture.send("POST", "/api/v1/undo", Some(request)).await.1
+    };
+    let factor = async || repositories::by_id(db, id).await.unwrap().unwrap().replication_factor;
+
+    assert_eq!(undo(false).await["message"], "goal two-suffice would repeat its repairs");
+    goal_overrides::put(db, "two-suffice", "mode", "observe", "ann", "wrong").await.unwrap();
+    assert_eq!(undo(true).await["changed"], false);
+    assert_eq!(factor().await, 2);
+    assert_eq!(undo(false).await["changed"], true);
+    assert_eq!(factor().await, 3);
+    assert_eq!(undo(false).await["changed"], false);
+}

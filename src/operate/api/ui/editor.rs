@@ -1,0 +1,149 @@
+//! The goal editor, which plans a file and offers it for download. It stores nothing.
+
+use super::filters;
+use super::layout::{PageLayout, PageResult, page};
+use crate::auth::UiUser;
+use crate::error::ApiError;
+use askama::Template;
+use axum::Form;
+use axum::extract::{Query, State};
+use axum::http::header;
+use axum::response::{IntoResponse as _, Response};
+use serde::Deserialize;
+use std::path::Path;
+use trued_admin::Admin;
+use trued_admin::reconciliation::{goals, plans};
+use trued_api_types::{ChangeSource, PlanRequest, PlanResponse};
+use trued_goals::file::{is_valid_name, stem};
+use trued_goals::template::GoalTemplate;
+use trued_model::finding::Violation;
+use trued_model::goal::SubjectKind;
+use trued_model::revision::DefinitionFiles;
+use trued_model::simulation::Scenario;
+
+const NEW_GOAL_NAME: &str = "my-goal";
+
+#[derive(Debug, Deserialize)]
+pub struct EditorParams {
+    /// The active goal to start from.
+    goal: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub struct GoalFile {
+    /// `NAME.sql` or `NAME.ENGINE.sql`.
+    file: String,
+    text: String,
+}
+
+impl GoalFile {
+    /// The name becomes part of a path and of a response header.
+    fn has_valid_name(&self) -> bool {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
+        self.file.bytes().all(is_plain)
+            && stem(Path::new(&self.file)).is_some_and(|(name, _)| is_valid_name(name))
+    }
+
+    /// Browsers submit CRLF line endings.
+    fn unix_text(&self) -> String {
+        self.text.replace("\r\n", "\n")
+    }
+}
+
+const INVALID_NAME: &str =
+    "invalid file name: expected NAME.sql, with lower-case letters, digits and - in NAME";
+
+#[derive(Template)]
+#[template(path = "editor.html")]
+struct EditorPage {
+    layout: PageLayout,
+    draft: GoalFile,
+    plan: Option<PlanResponse>,
+    /// Why there is no plan.
+    problem: Option<String>,
+}
+
+impl EditorPage {
+    fn subject_name(&self, row: &Violation) -> String {
+        let subject = row.subject.to_string();
+        self.plan.as_ref().and_then(|plan| plan.names.get(&subject)).cloned().unwrap_or(subject)
+    }
+}
+
+/// `GET /editor?goal=`
+pub async fn show(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Query(params): Query<EditorParams>,
+) -> PageResult {
+    let draft = if let Some(name) = params.goal {
+        let goal = goals::show(&admin, name.clone()).await?;
+        let file = goal.path.as_deref().and_then(|path| path.rsplit('/').next());
+        GoalFile {
+            file: file.map_or_else(|| format!("{name}.sql"), str::to_owned),
+            text: goal.text.unwrap_or_default(),
+        }
+    } else {
+        let template = GoalTemplate::new(NEW_GOAL_NAME, SubjectKind::Repository);
+        GoalFile {
+            file: format!("{NEW_GOAL_NAME}.sql"),
+            text: template.map(|template| template.goal).unwrap_or_default(),
+        }
+    };
+    page(&EditorPage { layout: PageLayout::new("/goals", &user), draft, plan: None, problem: None })
+}
+
+/// `POST /editor`
+pub async fn plan(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Form(draft): Form<GoalFile>,
+) -> PageResult {
+    // An error page would lose the draft, so errors are shown beside it.
+    let (plan, problem) = match plan_draft(&admin, &user, &draft).await {
+        Ok(plan) => (Some(plan), None),
+        Err(error) => (None, Some(error.body.message)),
+    };
+    page(&EditorPage { layout: PageLayout::new("/goals", &user), draft, plan, problem })
+}
+
+async fn plan_draft(
+    admin: &Admin,
+    user: &UiUser,
+    draft: &GoalFile,
+) -> Result<PlanResponse, ApiError> {
+    if !draft.has_valid_name() {
+        return Err(ApiError::bad_request(INVALID_NAME));
+    }
+    let files = DefinitionFiles::from([(format!("goals/{}", draft.file), draft.unix_text())]);
+    let request =
+        PlanRequest { source: Some(ChangeSource::Edit(files)), scenario: Scenario::default() };
+    Ok(plans::plan(admin, user.operator.clone(), request).await?)
+}
+
+/// `POST /editor/download`
+pub async fn download(Form(draft): Form<GoalFile>) -> Result<Response, ApiError> {
+    if !draft.has_valid_name() {
+        return Err(ApiError::bad_request(INVALID_NAME));
+    }
+    let disposition = format!("attachment; filename=\"{}\"", draft.file);
+    Ok(([(header::CONTENT_DISPOSITION, disposition)], draft.unix_text()).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn download_has_unix_line_endings_and_a_safe_name() {
+        let draft = |file: &str| Form(GoalFile { file: file.into(), text: "a\r\nb".into() });
+        let Ok(response) = download(draft("x.postgres.sql")).await else { panic!("rejected") };
+        let disposition = &response.headers()[header::CONTENT_DISPOSITION];
+        assert_eq!(disposition, "attachment; filename=\"x.postgres.sql\"");
+        assert_eq!(axum::body::to_bytes(response.into_body(), 100).await.unwrap(), "a\nb");
+
+        for file in ["", "x", "x.html", "../x.sql", "x\".sql", "x\r\n.sql"] {
+            assert!(download(draft(file)).await.is_err(), "{file:?}");
+        }
+    }
+}

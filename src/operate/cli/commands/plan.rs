@@ -1,0 +1,222 @@
+//! `trued plan`: shows what a change of goals, or an event in the fleet, would do.
+
+use super::goal::{files, revisions};
+use crate::args::GlobalArgs;
+use crate::client::ApiClient;
+use crate::failure::{CliError, Exit};
+use crate::help::examples;
+use crate::output::{self, counted, escape_control_chars, single_line};
+use clap::Args;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::{Path, PathBuf};
+use trued_api_types::{ChangeSource, PlanChange, PlanRequest, PlanResponse};
+use trued_goals::library;
+use trued_model::revision::{ChangeReview, DefinitionFiles, GoalPreview};
+use trued_model::simulation::{NewFileserver, Scenario, SimulationReport};
+
+#[derive(Debug, Args)]
+#[command(after_help = examples(&[
+    "trued plan ./fleet",
+    "trued plan goals/archive-on-hdd.sql",
+    "trued plan --rollback 7",
+    "trued plan --lose rack-2",
+    "trued plan --evacuate fs-1 --add rack-4,capacity=4TiB,disk=hdd",
+]))]
+pub struct PlanArgs {
+    /// A directory with all of your goals and repairs, or one goal file to add or replace.
+    #[arg(value_name = "DIR|FILE")]
+    pub path: Option<PathBuf>,
+    /// Plan a return to the files of this revision.
+    #[arg(long, value_name = "N", conflicts_with = "path")]
+    #[arg(value_parser = clap::value_parser!(i64).range(1..))]
+    pub rollback: Option<i64>,
+    /// Suppose that this fileserver or rack is lost; may be repeated.
+    #[arg(long, value_name = "FILESERVER|RACK")]
+    pub lose: Vec<String>,
+    /// Suppose that this fileserver or rack is evacuated; may be repeated.
+    #[arg(long, value_name = "FILESERVER|RACK")]
+    pub evacuate: Vec<String>,
+    /// Suppose that a fileserver is added: its rack, optionally followed by `,capacity=SIZE` and
+    /// labels as `,KEY=VALUE`; may be repeated.
+    #[arg(long, value_name = "SPEC")]
+    pub add: Vec<NewFileserver>,
+}
+
+pub async fn run(global: &GlobalArgs, args: PlanArgs) -> anyhow::Result<Exit> {
+    let has_event = !(args.lose.is_empty() && args.evacuate.is_empty() && args.add.is_empty());
+    let source = match &args.path {
+        Some(path) => Some(read_source(path).await?),
+        None => args.rollback.map(ChangeSource::Revision),
+    };
+    if source.is_none() && !has_event {
+        let hint = "pass a directory or a goal file, --rollback, --lose, --evacuate or --add";
+        return Err(CliError::usage("there is nothing to plan").hint(hint).into());
+    }
+
+    let scenario = Scenario { lose: args.lose, evacuate: args.evacuate, add: args.add };
+    let client = ApiClient::new(global)?.with_long_timeout();
+    let plan = client.call_with(PlanChange, &PlanRequest { source, scenario }).await?;
+    print_diagnostics(&plan.review);
+    output::print_value(global.output, &plan, || render(&plan))?;
+    Ok(exit_code(&plan))
+}
+
+async fn read_source(path: &Path) -> anyhow::Result<ChangeSource> {
+    if path.is_dir() {
+        return Ok(ChangeSource::Files(files::read_definitions(path)?));
+    }
+    files::validate_path(path)?;
+    let text = library::read_text(path).await;
+    let text = text.map_err(|error| CliError::new(Exit::Failed, error.to_string()))?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    Ok(ChangeSource::Edit(DefinitionFiles::from([(format!("goals/{name}"), text)])))
+}
+
+fn exit_code(plan: &PlanResponse) -> Exit {
+    if !plan.review.errors.is_empty() {
+        return Exit::Failed;
+    }
+    if plan.review.confirmation.is_some() {
+        return Exit::Unsafe;
+    }
+    match &plan.simulation {
+        Some(report) if !report.blocked.is_empty() || !report.conflicts.is_empty() => Exit::Open,
+        Some(report) if report.incomplete.is_empty() => Exit::Done,
+        _ => Exit::Unknown,
+    }
+}
+
+/// Prints the errors and warnings of the files to stderr.
+pub(super) fn print_diagnostics(review: &ChangeReview) {
+    for error in &review.errors {
+        eprintln!("{}", escape_control_chars(error));
+    }
+    for warning in &review.warnings {
+        eprintln!("warning: {}", escape_control_chars(warning));
+    }
+}
+
+/// Formats the diffs, the rows of the changed goals and the predicted effects.
+pub(super) fn render(plan: &PlanResponse) -> String {
+    let review = &plan.review;
+    if !review.errors.is_empty() {
+        return format!("The change is invalid: {}.", counted(review.errors.len(), "error"));
+    }
+
+    let mut text = revisions::format_diffs(&review.changes);
+    for goal in &review.goals {
+        let _ = writeln!(text, "{}", format_preview(goal, &plan.names));
+    }
+    let base = review.base;
+    if review.changes.is_empty() {
+        let _ = writeln!(text, "Revision {base}: no file changes");
+    } else {
+        let _ = writeln!(text, "Revision {base} -> {}: {}", base + 1, review.summary);
+    }
+
+    let lines = plan.simulation.as_ref().map(SimulationReport::lines).unwrap_or_default();
+    let width = lines.iter().map(|line| line.label.len()).max().unwrap_or_default();
+    for line in &lines {
+        let description = single_line(&line.text);
+        if line.label.is_empty() {
+            let _ = writeln!(text, "  {description}");
+        } else {
+            let _ = writeln!(text, "  {:width$}  {description}", line.label);
+        }
+    }
+    if let Some(count) = review.confirmation {
+        let _ =
+            writeln!(text, "This change is destructive: it needs an admin and --confirm {count}.");
+    }
+    text
+}
+
+fn format_preview(goal: &GoalPreview, names: &BTreeMap<String, String>) -> String {
+    let repair = match &goal.repair {
+        Some(repair) => format!("repair {repair}"),
+        None => "report only".to_owned(),
+    };
+    let mut text = format!("{}: {} now, {repair}\n", goal.goal, counted(goal.rows, "row"));
+    for row in &goal.sample {
+        let subject = row.subject.to_string();
+        let name = names.get(&subject).unwrap_or(&subject);
+        let line = format!("  {name}  {}", row.reason.as_deref().unwrap_or_default());
+        let _ = writeln!(text, "{}", single_line(line.trim_end()));
+    }
+    let omitted = goal.rows.saturating_sub(goal.sample.len() as u64);
+    if omitted > 0 {
+        let _ = writeln!(text, "  and {}", counted(omitted, "other row"));
+    }
+    if let Some(effect) = &goal.destructive {
+        let budget = match effect.daily_budget {
+            Some(budget) => format!("at most {budget} a day"),
+            None => "without a daily budget".to_owned(),
+        };
+        let subjects = counted(effect.subjects, "subject");
+        let _ =
+            writeln!(text, "  DESTRUCTIVE: {}: {subjects} now, then {budget}", effect.description);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::finding::{PlanHints, Subject, Violation};
+    use trued_model::id::RepositoryId;
+    use trued_model::revision::DestructiveEffect;
+    use trued_model::simulation::SubjectGroup;
+
+    #[test]
+    fn exit_code_reports_the_most_serious_outcome() {
+        let mut plan = PlanResponse {
+            review: ChangeReview::default(),
+            names: BTreeMap::new(),
+            simulation: None,
+        };
+        assert_eq!(exit_code(&plan), Exit::Unknown);
+        plan.simulation = Some(SimulationReport::default());
+        assert_eq!(exit_code(&plan), Exit::Done);
+        plan.simulation.as_mut().unwrap().incomplete.push("timed out".into());
+        assert_eq!(exit_code(&plan), Exit::Unknown);
+        let blocked =
+            SubjectGroup { goal: "x".into(), reason: "no rack".into(), count: 1, subjects: vec![] };
+        plan.simulation.as_mut().unwrap().blocked.push(blocked);
+        assert_eq!(exit_code(&plan), Exit::Open);
+        plan.review.confirmation = Some(0);
+        assert_eq!(exit_code(&plan), Exit::Unsafe);
+        plan.review.errors.push("goals/x.sql:1:1: no".into());
+        assert_eq!(exit_code(&plan), Exit::Failed);
+    }
+
+    #[test]
+    fn preview_shows_rows_by_name_and_the_destructive_effect() {
+        let row = |id| Violation {
+            subject: Subject::Repository(RepositoryId(id)),
+            priority: 100,
+            reason: Some("too\nold".into()),
+            hints: PlanHints::default(),
+            evidence: serde_json::Map::new(),
+        };
+        let goal = GoalPreview {
+            goal: "x".into(),
+            repair: Some("remove".into()),
+            rows: 1_202,
+            sample: vec![row(4), row(7)],
+            destructive: Some(DestructiveEffect {
+                description: "removes repositories".into(),
+                subjects: 1_202,
+                daily_budget: Some(10),
+            }),
+        };
+        let names = [("repository:4".to_owned(), "a/four".to_owned())].into();
+        insta::assert_snapshot!(format_preview(&goal, &names), @r"
+        x: 1,202 rows now, repair remove
+          a/four  too old
+          repository:7  too old
+          and 1,200 other rows
+          DESTRUCTIVE: removes repositories: 1,202 subjects now, then at most 10 a day
+        ");
+    }
+}

@@ -1,0 +1,22 @@
+//! Lets admin operations run the controller's simulator.
+
+use std::sync::Arc;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use trued_controller::simulate::Simulator;
+use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
+use trued_revisions::Definitions;
+
+pub(crate) struct ControllerSimulator(pub(crate) Simulator);
+
+impl trued_admin::Simulator for ControllerSimulator {
+    fn run<'a>(
+        &'a self,
+        current: Arc<Definitions>,
+        proposed: Arc<Definitions>,
+        scenario: &'a Scenario,
+    ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>> {
+        self.0.run(current, proposed, scenario).boxed()
+    }
+}

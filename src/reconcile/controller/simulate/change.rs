@@ -1,0 +1,272 @@
+//! What differs between the two simulations: the goals and the scenario.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use tokio::sync::mpsc;
+use trued_db::{Database, candidates, fileservers, repositories};
+use trued_goals::Goal;
+use trued_goals::file::{Budget, GoalKind};
+use trued_goals::session::GoalEvaluator;
+use trued_model::ByteSize;
+use trued_model::finding::{Subject, Violation, desired_replicas};
+use trued_model::fleet::{Fileserver, Intent};
+use trued_model::humanize::format_count;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::simulation::{NewFileserver, Scenario, SimulationError};
+use trued_model::step::Step;
+use trued_planner::Repair;
+use trued_revisions::Definitions;
+
+use super::steps;
+use super::world::World;
+use crate::ControllerSettings;
+
+/// Rows of a changed goal that are kept from the live database.
+const MAX_PREVIEW_ROWS: u64 = 20_000;
+const MAX_COUNTED_ROWS: u64 = 2_000_000;
+const MAX_NEW_FILESERVERS: usize = 200;
+
+/// A changed goal's result on the live database.
+#[derive(Debug, Default)]
+pub(super) struct Preview {
+    pub(super) subjects: BTreeSet<Subject>,
+    /// All rows, including those that were not kept.
+    pub(super) rows: u64,
+    /// Whether the goal has even more rows.
+    is_truncated: bool,
+}
+
+impl Preview {
+    async fn read(evaluator: &GoalEvaluator, goal: &Goal) -> Result<Self, String> {
+        // The rows beyond `max-rows` become findings later, so they count too.
+        let goal = Goal { max_rows: MAX_COUNTED_ROWS, ..goal.clone() };
+        let (sender, mut batches) = mpsc::channel::<Vec<Violation>>(1);
+        let keep = async {
+            let mut subjects = BTreeSet::new();
+            while let Some(batch) = batches.recv().await {
+                if (subjects.len() as u64) < MAX_PREVIEW_ROWS {
+                    subjects.extend(batch.into_iter().map(|row| row.subject));
+                }
+            }
+            subjects
+        };
+        let both = Box::pin(async { tokio::join!(evaluator.evaluate(&goal, sender), keep) });
+        let (summary, subjects) = both.await;
+        let summary = summary.map_err(|error| error.message)?;
+        Ok(Self { subjects, rows: summary.rows, is_truncated: summary.truncated })
+    }
+}
+
+pub(super) struct Change {
+    pub(super) current: Arc<Definitions>,
+    pub(super) proposed: Arc<Definitions>,
+    /// Programs that the workers declare harmless.
+    pub(super) harmless: BTreeSet<String>,
+    /// The changed goals that have a repair, or the reason why one failed on the live database.
+    pub(super) previews: BTreeMap<String, Result<Preview, String>>,
+    lose: BTreeSet<FileserverId>,
+    evacuate: BTreeSet<FileserverId>,
+    add: Vec<NewFileserver>,
+    median_capacity: ByteSize,
+    is_apply: bool,
+}
+
+impl Change {
+    pub(super) fn new(
+        current: Arc<Definitions>,
+        proposed: Arc<Definitions>,
+        scenario: &Scenario,
+        fileservers: &[Fileserver],
+    ) -> Result<Self, SimulationError> {
+        if scenario.add.len() > MAX_NEW_FILESERVERS {
+            let message = format!("a plan can add at most {MAX_NEW_FILESERVERS} fileservers");
+            return Err(SimulationError::Invalid(message));
+        }
+        scenario.add.iter().try_for_each(NewFileserver::check).map_err(SimulationError::Invalid)?;
+        let mut capacities: Vec<_> =
+            fileservers.iter().filter_map(|server| server.capacity.nonzero()).collect();
+        capacities.sort_unstable();
+        let same_files = current.files.operator == proposed.files.operator;
+        Ok(Self {
+            lose: resolve(&scenario.lose, fileservers)?,
+            evacuate: resolve(&scenario.evacuate, fileservers)?,
+            add: scenario.add.clone(),
+            median_capacity: capacities.get(capacities.len() / 2).copied().unwrap_or_default(),
+            // After a rebuild, applying the files that are in force is a change too.
+            is_apply: !same_files || (scenario.is_empty() && !Arc::ptr_eq(&current, &proposed)),
+            current,
+            proposed,
+            harmless: BTreeSet::new(),
+            previews: BTreeMap::new(),
+        })
+    }
+
+    /// Fileservers whose replicas the scenario affects.
+    pub(super) fn fileservers(&self) -> BTreeSet<FileserverId> {
+        &self.lose | &self.evacuate
+    }
+
+    fn is_changed(&self, name: &str) -> bool {
+        let version = |definitions: &Definitions| {
+            let goal = definitions.goals.get(name)?;
+            let repair = definitions.repair_of(goal)?;
+            Some((
+                trued_goals::overrides::effective_digest(goal),
+                repair.step,
+                repair.program.clone(),
+            ))
+        };
+        version(&self.current) != version(&self.proposed)
+    }
+
+    /// Whether a goal takes part. Maintenance changes no placement, and would only cost time.
+    pub(super) fn simulates(&self, definitions: &Definitions, goal: &Goal) -> bool {
+        goal.is_enforced_placement_rule()
+            || definitions.repair_of(goal).is_some_and(|repair| {
+                let properties = repair.step.properties();
+                let is_counted = properties.is_destructive || properties.runs_program;
+                steps::changes_placement(repair.step) || (is_counted && self.is_changed(&goal.name))
+            })
+    }
+
+    /// Runs the changed goals on the live database, in the sandbox of an evaluation.
+    pub(super) async fn preview(&mut self, evaluator: &GoalEvaluator) {
+        let proposed = Arc::clone(&self.proposed);
+        let evaluator = evaluator.clone().with_placement_rules(proposed.placement_rules());
+        for (name, goal) in &proposed.goals {
+            if !self.is_changed(name) || !self.simulates(&proposed, goal) {
+                continue;
+            }
+            let preview = Preview::read(&evaluator, goal).await;
+            self.previews.insert(name.clone(), preview);
+        }
+    }
+
+    /// Does to the copy what an apply does, and checks that each changed goal returns there what it
+    /// returns on the live database. Returns the repositories that those goals find.
+    pub(super) async fn prepare(
+        &self,
+        world: &World,
+        copied: &BTreeMap<RepositoryId, String>,
+        is_sample: bool,
+        incomplete: &mut BTreeSet<String>,
+    ) -> trued_db::Result<BTreeSet<RepositoryId>> {
+        if self.is_apply {
+            world.scratch.confirm_goals().await?;
+        }
+        candidates::refresh(world.database()).await?;
+        let is_copied = |subject: &&Subject| {
+            !is_sample || subject.repository().is_none_or(|id| copied.contains_key(&id))
+        };
+        let mut found = BTreeSet::new();
+        for (name, preview) in &self.previews {
+            // A goal that is missing or fails on the copy is reported when the world evaluates it.
+            let Some(goal) = world.definitions.goals.get(name) else { continue };
+            let evaluator = world.context.evaluator();
+            let all = Goal { max_rows: MAX_PREVIEW_ROWS, ..Goal::clone(goal) };
+            let Ok((rows, _)) = evaluator.collect(&all, MAX_PREVIEW_ROWS).await else { continue };
+            let subjects: BTreeSet<_> = rows.iter().map(|row| &row.subject).collect();
+            match preview {
+                Err(error) => {
+                    incomplete.insert(format!("goal {name} failed: {error}"));
+                }
+                // A balance goal chooses among equivalent moves.
+                Ok(_) if goal.kind == GoalKind::Balance => {}
+                Ok(live) => {
+                    let expected: BTreeSet<_> = live.subjects.iter().filter(is_copied).collect();
+                    let is_partial = live.is_truncated || live.rows > MAX_PREVIEW_ROWS;
+                    if live.is_truncated && is_sample {
+                        let rows = format_count(live.rows, "row");
+                        incomplete.insert(format!("goal {name} was counted only up to {rows}"));
+                    }
+                    if expected != subjects && !(is_partial && expected.is_subset(&subjects)) {
+                        incomplete.insert(format!(
+                            "goal {name} returns other rows on the copy than on the live database"
+                        ));
+                    }
+                }
+            }
+            found.extend(subjects.iter().filter_map(|subject| subject.repository()));
+            if let Some(repair) = world.definitions.repair_of(goal) {
+                let allowance = self.allowance(world.database(), goal, repair, &rows).await?;
+                let allowance = allowance.and_then(|count| i64::try_from(count).ok());
+                world.scratch.set_allowance(name, allowance).await?;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Returns the number that an operator would confirm, or `None` if the goal needs none.
+    async fn allowance(
+        &self,
+        db: &Database,
+        goal: &Goal,
+        repair: &Repair,
+        rows: &[Violation],
+    ) -> trued_db::Result<Option<usize>> {
+        if repair.step != Step::SetReplication {
+            return Ok(self.is_destructive(repair).then_some(rows.len()));
+        }
+        let mut lowered = 0;
+        for chunk in rows.chunks(1_000) {
+            let desired: BTreeMap<_, _> = chunk
+                .iter()
+                .filter_map(|row| row.subject.repository().zip(desired_replicas(&row.evidence)))
+                .collect();
+            let ids: Vec<_> = desired.keys().copied().collect();
+            for repository in repositories::by_ids(db, &ids).await? {
+                let to = desired.get(&repository.id);
+                lowered += usize::from(to.is_some_and(|to| *to < repository.replication_factor));
+            }
+        }
+        Ok((lowered > 0 || goal.budget != Budget::Default).then_some(lowered))
+    }
+
+    fn is_destructive(&self, repair: &Repair) -> bool {
+        match &repair.program {
+            Some(program) => !self.harmless.contains(program),
+            None => repair.step.properties().is_destructive,
+        }
+    }
+
+    pub(super) async fn apply_scenario(
+        &self,
+        world: &World,
+        settings: &ControllerSettings,
+    ) -> trued_db::Result<()> {
+        let since = world.now - settings.fleet.grace.max(settings.fleet.rack_grace);
+        for id in &self.lose {
+            world.scratch.lose(*id, since).await?;
+        }
+        for id in &self.evacuate {
+            fileservers::set_intent(world.database(), *id, Intent::Evacuate).await?;
+        }
+        for (index, new) in self.add.iter().enumerate() {
+            // No real fileserver has a space in its name.
+            let name = format!("new {} in {}", index + 1, new.rack);
+            world.scratch.add(&name, new, new.capacity.unwrap_or(self.median_capacity)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Resolves names of fileservers and racks. A fileserver's name takes precedence.
+fn resolve(
+    names: &[String],
+    fileservers: &[Fileserver],
+) -> Result<BTreeSet<FileserverId>, SimulationError> {
+    let mut ids = BTreeSet::new();
+    for name in names {
+        let active = || fileservers.iter().filter(|server| server.intent != Intent::Retire);
+        let mut matching: Vec<_> = active().filter(|server| server.name == *name).collect();
+        if matching.is_empty() {
+            matching = active().filter(|server| server.rack == *name).collect();
+        }
+        if matching.is_empty() {
+            return Err(SimulationError::Invalid(format!("no fileserver or rack is named {name}")));
+        }
+        ids.extend(matching.iter().map(|server| server.id));
+    }
+    Ok(ids)
+}

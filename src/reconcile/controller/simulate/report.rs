@@ -1,0 +1,240 @@
+//! Subtracts the simulation without the change from the one with it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use trued_goals::file::GoalKind;
+use trued_model::finding::Subject;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::simulation::{
+    DiskChange, GoalConflict, MAX_LISTED_SUBJECTS, SimulationReport, SubjectGroup,
+};
+use trued_model::{ByteSize, Millis};
+use trued_planner::limits::FLEET_IN_FLIGHT;
+use trued_revisions::Definitions;
+
+use super::ledger::{Action, Kind};
+use super::sample::scale;
+use super::world::{Blocked, Outcome, scale_signed};
+
+type Names = BTreeMap<RepositoryId, String>;
+
+pub(super) fn difference(before: &Outcome, after: &Outcome, names: &Names) -> SimulationReport {
+    let actions = additional(before, after);
+    let count = |kinds: &[Kind]| {
+        let matching = actions.iter().filter(|action| kinds.contains(&action.effect.kind));
+        scale(1, matching.map(|action| action.weight).sum())
+    };
+    let repositories: BTreeSet<_> =
+        actions.iter().filter_map(|action| action.attempt.plan.repository_id).collect();
+    let transferred = |action: &&Action| {
+        scale(ByteSize::from_i64(action.effect.stored.max(0)).as_u64(), action.weight)
+    };
+
+    let simulated = actions.iter().map(|action| action.ended_after).max().unwrap_or_default();
+    let bound = tightest_limit(&actions, after);
+    let duration = simulated.max(bound.as_ref().map_or(Duration::ZERO, |bound| bound.time));
+    let pending: u64 = before.ledger.actions.iter().map(|action| action.weight).sum();
+    SimulationReport {
+        created: count(&[Kind::Created]),
+        moved: count(&[Kind::Moved]),
+        removed: count(&[Kind::Removed, Kind::Trimmed]),
+        repositories: weighted_count(&repositories, after),
+        bytes: ByteSize::new(actions.iter().map(transferred).sum()),
+        raised: count(&[Kind::Raised]),
+        lowered: count(&[Kind::Lowered]),
+        programs: count(&[Kind::Program, Kind::HarmlessProgram]),
+        duration_ms: Millis::from(duration),
+        binding_limit: bound.filter(|bound| bound.time * 3 >= duration).map(|bound| bound.limit),
+        disks: disks(&actions, after),
+        blocked: blocked(before, after, names),
+        deleted: deleted(&actions, after, names),
+        conflicts: conflicts(before, after, names),
+        approvals: after
+            .approvals
+            .iter()
+            .filter(|(name, _)| !before.approvals.contains_key(*name))
+            .map(|(name, reason)| format!("circuit breaker {name} trips: {reason}"))
+            .collect(),
+        pending_anyway: scale(1, pending),
+        sample: None,
+        incomplete: Vec::new(),
+    }
+}
+
+/// Whether the change makes a balance goal move replicas.
+pub(super) fn rebalances(before: &Outcome, after: &Outcome, definitions: &Definitions) -> bool {
+    let goals = additional(before, after).into_iter().map(|action| &action.attempt.goal);
+    goals.filter_map(|name| definitions.goals.get(name)).any(|goal| goal.kind == GoalKind::Balance)
+}
+
+/// Returns the actions that happen only with the change.
+fn additional<'a>(before: &Outcome, after: &'a Outcome) -> Vec<&'a Action> {
+    let key = |action: &Action| (action.effect.kind, action.attempt.subject.clone());
+    let mut pending: BTreeMap<_, Vec<&Action>> = BTreeMap::new();
+    for action in &before.ledger.actions {
+        pending.entry(key(action)).or_default().push(action);
+    }
+    let mut actions: Vec<_> = after.ledger.actions.iter().collect();
+    actions.retain(|action| pending.get_mut(&key(action)).and_then(Vec::pop).is_none());
+
+    // A goal that balances disks may choose other replicas for the same purpose.
+    let mut moves: BTreeMap<_, Vec<&Action>> = BTreeMap::new();
+    for action in pending.into_values().flatten() {
+        if matches!(action.effect.kind, Kind::Moved | Kind::Vacated) {
+            moves
+                .entry((action.effect.kind, action.attempt.goal.clone()))
+                .or_default()
+                .push(action);
+        }
+    }
+    actions.retain(|action| {
+        let same_goal = moves.get_mut(&(action.effect.kind, action.attempt.goal.clone()));
+        same_goal.and_then(Vec::pop).is_none()
+    });
+    actions
+}
+
+fn weighted_count(repositories: &BTreeSet<RepositoryId>, outcome: &Outcome) -> u64 {
+    scale(1, repositories.iter().map(|id| outcome.weights.of(Some(*id))).sum())
+}
+
+/// The time that the work needs at least because of a limit.
+struct Bound {
+    limit: String,
+    time: Duration,
+}
+
+/// Spreads the work over the slots of each limit. This also gives the duration of a sample, which
+/// is too small to reach the limits.
+fn tightest_limit(actions: &[&Action], outcome: &Outcome) -> Option<Bound> {
+    let racks: BTreeMap<_, _> =
+        outcome.fileservers.iter().map(|server| (server.id, server.rack_id.0)).collect();
+    // Microseconds by limit and by the fileserver or rack that it applies to.
+    let mut times: BTreeMap<(String, i64), u64> = BTreeMap::new();
+    let mut occupy = |limit: String, scope: i64, work: Duration, slots: u32, weight: u64| {
+        let share = work.checked_div(slots).unwrap_or_default();
+        let share = u64::try_from(share.as_micros()).unwrap_or(u64::MAX);
+        let total = times.entry((limit, scope)).or_default();
+        *total = total.saturating_add(scale(share, weight));
+    };
+    let mut throttled = BTreeSet::new();
+    for Action { attempt, took, weight, .. } in actions.iter().copied() {
+        let Some(repair) = outcome.repairs.get(&attempt.repair) else { continue };
+        let throttle = &repair.throttle;
+        let limit = |key: &str| format!("{}.{key}", repair.name);
+        let minute = Duration::from_mins(1);
+        occupy(FLEET_IN_FLIGHT.to_owned(), 0, *took, outcome.fleet_in_flight, *weight);
+        occupy(limit("in_flight"), 0, *took, throttle.in_flight, *weight);
+        occupy(limit("starts_per_minute"), 0, minute, throttle.starts_per_minute, *weight);
+        let ends = [attempt.plan.source_id, attempt.plan.destination_id];
+        for id in ends.iter().flatten() {
+            occupy(limit("per_fileserver"), id.0, *took, throttle.per_fileserver, *weight);
+        }
+        for rack in ends.iter().flatten().filter_map(|id| racks.get(id)).collect::<BTreeSet<_>>() {
+            occupy(limit("per_rack"), *rack, *took, throttle.per_rack, *weight);
+        }
+        if *took > outcome.interval && attempt.plan.bytes_per_second > 0 {
+            throttled.insert((*took, limit("bytes_per_second")));
+        }
+    }
+    let slots = times.into_iter().map(|((limit, _), time)| (Duration::from_micros(time), limit));
+    // One large transfer may take longer than all the others together.
+    let (time, limit) = slots.chain(throttled).max()?;
+    Some(Bound { limit, time })
+}
+
+fn disks(actions: &[&Action], outcome: &Outcome) -> Vec<DiskChange> {
+    let mut growth: BTreeMap<FileserverId, i64> = BTreeMap::new();
+    for action in actions {
+        if let Some(id) = action.attempt.plan.destination_id {
+            let total = growth.entry(id).or_default();
+            *total = total.saturating_add(scale_signed(action.effect.stored, action.weight));
+        }
+    }
+    let mut disks = Vec::new();
+    for server in &outcome.fileservers {
+        let Some(bytes) = growth.get(&server.id).filter(|bytes| **bytes != 0) else { continue };
+        disks.push(DiskChange {
+            fileserver: server.name.clone(),
+            capacity: server.capacity,
+            before: server.disk_used,
+            after: ByteSize::from_i64(server.disk_used.as_i64().saturating_add(*bytes).max(0)),
+        });
+    }
+    disks.sort_by_key(|disk| Reverse(disk.after.as_u64().abs_diff(disk.before.as_u64())));
+    disks
+}
+
+fn blocked(before: &Outcome, after: &Outcome, names: &Names) -> Vec<SubjectGroup> {
+    let anyway: BTreeSet<_> = before.blocked.iter().map(|row| (&row.goal, &row.subject)).collect();
+    let new = after.blocked.iter().filter(|row| !anyway.contains(&(&row.goal, &row.subject)));
+    group(new, after, names)
+}
+
+fn deleted(actions: &[&Action], outcome: &Outcome, names: &Names) -> Vec<SubjectGroup> {
+    let mut rows = Vec::new();
+    for Action { attempt, effect, .. } in actions.iter().copied() {
+        let reason = match effect.kind {
+            Kind::Trimmed => "surplus replicas are quarantined".to_owned(),
+            Kind::Purged => "purged from the disk".to_owned(),
+            Kind::Program => format!("repair {} runs a program that may delete", attempt.repair),
+            Kind::Deleted => format!("deleted by repair {}", attempt.repair),
+            _ => continue,
+        };
+        rows.push(Blocked { goal: attempt.goal.clone(), subject: attempt.subject.clone(), reason });
+    }
+    group(rows.iter(), outcome, names)
+}
+
+fn group<'a>(
+    rows: impl Iterator<Item = &'a Blocked>,
+    outcome: &Outcome,
+    names: &Names,
+) -> Vec<SubjectGroup> {
+    let mut groups: BTreeMap<_, Vec<&Subject>> = BTreeMap::new();
+    for Blocked { goal, subject, reason } in rows {
+        groups.entry((goal, reason)).or_default().push(subject);
+    }
+    let mut result = Vec::new();
+    for ((goal, reason), subjects) in groups {
+        let weights = subjects.iter().map(|subject| outcome.weights.of(subject.repository()));
+        let count = scale(1, weights.sum());
+        let mut subjects: Vec<_> =
+            subjects.iter().map(|subject| name_of(subject, outcome, names)).collect();
+        subjects.sort();
+        subjects.truncate(MAX_LISTED_SUBJECTS);
+        result.push(SubjectGroup { goal: goal.clone(), reason: reason.clone(), count, subjects });
+    }
+    result
+}
+
+fn name_of(subject: &Subject, outcome: &Outcome, names: &Names) -> String {
+    let repository = subject.repository().and_then(|id| names.get(&id));
+    let fileserver = outcome.fileservers.iter().find(|row| Some(row.id) == subject.fileserver());
+    match (subject, repository, fileserver) {
+        (_, Some(name), Some(server)) => format!("{name} on {}", server.name),
+        (_, Some(name), None) => name.clone(),
+        (Subject::Fileserver(_), _, Some(server)) => server.name.clone(),
+        _ => subject.to_string(),
+    }
+}
+
+fn conflicts(before: &Outcome, after: &Outcome, names: &Names) -> Vec<GoalConflict> {
+    let mut conflicts = Vec::new();
+    for (goals, repositories) in &after.ledger.conflicts {
+        let new = match before.ledger.conflicts.get(goals) {
+            Some(anyway) => repositories - anyway,
+            None => repositories.clone(),
+        };
+        if let Some(first) = new.first() {
+            conflicts.push(GoalConflict {
+                goals: goals.clone(),
+                repositories: weighted_count(&new, after),
+                example: name_of(&Subject::Repository(*first), after, names),
+            });
+        }
+    }
+    conflicts
+}

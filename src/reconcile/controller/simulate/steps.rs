@@ -1,0 +1,234 @@
+//! Records what a worker records when a step succeeds. Agents are assumed to confirm whatever the
+//! database says about their replicas.
+
+use trued_db::purges::{self, PendingPurge, PurgeDecision};
+use trued_db::removals::{self, QuarantineRecord, RemovalDecision};
+use trued_db::removed_replicas::{self, RemovedReplica};
+use trued_db::replicas::{self, ReplicaMeasurement, WriteOutcome};
+use trued_db::{Database, DatabaseError, fileservers, maintenance, repositories};
+use trued_model::ByteSize;
+use trued_model::attempt::Attempt;
+use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::step::Step;
+
+use super::ledger::{Effect, Kind};
+
+pub(super) const fn changes_placement(step: Step) -> bool {
+    matches!(
+        step,
+        Step::Replicate
+            | Step::Move
+            | Step::MoveRemoved
+            | Step::Remove
+            | Step::Resume
+            | Step::Purge
+            | Step::Resync
+            | Step::SetReplication
+    )
+}
+
+/// Performs an attempt. [`DatabaseError::Rejected`] means that a worker would refuse it too.
+pub(super) async fn perform(db: &Database, attempt: &Attempt) -> trued_db::Result<Effect> {
+    let plan = &attempt.plan;
+    if let Some(change) = plan.factor_change {
+        if change.from == change.to {
+            return Err(refusal(format!("the replication factor is already {}", change.to)));
+        }
+        repositories::apply_factor_change(db, attempt).await?;
+        return Ok(Effect::new(if change.lowers() { Kind::Lowered } else { Kind::Raised }));
+    }
+    let (Some(id), Some(target)) = (plan.repository_id, plan.destination_id) else {
+        return Err(refusal("the plan has no replica"));
+    };
+    let replicas = repositories::replicas_of(db, &[id]).await?;
+    let step = StepRun { db, attempt, id, target, replicas };
+    match (plan.step, step.replica().map(|replica| replica.state)) {
+        (Step::Purge, _) => step.purge().await,
+        (Step::MoveRemoved, _) => step.move_removed().await,
+        (Step::Replicate, _) if plan.source_id.is_none() => {
+            written(replicas::reinstate(db, id, target, attempt.epoch).await?)?;
+            Ok(Effect::new(Kind::Other))
+        }
+        (Step::Replicate, _) => step.copy(None).await,
+        (Step::Move, _) => step.copy(attempt.subject.fileserver()).await,
+        (Step::Resync, _) => step.resync().await,
+        (Step::Resume, Some(ReplicaState::Creating)) => {
+            written(replicas::abandon_copy(db, id, target, attempt.epoch).await?)?;
+            Ok(Effect::new(Kind::Other))
+        }
+        (Step::Remove, _) | (Step::Resume, Some(ReplicaState::Removing)) => step.remove().await,
+        _ => Err(refusal("no interrupted operation is left to resume")),
+    }
+}
+
+fn refusal(reason: impl Into<String>) -> DatabaseError {
+    DatabaseError::Rejected(reason.into())
+}
+
+fn written(outcome: WriteOutcome) -> trued_db::Result<()> {
+    if outcome == WriteOutcome::Written { Ok(()) } else { Err(refusal("the repository changed")) }
+}
+
+/// A step on one replica.
+struct StepRun<'a> {
+    db: &'a Database,
+    attempt: &'a Attempt,
+    id: RepositoryId,
+    target: FileserverId,
+    replicas: Vec<Replica>,
+}
+
+impl StepRun<'_> {
+    fn replica(&self) -> Option<&Replica> {
+        self.replicas.iter().find(|replica| replica.fileserver_id == self.target)
+    }
+
+    async fn repository(&self) -> trued_db::Result<Repository> {
+        let found = repositories::by_id(self.db, self.id).await?;
+        found.ok_or_else(|| refusal("the repository no longer exists"))
+    }
+
+    async fn hosts(&self) -> trued_db::Result<Vec<Fileserver>> {
+        let ids: Vec<_> = self.replicas.iter().map(|replica| replica.fileserver_id).collect();
+        fileservers::by_ids(self.db, &ids).await
+    }
+
+    /// Returns the replicas whose checksums a worker would confirm. Only a purge in the quarantine
+    /// may rely on the target's own replica and on those that do not count.
+    fn confirmed(&self, hosts: &[Fileserver], any_readable: bool) -> Vec<FileserverId> {
+        let is_confirmed = |replica: &&Replica| {
+            let Some(host) = hosts.iter().find(|host| host.id == replica.fileserver_id) else {
+                return false;
+            };
+            let is_readable = replica.in_sync
+                && replica.verified_at.is_some()
+                && matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
+                && host.health != Health::Offline
+                && host.empty_since.is_none();
+            let counts = host.id != self.target
+                && host.counts_for_replication
+                && replica.state == ReplicaState::Live;
+            is_readable && (any_readable || counts)
+        };
+        self.replicas.iter().filter(is_confirmed).map(|replica| replica.fileserver_id).collect()
+    }
+
+    const fn measurement(&self, repository: &Repository) -> ReplicaMeasurement {
+        ReplicaMeasurement {
+            fileserver_id: self.target,
+            checksum: repository.checksum,
+            bytes: Some(repository.bytes),
+            pack_stats: None,
+            verified_generation: Some(0),
+        }
+    }
+
+    async fn copy(&self, leaving: Option<FileserverId>) -> trued_db::Result<Effect> {
+        let Self { db, id, target, .. } = *self;
+        let epoch = self.attempt.epoch;
+        let repository = self.repository().await?;
+        for replica in &self.replicas {
+            if replica.state == ReplicaState::Creating && replica.fileserver_id != target {
+                replicas::abandon_copy(db, id, replica.fileserver_id, epoch).await?;
+            }
+        }
+        written(replicas::begin_copy(db, id, target, epoch).await?)?;
+        if let Some(source) = self.attempt.plan.source_id {
+            maintenance::record_source(db, id, target, source).await?;
+        }
+        let measured = self.measurement(&repository);
+        let version = repository.version;
+        written(replicas::finish_move(db, id, version, epoch, &measured, leaving).await?)?;
+        let kind = if leaving.is_some() { Kind::Moved } else { Kind::Created };
+        Ok(Effect { stored: repository.bytes.as_i64(), ..Effect::new(kind) })
+    }
+
+    async fn resync(&self) -> trued_db::Result<Effect> {
+        let Self { db, id, target, .. } = *self;
+        let epoch = self.attempt.epoch;
+        let repository = self.repository().await?;
+        if self.replica().is_some_and(|replica| replica.corruption.is_some()) {
+            written(maintenance::record_rebuild(db, id, target, epoch).await?)?;
+        }
+        let measured = [self.measurement(&repository)];
+        written(replicas::record(db, id, repository.version, epoch, &measured).await?)?;
+        Ok(Effect::new(Kind::Other))
+    }
+
+    async fn remove(&self) -> trued_db::Result<Effect> {
+        let Self { db, id, target, .. } = *self;
+        let epoch = self.attempt.epoch;
+        let state = self.replica().ok_or_else(|| refusal("the replica no longer exists"))?.state;
+        let repository = self.repository().await?;
+        let version = repository.version;
+        let hosts = self.hosts().await?;
+        let confirmed = self.confirmed(&hosts, false);
+        if state == ReplicaState::Removing {
+            if confirmed.len() < repository.replication_factor as usize
+                && let Some(checksum) = &repository.checksum
+            {
+                written(removals::cancel(db, id, target, version, epoch, checksum).await?)?;
+                return Ok(Effect::new(Kind::Other));
+            }
+        } else {
+            let decision = removals::begin(db, id, target, version, epoch, &confirmed).await?;
+            if !matches!(decision, RemovalDecision::Marked) {
+                return Err(refusal("the replica is still needed"));
+            }
+        }
+        let counts = hosts.iter().any(|host| host.id == target && host.counts_for_replication);
+        self.quarantine(match state {
+            ReplicaState::Leaving => Kind::Vacated,
+            ReplicaState::Live if counts => Kind::Trimmed,
+            _ => Kind::Removed,
+        })
+        .await
+    }
+
+    async fn quarantine(&self, kind: Kind) -> trued_db::Result<Effect> {
+        let Self { db, id, target, attempt, .. } = *self;
+        let bytes = self.replica().map_or(ByteSize::ZERO, |replica| replica.bytes);
+        let path = format!("simulated/{}", attempt.id);
+        let record = QuarantineRecord { path, bytes, reason: attempt.repair.clone() };
+        written(removals::finish(db, id, target, attempt.epoch, Some(&record)).await?)?;
+        Ok(Effect { kind, stored: -bytes.as_i64(), quarantined: bytes.as_i64() })
+    }
+
+    async fn move_removed(&self) -> trued_db::Result<Effect> {
+        let Self { db, id, target, attempt, .. } = *self;
+        let replica = RemovedReplica { repository: id, fileserver: target, epoch: attempt.epoch };
+        written(removed_replicas::invalidate(db, replica).await?)?;
+        let (Some(_), Some(from)) = (attempt.plan.source_id, attempt.subject.fileserver()) else {
+            return self.quarantine(Kind::Vacated).await;
+        };
+        let bytes = attempt.plan.bytes;
+        written(removed_replicas::finish_copy(db, replica, bytes, from).await?)?;
+        Ok(Effect { stored: bytes.as_i64(), ..Effect::new(Kind::Moved) })
+    }
+
+    async fn purge(&self) -> trued_db::Result<Effect> {
+        let Self { db, id, target, attempt, .. } = *self;
+        let path = attempt.plan.path.as_deref();
+        let confirmed = self.confirmed(&self.hosts().await?, path.is_some());
+        let epoch = attempt.epoch;
+        let purge = PendingPurge { repository: id, fileserver: target, epoch, path, name: None };
+        match purges::begin(db, purge, &confirmed).await? {
+            PurgeDecision::Allowed(_) => {}
+            PurgeDecision::Denied(reason) | PurgeDecision::NeedsOperator(reason) => {
+                return Err(refusal(reason));
+            }
+            PurgeDecision::NotFound | PurgeDecision::StaleEpoch => {
+                return Err(refusal("nothing is left to purge"));
+            }
+        }
+        written(purges::finish(db, purge).await?)?;
+        let purged = Effect::new(Kind::Purged);
+        Ok(if path.is_some() {
+            Effect { quarantined: -attempt.plan.bytes.as_i64(), ..purged }
+        } else {
+            let bytes = self.replica().map_or(attempt.plan.bytes, |replica| replica.bytes);
+            Effect { stored: -bytes.as_i64(), ..purged }
+        })
+    }
+}

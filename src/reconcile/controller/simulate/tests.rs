@@ -1,0 +1,231 @@
+//! Tests of plans on small fleets with the built-in goals.
+
+use std::sync::Arc;
+
+use trued_db::scratch::ScratchDatabase;
+use trued_db::simulation::{SimulationDatabase, Snapshot};
+use trued_db::{fileservers, repositories};
+use trued_goals::session::GoalEvaluator;
+use trued_model::grant::Role;
+use trued_model::revision::DefinitionFiles;
+use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
+use trued_revisions::Definitions;
+use trued_rpc::AgentClient;
+use trued_testkit::mtls::credentials;
+use trued_testkit::on_each_engine;
+
+use super::Simulator;
+use crate::ControllerSettings;
+use crate::testing::{CONTROLLER_SEED, ControllerFixture, setup};
+
+const ON_FS_1: &str = "fileserver = 'fs-1'";
+
+struct Fleet {
+    fixture: ControllerFixture,
+    simulator: Simulator,
+}
+
+/// Creates fileservers in separate racks, and repositories on the first three.
+async fn fleet_in(scratch: ScratchDatabase, servers: u8, repositories: usize) -> Fleet {
+    let fixture = setup(scratch, servers).await;
+    let report_disks = r"
+        UPDATE fileservers
+           SET capacity = 1099511627776, disk_free = 1099511627776, disk_used = 100000,
+               seen_at = (SELECT now FROM clock)";
+    fixture.execute(report_disks).await;
+    for number in 0..repositories {
+        fixture.repository(&format!("r{number:02}"), 3, 3).await;
+    }
+    fixture.execute("UPDATE replicas SET verified_at = (SELECT now FROM clock)").await;
+    let simulator = Simulator::new(
+        fixture.db().clone(),
+        GoalEvaluator::new(fixture.db().url()).unwrap(),
+        ControllerSettings::default(),
+        AgentClient::new(&credentials("c", Role::Controller, CONTROLLER_SEED)).unwrap(),
+    );
+    Fleet { fixture, simulator }
+}
+
+async fn fleet(servers: u8, repositories: usize) -> Fleet {
+    fleet_in(ScratchDatabase::sqlite().await.unwrap(), servers, repositories).await
+}
+
+impl Fleet {
+    async fn try_plan(
+        &self,
+        goals: &[(String, String)],
+        scenario: &Scenario,
+    ) -> Result<SimulationReport, SimulationError> {
+        let engine = self.simulator.evaluator.engine();
+        let current = Definitions::builtin(engine);
+        let mut files = current.files.clone();
+        files.operator = goals.iter().cloned().collect::<DefinitionFiles>();
+        let proposed = Definitions::parse(current.revision + 1, files, Vec::new(), engine);
+        assert!(proposed.errors.is_empty(), "{:?}", proposed.errors);
+        self.simulator.run(Arc::new(current), Arc::new(proposed), scenario).await
+    }
+
+    async fn plan(&self, goals: &[(String, String)]) -> SimulationReport {
+        complete(self.try_plan(goals, &Scenario::default()).await.unwrap())
+    }
+
+    async fn what_if(&self, scenario: Scenario) -> SimulationReport {
+        complete(self.try_plan(&[], &scenario).await.unwrap())
+    }
+}
+
+fn complete(report: SimulationReport) -> SimulationReport {
+    assert!(report.incomplete.is_empty(), "{report:#?}");
+    report
+}
+
+fn goal(name: &str, header: &str, sql: &str) -> (String, String) {
+    let text = format!("-- goal: {name}\n-- summary: A test.\n{header}\n\n{sql}\n");
+    (format!("goals/{name}.sql"), text)
+}
+
+fn rule(name: &str, forbidden: &str) -> (String, String) {
+    let sql = format!("SELECT repository_id, fileserver_id FROM placements WHERE {forbidden}");
+    goal(name, "-- kind: placement\n-- subject: replica\n-- repair: relocate", &sql)
+}
+
+fn factor(name: &str, factor: u32) -> (String, String) {
+    let sql = format!(
+        "SELECT id AS repository_id, {factor} AS desired_replicas FROM repositories \
+         WHERE replication_factor <> {factor} AND removed_at IS NULL"
+    );
+    goal(name, "-- subject: repository\n-- repair: set-replication", &sql)
+}
+
+fn names(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+/// Returns the created, moved and removed replicas.
+const fn counts(report: &SimulationReport) -> [u64; 3] {
+    [report.created, report.moved, report.removed]
+}
+
+on_each_engine! {
+    async fn copy_has_the_same_rows(scratch) {
+        let Fleet { fixture, .. } = fleet_in(scratch, 4, 0).await;
+        let ids = [fixture.repository("a", 3, 3).await, fixture.repository("b", 3, 2).await];
+        let copy = SimulationDatabase::create().await.unwrap();
+        let snapshot = Snapshot::read(fixture.db(), &copy, None).await.unwrap();
+        copy.restore(&snapshot).await.unwrap();
+        let (live, copy) = (fixture.db(), copy.database());
+        assert_eq!(copy.now().await.unwrap(), snapshot.now);
+        for id in ids {
+            assert_eq!(
+                repositories::by_id(copy, id).await.unwrap(),
+                repositories::by_id(live, id).await.unwrap()
+            );
+            assert_eq!(
+                repositories::replicas_of(copy, &[id]).await.unwrap(),
+                repositories::replicas_of(live, &[id]).await.unwrap()
+            );
+        }
+        let copied = fileservers::all(copy).await.unwrap();
+        assert_eq!(copied.len(), 4);
+        assert!(copied.iter().all(|server| server.keys.is_empty()), "components are private");
+    }
+
+    async fn placement_rule_moves_replicas_only_in_the_copy(scratch) {
+        let fleet = fleet_in(scratch, 4, 6).await;
+        let report = fleet.plan(&[rule("not-on-1", ON_FS_1)]).await;
+        assert_eq!((counts(&report), report.repositories), ([0, 6, 0], 6), "{report:#?}");
+        assert!(report.blocked.is_empty() && report.deleted.is_empty(), "{report:#?}");
+        let shrinks = |name: &str| {
+            let disk = report.disks.iter().find(|disk| disk.fileserver == name).unwrap();
+            disk.after < disk.before
+        };
+        assert!(shrinks("fs-1") && !shrinks("fs-4"));
+
+        let changes = r"
+            SELECT (SELECT count(*) FROM findings) + (SELECT count(*) FROM attempt_history)
+                   + (SELECT count(*) FROM evaluations)
+                   + (SELECT count(*) FROM replicas WHERE fileserver_id = 4 OR state <> 'live')";
+        assert_eq!(fleet.fixture.query_i64(changes).await, 0);
+    }
+}
+
+#[tokio::test]
+async fn impossible_rule_lists_the_blocked_replicas() {
+    let report = fleet(3, 2).await.plan(&[rule("not-on-1", ON_FS_1)]).await;
+    assert_eq!(counts(&report), [0, 0, 0]);
+    assert_eq!(report.blocked.len(), 1, "{report:#?}");
+    assert_eq!(report.blocked[0].subjects, ["r00 on fs-1", "r01 on fs-1"]);
+}
+
+#[tokio::test]
+async fn raised_factors_create_replicas() {
+    let report = fleet(4, 5).await.plan(&[factor("four", 4)]).await;
+    assert_eq!((report.raised, counts(&report)), (5, [5, 0, 0]), "{report:#?}");
+}
+
+#[tokio::test]
+async fn confirmed_lowering_exceeds_the_budget_and_trims_after_the_grace_period() {
+    let report = fleet(3, 12).await.plan(&[factor("two", 2)]).await;
+    assert_eq!((report.lowered, counts(&report)), (12, [0, 0, 12]), "{report:#?}");
+    assert_eq!(report.deleted[0].count, 12);
+}
+
+#[tokio::test]
+async fn evacuation_replaces_and_removes_replicas() {
+    let scenario = Scenario { evacuate: names(&["fs-1"]), ..Scenario::default() };
+    let report = fleet(4, 5).await.what_if(scenario).await;
+    assert_eq!(counts(&report), [5, 0, 5], "{report:#?}");
+    assert!(report.deleted.is_empty());
+}
+
+#[tokio::test]
+async fn lost_rack_is_blocked_until_a_fileserver_is_added() {
+    let fleet = fleet(3, 4).await;
+    let mut scenario = Scenario { lose: names(&["rack-1"]), ..Scenario::default() };
+    let report = fleet.what_if(scenario.clone()).await;
+    assert_eq!(report.created, 0);
+    assert_eq!(report.blocked[0].count, 4, "{report:#?}");
+
+    scenario.add.push("rack-9,disk=hdd".parse().unwrap());
+    let report = fleet.what_if(scenario).await;
+    assert_eq!(counts(&report), [4, 0, 0], "{report:#?}");
+    assert!(report.blocked.is_empty(), "{report:#?}");
+}
+
+#[tokio::test]
+async fn pending_work_is_not_attributed_to_the_change() {
+    let fleet = fleet(4, 0).await;
+    fleet.fixture.repository("incomplete", 3, 2).await;
+    let report = fleet.plan(&[]).await;
+    assert_eq!((counts(&report), report.pending_anyway), ([0, 0, 0], 1), "{report:#?}");
+}
+
+#[tokio::test]
+async fn goals_that_undo_each_other_are_named() {
+    let report = fleet(5, 2).await.plan(&[factor("five", 5), factor("four", 4)]).await;
+    let named = report.conflicts.iter().any(|conflict| conflict.goals == ["five", "four"]);
+    assert!(named, "{report:#?}");
+}
+
+#[tokio::test]
+async fn sample_is_scaled_to_the_fleet() {
+    let mut fleet = fleet(4, 40).await;
+    fleet.simulator.max_repositories = 12;
+    let report = fleet.plan(&[rule("not-on-1", ON_FS_1)]).await;
+    assert!(report.sample.unwrap().simulated < 12);
+    assert_eq!(report.moved, 40, "{report:#?}");
+}
+
+#[tokio::test]
+async fn unknown_fileserver_is_refused() {
+    let scenario = Scenario { lose: names(&["fs-9"]), ..Scenario::default() };
+    let result = fleet(3, 0).await.try_plan(&[], &scenario).await;
+    assert!(matches!(result, Err(SimulationError::Invalid(_))), "{result:?}");
+}
+
+#[tokio::test]
+async fn third_concurrent_plan_is_refused() {
+    let fleet = fleet(3, 0).await;
+    let _running = fleet.simulator.permits.try_acquire_many(2).unwrap();
+    assert_eq!(fleet.try_plan(&[], &Scenario::default()).await, Err(SimulationError::Busy));
+}

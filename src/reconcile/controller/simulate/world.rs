@@ -1,0 +1,508 @@
+//! One simulation: a controller without loops, instant agents, and a clock that jumps from one
+//! event to the next.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use trued_db::simulation::SimulationDatabase;
+use trued_db::{Database, DatabaseError, attempts, circuit_breakers, fileservers, goals, limits};
+use trued_goals::SqlEngine;
+use trued_goals::session::GoalEvaluator;
+use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome};
+use trued_model::circuit_breaker::{PARTITIONED, REBUILT, START};
+use trued_model::finding::{Deferral, Finding, FindingState, Subject};
+use trued_model::fleet::Fileserver;
+use trued_model::id::{FindingId, RepositoryId};
+use trued_model::rng::Rng;
+use trued_model::step::Step;
+use trued_model::{ByteSize, Timestamp};
+use trued_notify::{AttemptNotifier, ReconcileTrigger};
+use trued_planner::RepairSet;
+use trued_planner::limits::LimitOverrides;
+use trued_revisions::{ActiveDefinitions, Definitions};
+
+use super::change::Change;
+use super::ledger::{Action, Effect, Kind, Ledger};
+use super::sample::{Weights, scale};
+use super::{Simulator, steps};
+use crate::dispatch::{self, DispatchState};
+use crate::evaluate::candidate_set::CandidateRefresher;
+use crate::evaluate::one_goal::{self, EvaluationRequest, EvaluationResult};
+use crate::{Controller, ControllerContext};
+
+/// Rate of a transfer that no bandwidth limit applies to.
+const ASSUMED_RATE: ByteSize = ByteSize::mib(100);
+/// Delays are skipped until this time. It is less than a day, so that no daily budget is renewed.
+const HORIZON: Duration = Duration::from_hours(22);
+/// Jumps of an idle clock. The first outlasts retries, and the second the usual grace periods.
+const JUMPS: [Duration; 2] = [Duration::from_mins(2), Duration::from_mins(61)];
+/// Work that ends this long after the horizon is still followed by the jumps.
+const FOLLOW_UP: Duration = Duration::from_mins(45);
+/// Step of the clock while findings wait for a rate limit or for further evaluations.
+const SHORT_WAIT: Duration = Duration::from_secs(5);
+const MAX_SHORT_WAITS: u32 = 100;
+/// While attempts keep starting, goals are evaluated after this many rounds.
+const ROUNDS_PER_EVALUATION: u32 = 25;
+/// Rounds at one instant, which may be needed to get past findings that cannot start.
+const MAX_ROUNDS_AT_ONCE: u32 = 50;
+/// Backoff of a finding that the simulation is done with.
+const NEVER: Duration = Duration::from_hours(24 * 365);
+const ACTOR: &str = "plan";
+
+/// A finding that was left open.
+#[derive(Debug)]
+pub(super) struct Blocked {
+    pub(super) goal: String,
+    pub(super) subject: Subject,
+    pub(super) reason: String,
+}
+
+/// What happened in a world.
+#[derive(Debug)]
+pub(super) struct Outcome {
+    pub(super) ledger: Ledger,
+    pub(super) blocked: Vec<Blocked>,
+    /// Reasons of the circuit breakers that tripped, by name.
+    pub(super) approvals: BTreeMap<String, String>,
+    pub(super) incomplete: BTreeSet<String>,
+    /// As they were at the start.
+    pub(super) fileservers: Vec<Fileserver>,
+    /// With the limits that operators have set.
+    pub(super) repairs: RepairSet,
+    pub(super) fleet_in_flight: u32,
+    pub(super) interval: Duration,
+    pub(super) weights: Weights,
+}
+
+struct Running {
+    attempt: Attempt,
+    takes: Duration,
+    ends_at: Timestamp,
+}
+
+pub(super) struct World {
+    pub(super) scratch: SimulationDatabase,
+    pub(super) context: Arc<ControllerContext>,
+    /// The simulated goals, in their SQLite variants.
+    pub(super) definitions: Arc<Definitions>,
+    pub(super) weights: Weights,
+    pub(super) now: Timestamp,
+    /// Simulated time, without the jumps over delays.
+    worked: Duration,
+    dispatch: DispatchState,
+    running: Vec<Running>,
+    ledger: Ledger,
+    harmless: BTreeSet<String>,
+    /// Goals that still evaluate.
+    goals: BTreeSet<String>,
+    /// Repositories that changed since all goals were evaluated.
+    touched: BTreeSet<RepositoryId>,
+    /// Findings that get no further attempt, with the reason if a worker would refuse it.
+    finished: BTreeMap<FindingId, Option<String>>,
+    /// Circuit breakers that stay as they are, because the change did not trip them.
+    unapproved: BTreeSet<String>,
+    approvals: BTreeMap<String, String>,
+    incomplete: BTreeSet<String>,
+}
+
+impl World {
+    pub(super) async fn new(
+        simulator: &Simulator,
+        scratch: SimulationDatabase,
+        live: &Definitions,
+        change: &Change,
+    ) -> trued_db::Result<Self> {
+        let db = scratch.database();
+        let (files, overrides) = (live.files.clone(), live.overrides.clone());
+        let mut definitions =
+            Definitions::parse(live.revision, files, overrides, SqlEngine::Sqlite);
+        let simulated = live.goals.values().filter(|goal| change.simulates(live, goal));
+        let (goals, missing): (BTreeSet<_>, BTreeSet<_>) = simulated
+            .map(|goal| goal.name.clone())
+            .partition(|name| definitions.goals.contains_key(name));
+        definitions.goals.retain(|name, _| goals.contains(name));
+        let digests =
+            definitions.goals.iter().map(|(name, goal)| (name.clone(), goal.digest.clone()));
+        let digests = digests.collect();
+        scratch.keep_goals(&digests).await?;
+
+        let active = ActiveDefinitions::fixed(definitions);
+        let definitions = active.current();
+        let controller = Controller {
+            name: ACTOR.to_owned(),
+            settings: simulator.settings.clone(),
+            database: db.clone(),
+            source: GoalEvaluator::new(db.url())
+                .map_err(|error| DatabaseError::Rejected(error.message))?,
+            definitions: active,
+            agents: simulator.agents.clone(),
+            previous_agents: None,
+            notifier: AttemptNotifier::in_process(),
+            trigger: ReconcileTrigger::new(),
+            metrics: Arc::default(),
+            rate: Arc::new(AtomicU32::new(100)),
+            // The same question gets the same answer.
+            rng: Arc::new(Rng::new(0)),
+        };
+        let context = controller.into_context();
+        // No heartbeats run here. An empty record keeps the startup circuit breaker from tripping.
+        context.update_reachability(|_| ());
+
+        let tripped = circuit_breakers::all(db).await?.into_iter().filter(|row| row.tripped);
+        let mut unapproved: BTreeSet<_> = tripped.map(|row| row.name).collect();
+        unapproved.extend([START, PARTITIONED, REBUILT].map(str::to_owned));
+        let now = db.now().await?;
+        Ok(Self {
+            scratch,
+            context,
+            definitions,
+            weights: Weights::default(),
+            now,
+            worked: Duration::ZERO,
+            dispatch: DispatchState::default(),
+            running: Vec::new(),
+            ledger: Ledger::default(),
+            harmless: change.harmless.clone(),
+            goals,
+            touched: BTreeSet::new(),
+            finished: BTreeMap::new(),
+            unapproved,
+            approvals: BTreeMap::new(),
+            incomplete: missing
+                .iter()
+                .map(|name| format!("goal {name} was not simulated: it has no variant for SQLite"))
+                .collect(),
+        })
+    }
+
+    pub(super) fn database(&self) -> &Database {
+        self.scratch.database()
+    }
+
+    /// Runs until nothing more happens within the horizon, or until `deadline` in real time.
+    pub(super) async fn settle(mut self, deadline: Instant) -> trued_db::Result<Outcome> {
+        let fileservers = fileservers::all(self.database()).await?;
+        let horizon = self.now + HORIZON;
+        let mut jumps = JUMPS.iter();
+        self.evaluate_all().await?;
+        loop {
+            let actions = self.ledger.actions.len();
+            if !self.work(deadline).await? {
+                let reason = "the simulation ran out of time, so the figures are lower bounds";
+                self.incomplete.insert(reason.to_owned());
+                break;
+            }
+            if self.ledger.actions.len() > actions && self.now < horizon + FOLLOW_UP {
+                jumps = JUMPS.iter();
+            }
+            let jump = match jumps.next() {
+                Some(jump) => *jump,
+                None if self.now < horizon => horizon.since(self.now),
+                None => break,
+            };
+            self.now += jump;
+            self.scratch.set_clock(self.now).await?;
+            self.scratch.shift_traffic(jump).await?;
+            self.evaluate_all().await?;
+        }
+        self.into_outcome(fileservers).await
+    }
+
+    /// Works until only a delay could bring more work. Returns `false` at the deadline.
+    async fn work(&mut self, deadline: Instant) -> trued_db::Result<bool> {
+        let mut rounds = 0;
+        let mut short_waits = 0;
+        while Instant::now() < deadline {
+            self.start_attempts().await?;
+            if !self.running.is_empty() && rounds < ROUNDS_PER_EVALUATION {
+                self.finish_next().await?;
+                rounds += 1;
+                short_waits = 0;
+            } else if rounds > 0 {
+                self.evaluate_all().await?;
+                rounds = 0;
+            } else if !self.approve_breakers().await? {
+                if short_waits == MAX_SHORT_WAITS || !self.wait_briefly().await? {
+                    return Ok(true);
+                }
+                short_waits += 1;
+            }
+        }
+        Ok(false)
+    }
+
+    async fn advance(&mut self, by: Duration) -> trued_db::Result<()> {
+        self.now += by;
+        self.worked += by;
+        self.scratch.set_clock(self.now).await
+    }
+
+    /// Lets a little time pass if that helps a finding, and returns whether it does.
+    async fn wait_briefly(&mut self) -> trued_db::Result<bool> {
+        let mut is_waiting = false;
+        let mut unconfirmed = BTreeSet::new();
+        for finding in self.scratch.findings().await? {
+            if self.finished.contains_key(&finding.id) || !self.goals.contains(&finding.goal) {
+                continue;
+            }
+            match &finding.deferral {
+                Some(
+                    Deferral::AwaitingConfirmation { .. } | Deferral::CoolingDown { until: None },
+                ) => {
+                    unconfirmed.insert(finding.goal);
+                }
+                Some(Deferral::CoolingDown { .. }) => {}
+                Some(deferral) => is_waiting |= deferral.is_transient(),
+                None => is_waiting |= finding.state == FindingState::Ready,
+            }
+        }
+        if !is_waiting && unconfirmed.is_empty() {
+            return Ok(false);
+        }
+        self.advance(SHORT_WAIT).await?;
+        self.evaluate(unconfirmed).await?;
+        Ok(true)
+    }
+
+    async fn evaluate_all(&mut self) -> trued_db::Result<()> {
+        // An evaluation judges only the attempts that ended before it began.
+        self.advance(Duration::from_millis(500)).await?;
+        self.touched.clear();
+        // The cached results of placement rules expire in real time.
+        self.dispatch.invalidate();
+        self.evaluate(self.goals.clone()).await?;
+        self.approve_breakers().await.map(drop)
+    }
+
+    async fn evaluate(&mut self, names: BTreeSet<String>) -> trued_db::Result<()> {
+        // A new refresher recomputes the candidates once, and all goals then share them.
+        let candidates = CandidateRefresher::new(Arc::clone(&self.context));
+        for name in names {
+            let Some(goal) = self.definitions.goals.get(&name) else { continue };
+            let request = EvaluationRequest { goal, period: Duration::from_mins(1), before: None };
+            let result = Box::pin(one_goal::evaluate(&self.context, &candidates, request)).await;
+            if !matches!(result, EvaluationResult::Completed) {
+                let status = goals::state(self.database(), &name).await?;
+                let error = status.and_then(|status| status.error).unwrap_or_default();
+                self.incomplete.insert(format!("goal {name} was not simulated: {error}"));
+                self.goals.remove(&name);
+            }
+        }
+        Ok(())
+    }
+
+    /// Approves the circuit breakers that have tripped, and returns whether there were any.
+    async fn approve_breakers(&mut self) -> trued_db::Result<bool> {
+        let mut names = Vec::new();
+        for breaker in circuit_breakers::all(self.database()).await? {
+            if breaker.tripped && !self.unapproved.contains(&breaker.name) {
+                self.approvals.entry(breaker.name.clone()).or_insert(breaker.reason);
+                names.push(breaker.name);
+            }
+        }
+        if names.is_empty() {
+            return Ok(false);
+        }
+        let approved = circuit_breakers::approve(self.database(), &names, ACTOR, ACTOR).await?;
+        Ok(!approved.is_empty())
+    }
+
+    async fn start_attempts(&mut self) -> trued_db::Result<()> {
+        for _ in 0..MAX_ROUNDS_AT_ONCE {
+            let round = Box::pin(dispatch::round(&self.context, &mut self.dispatch)).await?;
+            let has_new_rule_results = self.dispatch.catch_up().await;
+            if !has_new_rule_results && (round.started > 0 || round.deferred == 0) {
+                break;
+            }
+        }
+
+        let steps: Vec<_> = Step::ALL.iter().map(|step| step.as_str()).collect();
+        let lease = Duration::from_mins(1);
+        let claimed = attempts::claim(self.database(), ACTOR, 20_000, lease, &steps).await?;
+        let mut outdated = BTreeSet::new();
+        for attempt in claimed {
+            if self.is_still_violated(&attempt).await {
+                let takes = transfer_time(&attempt).max(self.context.settings.dispatch.interval);
+                self.running.push(Running { attempt, takes, ends_at: self.now + takes });
+            } else {
+                self.end(&attempt, AttemptEvent::MarkStale, SHORT_WAIT).await?;
+                outdated.insert(attempt.goal);
+            }
+        }
+        self.evaluate(outdated).await
+    }
+
+    /// The worker's recheck. Only a repository that changed since the evaluation needs it.
+    async fn is_still_violated(&self, attempt: &Attempt) -> bool {
+        let is_touched = attempt.plan.repository_id.is_some_and(|id| self.touched.contains(&id));
+        match self.definitions.goals.get(&attempt.goal) {
+            Some(goal) if is_touched => {
+                let evaluator = self.context.evaluator();
+                evaluator.recheck(goal, &attempt.subject).await.unwrap_or(true)
+            }
+            _ => true,
+        }
+    }
+
+    /// Advances to the end of the next attempt. Those that are nearly done end with it, which saves
+    /// a round for each.
+    async fn finish_next(&mut self) -> trued_db::Result<()> {
+        let Some(next) = self.running.iter().map(|running| running.ends_at).min() else {
+            return Ok(());
+        };
+        self.advance(next.since(self.now)).await?;
+        let now = self.now;
+        let (ended, running): (Vec<_>, Vec<_>) = std::mem::take(&mut self.running)
+            .into_iter()
+            .partition(|running| running.ends_at.since(now) <= running.takes / 8);
+        self.running = running;
+        for Running { attempt, takes, .. } in ended {
+            // Dispatch may have cancelled it.
+            if attempts::is_lease_valid(self.database(), attempt.id, attempt.epoch).await? {
+                self.finish(attempt, takes).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish(&mut self, attempt: Attempt, took: Duration) -> trued_db::Result<()> {
+        let repository = attempt.plan.repository_id;
+        if self.finished.contains_key(&attempt.finding_id)
+            || repository.is_some_and(|id| self.ledger.is_contested(id))
+        {
+            return self.give_up(&attempt, None).await;
+        }
+        let effect = if steps::changes_placement(attempt.plan.step) {
+            match steps::perform(self.database(), &attempt).await {
+                Ok(effect) => {
+                    self.end(&attempt, AttemptEvent::Succeed, Duration::ZERO).await?;
+                    effect
+                }
+                Err(DatabaseError::Rejected(reason)) => {
+                    return self.give_up(&attempt, Some(reason)).await;
+                }
+                Err(error) => return Err(error),
+            }
+        } else {
+            // The effect is unknown, so the goal would keep returning the subject.
+            self.give_up(&attempt, None).await?;
+            let repair = self.definitions.repairs.get(&attempt.repair);
+            Effect::new(match repair.and_then(|repair| repair.program.as_ref()) {
+                Some(program) if self.harmless.contains(program) => Kind::HarmlessProgram,
+                Some(_) => Kind::Program,
+                None => Kind::Deleted,
+            })
+        };
+
+        let weight = self.weights.of(repository);
+        if let Some(fileserver) = attempt.plan.destination_id {
+            let [stored, quarantined] =
+                [effect.stored, effect.quarantined].map(|bytes| scale_signed(bytes, weight));
+            self.scratch.change_disk_use(fileserver, stored, quarantined).await?;
+        }
+        self.touched.extend(repository);
+        let goal = attempt.goal.clone();
+        let action = Action { attempt, effect, weight, took, ended_after: self.worked };
+        if let Some((other, id)) = self.ledger.record(action).zip(repository)
+            && !(self.definitions.is_shipped(&goal) && self.definitions.is_shipped(&other))
+        {
+            self.ledger.add_conflict([&goal, &other], id);
+        }
+        Ok(())
+    }
+
+    async fn give_up(&mut self, attempt: &Attempt, reason: Option<String>) -> trued_db::Result<()> {
+        self.finished.entry(attempt.finding_id).or_insert(reason);
+        self.end(attempt, AttemptEvent::MarkStale, NEVER).await
+    }
+
+    async fn end(
+        &self,
+        attempt: &Attempt,
+        event: AttemptEvent,
+        backoff: Duration,
+    ) -> trued_db::Result<()> {
+        let transferred =
+            event == AttemptEvent::Succeed && attempt.plan.step.properties().transfers_data;
+        let bytes = if transferred { attempt.plan.bytes } else { ByteSize::ZERO };
+        let outcome = AttemptOutcome { event, message: "simulated".to_owned(), bytes, blame: None };
+        attempts::finish(self.database(), attempt.id, attempt.epoch, &outcome, backoff).await?;
+        Ok(())
+    }
+
+    async fn into_outcome(mut self, fileservers: Vec<Fileserver>) -> trued_db::Result<Outcome> {
+        let mut blocked = Vec::new();
+        for finding in self.scratch.findings().await? {
+            let other = opponent(&finding).map(str::to_owned);
+            let other = other.or_else(|| self.ledger.factor_opponent(&finding));
+            if let Some((other, id)) = other.zip(finding.subject.repository()) {
+                self.ledger.add_conflict([&finding.goal, &other], id);
+            }
+            let reason = match (self.finished.get(&finding.id), &finding.deferral) {
+                (Some(refusal), _) => refusal.clone(),
+                (None, Some(deferral)) if !deferral.is_transient() => Some(deferral.to_string()),
+                (None, _) if finding.ineffective > 0 => {
+                    Some("the repair does not satisfy the goal".to_owned())
+                }
+                (None, _) => None,
+            };
+            if let Some(reason) = reason {
+                blocked.push(Blocked { goal: finding.goal, subject: finding.subject, reason });
+            }
+        }
+
+        let overrides = limits::all(self.database()).await?;
+        let overrides: Vec<_> = overrides.into_iter().map(|row| (row.name, row.value)).collect();
+        let settings = self.context.settings.dispatch;
+        let limits = LimitOverrides {
+            repairs: &self.definitions.repairs,
+            in_flight: settings.in_flight,
+            overrides: &overrides,
+        };
+        Ok(Outcome {
+            repairs: limits.repairs(),
+            fleet_in_flight: limits.fleet_in_flight(),
+            interval: settings.interval,
+            ledger: self.ledger,
+            blocked,
+            approvals: self.approvals,
+            incomplete: self.incomplete,
+            fileservers,
+            weights: self.weights,
+        })
+    }
+}
+
+/// Returns the goal that undoes a finding's repairs, or that forbids every place that its own goal
+/// allows.
+fn opponent(finding: &Finding) -> Option<&str> {
+    let other = match finding.deferral.as_ref()? {
+        Deferral::Undone { by } => by.as_str(),
+        Deferral::NoDestination { causes } => {
+            let rules: Vec<_> = causes
+                .iter()
+                .filter_map(|(cause, _)| cause.strip_prefix("excluded by goal "))
+                .collect();
+            let is_move = finding.subject.fileserver().is_some();
+            rules.into_iter().find(|rule| is_move && *rule != finding.goal)?
+        }
+        _ => return None,
+    };
+    (other != finding.goal).then_some(other)
+}
+
+fn transfer_time(attempt: &Attempt) -> Duration {
+    let plan = &attempt.plan;
+    if !plan.step.properties().transfers_data || plan.source_id.is_none() {
+        return Duration::ZERO;
+    }
+    let rate = ByteSize::from_i64(plan.bytes_per_second).nonzero().unwrap_or(ASSUMED_RATE);
+    Duration::from_millis(plan.bytes.as_u64().saturating_mul(1_000) / rate.as_u64())
+}
+
+pub(super) fn scale_signed(bytes: i64, weight: u64) -> i64 {
+    i64::try_from(scale(bytes.unsigned_abs(), weight)).unwrap_or(i64::MAX) * bytes.signum()
+}

@@ -1,0 +1,129 @@
+//! Follows the revision in force and the overrides of its goals.
+
+use std::sync::Arc;
+
+use tokio::sync::{Mutex, watch};
+use trued_db::{Database, Engine, Result, goal_overrides, revisions};
+use trued_goals::SqlEngine;
+use trued_goals::overrides::GoalOverride;
+
+use crate::Definitions;
+
+/// The definitions in force, as last read from the database. Clones share them.
+#[derive(Debug, Clone)]
+pub struct ActiveDefinitions(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    /// `None` if the definitions are fixed.
+    db: Option<Database>,
+    current: watch::Sender<Arc<Definitions>>,
+    /// Held from reading a change until publishing it, so that a slow reader cannot publish an
+    /// older state. Comparing numbers would not do: overrides have none, and restoring the database
+    /// lowers the revision.
+    updating: Mutex<()>,
+}
+
+impl ActiveDefinitions {
+    /// Reads the revision in force. A database without one gets the built-in definitions.
+    pub async fn load(db: &Database) -> Result<Self> {
+        let definitions = read(db, Version::read(db).await?).await?;
+        Ok(Self::new(Some(db.clone()), definitions))
+    }
+
+    /// Returns definitions that never change, for simulations and tests.
+    pub fn fixed(definitions: Definitions) -> Self {
+        Self::new(None, definitions)
+    }
+
+    fn new(db: Option<Database>, definitions: Definitions) -> Self {
+        let current = watch::Sender::new(Arc::new(definitions));
+        Self(Arc::new(Shared { db, current, updating: Mutex::new(()) }))
+    }
+
+    pub fn current(&self) -> Arc<Definitions> {
+        Arc::clone(&self.0.current.borrow())
+    }
+
+    /// Returns definitions that are at least as new as the database was at the call. Costs two
+    /// small queries if nothing changed.
+    pub async fn refresh(&self) -> Result<Arc<Definitions>> {
+        let Some(db) = &self.0.db else { return Ok(self.current()) };
+        let version = Version::read(db).await?;
+        let current = self.current();
+        if version.matches(&current) {
+            return Ok(current);
+        }
+        // Boxed to keep the callers' futures small; this path is rare.
+        Box::pin(self.update(db)).await
+    }
+
+    async fn update(&self, db: &Database) -> Result<Arc<Definitions>> {
+        let _updating = self.0.updating.lock().await;
+        let version = Version::read(db).await?;
+        let current = self.current();
+        if version.matches(&current) {
+            return Ok(current);
+        }
+        let next = Arc::new(if version.revision == current.revision {
+            current.with_overrides(version.overrides)
+        } else {
+            read(db, version).await?
+        });
+        self.0.current.send_replace(Arc::clone(&next));
+        Ok(next)
+    }
+
+    /// Returns a receiver that is notified when any caller's refresh finds a change.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Definitions>> {
+        self.0.current.subscribe()
+    }
+}
+
+/// What identifies a set of definitions.
+struct Version {
+    revision: i64,
+    overrides: Vec<GoalOverride>,
+}
+
+impl Version {
+    async fn read(db: &Database) -> Result<Self> {
+        // Removing a goal deletes its overrides. In the other order, a goal that only observed
+        // could be seen one last time without the override that says so.
+        let overrides = stored_overrides(db).await?;
+        let revision = revisions::latest_number(db).await?;
+        Ok(Self { revision, overrides })
+    }
+
+    fn matches(&self, definitions: &Definitions) -> bool {
+        self.revision == definitions.revision && self.overrides == definitions.overrides
+    }
+}
+
+async fn read(db: &Database, version: Version) -> Result<Definitions> {
+    let engine = sql_engine(db);
+    if version.revision == 0 {
+        return Ok(Definitions::builtin(engine).with_overrides(version.overrides));
+    }
+    let files = revisions::files(db, version.revision).await?;
+    Ok(Definitions::parse(version.revision, files, version.overrides, engine))
+}
+
+/// Returns the overrides from `trued goal set`.
+async fn stored_overrides(db: &Database) -> Result<Vec<GoalOverride>> {
+    let convert = |stored: goal_overrides::GoalOverride| GoalOverride {
+        origin: format!("set by {}: {}", stored.actor, stored.reason),
+        goal: stored.goal,
+        name: stored.name,
+        value: stored.value,
+    };
+    Ok(goal_overrides::all(db).await?.into_iter().map(convert).collect())
+}
+
+/// Returns the engine for which the goals of this database are parsed.
+pub const fn sql_engine(db: &Database) -> SqlEngine {
+    match db.engine() {
+        Engine::Sqlite => SqlEngine::Sqlite,
+        Engine::Postgres => SqlEngine::Postgres,
+    }
+}

@@ -1,0 +1,202 @@
+//! Stores revisions: an operator's reviewed change, or the built-in files of a new version.
+
+use std::collections::BTreeMap;
+
+use trued_db::goals::GoalRegistration;
+use trued_db::revisions::{self, NewRevision};
+use trued_db::{Database, DatabaseError, fleet_settings};
+use trued_goals::file::digest;
+use trued_model::revision::{DefinitionFiles, Revision, RevisionFiles};
+
+use crate::files::{builtin_files, by_name, effective_files, goal_files, summarize};
+use crate::{Definitions, Proposal, sql_engine};
+
+/// How often an update of the built-in files starts over because another revision was stored first.
+const MAX_UPDATE_ATTEMPTS: usize = 10;
+
+/// Who applies a change, and why.
+#[derive(Debug, Clone, Copy)]
+pub struct Author<'a> {
+    pub actor: &'a str,
+    pub reason: &'a str,
+}
+
+/// Why a destructive change is not confirmed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ConfirmationError {
+    #[error(
+        "the change is destructive and affects {required} subjects now; review it, then repeat \
+         the command with --confirm {required}"
+    )]
+    Missing { required: u64 },
+    #[error(
+        "the change affects {required} subjects now, not {confirmed}; review it, then repeat the \
+         command with --confirm {required}"
+    )]
+    Mismatch { required: u64, confirmed: u64 },
+}
+
+/// Accepts a number up to a tenth above the required one. The count may fall between a plan and its
+/// apply, but a script must not be able to confirm everything with one huge number.
+pub fn check_confirmation(
+    required: Option<u64>,
+    confirmed: Option<u64>,
+) -> Result<(), ConfirmationError> {
+    let Some(required) = required else { return Ok(()) };
+    let confirmed = confirmed.ok_or(ConfirmationError::Missing { required })?;
+    if (required..=required.saturating_add(required / 10)).contains(&confirmed) {
+        Ok(())
+    } else {
+        Err(ConfirmationError::Mismatch { required, confirmed })
+    }
+}
+
+/// Why a change was not applied.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// The errors of the review.
+    #[error("{}", .0.join("\n"))]
+    Invalid(Vec<String>),
+    #[error(transparent)]
+    Unconfirmed(#[from] ConfirmationError),
+    #[error("revision {base} is no longer in force; review the change again")]
+    Superseded { base: i64 },
+    #[error(transparent)]
+    Database(#[from] DatabaseError),
+}
+
+/// Stores a reviewed change as the next revision, and returns the revision in force.
+///
+/// Unchanged files are stored only after a rebuild, where that confirms them.
+pub async fn apply(
+    db: &Database,
+    proposal: &Proposal,
+    author: Author<'_>,
+    confirmed: Option<u64>,
+) -> Result<Revision, ApplyError> {
+    let review = &proposal.review;
+    let base = review.base;
+    if !review.errors.is_empty() {
+        return Err(ApplyError::Invalid(review.errors.clone()));
+    }
+    check_confirmation(review.confirmation, confirmed)?;
+    if proposal.is_unchanged()
+        && !fleet_settings::awaits_goals(db).await?
+        && let Some(latest) = revisions::list(db, i64::MAX, 1).await?.pop()
+        && latest.number == base
+    {
+        return Ok(latest);
+    }
+
+    let mut new = new_revision(db, &proposal.current, &proposal.proposed, author);
+    for preview in &review.goals {
+        if let Some(effect) = &preview.destructive {
+            let subjects = i64::try_from(effect.subjects).unwrap_or(i64::MAX);
+            new.allowances.insert(preview.goal.clone(), Some(subjects));
+        }
+    }
+    new.by_operator = true;
+    revisions::store(db, &new).await?.ok_or(ApplyError::Superseded { base })
+}
+
+/// Describes the step from `current` to `proposed`. A changed goal loses its allowance, because
+/// what was confirmed was its old version.
+pub(crate) fn new_revision(
+    db: &Database,
+    current: &Definitions,
+    proposed: &Definitions,
+    author: Author<'_>,
+) -> NewRevision {
+    let effective = effective_files(&proposed.files);
+    let mut goals = Vec::new();
+    let mut invalid_goals = BTreeMap::new();
+    // A goal that this binary cannot parse stays registered, so that it keeps its findings.
+    for file in goal_files(&effective, sql_engine(db)) {
+        goals.push(GoalRegistration { goal: file.name.to_owned(), digest: digest(file.text) });
+        if let Some(error) = proposed.errors.get(file.path)
+            && !proposed.goals.contains_key(file.name)
+        {
+            invalid_goals.insert(file.name.to_owned(), error.clone());
+        }
+    }
+
+    let changed = proposed.changed_goals(current);
+    NewRevision {
+        base: current.revision,
+        actor: author.actor.to_owned(),
+        reason: author.reason.to_owned(),
+        summary: summarize(&current.files, &proposed.files),
+        files: proposed.files.clone(),
+        goals,
+        invalid_goals,
+        allowances: changed.iter().map(|goal| (goal.name.clone(), None)).collect(),
+        by_operator: false,
+    }
+}
+
+/// The result of [`store_builtins`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BuiltinUpdate {
+    /// The new revision, or `None` if the built-in files were up to date.
+    pub revision: Option<i64>,
+    /// Changed built-in files that the operator overrides, and files that are no longer valid.
+    pub warnings: Vec<String>,
+}
+
+/// Stores this binary's built-in files as a new revision if they differ from those in force. Keeps
+/// the operator's files.
+pub async fn store_builtins(db: &Database) -> trued_db::Result<BuiltinUpdate> {
+    // Boxed to keep the futures of startup small.
+    Box::pin(replace_builtins(db, builtin_files())).await
+}
+
+pub(crate) async fn replace_builtins(
+    db: &Database,
+    builtin: DefinitionFiles,
+) -> trued_db::Result<BuiltinUpdate> {
+    let engine = sql_engine(db);
+    let reason = format!("built-in files of trued {}", env!("CARGO_PKG_VERSION"));
+    for _ in 0..MAX_UPDATE_ATTEMPTS {
+        let base = revisions::latest_number(db).await?;
+        let old = revisions::files(db, base).await?;
+        if old.builtin == builtin {
+            return Ok(BuiltinUpdate::default());
+        }
+
+        let files = RevisionFiles { builtin: builtin.clone(), operator: old.operator.clone() };
+        let mut warnings = shadowed_updates(&old, &files);
+        let current = Definitions::parse(base, old, Vec::new(), engine);
+        let proposed = Definitions::parse(base + 1, files, Vec::new(), engine);
+        warnings.extend(proposed.errors.values().cloned());
+        let mut new =
+            new_revision(db, &current, &proposed, Author { actor: "trued", reason: &reason });
+        if base == 0 {
+            "adds the built-in goals and repairs".clone_into(&mut new.summary);
+        }
+        if let Some(stored) = revisions::store(db, &new).await? {
+            return Ok(BuiltinUpdate { revision: Some(stored.number), warnings });
+        }
+    }
+    Err(DatabaseError::Rejected(
+        "cannot store the built-in goals while other revisions are being applied; try again"
+            .to_owned(),
+    ))
+}
+
+/// Warns of each updated built-in definition that has no effect because the operator overrides it.
+fn shadowed_updates(before: &RevisionFiles, after: &RevisionFiles) -> Vec<String> {
+    let old = by_name(&before.builtin);
+    let new = by_name(&after.builtin);
+    let mut warnings = Vec::new();
+    for (name, own) in by_name(&after.operator) {
+        if let Some(updated) = new.get(&name)
+            && old.get(&name) != Some(updated)
+            && own != *updated
+        {
+            warnings.push(format!(
+                "the built-in {name} has changed, but your version overrides it and stays in force"
+            ));
+        }
+    }
+    warnings
+}

@@ -1,0 +1,190 @@
+//! Paths of definition files, how the operator's files overlay the built-in ones, and differences.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::path::Path;
+
+use trued_goals::SqlEngine;
+use trued_goals::file::{MAX_FILE_BYTES, is_valid_name, stem};
+use trued_model::revision::{DefinitionFiles, FileChange, RevisionFiles};
+
+/// Limits on the operator's files. A typical fleet has dozens, of a kilobyte each.
+pub(crate) const MAX_FILES: usize = 1_000;
+pub(crate) const MAX_TOTAL_BYTES: usize = 4 << 20;
+
+/// Number of names that a summary lists after each verb.
+const MAX_SUMMARY_NAMES: usize = 5;
+
+/// The goal or repair that a file defines. A goal can have a file for each engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum DefinitionName<'a> {
+    Goal(&'a str),
+    Repair(&'a str),
+}
+
+impl<'a> DefinitionName<'a> {
+    /// Returns `None` for an invalid path. A valid one cannot leave its directory.
+    pub(crate) fn of(path: &'a str) -> Option<Self> {
+        match path.split_once('/')? {
+            ("goals", file) if !file.contains('/') => {
+                let (name, _) = stem(Path::new(file))?;
+                is_valid_name(name).then_some(Self::Goal(name))
+            }
+            ("repairs", file) => {
+                file.strip_suffix(".toml").filter(|name| is_valid_name(name)).map(Self::Repair)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for DefinitionName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Goal(name) => f.write_str(name),
+            Self::Repair(name) => write!(f, "repair {name}"),
+        }
+    }
+}
+
+pub(crate) fn invalid_path_error(path: &str) -> String {
+    format!(
+        "{}:1:1: invalid file name; use goals/NAME.sql or repairs/NAME.toml, with lower case \
+         letters, digits and - in NAME",
+        path.escape_debug()
+    )
+}
+
+/// Returns why these files cannot be stored, whatever they define.
+pub(crate) fn storage_errors(files: &DefinitionFiles) -> Vec<String> {
+    if files.len() > MAX_FILES || files.values().map(String::len).sum::<usize>() > MAX_TOTAL_BYTES {
+        return vec![format!("there are more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes")];
+    }
+    let check = |(path, text): (&String, &String)| {
+        if DefinitionName::of(path).is_none() {
+            Some(invalid_path_error(path))
+        } else if text.len() > MAX_FILE_BYTES {
+            Some(format!("{path}:1:1: the file is longer than {MAX_FILE_BYTES} bytes"))
+        } else {
+            // PostgreSQL cannot store it.
+            text.contains('\0').then(|| format!("{path}:1:1: the file contains a zero byte"))
+        }
+    };
+    files.iter().filter_map(check).collect()
+}
+
+/// Returns the goals and repairs that are embedded in this binary.
+pub fn builtin_files() -> DefinitionFiles {
+    let goals = trued_goals::builtin::FILES
+        .iter()
+        .map(|(file, text)| (format!("goals/{file}"), (*text).to_owned()));
+    let repairs = trued_planner::library::SHIPPED
+        .iter()
+        .map(|(name, text)| (format!("repairs/{name}.toml"), (*text).to_owned()));
+    goals.chain(repairs).collect()
+}
+
+/// Returns the files in force: the operator's, and the built-in ones with other names.
+pub fn effective_files(files: &RevisionFiles) -> DefinitionFiles {
+    let overridden = by_name(&files.operator);
+    let mut effective = files.builtin.clone();
+    effective.retain(|path, _| {
+        DefinitionName::of(path).is_none_or(|name| !overridden.contains_key(&name))
+    });
+    effective.extend(files.operator.clone());
+    effective
+}
+
+/// Drops the operator's exact copies of built-in definitions, so that upgrades keep updating them.
+pub(crate) fn overlay(builtin: DefinitionFiles, operator: &DefinitionFiles) -> RevisionFiles {
+    let shipped = by_name(&builtin);
+    let own = by_name(operator);
+    let mut operator = operator.clone();
+    operator.retain(|path, _| {
+        DefinitionName::of(path).is_none_or(|name| own.get(&name) != shipped.get(&name))
+    });
+    RevisionFiles { builtin, operator }
+}
+
+/// Groups texts by what they define, and then by path. Skips invalid paths.
+pub(crate) fn by_name(
+    files: &DefinitionFiles,
+) -> BTreeMap<DefinitionName<'_>, BTreeMap<&str, &str>> {
+    let mut groups: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for (path, text) in files {
+        if let Some(name) = DefinitionName::of(path) {
+            groups.entry(name).or_default().insert(path.as_str(), text.as_str());
+        }
+    }
+    groups
+}
+
+/// The file that defines a goal on one engine.
+pub(crate) struct GoalFile<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) path: &'a str,
+    pub(crate) text: &'a str,
+}
+
+/// Selects each goal's variant for `engine`, or else its common file. If it has neither, selects
+/// the other engine's variant, which is then reported as invalid.
+pub(crate) fn goal_files(files: &DefinitionFiles, engine: SqlEngine) -> Vec<GoalFile<'_>> {
+    let rank = |path: &str| match stem(Path::new(path)) {
+        Some((_, Some(variant))) if variant == engine => 0,
+        Some((_, None)) => 1,
+        _ => 2,
+    };
+    let mut selected = Vec::new();
+    for (name, variants) in by_name(files) {
+        if let DefinitionName::Goal(name) = name
+            && let Some((path, text)) = variants.into_iter().min_by_key(|(path, _)| rank(path))
+        {
+            selected.push(GoalFile { name, path, text });
+        }
+    }
+    selected
+}
+
+/// Returns the files whose text in force differs, ordered by path.
+pub fn changes(before: &RevisionFiles, after: &RevisionFiles) -> Vec<FileChange> {
+    let before = effective_files(before);
+    let after = effective_files(after);
+    let paths: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    paths
+        .into_iter()
+        .filter(|path| before.get(*path) != after.get(*path))
+        .map(|path| FileChange {
+            path: path.clone(),
+            before: before.get(path).cloned(),
+            after: after.get(path).cloned(),
+        })
+        .collect()
+}
+
+/// Describes a change in one line, such as `adds x, changes y and repair z`.
+pub(crate) fn summarize(before: &RevisionFiles, after: &RevisionFiles) -> String {
+    let before = effective_files(before);
+    let after = effective_files(after);
+    let old = by_name(&before);
+    let new = by_name(&after);
+    let added = new.keys().filter(|name| !old.contains_key(*name));
+    let changed = new.keys().filter(|name| old.get(*name).is_some_and(|old| *old != new[*name]));
+    let removed = old.keys().filter(|name| !new.contains_key(*name));
+
+    let clauses = [clause("adds", added), clause("changes", changed), clause("removes", removed)];
+    let clauses: Vec<_> = clauses.into_iter().flatten().collect();
+    if clauses.is_empty() { "no changes".to_owned() } else { clauses.join(", ") }
+}
+
+fn clause(verb: &str, names: impl Iterator<Item = impl fmt::Display>) -> Option<String> {
+    let mut names: Vec<_> = names.map(|name| name.to_string()).collect();
+    if names.len() > MAX_SUMMARY_NAMES {
+        let more = names.split_off(MAX_SUMMARY_NAMES).len();
+        names.push(format!("{more} more"));
+    }
+    let last = names.pop()?;
+    if names.is_empty() {
+        return Some(format!("{verb} {last}"));
+    }
+    Some(format!("{verb} {} and {last}", names.join(", ")))
+}

@@ -1,0 +1,28 @@
+//! The goals and repairs in force, and how they change.
+//!
+//! The database holds numbered revisions, each a complete set of built-in and operator's files. A
+//! change is first [reviewed](review()), which writes nothing, and then [applied](apply()) in one
+//! transaction. Every process follows the latest revision through [`ActiveDefinitions`].
+
+mod active;
+mod apply;
+mod definitions;
+mod directory;
+mod files;
+mod goal_budget;
+mod preview;
+mod review;
+
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
+#[cfg(test)]
+mod tests;
+
+pub use active::{ActiveDefinitions, sql_engine};
+pub use apply::{
+    ApplyError, Author, BuiltinUpdate, ConfirmationError, apply, check_confirmation, store_builtins,
+};
+pub use definitions::Definitions;
+pub use directory::{DirectoryError, read_directory, write_directory};
+pub use files::{builtin_files, changes, effective_files};
+pub use review::{Proposal, review, review_overrides};

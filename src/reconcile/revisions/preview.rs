@@ -1,0 +1,149 @@
+//! Runs a goal once on the live database, and decides whether its repair is destructive.
+
+use std::collections::{BTreeMap, HashSet};
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use trued_db::{Database, Result, programs, repositories};
+use trued_goals::Goal;
+use trued_goals::file::Budget;
+use trued_goals::session::GoalEvaluator;
+use trued_model::finding::{Subject, Violation, desired_replicas};
+use trued_model::id::RepositoryId;
+use trued_model::revision::{ChangeReview, DestructiveEffect, GoalPreview};
+use trued_model::step::Step;
+use trued_planner::Repair;
+
+use crate::Definitions;
+
+/// Each row needs about a hundred bytes of memory.
+const MAX_ROWS: u64 = 500_000;
+const SAMPLE_ROWS: usize = 20;
+/// Number of repositories that one query looks up.
+const LOOKUP_BATCH: usize = 1_000;
+
+/// What a preview keeps of a goal's rows.
+#[derive(Default)]
+struct Rows {
+    subjects: HashSet<Subject>,
+    duplicate: Option<Subject>,
+    sample: Vec<Violation>,
+    desired_factors: BTreeMap<RepositoryId, u32>,
+}
+
+impl Rows {
+    fn add(&mut self, row: Violation) {
+        if !self.subjects.insert(row.subject.clone()) {
+            self.duplicate.get_or_insert(row.subject);
+            return;
+        }
+        self.desired_factors.extend(row.subject.repository().zip(desired_replicas(&row.evidence)));
+        if self.sample.len() < SAMPLE_ROWS {
+            self.sample.push(row);
+        }
+    }
+}
+
+/// Adds the goal's preview to `review`, or an error if its query fails within `time_left`.
+pub(crate) async fn add_preview(
+    review: &mut ChangeReview,
+    db: &Database,
+    evaluator: &GoalEvaluator,
+    definitions: &Definitions,
+    goal: &Goal,
+    time_left: Duration,
+) -> Result<()> {
+    let bounded = Goal {
+        max_rows: goal.max_rows.min(MAX_ROWS),
+        timeout: goal.timeout.min(time_left),
+        ..goal.clone()
+    };
+    let evaluator = evaluator.clone().with_placement_rules(definitions.placement_rules());
+    let (sender, mut receiver) = mpsc::channel::<Vec<Violation>>(2);
+    let collect = async {
+        let mut rows = Rows::default();
+        while let Some(batch) = receiver.recv().await {
+            for row in batch {
+                rows.add(row);
+            }
+        }
+        rows
+    };
+    let (outcome, rows) = tokio::join!(Box::pin(evaluator.evaluate(&bounded, sender)), collect);
+    let summary = match outcome {
+        Ok(summary) => summary,
+        Err(error) => {
+            review.errors.push(error.message);
+            return Ok(());
+        }
+    };
+    if let Some(subject) = &rows.duplicate {
+        let message = format!("the query returns {subject} twice; return one row per subject");
+        review.errors.push(goal.format_error(goal.query.file_offset(0), message));
+        return Ok(());
+    }
+
+    let repair = definitions.repair_of(goal);
+    let destructive = match repair {
+        Some(repair) => destructive_effect(db, goal, repair, &rows).await?,
+        None => None,
+    };
+    if let Some(effect) = &destructive {
+        review.confirmation = Some(review.confirmation.unwrap_or(0) + effect.subjects);
+    }
+    let fills_batch =
+        goal.batch.as_ref().is_some_and(|batch| summary.rows >= u64::from(batch.size));
+    if summary.truncated || (fills_batch && destructive.is_some()) {
+        let message = format!("only the first {} violations were counted", summary.rows);
+        review.warnings.push(goal.format_error(0, message));
+    }
+    review.goals.push(GoalPreview {
+        goal: goal.name.clone(),
+        repair: repair.map(|repair| repair.name.clone()),
+        rows: summary.rows,
+        sample: rows.sample,
+        destructive,
+    });
+    Ok(())
+}
+
+async fn destructive_effect(
+    db: &Database,
+    goal: &Goal,
+    repair: &Repair,
+    rows: &Rows,
+) -> Result<Option<DestructiveEffect>> {
+    let mut subjects = rows.subjects.len() as u64;
+    let description = match (repair.step, &repair.program) {
+        (_, Some(program)) if programs::harmless(db).await?.contains(program) => return Ok(None),
+        (_, Some(program)) => format!("runs the program {program}"),
+        (Step::SetReplication, None) => {
+            subjects = count_lowered(db, &rows.desired_factors).await?;
+            // A `budget` header declares that the goal is meant to lower factors later.
+            if subjects == 0 && goal.budget == Budget::Default {
+                return Ok(None);
+            }
+            "lowers replication factors".to_owned()
+        }
+        (Step::Remove, None) => "removes replicas".to_owned(),
+        (Step::Purge, None) => "deletes replicas".to_owned(),
+        (Step::PurgeUnreachable, None) => "deletes unreachable objects".to_owned(),
+        (Step::ExpireBackups, None) => "deletes backups".to_owned(),
+        (step, None) if step.properties().is_destructive => format!("runs the step {step}"),
+        (_, None) => return Ok(None),
+    };
+    Ok(Some(DestructiveEffect { description, subjects, daily_budget: goal.budget.per_day() }))
+}
+
+async fn count_lowered(db: &Database, desired: &BTreeMap<RepositoryId, u32>) -> Result<u64> {
+    let ids: Vec<_> = desired.keys().copied().collect();
+    let mut lowered = 0;
+    for batch in ids.chunks(LOOKUP_BATCH) {
+        for repository in repositories::by_ids(db, batch).await? {
+            if desired.get(&repository.id).is_some_and(|to| *to < repository.replication_factor) {
+                lowered += 1;
+            }
+        }
+    }
+    Ok(lowered)
+}

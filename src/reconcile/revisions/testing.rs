@@ -1,0 +1,30 @@
+//! Helpers for tests that need goals and repairs in a database (feature `test-util`).
+
+#![allow(clippy::expect_used, reason = "test support")]
+
+use trued_db::{Database, revisions};
+use trued_model::revision::{DefinitionFiles, RevisionFiles};
+
+use crate::apply::new_revision;
+use crate::files::overlay;
+use crate::{ActiveDefinitions, Author, Definitions, builtin_files, sql_engine};
+
+/// Stores the built-in files and `operator_files` as one new revision, without a review. Every goal
+/// gets an unlimited allowance.
+pub async fn install(db: &Database, operator_files: DefinitionFiles) -> ActiveDefinitions {
+    install_files(db, overlay(builtin_files(), &operator_files)).await
+}
+
+/// Like [`install`], for a test that chooses the built-in files too.
+pub async fn install_files(db: &Database, files: RevisionFiles) -> ActiveDefinitions {
+    let active = ActiveDefinitions::load(db).await.expect("failed to load the definitions");
+    let current = active.current();
+    let proposed = Definitions::parse(current.revision + 1, files, Vec::new(), sql_engine(db));
+    let mut new = new_revision(db, &current, &proposed, Author { actor: "test", reason: "test" });
+    new.allowances = proposed.goals.keys().map(|goal| (goal.clone(), Some(i64::MAX))).collect();
+
+    let stored = revisions::store(db, &new).await.expect("failed to store a revision");
+    assert!(stored.is_some(), "another revision was stored concurrently");
+    active.refresh().await.expect("failed to load the definitions");
+    active
+}

@@ -1,0 +1,101 @@
+//! Checks that an attempt is still wanted, just before its step runs.
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use trued_goals::session::{GoalEvaluator, RecheckBatcher};
+use trued_model::attempt::Attempt;
+use trued_model::finding::Subject;
+use trued_model::step::Step;
+use trued_revisions::{ActiveDefinitions, Definitions};
+
+/// Compares an attempt with its goal.
+pub trait Recheck: Send + Sync + 'static {
+    /// Returns how the goal has changed, if it no longer asks for the attempt's repair.
+    fn why_obsolete(&self, _attempt: &Attempt) -> Option<String> {
+        None
+    }
+
+    /// Returns whether the goal still reports the subject, or `None` if the query failed. On
+    /// `None`, additive repairs proceed because running one unnecessarily is harmless. Destructive
+    /// repairs wait.
+    fn is_still_violated<'a>(
+        &'a self,
+        goal: &'a str,
+        subject: &'a Subject,
+    ) -> BoxFuture<'a, Option<bool>>;
+}
+
+/// Rechecks attempts against the goals in force.
+#[derive(Debug)]
+pub struct GoalRechecker {
+    rechecks: RecheckBatcher,
+    definitions: ActiveDefinitions,
+}
+
+impl GoalRechecker {
+    /// `definitions` must be a clone of the worker's, which refreshes them.
+    pub fn new(evaluator: GoalEvaluator, definitions: ActiveDefinitions) -> Self {
+        Self { rechecks: RecheckBatcher::new(evaluator), definitions }
+    }
+}
+
+impl Recheck for GoalRechecker {
+    fn why_obsolete(&self, attempt: &Attempt) -> Option<String> {
+        why_obsolete(&self.definitions.current(), &attempt.goal, &attempt.repair, attempt.plan.step)
+    }
+
+    fn is_still_violated<'a>(
+        &'a self,
+        goal: &'a str,
+        subject: &'a Subject,
+    ) -> BoxFuture<'a, Option<bool>> {
+        async move {
+            let definitions = self.definitions.current();
+            match self.rechecks.is_violated(definitions.goals.get(goal)?, subject).await {
+                Ok(is_violated) => Some(is_violated),
+                Err(problem) => {
+                    let message = problem.message;
+                    tracing::warn!(goal.name = goal, %subject, "recheck failed: {message}");
+                    None
+                }
+            }
+        }
+        .boxed()
+    }
+}
+
+fn why_obsolete(definitions: &Definitions, name: &str, repair: &str, step: Step) -> Option<String> {
+    let Some(goal) = definitions.goals.get(name) else {
+        return Some(format!("revision {} has no goal {name}", definitions.revision));
+    };
+    let Some(current) = definitions.repair_of(goal) else {
+        return Some(format!("goal {name} only observes now"));
+    };
+    if current.name != repair {
+        return Some(format!("goal {name} uses repair {} now", current.name));
+    }
+    (current.step != step)
+        .then(|| format!("repair {repair} has step {} now", current.step.as_str()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use trued_goals::SqlEngine;
+    use trued_model::goal::GoalMode;
+
+    use super::*;
+
+    #[test]
+    fn attempt_is_obsolete_once_its_goal_asks_for_something_else() {
+        let goal = "replicas-suffice";
+        let mut definitions = Definitions::builtin(SqlEngine::Sqlite);
+        assert_eq!(why_obsolete(&definitions, goal, "re-replicate", Step::Replicate), None);
+        assert!(why_obsolete(&definitions, "gone", "re-replicate", Step::Replicate).is_some());
+        assert!(why_obsolete(&definitions, goal, "another", Step::Replicate).is_some());
+        assert!(why_obsolete(&definitions, goal, "re-replicate", Step::Exec).is_some());
+        Arc::make_mut(definitions.goals.get_mut(goal).unwrap()).mode = GoalMode::Observe;
+        assert!(why_obsolete(&definitions, goal, "re-replicate", Step::Replicate).is_some());
+    }
+}

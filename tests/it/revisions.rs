@@ -1,0 +1,190 @@
+//! Revisions on fleets of separate processes: all components use the same one, whatever crashes,
+//! and nothing in the database can choose a command line.
+
+use serde_json::Value;
+use std::os::unix::fs::PermissionsExt as _;
+use trued_db::Database;
+use trued_db::testing::postgres_server;
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::goals::{active_revision, builtin, request_edit, write_file};
+use trued_testkit::process::{json_output, trued};
+use trued_testkit::{secs, wait_until};
+
+const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\npoll_interval = \"1s\"\n\
+                        [worker]\nlease = \"6s\"\n";
+
+/// Returns a goal with `count` findings, so that a result identifies the text that produced it.
+fn probe(name: &str, count: u64) -> String {
+    format!(
+        "-- goal: {name}\n-- summary: Nothing is counted.\n-- subject: key\n\
+         -- schedule: * * * * * *\n--\n\
+         WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})\n\
+         SELECT CAST(i AS TEXT) AS key FROM n WHERE i > 0;\n"
+    )
+}
+
+/// Tries to change two goals in one revision. Returns whether the controller reported success.
+fn apply_probes(url: &str, base: i64, count: u64) -> bool {
+    let [left, right] = ["left", "right"].map(|name| probe(name, count));
+    let files = [("goals/left.sql", left.as_str()), ("goals/right.sql", right.as_str())];
+    request_edit(url, base, &files, None).is_some_and(|response| response.status < 300)
+}
+
+fn json_at(url: &str, arguments: &[&str]) -> Value {
+    json_output(arguments, |arguments| {
+        trued().args(["--url", url]).args(arguments).output().expect("run trued")
+    })
+}
+
+fn wait_for_controllers(urls: &[String]) {
+    for url in urls {
+        wait_until("the controller responds", secs(60), || {
+            let output = trued().args(["--url", url, "goal", "revisions"]).output().unwrap();
+            if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
+        });
+    }
+}
+
+/// Asserts that both controllers show this version of both goals, that it is evaluated, and that
+/// no version ever ran after its successor.
+fn assert_in_force(urls: &[String], revision: i64, count: u64) {
+    for (url, name) in urls.iter().zip(["left", "right"]) {
+        assert_eq!(active_revision(url), revision);
+        let shown = json_at(url, &["goal", "show", name]);
+        assert!(shown["sql"].as_str().unwrap().contains(&format!("i < {count})")), "{shown}");
+        wait_until("the revision has been evaluated", secs(60), || {
+            let history = json_at(url, &["goal", "history", name]);
+            let newest_first = history["evaluations"].as_array().expect("evaluations").iter();
+            let results: Vec<_> = newest_first
+                .filter_map(|evaluation| evaluation["findings"].as_u64())
+                .filter(|findings| *findings > 0)
+                .collect();
+            // Each version has more findings than the one before.
+            assert!(results.iter().rev().is_sorted(), "an older version ran again: {results:?}");
+            if results.first() == Some(&count) { Ok(()) } else { Err(history.to_string()) }
+        });
+    }
+}
+
+#[test]
+fn one_revision_is_in_force_despite_crashes_races_and_invalid_files() {
+    let Some(server) = postgres_server() else {
+        return trued_testkit::skip("TRUED_TEST_POSTGRES_URL is not set");
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let database = TestDatabase::postgres(&server, "revisions");
+    let mut fleet = TestFleet::start(directory.path(), &database.url, 0, SETTINGS);
+    fleet.add_controller("ctl-2");
+    fleet.start_worker();
+    fleet.start_worker();
+    let urls = [0, 1].map(|number| fleet.controller_url(number));
+    wait_for_controllers(&urls);
+
+    let base = active_revision(&urls[0]);
+    let accepted = std::thread::scope(|scope| {
+        let first = scope.spawn(|| apply_probes(&urls[0], base, 1));
+        let second = apply_probes(&urls[1], base, 2);
+        [first.join().unwrap(), second]
+    });
+    assert_ne!(accepted[0], accepted[1], "exactly one concurrent apply must succeed");
+    let mut count = if accepted[0] { 1 } else { 2 };
+    assert_in_force(&urls, base + 1, count);
+
+    for (victim, next) in (0..4).zip(3..) {
+        let base = active_revision(&urls[0]);
+        let acknowledged = std::thread::scope(|scope| {
+            let applying = scope.spawn(|| apply_probes(&urls[0], base, next));
+            // A command takes about as long to run as the apply, so the kill lands near its commit.
+            json_at(&urls[1], &["goal", "revisions"]);
+            if victim < 2 {
+                fleet.kill_controller(victim);
+            } else {
+                fleet.kill_worker(victim - 2);
+            }
+            applying.join().unwrap()
+        });
+        wait_for_controllers(&urls);
+        let revision = active_revision(&urls[1]);
+        assert!(acknowledged || victim == 0, "only its own controller can fail an apply");
+        assert!(revision == base + 1 || (revision == base && !acknowledged), "{revision}");
+        if revision > base {
+            count = next;
+        }
+        assert_in_force(&urls, revision, count);
+    }
+
+    let revision = active_revision(&urls[0]);
+    let drafts = directory.path().join("drafts");
+    write_file(&drafts, "goals/left.sql", &probe("left", 9));
+    write_file(&drafts, "goals/right.sql", &probe("right", 9).replace("i > 0", "j > 0"));
+    write_file(&drafts, "repairs/trim.toml", "half");
+    let drafts = drafts.to_str().unwrap();
+    let refused = fleet.run(&["goal", "apply", drafts, "--yes", "--reason", "a test"]);
+    let printed = trued_testkit::git::output_text(&refused);
+    assert_eq!(refused.status.code(), Some(1), "{printed}");
+    assert!(printed.contains("right.sql:7:") && printed.contains("trim.toml:1"), "{printed}");
+    assert_in_force(&urls, revision, count);
+}
+
+#[test]
+fn worker_runs_only_programs_from_its_own_configuration() {
+    let directory = tempfile::tempdir().unwrap();
+    let root = directory.path();
+    let [allowed, forged] = ["allowed", "forged"].map(|name| root.join(name));
+    let script = format!("#!/bin/sh\ntouch {}\n", forged.display());
+    write_file(root, "bin/intruder", &script);
+    let intruder = root.join("bin/intruder");
+    std::fs::set_permissions(&intruder, std::fs::Permissions::from_mode(0o755)).unwrap();
+    let settings = format!(
+        "{SETTINGS}[programs.allowed]\ncommand = ['/bin/sh', '-c', 'cat >> {}']\n",
+        allowed.display()
+    );
+    let database = TestDatabase::sqlite(root);
+    let mut fleet = TestFleet::start(root, &database.url, 0, &settings);
+    let path = format!("{}:{}", root.join("bin").display(), std::env::var("PATH").unwrap());
+    fleet.environment.push(("PATH".to_owned(), path));
+    fleet.start_worker();
+
+    let mut files = trued_model::revision::DefinitionFiles::new();
+    for (name, line) in [
+        ("by-name", "program = 'intruder'".to_owned()),
+        ("by-path", format!("program = '{}'", intruder.display())),
+        ("by-command", format!("exec = ['{}']", intruder.display())),
+        ("control", "program = 'allowed'".to_owned()),
+    ] {
+        let repair = format!("summary = 'Runs a program.'\nsubject = 'key'\n{line}\n");
+        files.insert(format!("repairs/{name}.toml"), repair);
+        let goal = format!(
+            "-- goal: {name}\n-- summary: Never met.\n-- subject: key\n-- repair: {name}\n\
+             -- breaker: none\n--\nSELECT '{name}' AS key FROM clock WHERE now > 0;\n"
+        );
+        files.insert(format!("goals/{name}.sql"), goal);
+    }
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let db = Database::open(&database.url).await.unwrap();
+        trued_revisions::testing::install(&db, files).await;
+        db.close().await;
+    });
+
+    wait_until("the declared program has run and the other was tried", secs(60), || {
+        let backlog = fleet.json(&["backlog", "--goal", "by-name"]);
+        let attempts = fleet.json(&["attempts"]).to_string();
+        let is_tried = attempts.contains("by-name") || backlog.to_string().contains("intruder");
+        if allowed.exists() && is_tried { Ok(()) } else { Err(format!("{backlog}\n{attempts}")) }
+    });
+    assert!(!forged.exists(), "{}", fleet.logs());
+}
+
+#[test]
+fn edited_repair_is_in_force_after_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &database.url, 0, SETTINGS);
+    let edited = builtin("repairs/trim.toml").replace("= 40 ", "= 7 ");
+    fleet.apply(&[("repairs/trim.toml", &edited)]);
+    fleet.controller.as_mut().expect("running").kill();
+    fleet.start_controller();
+    let shown = fleet.run_ok(&["repair", "show", "trim"]);
+    assert!(shown.contains("trim.in_flight = 7 ("), "{shown}");
+}
