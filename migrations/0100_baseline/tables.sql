@@ -816,13 +816,14 @@ CREATE INDEX attempt_history_landed ON attempt_history (destination_id, finished
 
 -- == Goal and repair files ==
 
--- Sets of goal and repair files. The highest number is in force. Rows are never changed or deleted.
+-- Sets of goal and repair files. The highest number is in force. Rows are never deleted.
 CREATE TABLE revisions (
-    number  BIGINT PRIMARY KEY,  -- counts from 1, without gaps
-    at      BIGINT NOT NULL,     -- when it was applied
-    actor   TEXT NOT NULL,       -- user or token name, or trued for an update of the built-in files
-    reason  TEXT NOT NULL,       -- the actor's reason
-    summary TEXT NOT NULL        -- difference from the previous revision
+    number          BIGINT PRIMARY KEY,  -- counts from 1, without gaps
+    at              BIGINT NOT NULL,     -- when it was applied
+    actor           TEXT NOT NULL,       -- user or token name, or trued for an upgrade
+    reason          TEXT NOT NULL,       -- the actor's reason
+    summary         TEXT NOT NULL,       -- difference from the previous revision
+    builtin_version TEXT                 -- newest version of trued known to ship its built-in files
 );
 
 -- File contents, shared by all revisions.
@@ -908,4 +909,5 @@ CREATE TABLE destructive_actions (
     at              BIGINT NOT NULL      -- time of the charge, just before the first attempt
 );
 CREATE INDEX destructive_actions_daily ON destructive_actions (goal, at) WHERE NOT confirmed;
+CREATE INDEX destructive_actions_by_time ON destructive_actions (at);
 CREATE INDEX destructive_actions_by_revision ON destructive_actions (revision, finding_id);

@@ -23,6 +23,10 @@ fn add_future_migration(database: &Path) {
         INSERT INTO _sqlx_migrations
                (version, description, installed_on, success, checksum, execution_time)
         VALUES (9999, 'later', CURRENT_TIMESTAMP, 1, x'00', 0)";
+    execute_sql(database, sql);
+}
+
+fn execute_sql(database: &Path, sql: &str) {
     let status = std::process::Command::new("python3")
         .args([
             "-c",
@@ -392,6 +396,9 @@ fn migrate_check_exit_codes_match_help() {
     assert_eq!(check(&format!("sqlite:{}", empty.display())).status.code(), Some(1));
     let url = database(directory.path());
     assert_eq!(check(&url).status.code(), Some(0));
+    let drop_builtin = "DELETE FROM revision_files WHERE path = 'goals/racks-differ.sql'";
+    execute_sql(&directory.path().join("trued.db"), drop_builtin);
+    assert_eq!(check(&url).status.code(), Some(1));
     add_future_migration(&directory.path().join("trued.db"));
     assert_fails_with(&check(&url), 2, &["newer"]);
     let help = trued().args(["migrate", "--help"]).output().expect("runs");
@@ -399,7 +406,8 @@ fn migrate_check_exit_codes_match_help() {
         String::from_utf8_lossy(&help.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(
         help.contains(
-            "Exit code 1: migrations are pending; 2: the schema is missing or from a newer trued"
+            "Exit code 1: migrations or built-in goals are pending; 2: the schema is missing or \
+             from a newer trued"
         ),
         "{help}"
     );

@@ -124,6 +124,10 @@ pub struct Plan {
     /// The change that a `set-replication` step makes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub factor_change: Option<FactorChange>,
+    /// The program that an `exec` step was planned with. It never selects what runs: the attempt
+    /// is stale unless the repair in force names the same one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub program: Option<String>,
 }
 
 impl Plan {

@@ -66,8 +66,6 @@ pub enum ChangeSource {
     Edit(BTreeMap<String, String>),
     /// The operator's files of an earlier revision, with the current built-in files.
     Revision(i64),
-    /// The change that `trued up` found in its directories and has not applied.
-    Pending,
 }
 
 /// Request to predict the effects of a change, a scenario or both.
@@ -80,6 +78,10 @@ pub struct PlanRequest {
     /// Changes to the fleet to assume.
     #[serde(default)]
     pub scenario: Scenario,
+    /// The caller is about to apply the change, and must be an operator. The request does not wait
+    /// for other plans, and a simulation that is busy or fails is a warning of the review.
+    #[serde(default)]
+    pub before_apply: bool,
 }
 
 /// The predicted effects of a change or scenario.
@@ -90,7 +92,7 @@ pub struct PlanResponse {
     /// Display names, keyed by subject.
     #[serde(default)]
     pub names: BTreeMap<String, String>,
-    /// The repairs that would follow; null if the change is invalid.
+    /// The repairs that would follow; null if the change is invalid or was not simulated.
     pub simulation: Option<SimulationReport>,
 }
 

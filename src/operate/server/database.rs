@@ -18,6 +18,10 @@ const FIRST_CHECKSUM_KEY_ID: i64 = 1;
 const DATABASE_SETTINGS_HINT: &str = "the database is set by --database-url, TRUED_DATABASE__URL \
      or database.url, and its password by database.password_file";
 
+/// Describes an upgrade that needs no migration, but has not stored its built-in files yet.
+pub const OUTDATED_BUILTINS: &str = "the built-in goals and repairs in force are not those of this \
+     version; update them with `trued migrate`";
+
 /// Opens a database, creating a missing SQLite file.
 pub async fn open(url: &str) -> anyhow::Result<Database> {
     let opened = Database::open(url)

@@ -105,6 +105,7 @@ async fn controller(
     };
     let context = load_context(startup, &config, &db, &fleet).await?;
     startup.retry(|| context.publish_settings()).await?;
+    startup.retry(|| context.check_builtins()).await?;
     if let Some(worker) = &worker {
         startup.retry(|| context.publish_programs(worker)).await?;
     }

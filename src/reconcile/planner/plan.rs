@@ -87,6 +87,7 @@ fn plan_repository_wide(
         write_lock: false,
         path: None,
         factor_change: None,
+        program: None,
     })
 }
 
@@ -165,6 +166,7 @@ impl<'a> Planner<'a> {
                 && self.finding.ineffective >= self.repair.retry.lock_after,
             path: None,
             factor_change: None,
+            program: None,
         }
     }
 
@@ -454,9 +456,8 @@ fn subject_missing() -> Deferral {
     Deferral::NoDestination { causes: vec![("no longer storing this replica".to_owned(), 1)] }
 }
 
-/// Plans an operator-supplied program. The finding gives the subject, and the repair file on the
-/// worker's machine gives the program. The fileserver need not be reachable, since the program may
-/// be meant to handle that.
+/// Plans an operator-supplied program. The finding gives the subject, and the repair names the
+/// program. The fileserver need not be reachable, since the program may be meant to handle that.
 fn plan_exec(
     finding: &Finding,
     repair: &Repair,
@@ -484,6 +485,7 @@ fn plan_exec(
         write_lock: repository_id.is_some() && finding.ineffective >= repair.retry.lock_after,
         path: None,
         factor_change: None,
+        program: repair.program.clone(),
     })
 }
 
@@ -520,6 +522,7 @@ fn plan_purge(
         write_lock: false,
         path: finding.hints.path.clone(),
         factor_change: None,
+        program: None,
     })
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use semver::Version;
 use trued_db::goals::GoalRegistration;
 use trued_db::revisions::{self, NewRevision};
 use trued_db::{Database, DatabaseError, fleet_settings};
@@ -10,6 +11,8 @@ use trued_model::revision::{DefinitionFiles, Revision, RevisionFiles};
 
 use crate::files::{builtin_files, by_name, effective_files, goal_files, summarize};
 use crate::{Definitions, Proposal, sql_engine};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// How often an update of the built-in files starts over because another revision was stored first.
 const MAX_UPDATE_ATTEMPTS: usize = 10;
@@ -59,7 +62,7 @@ pub enum ApplyError {
     Invalid(Vec<String>),
     #[error(transparent)]
     Unconfirmed(#[from] ConfirmationError),
-    #[error("revision {base} is no longer in force; review the change again")]
+    #[error("revision {base} or its overrides are no longer in force; review the change again")]
     Superseded { base: i64 },
     #[error(transparent)]
     Database(#[from] DatabaseError),
@@ -95,6 +98,7 @@ pub async fn apply(
             new.allowances.insert(preview.goal.clone(), Some(subjects));
         }
     }
+    new.reviewed_overrides = Some(proposal.current.override_values());
     new.by_operator = true;
     revisions::store(db, &new).await?.ok_or(ApplyError::Superseded { base })
 }
@@ -123,6 +127,8 @@ pub(crate) fn new_revision(
     let changed = proposed.changed_goals(current);
     NewRevision {
         base: current.revision,
+        reviewed_overrides: None,
+        builtin_version: None,
         actor: author.actor.to_owned(),
         reason: author.reason.to_owned(),
         summary: summarize(&current.files, &proposed.files),
@@ -137,29 +143,60 @@ pub(crate) fn new_revision(
 /// The result of [`store_builtins`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BuiltinUpdate {
-    /// The new revision, or `None` if the built-in files were up to date.
+    /// The new revision, or `None` if the built-in files were up to date or newer.
     pub revision: Option<i64>,
-    /// Changed built-in files that the operator overrides, and files that are no longer valid.
+    /// Changed built-in files that the operator overrides, files that are no longer valid, or why
+    /// the update was skipped.
     pub warnings: Vec<String>,
 }
 
-/// Stores this binary's built-in files as a new revision if they differ from those in force. Keeps
-/// the operator's files.
+/// Stores this binary's built-in files as a new revision if they differ from those in force,
+/// unless those are from a newer version. Keeps the operator's files.
 pub async fn store_builtins(db: &Database) -> trued_db::Result<BuiltinUpdate> {
     // Boxed to keep the futures of startup small.
-    Box::pin(replace_builtins(db, builtin_files())).await
+    Box::pin(replace_builtins(db, builtin_files(), VERSION)).await
+}
+
+/// Whether [`store_builtins`] would store a revision.
+pub async fn builtins_are_outdated(db: &Database) -> trued_db::Result<bool> {
+    let number = revisions::latest_number(db).await?;
+    let stored_version = revisions::builtin_version(db, number).await?;
+    if stored_version.is_some_and(|stored| is_newer(&stored, VERSION)) {
+        return Ok(false);
+    }
+    Ok(revisions::files(db, number).await?.builtin != builtin_files())
+}
+
+fn is_newer(version: &str, than: &str) -> bool {
+    let parse = |text: &str| Version::parse(text).ok();
+    parse(version).zip(parse(than)).is_some_and(|(version, than)| version > than)
 }
 
 pub(crate) async fn replace_builtins(
     db: &Database,
     builtin: DefinitionFiles,
+    version: &str,
 ) -> trued_db::Result<BuiltinUpdate> {
     let engine = sql_engine(db);
-    let reason = format!("built-in files of trued {}", env!("CARGO_PKG_VERSION"));
+    let reason = format!("built-in files of trued {version}");
     for _ in 0..MAX_UPDATE_ATTEMPTS {
         let base = revisions::latest_number(db).await?;
+        let stored_version = revisions::builtin_version(db, base).await?;
+        if let Some(stored) = &stored_version
+            && is_newer(stored, version)
+        {
+            let warning = format!(
+                "the built-in goals and repairs of trued {stored} stay in force, because this is \
+                 the older version {version}"
+            );
+            return Ok(BuiltinUpdate { revision: None, warnings: vec![warning] });
+        }
         let old = revisions::files(db, base).await?;
         if old.builtin == builtin {
+            // A version between the stored one and this one may ship other files.
+            if stored_version.as_deref() != Some(version) {
+                revisions::set_builtin_version(db, base, version).await?;
+            }
             return Ok(BuiltinUpdate::default());
         }
 
@@ -170,6 +207,7 @@ pub(crate) async fn replace_builtins(
         warnings.extend(proposed.errors.values().cloned());
         let mut new =
             new_revision(db, &current, &proposed, Author { actor: "trued", reason: &reason });
+        new.builtin_version = Some(version.to_owned());
         if base == 0 {
             "adds the built-in goals and repairs".clone_into(&mut new.summary);
         }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use trued_db::goal_overrides::OverrideValues;
 use trued_goals::library::{check_repair, check_variant};
 use trued_goals::overrides::{GoalOverride, apply_overrides};
 use trued_goals::{Goal, SqlEngine};
@@ -28,6 +29,9 @@ pub struct Definitions {
     /// Errors by path. A stored file was valid for the binary that reviewed it, but another version
     /// may reject it.
     pub errors: BTreeMap<String, String>,
+    /// The errors of the placement rules that cannot be parsed, by goal. What they forbid is
+    /// unknown.
+    pub invalid_rules: BTreeMap<String, Arc<str>>,
 }
 
 impl Definitions {
@@ -55,6 +59,7 @@ impl Definitions {
 
         let subjects = repairs.subjects();
         let mut written = BTreeMap::new();
+        let mut invalid_rules = BTreeMap::new();
         for file in goal_files(&effective, engine) {
             let path = Path::new(file.path);
             match check_variant(path, engine).and_then(|()| Goal::parse(path, file.text, engine)) {
@@ -66,13 +71,18 @@ impl Definitions {
                     written.insert(goal.name.clone(), Arc::new(goal));
                 }
                 Err(error) => {
-                    errors.insert(file.path.to_owned(), error.to_string());
+                    let error = error.to_string();
+                    if declares_placement(file.text) {
+                        invalid_rules.insert(file.name.to_owned(), Arc::from(error.as_str()));
+                    }
+                    errors.insert(file.path.to_owned(), error);
                 }
             }
         }
 
         let goals = overridden_goals(&written, &overrides);
-        Self { revision, files, written, goals, overrides, repairs: Arc::new(repairs), errors }
+        let repairs = Arc::new(repairs);
+        Self { revision, files, written, goals, overrides, repairs, errors, invalid_rules }
     }
 
     /// Returns the definitions that are embedded in this binary.
@@ -84,6 +94,16 @@ impl Definitions {
     /// Returns the same revision with another complete list of overrides.
     pub fn with_overrides(&self, overrides: Vec<GoalOverride>) -> Self {
         Self { goals: overridden_goals(&self.written, &overrides), overrides, ..self.clone() }
+    }
+
+    /// Returns the overrides in the form in which the database checks that they are unchanged.
+    pub fn override_values(&self) -> OverrideValues {
+        let mut values = OverrideValues::new();
+        for entry in &self.overrides {
+            let of_goal = values.entry(entry.goal.clone()).or_default();
+            of_goal.insert(entry.name.clone(), entry.value.clone());
+        }
+        values
     }
 
     /// Returns the repair that runs for the goal's findings, or `None` if the goal only reports.
@@ -128,6 +148,13 @@ impl Definitions {
         };
         self.goals.values().filter(|goal| !is_unchanged(goal)).cloned().collect()
     }
+}
+
+/// Looks for `-- kind: placement` without the header's parser, which rejects unknown keys.
+fn declares_placement(text: &str) -> bool {
+    text.lines()
+        .filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix("--")?.split_once(':'))
+        .any(|(key, value)| key.trim() == "kind" && value.trim() == "placement")
 }
 
 fn overridden_goals(

@@ -20,7 +20,8 @@ mod tests;
 
 pub use active::{ActiveDefinitions, sql_engine};
 pub use apply::{
-    ApplyError, Author, BuiltinUpdate, ConfirmationError, apply, check_confirmation, store_builtins,
+    ApplyError, Author, BuiltinUpdate, ConfirmationError, apply, builtins_are_outdated,
+    check_confirmation, store_builtins,
 };
 pub use definitions::Definitions;
 pub use directory::{DirectoryError, read_directory, write_directory};

@@ -209,6 +209,58 @@ async fn only_one_of_two_concurrent_applies_succeeds() {
 }
 
 #[tokio::test]
+async fn change_is_refused_if_an_override_changed_since_its_review() {
+    for fleet in fleets().await {
+        let db = fleet.db();
+        fleet.apply(&[("goals/mine.sql", &goal("", ONE_ROW))]).await;
+        goal_overrides::put(db, "mine", "mode", "observe", "anna", "look").await.unwrap();
+        let text = goal("-- repair: tell\n", ONE_ROW);
+        let entries = [("goals/mine.sql", text.as_str()), ("repairs/tell.toml", TELL)];
+        let proposal = fleet.review(&entries).await;
+        assert_eq!(proposal.review.confirmation, None);
+
+        goal_overrides::remove(db, "mine", "mode").await.unwrap();
+        let refused = apply(db, &proposal, ANNA, None).await;
+        assert!(matches!(refused, Err(ApplyError::Superseded { base: 2 })), "{refused:?}");
+        assert_eq!(fleet.review(&entries).await.review.confirmation, Some(1));
+        fleet.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn older_version_keeps_newer_builtins() {
+    for fleet in fleets().await {
+        let db = fleet.db();
+        let mut newer = builtin_files();
+        newer.remove(RACKS_DIFFER);
+        for (version, revision) in [("99.2.0", Some(2)), ("99.10.0", None)] {
+            let update = replace_builtins(db, newer.clone(), version).await.unwrap();
+            assert_eq!(update.revision, revision);
+        }
+        fleet.apply(&[("goals/mine.sql", &goal("", ONE_ROW))]).await;
+
+        for version in ["99.9.0", "99.10.0-rc.1"] {
+            let update = replace_builtins(db, builtin_files(), version).await.unwrap();
+            assert_eq!(update.revision, None);
+            assert!(update.warnings[0].contains("99.10.0 stay in force"), "{update:?}");
+        }
+        assert!(!builtins_are_outdated(db).await.unwrap());
+        fleet.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn other_builtins_are_outdated_until_replaced() {
+    for fleet in fleets().await {
+        testing::install_files(fleet.db(), RevisionFiles::default()).await;
+        assert!(builtins_are_outdated(fleet.db()).await.unwrap());
+        store_builtins(fleet.db()).await.unwrap();
+        assert!(!builtins_are_outdated(fleet.db()).await.unwrap());
+        fleet.scratch.close().await;
+    }
+}
+
+#[tokio::test]
 async fn upgrade_changes_builtins_and_keeps_operator_files() {
     for fleet in fleets().await {
         let mut builtin = builtin_files();
@@ -221,7 +273,7 @@ async fn upgrade_changes_builtins_and_keeps_operator_files() {
             builtin.get_mut(path).unwrap().push_str("-- Upgraded.\n");
         }
         builtin.remove("goals/agents-current.sql").unwrap();
-        let update = replace_builtins(fleet.db(), builtin.clone()).await.unwrap();
+        let update = replace_builtins(fleet.db(), builtin.clone(), "99.0.0").await.unwrap();
         assert_eq!(update.revision, Some(3));
         assert!(update.warnings[0].contains("racks-differ has changed"), "{update:?}");
 
@@ -245,7 +297,7 @@ async fn only_an_operator_confirms_the_goals_after_a_rebuild() {
         query(fleet.db(), "UPDATE fleet_settings SET rebuilt_at = 1").execute().await.unwrap();
         let mut builtin = builtin_files();
         builtin.remove(RACKS_DIFFER);
-        replace_builtins(fleet.db(), builtin).await.unwrap();
+        replace_builtins(fleet.db(), builtin, "99.0.0").await.unwrap();
         assert!(fleet_settings::awaits_goals(fleet.db()).await.unwrap());
         assert_eq!(fleet.apply(&[]).await.number, 3);
         assert!(!fleet_settings::awaits_goals(fleet.db()).await.unwrap());

@@ -105,16 +105,21 @@ impl Worker {
         control: &CallControl,
         barrier: &WriteBarrier,
     ) -> StepOutcome {
-        if let Err(error) = self.definitions.refresh().await {
-            return StepOutcome::Unavailable(format!("cannot check for a new revision: {error}"));
-        }
-        if let Some(reason) = self.recheck.why_obsolete(attempt) {
+        let definitions = match self.definitions.refresh().await {
+            Ok(definitions) => definitions,
+            Err(error) => {
+                let reason = format!("cannot check for a new revision: {error}");
+                return StepOutcome::Unavailable(reason);
+            }
+        };
+        if let Some(reason) = self.recheck.why_obsolete(&definitions, attempt) {
             return StepOutcome::Stale(reason);
         }
         match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
             Some(true) => {}
-            // An additive repair is harmless even if it is no longer needed.
-            None if !attempt.plan.is_destructive() => {}
+            // An additive repair is harmless even if it is no longer needed. A program may not be.
+            None if !attempt.plan.is_destructive()
+                && !attempt.plan.step.properties().runs_program => {}
             Some(false) => {
                 return StepOutcome::Stale("the goal no longer reports the subject".into());
             }
@@ -125,7 +130,8 @@ impl Worker {
             }
         }
 
-        let step = StepContext { worker: self, attempt, control, barrier };
+        let step =
+            StepContext { worker: self, attempt, definitions: &definitions, control, barrier };
         let outcome = steps::run(step).await.unwrap_or_else(identity);
         if outcome != StepOutcome::ConcurrentPush {
             return outcome;

@@ -10,14 +10,14 @@ use trued_revisions::{ActiveDefinitions, Definitions};
 
 /// Compares an attempt with its goal.
 pub trait Recheck: Send + Sync + 'static {
-    /// Returns how the goal has changed, if it no longer asks for the attempt's repair.
-    fn why_obsolete(&self, _attempt: &Attempt) -> Option<String> {
+    /// Returns how the goal has changed, if `definitions` no longer ask for the attempt's repair.
+    fn why_obsolete(&self, _definitions: &Definitions, _attempt: &Attempt) -> Option<String> {
         None
     }
 
     /// Returns whether the goal still reports the subject, or `None` if the query failed. On
     /// `None`, additive repairs proceed because running one unnecessarily is harmless. Destructive
-    /// repairs wait.
+    /// repairs and programs wait.
     fn is_still_violated<'a>(
         &'a self,
         goal: &'a str,
@@ -40,8 +40,9 @@ impl GoalRechecker {
 }
 
 impl Recheck for GoalRechecker {
-    fn why_obsolete(&self, attempt: &Attempt) -> Option<String> {
-        why_obsolete(&self.definitions.current(), &attempt.goal, &attempt.repair, attempt.plan.step)
+    fn why_obsolete(&self, definitions: &Definitions, attempt: &Attempt) -> Option<String> {
+        let Attempt { goal, repair, plan, .. } = attempt;
+        why_obsolete(definitions, goal, repair, plan.step, plan.program.as_deref())
     }
 
     fn is_still_violated<'a>(
@@ -64,7 +65,13 @@ impl Recheck for GoalRechecker {
     }
 }
 
-fn why_obsolete(definitions: &Definitions, name: &str, repair: &str, step: Step) -> Option<String> {
+fn why_obsolete(
+    definitions: &Definitions,
+    name: &str,
+    repair: &str,
+    step: Step,
+    program: Option<&str>,
+) -> Option<String> {
     let Some(goal) = definitions.goals.get(name) else {
         return Some(format!("revision {} has no goal {name}", definitions.revision));
     };
@@ -74,8 +81,11 @@ fn why_obsolete(definitions: &Definitions, name: &str, repair: &str, step: Step)
     if current.name != repair {
         return Some(format!("goal {name} uses repair {} now", current.name));
     }
-    (current.step != step)
-        .then(|| format!("repair {repair} has step {} now", current.step.as_str()))
+    if current.step != step {
+        return Some(format!("repair {repair} has step {} now", current.step.as_str()));
+    }
+    (current.program.as_deref() != program)
+        .then(|| format!("repair {repair} runs another program now"))
 }
 
 #[cfg(test)]
@@ -91,11 +101,17 @@ mod tests {
     fn attempt_is_obsolete_once_its_goal_asks_for_something_else() {
         let goal = "replicas-suffice";
         let mut definitions = Definitions::builtin(SqlEngine::Sqlite);
-        assert_eq!(why_obsolete(&definitions, goal, "re-replicate", Step::Replicate), None);
-        assert!(why_obsolete(&definitions, "gone", "re-replicate", Step::Replicate).is_some());
-        assert!(why_obsolete(&definitions, goal, "another", Step::Replicate).is_some());
-        assert!(why_obsolete(&definitions, goal, "re-replicate", Step::Exec).is_some());
+        assert_eq!(why_obsolete(&definitions, goal, "re-replicate", Step::Replicate, None), None);
+        assert!(
+            why_obsolete(&definitions, "gone", "re-replicate", Step::Replicate, None).is_some()
+        );
+        assert!(why_obsolete(&definitions, goal, "another", Step::Replicate, None).is_some());
+        assert!(why_obsolete(&definitions, goal, "re-replicate", Step::Exec, None).is_some());
+        let planned = Some("tell");
+        assert!(
+            why_obsolete(&definitions, goal, "re-replicate", Step::Replicate, planned).is_some()
+        );
         Arc::make_mut(definitions.goals.get_mut(goal).unwrap()).mode = GoalMode::Observe;
-        assert!(why_obsolete(&definitions, goal, "re-replicate", Step::Replicate).is_some());
+        assert!(why_obsolete(&definitions, goal, "re-replicate", Step::Replicate, None).is_some());
     }
 }

@@ -97,8 +97,8 @@ pub(super) struct WorkerTestFleet {
     pub(super) disks: Arc<Mutex<FakeAgentState>>,
     pub(super) ids: Vec<FileserverId>,
     pub(super) still_violated: Arc<AtomicBool>,
-    repairs: RepairSet,
-    programs: BTreeMap<String, ProgramSettings>,
+    pub(super) repairs: RepairSet,
+    pub(super) programs: BTreeMap<String, ProgramSettings>,
     open: Arc<AtomicUsize>,
     running: JoinSet<()>,
     separate_runtime: Option<tokio::runtime::Runtime>,
@@ -125,6 +125,15 @@ pub(super) struct PanickingRecheck;
 impl Recheck for PanickingRecheck {
     fn is_still_violated<'a>(&'a self, _: &'a str, _: &'a Subject) -> BoxFuture<'a, Option<bool>> {
         async { panic!("a fault") }.boxed()
+    }
+}
+
+/// A recheck whose query always fails.
+pub(super) struct FailingRecheck;
+
+impl Recheck for FailingRecheck {
+    fn is_still_violated<'a>(&'a self, _: &'a str, _: &'a Subject) -> BoxFuture<'a, Option<bool>> {
+        async { None }.boxed()
     }
 }
 
@@ -229,6 +238,7 @@ impl WorkerTestFleet {
             write_lock: false,
             path: None,
             factor_change: None,
+            program: None,
         }
     }
 
@@ -256,6 +266,7 @@ impl WorkerTestFleet {
             write_lock: false,
             path: None,
             factor_change: None,
+            program: Some("script".into()),
         };
         assert_eq!(attempts::enqueue(self.db(), &[(finding, plan)]).await.unwrap().len(), 1);
     }

@@ -21,6 +21,7 @@ use trued_testkit::{on_each_engine, secs, wait_for, wait_until_async};
 mod concurrent_push;
 mod lfs;
 mod maintenance;
+mod programs;
 mod removal;
 mod removed_repositories;
 mod replication_factor;

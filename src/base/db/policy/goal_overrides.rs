@@ -7,7 +7,7 @@ use trued_model::Timestamp;
 use crate::audit::PendingAuditEntry;
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Strings;
-use crate::{Database, DatabaseError, Result, SqlContext, budgets};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext, budgets};
 
 /// One override of a value in a goal's file.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -22,19 +22,38 @@ pub struct GoalOverride {
     pub at: Timestamp,
 }
 
-/// Returns the overrides, ordered by goal and name. The table is small, so the limit of 10,000 rows
-/// is only a safeguard.
+/// The values of all overrides, by goal and then by name.
+pub type OverrideValues = BTreeMap<String, BTreeMap<String, String>>;
+
+/// The table is small, so the limit is only a safeguard.
+const ALL: &str = r"/* goal_overrides::all */
+    SELECT goal, name, value, actor, reason, at
+      FROM goal_settings
+     ORDER BY goal, name
+     LIMIT 10000";
+
+/// Returns the overrides, ordered by goal and name.
 pub async fn all(db: &Database) -> Result<Vec<GoalOverride>> {
-    db.read(
-        r"/* goal_overrides::all */
-          SELECT goal, name, value, actor, reason, at
-            FROM goal_settings
-           ORDER BY goal, name
-           LIMIT 10000",
-    )
-    .fetch_all()
-    .await
-    .sql_context("reading goal overrides")
+    db.read(ALL).fetch_all().await.sql_context("reading goal overrides")
+}
+
+/// Takes the lock that orders revisions and changes of overrides, and returns the overrides. Take
+/// it before any goal's row lock. Readers do not wait for it.
+pub(crate) async fn lock(tx: &mut Tx) -> Result<OverrideValues> {
+    let context = "locking goal overrides";
+    // Row locks would not do: a revision need not write the row of a goal that it affects, and an
+    // override may have no row yet. On SQLite, the transaction already has the write lock.
+    if tx.engine() == Engine::Postgres {
+        let sql = r"/* goal_overrides::lock, postgres */
+            LOCK TABLE goal_settings IN SHARE ROW EXCLUSIVE MODE";
+        tx.query(sql).execute().await.sql_context(context)?;
+    }
+    let stored: Vec<GoalOverride> = tx.query(ALL).fetch_all().await.sql_context(context)?;
+    let mut values = OverrideValues::new();
+    for entry in stored {
+        values.entry(entry.goal).or_default().insert(entry.name, entry.value);
+    }
+    Ok(values)
 }
 
 /// Creates or replaces an override.
@@ -119,8 +138,8 @@ pub struct OverrideChange<'a> {
     pub goal: &'a str,
     /// The revision that the review saw.
     pub revision: i64,
-    /// The names and values of the goal's overrides that the review saw.
-    pub before: &'a BTreeMap<String, String>,
+    /// The overrides that the review saw.
+    pub before: &'a OverrideValues,
     pub set: &'a [(String, String)],
     pub unset: &'a [String],
     pub allowance: AllowanceChange,
@@ -131,7 +150,7 @@ pub struct OverrideChange<'a> {
 /// Applies the change in one transaction.
 ///
 /// # Errors
-/// Returns [`DatabaseError::Rejected`] if the revision or the goal's overrides have changed since
+/// Returns [`DatabaseError::Rejected`] if the revision or the overrides have changed since
 /// the review. Two changes that are each harmless may be destructive together.
 pub async fn change(db: &Database, change: OverrideChange<'_>) -> Result<()> {
     retry_conflicts(|| try_change(db, change)).await
@@ -140,12 +159,12 @@ pub async fn change(db: &Database, change: OverrideChange<'_>) -> Result<()> {
 async fn try_change(db: &Database, change: OverrideChange<'_>) -> Result<()> {
     let goal = change.goal;
     let mut tx = Tx::begin(db).await?;
-    budgets::lock_goal(&mut tx, goal).await?;
     if !is_as_reviewed(&mut tx, change).await? {
         return Err(DatabaseError::Rejected(format!(
-            "goal {goal} or the revision changed during the request; try again"
+            "goal {goal}, an override or the revision changed during the request; try again"
         )));
     }
+    budgets::lock_goal(&mut tx, goal).await?;
 
     for (name, value) in change.set {
         upsert(&mut tx, goal, name, value, change.actor, change.reason).await?;
@@ -161,7 +180,9 @@ async fn try_change(db: &Database, change: OverrideChange<'_>) -> Result<()> {
     tx.commit().await
 }
 
+/// Takes the [`lock`], and compares what it protects with what the review saw.
 async fn is_as_reviewed(tx: &mut Tx, change: OverrideChange<'_>) -> Result<bool> {
+    let stored = lock(tx).await?;
     let is_superseded: bool = tx
         .query(
             r"/* goal_overrides::is_superseded */
@@ -171,18 +192,14 @@ async fn is_as_reviewed(tx: &mut Tx, change: OverrideChange<'_>) -> Result<bool>
         .scalar()
         .await
         .sql_context("checking for a later revision")?;
-    let stored: Vec<(String, String)> = tx
-        .query(
-            r"/* goal_overrides::of_goal */
-              SELECT name, value
-                FROM goal_settings
-               WHERE goal = $1",
-        )
-        .bind(change.goal)
-        .fetch_all()
-        .await
-        .sql_context("reading a goal's overrides")?;
-    Ok(!is_superseded && stored.into_iter().collect::<BTreeMap<_, _>>() == *change.before)
+    // Other goals matter only if the review ran the query, which placement rules can restrict.
+    // Switching several goals to `observe` at once must not fail.
+    let is_unchanged = if change.allowance == AllowanceChange::Keep {
+        stored.get(change.goal) == change.before.get(change.goal)
+    } else {
+        stored == *change.before
+    };
+    Ok(!is_superseded && is_unchanged)
 }
 
 /// Deletes the overrides of these goals, so that a new goal with the same name does not inherit

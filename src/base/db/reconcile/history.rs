@@ -14,6 +14,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 pub enum HistoryTable {
     Findings,
     Attempts,
+    DestructiveActions,
     Evaluations,
     Pushes,
     Audit,
@@ -36,9 +37,10 @@ pub enum HistoryTable {
 }
 
 impl HistoryTable {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::Findings,
         Self::Attempts,
+        Self::DestructiveActions,
         Self::Evaluations,
         Self::Pushes,
         Self::Audit,
@@ -58,6 +60,7 @@ impl HistoryTable {
         match self {
             Self::Findings => "closed findings",
             Self::Attempts => "finished attempts",
+            Self::DestructiveActions => "destructive actions",
             Self::Evaluations => "evaluations",
             Self::Pushes => "closed pushes",
             Self::Audit => "audit log entries",
@@ -94,6 +97,7 @@ const fn expiry_statement(history: HistoryTable) -> &'static str {
     match history {
         HistoryTable::Findings => EXPIRE_FINDINGS,
         HistoryTable::Attempts => EXPIRE_ATTEMPTS,
+        HistoryTable::DestructiveActions => EXPIRE_DESTRUCTIVE_ACTIONS,
         HistoryTable::Evaluations => EXPIRE_EVALUATIONS,
         HistoryTable::Pushes => EXPIRE_PUSHES,
         HistoryTable::Audit => EXPIRE_AUDIT,
@@ -129,6 +133,16 @@ const EXPIRE_ATTEMPTS: &str = r"/* history::attempts */
                                       WHERE f.id = h.finding_id AND f.state = 'stuck')
                    ORDER BY h.finished_at
                    LIMIT $2)";
+
+/// An open finding keeps its charge, or else it would be charged again.
+const EXPIRE_DESTRUCTIVE_ACTIONS: &str = r"/* history::destructive_actions */
+    DELETE FROM destructive_actions
+     WHERE finding_id IN (SELECT a.finding_id
+                            FROM destructive_actions a
+                           WHERE a.at < $1
+                             AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = a.finding_id)
+                           ORDER BY a.at
+                           LIMIT $2)";
 
 const EXPIRE_EVALUATIONS: &str = r"/* history::evaluations */
     DELETE FROM evaluations

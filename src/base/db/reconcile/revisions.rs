@@ -1,6 +1,6 @@
 //! Revisions of the goal and repair files, and the change that waits to become the next one.
 //!
-//! Revisions are immutable and never deleted, so reading one needs no transaction.
+//! A revision's files are never changed or deleted, so reading them needs no transaction.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +10,7 @@ use trued_model::revision::{DefinitionFiles, PendingChange, Revision, RevisionFi
 
 use crate::audit::{AuditEvent, PendingAuditEntry};
 use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::goal_overrides::{self, OverrideValues};
 use crate::goals::{self, GoalRegistration};
 use crate::{Database, Result, SqlContext};
 
@@ -78,6 +79,36 @@ pub async fn files(db: &Database, number: i64) -> Result<RevisionFiles> {
     Ok(files)
 }
 
+/// Returns the newest version of trued that is known to ship the revision's built-in files.
+pub async fn builtin_version(db: &Database, number: i64) -> Result<Option<String>> {
+    db.read(
+        r"/* revisions::builtin_version */
+          SELECT builtin_version
+            FROM revisions
+           WHERE number = $1 AND builtin_version IS NOT NULL",
+    )
+    .bind(number)
+    .optional_scalar()
+    .await
+    .sql_context("reading the version of the built-in files")
+}
+
+/// Records that a later version ships the same built-in files.
+pub async fn set_builtin_version(db: &Database, number: i64, version: &str) -> Result<()> {
+    db.write(
+        r"/* revisions::set_builtin_version */
+          UPDATE revisions
+             SET builtin_version = $2
+           WHERE number = $1",
+    )
+    .bind(number)
+    .bind(version)
+    .execute()
+    .await
+    .sql_context("storing the version of the built-in files")?;
+    Ok(())
+}
+
 /// Returns the text at `path` in the revision in force: the operator's, or else the built-in one.
 pub async fn active_text(db: &Database, path: &str) -> Result<Option<String>> {
     db.read(
@@ -100,6 +131,10 @@ pub async fn active_text(db: &Database, path: &str) -> Result<Option<String>> {
 pub struct NewRevision {
     /// The revision that must still be in force, or 0 for the first.
     pub base: i64,
+    /// The overrides that the review used, which must still be in force. `None` without a review.
+    pub reviewed_overrides: Option<OverrideValues>,
+    /// The version of trued that ships the built-in files. `None` keeps that of the base.
+    pub builtin_version: Option<String>,
     pub actor: String,
     pub reason: String,
     pub summary: String,
@@ -114,8 +149,8 @@ pub struct NewRevision {
     pub by_operator: bool,
 }
 
-/// Puts a revision in force in one transaction. Returns `None` and changes nothing if its base is
-/// no longer in force.
+/// Puts a revision in force in one transaction. Returns `None` and changes nothing if its base or
+/// the reviewed overrides are no longer in force.
 pub async fn store(db: &Database, new: &NewRevision) -> Result<Option<Revision>> {
     retry_conflicts(|| Box::pin(try_store(db, new))).await
 }
@@ -123,21 +158,26 @@ pub async fn store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
 async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>> {
     let context = "storing a revision";
     let mut tx = Tx::begin(db).await?;
-    // Concurrent transactions wait here for the one that inserted the number first.
+    let overrides = goal_overrides::lock(&mut tx).await?;
+    if new.reviewed_overrides.as_ref().is_some_and(|reviewed| *reviewed != overrides) {
+        return Ok(None);
+    }
+
     let inserted: Option<Revision> = tx
         .query(
             r"/* revisions::insert */
-              INSERT INTO revisions (number, at, actor, reason, summary)
-              SELECT CAST($1 AS BIGINT) + 1, now, $2, $3, $4
+              INSERT INTO revisions (number, at, actor, reason, summary, builtin_version)
+              SELECT CAST($1 AS BIGINT) + 1, now, $2, $3, $4,
+                     COALESCE($5, (SELECT builtin_version FROM revisions WHERE number = $1))
                 FROM clock
                WHERE (SELECT COALESCE(max(number), 0) FROM revisions) = $1
-                  ON CONFLICT (number) DO NOTHING
               RETURNING number, at, actor, reason, summary",
         )
         .bind(new.base)
         .bind(&new.actor)
         .bind(&new.reason)
         .bind(&new.summary)
+        .bind(new.builtin_version.as_deref())
         .fetch_optional()
         .await
         .sql_context(context)?;

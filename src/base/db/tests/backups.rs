@@ -33,6 +33,7 @@ async fn claim(db: &Database) -> Attempt {
         write_lock: false,
         path: None,
         factor_change: None,
+        program: None,
     };
     attempts::enqueue(db, &[(finding, plan)]).await.unwrap();
     attempts::claim(db, "w", 1, Duration::from_mins(1), &["back-up"]).await.unwrap().remove(0)

@@ -14,6 +14,7 @@ use super::{
 use crate::Database;
 use crate::budgets::{self, GoalBudget};
 use crate::findings::{self, MergeParams};
+use crate::history::{self, HistoryTable};
 
 const ALLOW_TWO: &str = "UPDATE goal_states SET budget_allowance = 2";
 
@@ -54,6 +55,7 @@ async fn lowerings(db: &Database) -> Vec<(Finding, Plan)> {
             write_lock: false,
             path: None,
             factor_change: Some(FactorChange { from: 3, to: 2 }),
+            program: None,
         };
         (finding, plan)
     });
@@ -100,6 +102,18 @@ on_each_engine! {
         assert_eq!(total, 5);
         execute(db, "UPDATE destructive_actions SET at = at - 86400001").await;
         assert_eq!(admitted(db, &budget(), &planned[5..]).await, 3);
+    }
+
+    async fn old_charges_expire_once_their_findings_are_closed(db) {
+        let planned = lowerings(db).await;
+        execute(db, ALLOW_TWO).await;
+        assert_eq!(admitted(db, &budget(), &planned).await, 5);
+        execute(db, "UPDATE destructive_actions SET at = 1 WHERE confirmed").await;
+        let before = db.now().await.unwrap() - Duration::from_hours(48);
+        let expire = || history::expire(db, HistoryTable::DestructiveActions, before, 100);
+        assert_eq!(expire().await.unwrap(), 0);
+        execute(db, "DELETE FROM findings").await;
+        assert_eq!(expire().await.unwrap(), 2);
     }
 
     async fn findings_of_another_version_are_not_charged(db) {

@@ -7,6 +7,7 @@ use trued_model::revision::PendingChange;
 
 use super::{evaluate, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows};
 use crate::findings::{FindingMerge, MergeParams};
+use crate::goal_overrides::{self, AllowanceChange, OverrideChange, OverrideValues};
 use crate::goals::{self, GoalRegistration};
 use crate::revisions::{self, NewRevision};
 use crate::{Database, DatabaseError};
@@ -33,7 +34,48 @@ async fn assert_fenced(db: &Database) {
     assert!(matches!(failure, Err(DatabaseError::Rejected(_))));
 }
 
+/// Sets an override of `a` that was reviewed at `revision`, when there were no overrides.
+async fn set_override(db: &Database, revision: i64, allowance: AllowanceChange) -> bool {
+    let change = OverrideChange {
+        goal: "a",
+        revision,
+        before: &OverrideValues::new(),
+        set: &[("breaker".to_owned(), "none".to_owned())],
+        unset: &[],
+        allowance,
+        actor: "anna",
+        reason: "a test",
+    };
+    match goal_overrides::change(db, change).await {
+        Ok(()) => true,
+        Err(DatabaseError::Rejected(_)) => false,
+        Err(error) => panic!("{error}"),
+    }
+}
+
 on_each_engine! {
+    async fn concurrent_revision_and_override_store_one(db) {
+        store(db, &revision(0, Some("d"))).await;
+        for _ in 0..10 {
+            let base = revisions::latest_number(db).await.unwrap();
+            let mut new = revision(base, Some("d"));
+            new.reviewed_overrides = Some(OverrideValues::new());
+            let set = set_override(db, base, AllowanceChange::Keep);
+            let (stored, is_set) = futures::future::join(revisions::store(db, &new), set).await;
+            assert_ne!(stored.unwrap().is_some(), is_set);
+            goal_overrides::remove(db, "a", "breaker").await.unwrap();
+        }
+    }
+
+    async fn override_is_refused_if_what_its_review_used_has_changed(db) {
+        store(db, &revision(0, Some("d"))).await;
+        assert!(!set_override(db, 0, AllowanceChange::Keep).await);
+        goal_overrides::put(db, "b", "mode", "observe", "berta", "look").await.unwrap();
+        assert!(!set_override(db, 1, AllowanceChange::Grant(1)).await);
+        assert!(set_override(db, 1, AllowanceChange::Keep).await);
+        assert!(!set_override(db, 1, AllowanceChange::Keep).await);
+    }
+
     async fn concurrent_revisions_of_one_base_store_one(db) {
         let candidates = ["d", "e", "f", "g"].map(|digest| revision(0, Some(digest)));
         let stores = candidates.iter().map(|new| revisions::store(db, new));

@@ -102,12 +102,8 @@ pub async fn set(
     request: SetOverridesRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let definitions = fresh_definitions(admin).await?;
-    let before: BTreeMap<String, String> = definitions
-        .overrides
-        .iter()
-        .filter(|setting| setting.goal == name)
-        .map(|setting| (setting.name.clone(), setting.value.clone()))
-        .collect();
+    let all_before = definitions.override_values();
+    let before = all_before.get(&name).cloned().unwrap_or_default();
     let goal = definitions.written.get(&name).map(Arc::as_ref);
     if !request.set.is_empty() || before.is_empty() {
         find_goal(&definitions, &name)?;
@@ -146,7 +142,7 @@ pub async fn set(
         let reviewed = OverrideChange {
             goal: &name,
             revision: definitions.revision,
-            before: &before,
+            before: &all_before,
             set: &request.set,
             unset: &request.unset,
             allowance,
@@ -203,7 +199,7 @@ async fn review_request(
     }
     after.retain(|setting| setting.goal != name || !request.unset.contains(&setting.name));
 
-    let _slot = admin.review_slots.acquire().await?;
+    let _slot = admin.review_slots.for_change().await?;
     let evaluator = evaluator(admin, definitions);
     Ok(review_overrides(&admin.db, &evaluator, Arc::clone(definitions), name, after).await?)
 }

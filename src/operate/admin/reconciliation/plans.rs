@@ -18,31 +18,46 @@ use trued_revisions::{Definitions, Proposal};
 
 const MAX_CONCURRENT_REVIEWS: usize = 2;
 
-/// Longer than a simulation, so that plans delay an apply but do not make it fail.
+/// Longer than a simulation, so that a plan outlasts the one that it waits for.
 const SLOT_TIMEOUT: Duration = Duration::from_mins(3);
 
 /// Limits concurrent plans and reviews, which run whole goal queries on the live database.
+///
+/// Changes have their own slots, so that plans, which any viewer may start, cannot delay a
+/// rollback.
 #[derive(Debug)]
-pub struct ReviewSlots(Semaphore);
+pub struct ReviewSlots {
+    plans: Semaphore,
+    changes: Semaphore,
+}
 
 impl Default for ReviewSlots {
     fn default() -> Self {
-        Self(Semaphore::new(MAX_CONCURRENT_REVIEWS))
-    }
-}
-
-impl ReviewSlots {
-    /// Waits for a slot, in order of arrival.
-    pub(crate) async fn acquire(&self) -> Result<SemaphorePermit<'_>, AdminError> {
-        match tokio::time::timeout(SLOT_TIMEOUT, self.0.acquire()).await {
-            Ok(Ok(slot)) => Ok(slot),
-            Ok(Err(_)) | Err(_) => Err(busy()),
+        Self {
+            plans: Semaphore::new(MAX_CONCURRENT_REVIEWS),
+            changes: Semaphore::new(MAX_CONCURRENT_REVIEWS),
         }
     }
 }
 
-fn busy() -> AdminError {
-    AdminError::unavailable("too many plans are running").hint("try again in a few minutes")
+impl ReviewSlots {
+    async fn for_plan(&self) -> Result<SemaphorePermit<'_>, AdminError> {
+        acquire(&self.plans).await.ok_or_else(|| busy("plans are running"))
+    }
+
+    /// Waits for a slot to review an operator's change. Never hold it during a simulation.
+    pub(crate) async fn for_change(&self) -> Result<SemaphorePermit<'_>, AdminError> {
+        acquire(&self.changes).await.ok_or_else(|| busy("changes are being reviewed"))
+    }
+}
+
+/// Waits for a slot, in order of arrival.
+async fn acquire(slots: &Semaphore) -> Option<SemaphorePermit<'_>> {
+    tokio::time::timeout(SLOT_TIMEOUT, slots.acquire()).await.ok()?.ok()
+}
+
+fn busy(what: &str) -> AdminError {
+    AdminError::unavailable(format!("too many {what}")).hint("try again in a few minutes")
 }
 
 /// Reviews a change and simulates the repairs that would follow. Changes nothing.
@@ -55,13 +70,24 @@ pub async fn plan(
 ) -> Result<PlanResponse, AdminError> {
     // A single SQLite function over large values cannot be interrupted, so viewers must not run
     // their own queries.
-    if matches!(request.source, Some(ChangeSource::Files(_) | ChangeSource::Edit(_))) {
+    let has_queries =
+        matches!(request.source, Some(ChangeSource::Files(_) | ChangeSource::Edit(_)));
+    let before_apply = request.before_apply;
+    if has_queries || before_apply {
         check_role(&operator, OperatorRole::Operator)?;
     }
 
-    let _slot = admin.review_slots.acquire().await?;
+    let slots = &admin.review_slots;
+    let slot = if before_apply { slots.for_change().await? } else { slots.for_plan().await? };
     let current = fresh_definitions(admin).await?;
-    let proposal = review(admin, current, request.source).await?;
+    let mut proposal = review(admin, current, request.source).await?;
+    // A plan keeps its slot, so that the next one waits instead of finding the simulator busy.
+    let _slot = if before_apply {
+        drop(slot);
+        None
+    } else {
+        Some(slot)
+    };
     let samples = proposal.review.goals.iter().flat_map(|goal| &goal.sample);
     let subjects: Vec<_> = samples.map(|row| row.subject.clone()).collect();
     let names = names::resolve(admin, subjects.iter()).await?;
@@ -69,8 +95,14 @@ pub async fn plan(
     let simulation = if proposal.review.errors.is_empty() {
         let current = Arc::clone(&proposal.current);
         let proposed = Arc::clone(&proposal.proposed);
-        let report = admin.simulator.run(current, proposed, &request.scenario).await;
-        Some(report.map_err(simulation_error)?)
+        match admin.simulator.run(current, proposed, &request.scenario).await {
+            Ok(report) => Some(report),
+            Err(error @ (SimulationError::Busy | SimulationError::Failed(_))) if before_apply => {
+                proposal.review.warnings.push(format!("not simulated: {error}"));
+                None
+            }
+            Err(error) => return Err(simulation_error(error)),
+        }
     } else {
         None
     };
@@ -80,7 +112,7 @@ pub async fn plan(
 fn simulation_error(error: SimulationError) -> AdminError {
     match error {
         SimulationError::Invalid(message) => AdminError::bad_request(message),
-        SimulationError::Busy => busy(),
+        SimulationError::Busy => busy("plans are running"),
         SimulationError::Failed(message) => {
             AdminError::failed(format!("the simulation failed: {message}"))
         }
@@ -114,15 +146,6 @@ async fn operator_files(
         Some(ChangeSource::Revision(number)) => {
             find_revision(admin, number).await?;
             Ok(revisions::files(&admin.db, number).await?.operator)
-        }
-        Some(ChangeSource::Pending) => {
-            // A change that was made to another revision would undo what came after that one.
-            let pending = revisions::pending(&admin.db).await?;
-            let pending = pending.filter(|pending| pending.base == current.revision);
-            pending.map(|pending| pending.files).ok_or_else(|| {
-                AdminError::not_found("no change is pending")
-                    .hint("list the applied changes with `trued goal revisions`")
-            })
         }
     }
 }

@@ -28,7 +28,7 @@ pub async fn apply(
     request: ApplyRequest,
 ) -> Result<ApplyResponse, AdminError> {
     let author = Author { actor: &operator.name, reason: reason(&request.reason)? };
-    let _slot = admin.review_slots.acquire().await?;
+    let _slot = admin.review_slots.for_change().await?;
     let current = admin.definitions.refresh().await?;
     let base = request.base;
     if current.revision != base {
@@ -69,7 +69,8 @@ pub async fn apply(
     let revision = stored.map_err(|error| match error {
         ApplyError::Invalid(errors) => invalid(&errors),
         ApplyError::Unconfirmed(error) => unconfirmed(&error),
-        ApplyError::Superseded { .. } => superseded(base),
+        ApplyError::Superseded { .. } => AdminError::refused(error.to_string())
+            .hint("nothing was changed; `trued plan` shows what the change does now"),
         ApplyError::Database(error) => AdminError::from(error),
     })?;
     // The revision is committed, so the request must not fail now. The next poll loads it too.
@@ -98,7 +99,7 @@ fn check_after_rebuild(operator: &Operator, source: &ChangeSource) -> Result<(),
                         `trued goal apply --builtin` if the fleet had no goals of its own";
     check_role(operator, OperatorRole::Admin).map_err(|problem| problem.hint(HINT))?;
     match source {
-        ChangeSource::Files(_) | ChangeSource::Pending => Ok(()),
+        ChangeSource::Files(_) => Ok(()),
         ChangeSource::Edit(_) | ChangeSource::Revision(_) => {
             Err(AdminError::refused("the goals of this fleet are not confirmed yet").hint(HINT))
         }

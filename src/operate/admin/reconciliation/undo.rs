@@ -18,6 +18,8 @@ use trued_revisions::Definitions;
 
 /// Actions read per statement.
 const PAGE_SIZE: i64 = 5_000;
+/// Actions assessed for a rollback's note, which must not delay the rollback.
+const MAX_NOTED: u16 = 5_000;
 /// Reversals per request. Each is a transaction, and may call agents.
 const MAX_REVERSALS: usize = 500;
 /// Irreversible actions that a response names.
@@ -39,20 +41,43 @@ pub struct Reversible {
     losses: Vec<String>,
     /// Names and digests of the goals whose actions can be reversed.
     versions: BTreeSet<(String, String)>,
+    /// The revision of the first action that was not assessed. If set, the counts are lower bounds.
+    unchecked_from: Option<i64>,
 }
 
 impl Reversible {
+    /// Assesses up to `limit` of the actions, which are ordered by revision.
+    fn of_first(actions: &[DestructiveAction], limit: usize) -> Self {
+        let unchecked_from = actions.get(limit).map(|action| action.revision);
+        let mut found = Self { unchecked_from, ..Self::default() };
+        for action in actions.iter().take(limit) {
+            found.add(action);
+        }
+        found
+    }
+
     /// Describes what remains and how to reverse it, or returns `None` if nothing remains.
     pub fn note(&self) -> Option<String> {
+        let at_least = if self.unchecked_from.is_some() { "at least " } else { "" };
         let mut parts = Vec::new();
         if !self.revisions.is_empty() {
             let commands: Vec<_> =
                 self.revisions.iter().map(|number| format!("`trued goal undo {number}`")).collect();
-            parts.push(format!("to restore {}, run {}", self.counts(), commands.join(", ")));
+            parts.push(format!(
+                "to restore {at_least}{}, run {}",
+                self.counts(),
+                commands.join(", ")
+            ));
         }
         if self.irreversible > 0 {
             let repairs = format_count(self.irreversible, "destructive repair");
-            parts.push(format!("{repairs} cannot be reversed"));
+            parts.push(format!("{at_least}{repairs} cannot be reversed"));
+        }
+        if let Some(revision) = self.unchecked_from {
+            parts.push(format!(
+                "more repairs were not counted: run `trued goal undo N --dry-run` for revision \
+                 {revision} and later"
+            ));
         }
         (!parts.is_empty()).then(|| parts.join("; "))
     }
@@ -139,20 +164,27 @@ fn assess(action: &DestructiveAction) -> Assessment {
     Assessment::Reversible(Reversal { repository, name: name.clone(), kind })
 }
 
-/// Assesses the destructive repairs that started under the revisions `from_revision` to
-/// `to_revision`, inclusive.
+/// Assesses the first few thousand destructive repairs that started under the revisions
+/// `from_revision` to `to_revision`, inclusive.
 pub async fn reversible(
     admin: &Admin,
     from_revision: i64,
     to_revision: i64,
 ) -> Result<Reversible, AdminError> {
+    let start = FindingId::default();
+    let limit = i64::from(MAX_NOTED) + 1;
+    let actions = budgets::actions(&admin.db, from_revision, to_revision, start, limit).await?;
+    Ok(Reversible::of_first(&actions, usize::from(MAX_NOTED)))
+}
+
+/// Assesses every destructive repair of a revision. With a cap, a repeated undo would never get
+/// past those that are reversed already.
+async fn assess_revision(admin: &Admin, revision: i64) -> Result<Reversible, AdminError> {
     let mut found = Reversible::default();
-    let mut revision = from_revision;
     let mut after = FindingId::default();
     loop {
-        let page = budgets::actions(&admin.db, revision, to_revision, after, PAGE_SIZE).await?;
+        let page = budgets::actions(&admin.db, revision, revision, after, PAGE_SIZE).await?;
         let Some(last) = page.last() else { return Ok(found) };
-        revision = last.revision;
         after = last.finding_id;
         for action in &page {
             found.add(action);
@@ -172,7 +204,7 @@ pub async fn undo(
         return Err(AdminError::not_found(format!("revision {number} not found"))
             .hint("`trued goal revisions` lists them"));
     }
-    let found = reversible(admin, number, number).await?;
+    let found = assess_revision(admin, number).await?;
     let definitions = fresh_definitions(admin).await?;
     check_not_repeated(&definitions, &found)?;
 
@@ -314,6 +346,21 @@ mod tests {
         assert!(matches!(removed(Step::Exec, 11), Assessment::Reversible(_)));
         assert!(matches!(removed(Step::Exec, 9), Assessment::Lost(_)));
         assert!(matches!(removed(Step::Remove, 11), Assessment::Lost(_)));
+    }
+
+    #[test]
+    fn capped_note_gives_lower_bounds() {
+        let lowered = |from| DestructiveAction {
+            previous_factor: Some(from),
+            ..action(Step::SetReplication)
+        };
+        let actions = [lowered(2), lowered(3), action(Step::Remove), lowered(3)];
+        let note = |limit| Reversible::of_first(&actions, limit).note().unwrap();
+        assert!(note(4).starts_with("to restore 2 replication factors"), "{}", note(4));
+        assert!(!note(4).contains("not counted"), "{}", note(4));
+        assert!(note(3).starts_with("to restore at least 1 replication factor"), "{}", note(3));
+        assert!(note(3).contains("at least 1 destructive repair cannot"), "{}", note(3));
+        assert!(note(1).ends_with("for revision 2 and later"), "{}", note(1));
     }
 
     #[test]

@@ -3,10 +3,17 @@
 use super::ApiFixture;
 use super::dry_runs::{RUNNING_GOAL, fixtures, seed_fleet};
 use axum::http::StatusCode;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use serde_json::{Value, json};
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use trued_admin::Simulator;
 use trued_db::revisions;
 use trued_model::Timestamp;
 use trued_model::revision::{DefinitionFiles, PendingChange};
+use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
+use trued_revisions::Definitions;
 
 const PATH: &str = "goals/copies-are-many.sql";
 
@@ -199,9 +206,6 @@ async fn edit_keeps_other_files_and_goals_show_their_origin() {
 #[tokio::test]
 async fn pending_change_is_reported_until_it_is_applied() {
     for fixture in fleets().await {
-        let mut approval = request(json!("pending"), 1);
-        approval["confirm"] = json!(1);
-        assert_eq!(apply(&fixture, approval.clone()).await.0, StatusCode::NOT_FOUND);
         let pending = PendingChange {
             base: 1,
             at: Timestamp::from_millis(1),
@@ -216,8 +220,81 @@ async fn pending_change_is_reported_until_it_is_applied() {
         let missing = get(&fixture, "/goals/copies-are-many").await;
         assert_eq!(missing["hint"], "its file waits for `trued goal approve`");
 
+        // An approval must state the files, because the pending ones can change at any time.
+        let mut approval = request(json!("pending"), 1);
+        approval["confirm"] = json!(1);
+        assert!(
+            post_as(&fixture, &fixture.token("ada", "admin").await, "/api/v1/revisions", &approval)
+                .await
+                .is_client_error()
+        );
+        let listed = get(&fixture, "/revisions").await;
+        approval["source"] = json!({ "files": listed["pending"]["files"] });
         assert_eq!(apply(&fixture, approval).await.1["changed"], true);
         assert_eq!(codes().await, json!([]));
         fixture.scratch.close().await;
+    }
+}
+
+/// Never finishes a scenario that loses something, and fails every other.
+struct StuckSimulator {
+    /// Gains a permit for each simulation that is stuck.
+    stuck: Semaphore,
+    error: SimulationError,
+}
+
+impl Simulator for StuckSimulator {
+    fn run<'a>(
+        &'a self,
+        _current: Arc<Definitions>,
+        _proposed: Arc<Definitions>,
+        scenario: &'a Scenario,
+    ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>> {
+        if scenario.lose.is_empty() {
+            return std::future::ready(Err(self.error.clone())).boxed();
+        }
+        self.stuck.add_permits(1);
+        std::future::pending().boxed()
+    }
+}
+
+#[tokio::test]
+async fn rollback_needs_neither_a_slot_for_plans_nor_a_simulation() {
+    for error in [SimulationError::Busy, SimulationError::Failed("no space".into())] {
+        for mut fixture in fleets().await {
+            let warning = json!(format!("not simulated: {error}"));
+            let simulator =
+                Arc::new(StuckSimulator { stuck: Semaphore::new(0), error: error.clone() });
+            fixture.api.admin.simulator = Arc::<StuckSimulator>::clone(&simulator);
+            apply_ok(&fixture, files(RUNNING_GOAL)).await;
+            let send =
+                |payload: Value| Box::pin(fixture.send("POST", "/api/v1/plan", Some(payload)));
+            assert!(send(json!({ "source": { "revision": 1 } })).await.0.is_server_error());
+
+            let rollback = json!({ "source": { "revision": 1 }, "before_apply": true });
+            let viewer = fixture.token("vera", "viewer").await;
+            let status = post_as(&fixture, &viewer, "/api/v1/plan", &rollback).await;
+            assert_eq!(status, StatusCode::FORBIDDEN);
+
+            let loss =
+                json!({ "scenario": Scenario { lose: vec!["x".into()], ..Scenario::default() } });
+            let roll_back = Box::pin(async {
+                simulator.stuck.acquire_many(2).await.unwrap().forget();
+                let (status, plan) = send(rollback).await;
+                assert_eq!(status, StatusCode::OK, "{plan}");
+                assert_eq!(plan["simulation"], Value::Null);
+                assert!(
+                    plan["review"]["warnings"].as_array().unwrap().contains(&warning),
+                    "{plan}"
+                );
+                apply_ok(&fixture, json!({ "revision": 1 })).await
+            });
+            tokio::select! {
+                ended = send(loss.clone()) => panic!("the plan should be stuck: {ended:?}"),
+                ended = send(loss) => panic!("the plan should be stuck: {ended:?}"),
+                applied = roll_back => assert_eq!(applied["revision"], 3),
+            }
+            fixture.scratch.close().await;
+        }
     }
 }

@@ -19,7 +19,6 @@ use trued_goals::template::GoalTemplate;
 use trued_model::finding::Violation;
 use trued_model::goal::SubjectKind;
 use trued_model::revision::DefinitionFiles;
-use trued_model::simulation::Scenario;
 
 const NEW_GOAL_NAME: &str = "my-goal";
 
@@ -116,8 +115,7 @@ async fn plan_draft(
         return Err(ApiError::bad_request(INVALID_NAME));
     }
     let files = DefinitionFiles::from([(format!("goals/{}", draft.file), draft.unix_text())]);
-    let request =
-        PlanRequest { source: Some(ChangeSource::Edit(files)), scenario: Scenario::default() };
+    let request = PlanRequest { source: Some(ChangeSource::Edit(files)), ..PlanRequest::default() };
     Ok(plans::plan(admin, user.operator.clone(), request).await?)
 }
 

@@ -11,9 +11,10 @@ use trued_config::Config;
 use trued_db::goals_role::RoleStatus;
 use trued_db::{Database, SchemaState, dashboards_role};
 use trued_model::humanize::format_count;
+use trued_revisions::builtins_are_outdated;
 use trued_server::database::{
-    Migrated, ensure_fleet, ensure_goals_role, migrate, newer_schema_error, open, open_existing,
-    require_url,
+    Migrated, OUTDATED_BUILTINS, ensure_fleet, ensure_goals_role, migrate, newer_schema_error,
+    open, open_existing, require_url,
 };
 
 #[derive(Debug, Args)]
@@ -24,8 +25,8 @@ pub struct MigrateArgs {
     /// Database URL.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
-    /// Only report the schema status; create no file. Exit code 1: migrations are pending; 2: the
-    /// schema is missing or from a newer trued.
+    /// Only report the status; create no file. Exit code 1: migrations or built-in goals are
+    /// pending; 2: the schema is missing or from a newer trued.
     #[arg(long)]
     pub check: bool,
 }
@@ -115,8 +116,13 @@ fn describe_goals_role(status: &RoleStatus) -> Vec<String> {
 
 async fn check(global: &GlobalArgs, db: &Database) -> anyhow::Result<Exit> {
     let state = db.schema().await?;
+    let is_outdated = matches!(state, SchemaState::Current) && builtins_are_outdated(db).await?;
     db.close().await;
     match state {
+        SchemaState::Current if is_outdated => {
+            output::print_message(global.output, OUTDATED_BUILTINS)?;
+            Ok(Exit::Failed)
+        }
         SchemaState::Current => {
             output::print_message(global.output, "the schema is up to date")?;
             Ok(Exit::Done)

@@ -56,7 +56,8 @@ pub async fn run(global: &GlobalArgs, args: PlanArgs) -> anyhow::Result<Exit> {
 
     let scenario = Scenario { lose: args.lose, evacuate: args.evacuate, add: args.add };
     let client = ApiClient::new(global)?.with_long_timeout();
-    let plan = client.call_with(PlanChange, &PlanRequest { source, scenario }).await?;
+    let request = PlanRequest { source, scenario, before_apply: false };
+    let plan = client.call_with(PlanChange, &request).await?;
     print_diagnostics(&plan.review);
     output::print_value(global.output, &plan, || render(&plan))?;
     Ok(exit_code(&plan))

@@ -31,6 +31,14 @@ impl ProcessContext {
         Ok(trued_db::lfs::publish_store(&self.db, lfs_url.as_deref()).await?)
     }
 
+    /// Only warns, because a controller also works with the previous version's built-in files.
+    pub(crate) async fn check_builtins(&self) -> anyhow::Result<()> {
+        if trued_revisions::builtins_are_outdated(&self.db).await? {
+            tracing::warn!("{}", crate::database::OUTDATED_BUILTINS);
+        }
+        Ok(())
+    }
+
     /// Starts a controller and the API, after [`Self::publish_settings`].
     pub(crate) fn start_controller(
         &self,

@@ -3,7 +3,8 @@
 //! A rule is operator-written SQL and may be slow, so a round never waits for one. Queries run in
 //! the background, for one batch of repositories at a time. Findings without results stay ready,
 //! and later rounds read that batch's findings again, wherever they are in their queues. No finding
-//! waits for a rule whose last query failed; the planner receives the error instead.
+//! waits for a rule whose last query failed; the planner receives the error instead. The same goes
+//! for a rule that this version cannot parse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -104,10 +105,11 @@ impl PlacementRules {
             {
                 let cached: Option<Vec<_>> =
                     self.rules.iter().map(|rule| rule.result(id)).collect();
-                let Some(cached) = cached else {
+                let Some(mut cached) = cached else {
                     waiting.insert(id);
                     continue;
                 };
+                cached.extend(invalid_rules(&active));
                 let results = checked.rule_results.entry(id).or_insert(cached);
                 if repair.is_relocation() {
                     results.extend(unknown_rule(&active, &finding.goal));
@@ -152,6 +154,14 @@ pub(crate) fn placing_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> O
     let places = repair.step.properties().creates_replica
         || matches!(repair.step, Step::MoveRemoved | Step::SetReplication);
     places.then_some(repair)
+}
+
+/// Returns an error for each rule that this version cannot parse.
+fn invalid_rules(active: &Definitions) -> impl Iterator<Item = RuleResult> + '_ {
+    active
+        .invalid_rules
+        .iter()
+        .map(|(goal, error)| RuleResult { goal: goal.clone(), forbidden: Err(Arc::clone(error)) })
 }
 
 /// Returns an error if a finding's goal may be a rule that this controller does not enforce yet.

@@ -27,6 +27,8 @@ const CATCH_UP_INTERVAL: Duration = Duration::from_secs(5);
 const BATCH_PAUSE: Duration = Duration::from_millis(20);
 /// Minimum retention of attempts. Hourly attempt limits need the last hour's history.
 const MIN_ATTEMPT_RETENTION: Duration = Duration::from_hours(2);
+/// Minimum retention of destructive actions. Daily budgets need the last day's.
+const MIN_DESTRUCTIVE_RETENTION: Duration = Duration::from_hours(48);
 /// Retention of observations. Only the last minute is used, but a day shows operators which
 /// observers existed.
 const OBSERVATION_RETENTION: Duration = Duration::from_hours(24);
@@ -124,6 +126,7 @@ fn retention_for(retention: &RetentionSettings, table: HistoryTable) -> Duration
     match table {
         HistoryTable::Findings => retention.findings,
         HistoryTable::Attempts => retention.attempts.max(MIN_ATTEMPT_RETENTION),
+        HistoryTable::DestructiveActions => retention.attempts.max(MIN_DESTRUCTIVE_RETENTION),
         HistoryTable::Evaluations => retention.evaluations,
         HistoryTable::Pushes => Duration::from_hours(24) * UNDO_RETENTION_DAYS,
         HistoryTable::Audit => retention.audit,
@@ -168,4 +171,19 @@ async fn expire_table(
         tokio::time::sleep(BATCH_PAUSE).await;
     }
     expired
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn destructive_actions_last_as_long_as_attempts_but_at_least_two_days() {
+        for (configured, kept) in [(1, 48), (100, 100)] {
+            let attempts = Duration::from_hours(configured);
+            let settings = RetentionSettings { attempts, ..RetentionSettings::default() };
+            let retention = retention_for(&settings, HistoryTable::DestructiveActions);
+            assert_eq!(retention, Duration::from_hours(kept));
+        }
+    }
 }

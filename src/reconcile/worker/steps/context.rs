@@ -14,6 +14,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
 use trued_model::wire::query::ContentsQuery;
 use trued_model::wire::{ChecksumRequest, ChecksumResponse, calls, scope};
+use trued_revisions::Definitions;
 use trued_rpc::{AgentClient, CallControl, CallError};
 
 /// Interval between progress updates while waiting for a checksum.
@@ -27,6 +28,8 @@ pub(crate) struct StepContext<'a> {
     /// Provides the database, the agent client and the settings.
     pub(crate) worker: &'a Worker,
     pub(crate) attempt: &'a Attempt,
+    /// The definitions that validated the attempt. The worker's may be newer by now.
+    pub(crate) definitions: &'a Definitions,
     /// Cancellation, idle timeout and progress for long-running calls.
     pub(crate) control: &'a CallControl,
     /// Delays pushes while a checksum is compared and recorded.
@@ -66,9 +69,18 @@ impl<'a> StepContext<'a> {
         repository: RepositoryId,
         endpoints: StepEndpoints,
     ) -> ReplicaContext<'a> {
-        let Self { worker, attempt, control, barrier } = self;
+        let Self { worker, attempt, definitions, control, barrier } = self;
         let precondition: Precondition = |_, _| Ok(());
-        ReplicaContext { worker, attempt, control, barrier, repository, endpoints, precondition }
+        ReplicaContext {
+            worker,
+            attempt,
+            definitions,
+            control,
+            barrier,
+            repository,
+            endpoints,
+            precondition,
+        }
     }
 }
 
@@ -76,6 +88,7 @@ impl<'a> StepContext<'a> {
 pub(super) struct ReplicaContext<'a> {
     pub(super) worker: &'a Worker,
     pub(super) attempt: &'a Attempt,
+    definitions: &'a Definitions,
     pub(super) control: &'a CallControl,
     pub(super) barrier: &'a WriteBarrier,
     pub(super) repository: RepositoryId,
@@ -94,8 +107,8 @@ impl ReplicaContext<'_> {
 
     /// Returns the context for running another step as part of this one.
     pub(super) const fn step_context(&self) -> StepContext<'_> {
-        let Self { worker, attempt, control, barrier, .. } = *self;
-        StepContext { worker, attempt, control, barrier }
+        let Self { worker, attempt, definitions, control, barrier, .. } = *self;
+        StepContext { worker, attempt, definitions, control, barrier }
     }
 
     pub(super) fn agents(&self) -> &AgentClient {

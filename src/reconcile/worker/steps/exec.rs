@@ -89,11 +89,12 @@ struct SubjectInput {
 }
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
-    let StepContext { worker, attempt, .. } = step;
-    let definitions = worker.definitions.current();
+    let StepContext { worker, attempt, definitions, .. } = step;
     let repair = definitions.repairs.get(&attempt.repair);
-    let Some(name) = repair.and_then(|repair| repair.program.as_deref()) else {
-        return Err(StepOutcome::Stale(format!("repair {} runs no program now", attempt.repair)));
+    let name = repair.and_then(|repair| repair.program.as_deref());
+    let Some(name) = name.filter(|&name| attempt.plan.program.as_deref() == Some(name)) else {
+        let reason = format!("repair {} runs another program now", attempt.repair);
+        return Err(StepOutcome::Stale(reason));
     };
     let program = worker.programs.by_name.get(name);
     let Some((executable, arguments)) = program.and_then(|program| program.command.split_first())

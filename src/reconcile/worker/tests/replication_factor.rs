@@ -1,21 +1,9 @@
 //! Tests of the `set-replication` step.
 
 use super::*;
-use crate::Recheck;
-use crate::testing::WorkerTestFleet;
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
+use crate::testing::{FailingRecheck, WorkerTestFleet};
 use trued_db::DatabaseError;
 use trued_model::attempt::{FactorChange, Plan};
-
-/// A recheck whose query always fails.
-struct FailingRecheck;
-
-impl Recheck for FailingRecheck {
-    fn is_still_violated<'a>(&'a self, _: &'a str, _: &'a Subject) -> BoxFuture<'a, Option<bool>> {
-        async { None }.boxed()
-    }
-}
 
 async fn execute(fleet: &WorkerTestFleet, sql: &'static str) {
     trued_db::testing::query(fleet.db(), sql).execute().await.unwrap();

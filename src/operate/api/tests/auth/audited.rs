@@ -305,6 +305,7 @@ async fn change_backlog(checker: &mut AuditChecker) {
         write_lock: false,
         path: None,
         factor_change: None,
+        program: None,
     };
     let attempt = attempts::enqueue(db, &[(finding, plan)]).await.unwrap()[0].0.to_string();
     checker.change("POST", "/attempts/{id}/cancel", &attempt, json!({ "reason": REASON })).await;

@@ -10,9 +10,10 @@ use crate::failure::{CliError, Exit};
 use crate::output::{self, escape_control_chars};
 use clap::Args;
 use std::path::Path;
-use trued_api_types::{ApplyRequest, ApplyRevision, ChangeSource, PlanChange, PlanRequest};
+use trued_api_types::{
+    ApplyRequest, ApplyRevision, ChangeSource, HistoryQuery, ListRevisions, PlanChange, PlanRequest,
+};
 use trued_model::revision::DefinitionFiles;
-use trued_model::simulation::Scenario;
 
 /// Flags of the commands that store a revision.
 #[derive(Debug, Args)]
@@ -37,7 +38,7 @@ pub(super) async fn apply(
         Some(path) => (files::read_definitions(path)?, format!("apply {}", path.display())),
         None => (DefinitionFiles::new(), "use only the built-in goals".to_owned()),
     };
-    plan_and_apply(global, ChangeSource::Files(files), reason, args).await
+    plan_and_apply(global, ChangeSource::Files(files), None, reason, args).await
 }
 
 pub(super) async fn rollback(
@@ -53,24 +54,42 @@ pub(super) async fn rollback(
         return Err(CliError::new(Exit::Failed, "there is no earlier revision").into());
     }
     let reason = format!("roll back to revision {number}");
-    plan_and_apply(global, ChangeSource::Revision(number), reason, args).await
+    plan_and_apply(global, ChangeSource::Revision(number), None, reason, args).await
 }
 
+/// Reads the pending files once, so that a save during the question is not applied unseen.
 pub(super) async fn approve_pending(global: &GlobalArgs, args: ApplyArgs) -> anyhow::Result<Exit> {
+    let query = HistoryQuery { before: None, limit: Some(1) };
+    let list = ApiClient::new(global)?.call_with(ListRevisions, &query).await?;
+    let pending = list.pending.ok_or_else(|| {
+        CliError::new(Exit::Failed, "no change is pending")
+            .hint("list the applied changes with `trued goal revisions`")
+    })?;
     let reason = "approve the pending change".to_owned();
-    plan_and_apply(global, ChangeSource::Pending, reason, args).await
+    plan_and_apply(global, ChangeSource::Files(pending.files), Some(pending.base), reason, args)
+        .await
+}
+
+/// Refuses files that were derived from another revision: they would undo what came after it.
+fn check_base(derived_from: Option<i64>, in_force: i64) -> Result<(), CliError> {
+    let Some(base) = derived_from.filter(|&base| base != in_force) else { return Ok(()) };
+    let message = format!("the change was made to revision {base}, but {in_force} is in force");
+    Err(CliError::new(Exit::Failed, message).hint("nothing was applied; run the command again"))
 }
 
 async fn plan_and_apply(
     global: &GlobalArgs,
     source: ChangeSource,
+    derived_from: Option<i64>,
     default_reason: String,
     args: ApplyArgs,
 ) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?.with_long_timeout();
-    let request = PlanRequest { source: Some(source.clone()), scenario: Scenario::default() };
+    let request =
+        PlanRequest { source: Some(source.clone()), before_apply: true, ..PlanRequest::default() };
     let plan = client.call_with(PlanChange, &request).await?;
     let review = &plan.review;
+    check_base(derived_from, review.base)?;
     plan::print_diagnostics(review);
     if !review.errors.is_empty() {
         return Err(
@@ -84,6 +103,10 @@ async fn plan_and_apply(
     } else {
         // Stdout must hold exactly one document.
         eprintln!("{}", escape_control_chars(text.trim_end()));
+    }
+    if plan.simulation.is_none() {
+        // The reason was printed with the other warnings, but a long diff scrolls it away.
+        eprintln!("warning: the effects on the fleet are unknown; continuing on the review alone");
     }
 
     let dry_run = args.change.dry_run;
@@ -99,4 +122,16 @@ async fn plan_and_apply(
     let applied = client.call_with(ApplyRevision, &request).await?;
     output::print_value(global.output, &applied, || applied.message.clone())?;
     Ok(Exit::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_files_apply_only_to_the_revision_that_they_were_made_to() {
+        assert_eq!(check_base(None, 4), Ok(()));
+        assert_eq!(check_base(Some(4), 4), Ok(()));
+        assert_eq!(check_base(Some(3), 4).unwrap_err().exit, Exit::Failed);
+    }
 }

@@ -112,6 +112,17 @@ async fn failed_rule_backs_off_and_blocks_no_finding() {
 }
 
 #[tokio::test]
+async fn unparsable_rule_counts_as_failed() {
+    let mut fixture = Fixture::new().await;
+    fixture.fleet.write_goal("plain", "-- goal: plain\n-- future-key: 1\n");
+    fixture.activate("repair\n-- future-key: 1", "fileserver = 'fs-2'").await;
+    let error = fixture.round(1).unwrap().unwrap_err();
+    assert!(error.contains("rule.sql"), "{error}");
+    fixture.activate("repair", "fileserver = 'fs-2'").await;
+    assert_eq!(fixture.result(1).await, Ok(vec![2]));
+}
+
+#[tokio::test]
 async fn batch_is_read_again_when_the_round_selects_other_findings() {
     let mut fixture = Fixture::new().await;
     let insert = r"
