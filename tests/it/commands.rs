@@ -486,6 +486,8 @@ fn assert_other_formats_and_exit_codes(up: &LocalFleet) {
     .expect("written");
     wait_until("the invalid goal is reported", secs(30), || {
         let output = up.run(&["status"]);
-        if output.status.code() == Some(7) { Ok(()) } else { Err(output_text(&output)) }
+        let text = output_text(&output);
+        if text.contains("GOAL_INVALID") { Ok(()) } else { Err(text) }
     });
+    assert_eq!(up.run(&["goal", "evaluate"]).status.code(), Some(7));
 }

@@ -31,9 +31,10 @@ pub mod ssh;
 pub mod up;
 mod wait;
 
-// Enables the features that proptest needs in every workspace build, so that the tests reuse the
-// crates that `script/run` compiled.
+// Enables the features that proptest and insta need in every workspace build, so that the tests
+// reuse the crates that `script/run` compiled.
 use regex_syntax as _;
+use similar as _;
 use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;

@@ -3,9 +3,10 @@
 //!
 //! Each statement starts with a unique `module::name` label, so that it can be identified in the
 //! database's activity view. A label that ends in `, postgres` or `, sqlite` marks a variant for
-//! one engine; other statements run unchanged on both. A test prepares every statement on its
-//! engines. Transactions are short and never span an agent call. The lock order is the repository
-//! row, then its replicas.
+//! one engine, and `, simulation` a statement for a plan's private copy; other statements run
+//! unchanged on both engines. A test prepares every statement where it runs, except the format
+//! strings, whose labels end in `, template`. Transactions are short and never span an agent call.
+//! The lock order is the repository row, then its replicas.
 //!
 //! SQLite uses one write connection and a read-only pool, and other processes may share the file.
 //! PostgreSQL uses one pool, which is replaced when the server hangs, becomes read-only or fails

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sqlx::types::Json;
-use sqlx::{SqlSafeStr as _, SqlStr};
 use tempfile::TempDir;
 use tokio::sync::Semaphore;
 use trued_model::finding::Finding;
@@ -27,33 +26,38 @@ const CONTEXT: &str = "updating a plan's database";
 /// Most findings that are read at once.
 const MAX_FINDINGS: i64 = 100_000;
 
+const STOP_CLOCK: [&str; 2] = [
+    r"/* simulation::drop_clock, simulation */
+      DROP VIEW clock",
+    r"/* simulation::create_clock, simulation */
+      CREATE TABLE clock (now BIGINT NOT NULL)",
+];
+
 /// Attempts that were live in the snapshot start again, since no worker would finish them.
-const RESTART_ATTEMPTS: [&str; 7] = [
-    r"DELETE FROM replicas
+const RESTART_ATTEMPTS: [&str; 6] = [
+    r"/* simulation::delete_new_replicas, simulation */
+      DELETE FROM replicas
        WHERE state = 'creating'
          AND (repository_id, fileserver_id)
              IN (SELECT repository_id, destination_id FROM attempts)",
-    r"UPDATE findings
+    r"/* simulation::reset_findings, simulation */
+      UPDATE findings
          SET state = 'ready'
        WHERE state = 'running'",
-    r"UPDATE repositories
+    r"/* simulation::unlock_writes, simulation */
+      UPDATE repositories
          SET write_lock_until = NULL, write_lock_reason = NULL, write_lock_attempt = NULL
        WHERE write_lock_attempt IS NOT NULL",
-    "DELETE FROM attempts",
+    r"/* simulation::delete_attempts, simulation */
+      DELETE FROM attempts",
     // New rows must not reuse an ID of the history.
-    r"DELETE FROM sqlite_sequence
+    r"/* simulation::delete_sequences, simulation */
+      DELETE FROM sqlite_sequence
        WHERE name IN ('attempts', 'findings')",
-    r"INSERT INTO sqlite_sequence (name, seq)
+    r"/* simulation::insert_sequences, simulation */
+      INSERT INTO sqlite_sequence (name, seq)
       VALUES ('attempts', 1 << 52), ('findings', 1 << 52)",
-    "ANALYZE",
 ];
-
-/// Labels a statement that is built at run time or valid only on the copy. Such a statement cannot
-/// be prepared on a fleet's database, so its label differs in form from those that tests prepare.
-#[allow(clippy::disallowed_types, reason = "the text comes from this module and the schema")]
-fn labelled(label: &str, sql: &str) -> SqlStr {
-    sqlx::AssertSqlSafe(format!("/*simulation::{label}*/ {sql}")).into_sql_str()
-}
 
 /// A database for one simulation. Deleted on drop.
 #[derive(Debug)]
@@ -82,22 +86,27 @@ impl SimulationDatabase {
         &self.database
     }
 
-    fn write(&self, label: &str, sql: &str) -> Query<'static> {
-        self.database.write(labelled(label, sql))
-    }
-
     /// Fills the database and stops its clock at the time of the snapshot.
     pub async fn restore(&self, snapshot: &Snapshot) -> Result<()> {
         let mut tx = Tx::begin(&self.database).await?;
-        for sql in ["DROP VIEW clock", "CREATE TABLE clock (now BIGINT NOT NULL)"] {
-            run(tx.query(labelled("stop_clock", sql))).await?;
+        for sql in STOP_CLOCK {
+            run(tx.query(sql)).await?;
         }
-        run(tx.query(labelled("start", "INSERT INTO clock VALUES ($1)")).bind(snapshot.now))
-            .await?;
+        let query = tx.query(
+            r"/* simulation::insert_clock, simulation */
+              INSERT INTO clock (now)
+              VALUES ($1)",
+        );
+        run(query.bind(snapshot.now)).await?;
         snapshot.write(&mut tx).await?;
         for sql in RESTART_ATTEMPTS {
-            run(tx.query(labelled("restart_attempts", sql))).await?;
+            run(tx.query(sql)).await?;
         }
+        let query = tx.query(
+            r"/* simulation::analyze, simulation */
+              ANALYZE",
+        );
+        run(query).await?;
         tx.commit().await
     }
 
@@ -105,11 +114,19 @@ impl SimulationDatabase {
     pub async fn set_clock(&self, now: Timestamp) -> Result<()> {
         let mut tx = Tx::begin(&self.database).await?;
         for sql in [
-            "UPDATE clock SET now = $1",
-            "UPDATE fileservers SET seen_at = $1 WHERE health = 'online'",
-            "UPDATE attempts SET lease_until = $1 + 60000 WHERE state = 'running'",
+            r"/* simulation::set_clock, simulation */
+              UPDATE clock
+                 SET now = $1",
+            r"/* simulation::heartbeat, simulation */
+              UPDATE fileservers
+                 SET seen_at = $1
+               WHERE health = 'online'",
+            r"/* simulation::renew_leases, simulation */
+              UPDATE attempts
+                 SET lease_until = $1 + 60000
+               WHERE state = 'running'",
         ] {
-            run(tx.query(labelled("set_clock", sql)).bind(now)).await?;
+            run(tx.query(sql).bind(now)).await?;
         }
         tx.commit().await
     }
@@ -117,9 +134,18 @@ impl SimulationDatabase {
     /// Moves recorded traffic forward, so that waiting does not make every repository look idle.
     pub async fn shift_traffic(&self, by: Duration) -> Result<()> {
         // The detour through negative times avoids collisions in the primary key.
-        let negate = "UPDATE traffic_minutes SET minute = -(minute + $1 / 60000 * 60000)";
-        run(self.write("shift_traffic", negate).bind(Millis::from(by))).await?;
-        run(self.write("shift_traffic", "UPDATE traffic_minutes SET minute = -minute")).await
+        let query = self.database.write(
+            r"/* simulation::shift_and_negate_traffic, simulation */
+              UPDATE traffic_minutes
+                 SET minute = -(minute + $1 / 60000 * 60000)",
+        );
+        run(query.bind(Millis::from(by))).await?;
+        let query = self.database.write(
+            r"/* simulation::negate_traffic, simulation */
+              UPDATE traffic_minutes
+                 SET minute = -minute",
+        );
+        run(query).await
     }
 
     /// Records what a heartbeat would report after replicas and the quarantine have grown by these
@@ -130,94 +156,119 @@ impl SimulationDatabase {
         replicas: i64,
         quarantine: i64,
     ) -> Result<()> {
-        let sql = r"
-            UPDATE fileservers
-               SET disk_used = max(0, disk_used + $2 + whole_disk * $3),
-                   disk_free = max(0, disk_free - $2 - $3)
-             WHERE id = $1";
-        run(self.write("disk_use", sql).bind(fileserver).bind(replicas).bind(quarantine)).await
+        let query = self.database.write(
+            r"/* simulation::change_disk_use, simulation */
+              UPDATE fileservers
+                 SET disk_used = max(0, disk_used + $2 + whole_disk * $3),
+                     disk_free = max(0, disk_free - $2 - $3)
+               WHERE id = $1",
+        );
+        run(query.bind(fileserver).bind(replicas).bind(quarantine)).await
     }
 
     /// Makes a fileserver one that has been offline since `since` and is past its grace period.
     pub async fn lose(&self, fileserver: FileserverId, since: Timestamp) -> Result<()> {
-        let sql = r"
-            UPDATE fileservers
-               SET health = 'offline', health_since = $2, counts_for_replication = FALSE
-             WHERE id = $1";
-        run(self.write("lose", sql).bind(fileserver).bind(since)).await
+        let query = self.database.write(
+            r"/* simulation::lose, simulation */
+              UPDATE fileservers
+                 SET health = 'offline', health_since = $2, counts_for_replication = FALSE
+               WHERE id = $1",
+        );
+        run(query.bind(fileserver).bind(since)).await
     }
 
     /// Adds an empty, online fileserver.
     pub async fn add(&self, name: &str, new: &NewFileserver, capacity: ByteSize) -> Result<()> {
-        let rack = "INSERT OR IGNORE INTO racks (name) VALUES ($1)";
-        run(self.write("add_rack", rack).bind(new.rack.as_str())).await?;
-        let fileserver = r"
-            INSERT INTO fileservers
-                   (name, rack_id, url, health, health_since, counts_for_replication, capacity,
-                    disk_free, seen_at)
-            SELECT $1, k.id, 'https://simulated.invalid', 'online', now, TRUE, $3, $3, now
-              FROM racks k, clock
-             WHERE k.name = $2";
-        let query = self.write("add_fileserver", fileserver);
+        let query = self.database.write(
+            r"/* simulation::add_rack, simulation */
+              INSERT OR IGNORE INTO racks (name)
+              VALUES ($1)",
+        );
+        run(query.bind(new.rack.as_str())).await?;
+        let query = self.database.write(
+            r"/* simulation::add_fileserver, simulation */
+              INSERT INTO fileservers
+                     (name, rack_id, url, health, health_since, counts_for_replication, capacity,
+                      disk_free, seen_at)
+              SELECT $1, k.id, 'https://simulated.invalid', 'online', now, TRUE, $3, $3, now
+                FROM racks k, clock
+               WHERE k.name = $2",
+        );
         run(query.bind(name).bind(new.rack.as_str()).bind(capacity)).await?;
-        let labels = r"
-            INSERT INTO fileserver_labels (fileserver_id, key, value)
-            SELECT f.id, l.key, l.value
-              FROM fileservers f, json_each($2) l
-             WHERE f.name = $1";
-        run(self.write("add_labels", labels).bind(name).bind(Json(&new.labels))).await
+        let query = self.database.write(
+            r"/* simulation::add_labels, simulation */
+              INSERT INTO fileserver_labels (fileserver_id, key, value)
+              SELECT f.id, l.key, l.value
+                FROM fileservers f, json_each($2) l
+               WHERE f.name = $1",
+        );
+        run(query.bind(name).bind(Json(&new.labels))).await
     }
 
     /// Registers these goals with their file digests, and drops the findings of all others.
     pub async fn keep_goals(&self, digests: &BTreeMap<String, String>) -> Result<()> {
         for sql in [
-            r"INSERT INTO goal_states (goal, state, digest)
+            r"/* simulation::register_goals, simulation */
+              INSERT INTO goal_states (goal, state, digest)
               SELECT key, 'unknown', value
                 FROM json_each($1)
                WHERE TRUE
                   ON CONFLICT (goal) DO UPDATE
                  SET digest = excluded.digest, population = NULL",
-            r"DELETE FROM findings
+            r"/* simulation::delete_other_findings, simulation */
+              DELETE FROM findings
                WHERE goal NOT IN (SELECT key FROM json_each($1))",
         ] {
-            run(self.write("keep_goals", sql).bind(Json(digests))).await?;
+            run(self.database.write(sql).bind(Json(digests))).await?;
         }
         Ok(())
     }
 
     /// Sets the number of subjects that an operator has confirmed for a goal.
     pub async fn set_allowance(&self, goal: &str, subjects: Option<i64>) -> Result<()> {
-        let sql = "UPDATE goal_states SET budget_allowance = $2 WHERE goal = $1";
-        run(self.write("set_allowance", sql).bind(goal).bind(subjects)).await
+        let query = self.database.write(
+            r"/* simulation::set_allowance, simulation */
+              UPDATE goal_states
+                 SET budget_allowance = $2
+               WHERE goal = $1",
+        );
+        run(query.bind(goal).bind(subjects)).await
     }
 
     /// Ends the hold after a rebuild, as an apply does.
     pub async fn confirm_goals(&self) -> Result<()> {
-        run(self.write("confirm_goals", "UPDATE fleet_settings SET rebuilt_at = NULL")).await
+        let query = self.database.write(
+            r"/* simulation::confirm_goals, simulation */
+              UPDATE fleet_settings
+                 SET rebuilt_at = NULL",
+        );
+        run(query).await
     }
 
     /// Returns the open findings that have a repair.
     pub async fn findings(&self) -> Result<Vec<Finding>> {
-        let sql = r"
-            SELECT *
-              FROM findings
-             WHERE repair IS NOT NULL
-             ORDER BY id
-             LIMIT $1";
-        let query = self.database.read(labelled("findings", sql)).bind(MAX_FINDINGS);
-        query.fetch_all().await.sql_context(CONTEXT)
+        let query = self.database.read(
+            r"/* simulation::findings, simulation */
+              SELECT *
+                FROM findings
+               WHERE repair IS NOT NULL
+               ORDER BY id
+               LIMIT $1",
+        );
+        query.bind(MAX_FINDINGS).fetch_all().await.sql_context(CONTEXT)
     }
 
     /// Returns the name of every repository, including removed ones.
     pub async fn names(&self) -> Result<BTreeMap<RepositoryId, String>> {
-        let sql = r"
-            SELECT id, COALESCE(removed_name, name)
-              FROM repositories
-             UNION ALL
-            SELECT repository_id, name
-              FROM tombstones";
-        let rows = self.database.read(labelled("names", sql)).fetch_all().await;
-        let rows: Vec<(RepositoryId, String)> = rows.sql_context(CONTEXT)?;
+        let query = self.database.read(
+            r"/* simulation::names, simulation */
+              SELECT id, COALESCE(removed_name, name)
+                FROM repositories
+               UNION ALL
+              SELECT repository_id, name
+                FROM tombstones",
+        );
+        let rows: Vec<(RepositoryId, String)> = query.fetch_all().await.sql_context(CONTEXT)?;
         Ok(rows.into_iter().collect())
     }
 }

@@ -45,7 +45,7 @@ pub struct Revision {
 /// A file whose text in force differs between two revisions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FileChange {
-    /// Such as `goals/racks-differ.sql`.
+    /// Such as `goals/NAME.sql` or `repairs/NAME.toml`.
     pub path: String,
     /// The old text, unless the file is added.
     pub before: Option<String>,

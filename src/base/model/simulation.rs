@@ -275,7 +275,8 @@ impl DiskChange {
         let [before, after] =
             [self.before, self.after].map(|used| percent(used.as_i64(), self.capacity.as_i64()));
         if before == after {
-            let (before, after) = (format_size(self.before), format_size(self.after));
+            let before = format_size(self.before);
+            let after = format_size(self.after);
             return format!("{} {before} -> {after}", self.fileserver);
         }
         format!("{} {before}% -> {after}%", self.fileserver)

@@ -24,10 +24,11 @@ use trued_revisions::{ActiveDefinitions, Definitions};
 /// The server implements this trait, because it runs the controller's own code.
 pub trait Simulator: Send + Sync {
     /// Returns the difference that `proposed` and `scenario` make, compared with `current`.
+    /// `proposed` is `None` if nothing would be applied.
     fn run<'a>(
         &'a self,
         current: Arc<Definitions>,
-        proposed: Arc<Definitions>,
+        proposed: Option<Arc<Definitions>>,
         scenario: &'a Scenario,
     ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>>;
 }

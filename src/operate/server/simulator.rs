@@ -14,7 +14,7 @@ impl trued_admin::Simulator for ControllerSimulator {
     fn run<'a>(
         &'a self,
         current: Arc<Definitions>,
-        proposed: Arc<Definitions>,
+        proposed: Option<Arc<Definitions>>,
         scenario: &'a Scenario,
     ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>> {
         self.0.run(current, proposed, scenario).boxed()

@@ -367,8 +367,8 @@ impl Evaluator {
     }
 }
 
-/// Whether a goal with this digest must run ahead of its schedule. `last_digest` is the version that
-/// this controller last ran, so that a version that fails is not retried in a loop.
+/// Whether a goal with this digest must run ahead of its schedule. `last_digest` is the version
+/// that this controller last ran, so that a version that fails is not retried in a loop.
 fn is_changed(digest: &str, status: Option<&GoalStatus>, last_digest: Option<&str>) -> bool {
     let completed = status.and_then(|status| status.completed_digest.as_deref());
     completed != Some(digest) && last_digest.or(completed).is_some_and(|last| last != digest)

@@ -64,10 +64,11 @@ impl Simulator {
     }
 
     /// Returns the difference that `proposed` and `scenario` make. Only reads the fleet's database.
+    /// `proposed` is `None` if nothing would be applied.
     pub async fn run(
         &self,
         current: Arc<Definitions>,
-        proposed: Arc<Definitions>,
+        proposed: Option<Arc<Definitions>>,
         scenario: &Scenario,
     ) -> Result<SimulationReport, SimulationError> {
         let _permit = self.permits.try_acquire().map_err(|_| SimulationError::Busy)?;

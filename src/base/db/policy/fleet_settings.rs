@@ -86,7 +86,7 @@ pub async fn set_default_replication_factor(
     tx.commit().await
 }
 
-/// Returns whether the database was rebuilt from the disks, and no operator has applied goals since.
+/// Returns whether no operator has applied goals since the database was rebuilt from the disks.
 pub async fn awaits_goals(db: &Database) -> Result<bool> {
     db.read(
         r"/* fleet_settings::awaits_goals */

@@ -1,12 +1,11 @@
 //! Reads the rows that a simulation needs, as JSON, so that they can cross engines.
 
-use std::fmt::Write as _;
-
+use sqlx::{SqlSafeStr as _, SqlStr};
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::published::PUBLISHED;
 
-use super::{SimulationDatabase, labelled};
+use super::SimulationDatabase;
 use crate::engine::transaction::Tx;
 use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext as _};
 
@@ -75,46 +74,57 @@ impl Column {
     }
 }
 
+#[allow(clippy::disallowed_types, reason = "only the schema's names and numbers are inserted")]
 impl Table {
     /// `sample` is a list of IDs.
-    fn select(&self, engine: Engine, sample: Option<&str>) -> String {
+    fn select(&self, engine: Engine, sample: Option<&str>) -> SqlStr {
         let name = self.name;
         let values: Vec<_> = self.columns.iter().map(|column| column.to_json(engine)).collect();
+        let values = values.join(", ");
         let array = engine.sql("json_array", "json_build_array");
-        let mut sql =
-            format!("SELECT CAST({array}({}) AS TEXT) FROM {name} WHERE TRUE", values.join(", "));
         let has_repository = self.columns.iter().any(|column| column.name == "repository_id");
-        let _ = match sample {
-            Some(ids) if name == "repositories" => write!(sql, " AND id IN ({ids})"),
-            Some(ids) if has_repository => write!(sql, " AND repository_id IN ({ids})"),
-            _ => Ok(()),
+        let is_sampled = match sample {
+            Some(ids) if name == "repositories" => format!("id IN ({ids})"),
+            Some(ids) if has_repository => format!("repository_id IN ({ids})"),
+            _ => "TRUE".to_owned(),
         };
-        if HISTORIES.contains(&name) {
-            let _ = write!(sql, " AND id > (SELECT max(id) FROM {name}) - {HISTORY_ROWS}");
-        }
-        sql.push_str(match name {
-            // No router would finish an open push, which would block its repository forever.
-            "pushes" => " AND state IN ('committed', 'aborted')",
-            "traffic_minutes" => " ORDER BY minute DESC",
-            _ => "",
-        });
-        format!("{sql} LIMIT {MAX_ROWS}")
+        let is_recent = if HISTORIES.contains(&name) {
+            format!("id > (SELECT max(id) FROM {name}) - {HISTORY_ROWS}")
+        } else {
+            "TRUE".to_owned()
+        };
+        // No router would finish an open push, which would block its repository forever.
+        let is_closed = if name == "pushes" { "state IN ('committed', 'aborted')" } else { "TRUE" };
+        let order = if name == "traffic_minutes" { "ORDER BY minute DESC" } else { "" };
+        let sql = format!(
+            r"/* simulation::read_table, template */
+              SELECT CAST({array}({values}) AS TEXT)
+                FROM {name}
+               WHERE {is_sampled} AND {is_recent} AND {is_closed}
+               {order}
+               LIMIT {MAX_ROWS}"
+        );
+        sqlx::AssertSqlSafe(sql).into_sql_str()
     }
 
-    fn insert(&self) -> String {
-        let names: Vec<_> =
+    fn insert(&self) -> SqlStr {
+        let name = self.name;
+        let columns: Vec<_> =
             self.columns.iter().map(|column| format!("\"{}\"", column.name)).collect();
+        let columns = columns.join(", ");
         let value = |(index, column): (usize, &Column)| {
             let function = if column.is_binary() { "unhex" } else { "" };
             format!("{function}(value->>{index})")
         };
         let values: Vec<_> = self.columns.iter().enumerate().map(value).collect();
-        format!(
-            "INSERT OR REPLACE INTO {} ({}) SELECT {} FROM json_each($1)",
-            self.name,
-            names.join(", "),
-            values.join(", ")
-        )
+        let values = values.join(", ");
+        let sql = format!(
+            r"/* simulation::write_table, template */
+              INSERT OR REPLACE INTO {name} ({columns})
+              SELECT {values}
+                FROM json_each($1)"
+        );
+        sqlx::AssertSqlSafe(sql).into_sql_str()
     }
 }
 
@@ -132,12 +142,16 @@ impl Snapshot {
             if ids.is_empty() { "NULL".to_owned() } else { ids.join(", ") }
         });
         let mut tx = begin_read_only(live).await?;
-        let now = tx.query(labelled("now", "SELECT now FROM clock")).scalar().await;
-        let mut snapshot =
-            Self { now: now.sql_context(CONTEXT)?, cut: Vec::new(), tables: Vec::new() };
+        let query = tx.query(
+            r"/* simulation::now */
+              SELECT now
+                FROM clock",
+        );
+        let now = query.scalar().await.sql_context(CONTEXT)?;
+        let mut snapshot = Self { now, cut: Vec::new(), tables: Vec::new() };
         let mut bytes = 0;
         for table in tables {
-            let sql = labelled("read", &table.select(live.engine(), sample.as_deref()));
+            let sql = table.select(live.engine(), sample.as_deref());
             let rows: Vec<String> =
                 tx.query(sql).uncached().scalars().await.sql_context(CONTEXT)?;
             if rows.len() == MAX_ROWS && table.name != "traffic_minutes" {
@@ -157,7 +171,7 @@ impl Snapshot {
 
     pub(super) async fn write(&self, tx: &mut Tx) -> Result<()> {
         for TableRows { table, json } in &self.tables {
-            let query = tx.query(labelled("write", &table.insert())).bind(json.as_str());
+            let query = tx.query(table.insert()).bind(json.as_str());
             query.execute().await.sql_context(CONTEXT)?;
         }
         Ok(())
@@ -178,7 +192,7 @@ async fn begin_read_only(db: &Database) -> Result<Tx> {
 
 /// Lists the published tables without their derived columns. Views have no columns here.
 async fn tables(scratch: &Database) -> Result<Vec<Table>> {
-    let sql = r"
+    let sql = r"/* simulation::columns, simulation */
         SELECT c.name, upper(c.type) AS kind
           FROM sqlite_schema s, pragma_table_info(s.name) c
          WHERE s.type = 'table'
@@ -194,7 +208,7 @@ async fn tables(scratch: &Database) -> Result<Vec<Table>> {
 
     let mut tables = Vec::new();
     for name in names {
-        let query = scratch.read(labelled("columns", sql)).bind(name);
+        let query = scratch.read(sql).bind(name);
         let columns: Vec<Column> = query.fetch_all().await.sql_context(CONTEXT)?;
         if !columns.is_empty() {
             tables.push(Table { name, columns });

@@ -12,11 +12,20 @@ pub struct Statement {
 }
 
 impl Statement {
+    /// Whether the statement runs, as it is written, on a fleet's database of this engine.
     pub fn is_for(&self, engine: Engine) -> bool {
-        match engine {
-            Engine::Sqlite => !self.label.ends_with(", postgres"),
-            Engine::Postgres => !self.label.ends_with(", sqlite"),
-        }
+        let other_engine = engine.sql(", postgres", ", sqlite");
+        !(self.label.ends_with(other_engine) || self.is_for_simulation() || self.is_template())
+    }
+
+    /// Whether the statement runs only on a plan's private copy, whose size bounds its scans.
+    pub fn is_for_simulation(&self) -> bool {
+        self.label.ends_with(", simulation")
+    }
+
+    /// Whether the text is a format string, which is no valid SQL until it is filled in.
+    pub fn is_template(&self) -> bool {
+        self.label.ends_with(", template")
     }
 
     /// Whether the statement creates a temporary table that other statements read.

@@ -6,6 +6,7 @@ use sqlx::{Connection, Executor, PgConnection, SqliteConnection};
 
 use crate::Engine;
 use crate::scratch::ScratchDatabase;
+use crate::simulation::{SimulationDatabase, Snapshot};
 use crate::testing::statements::{Statement, statements};
 
 #[test]
@@ -17,6 +18,40 @@ fn statement_labels_are_unique() {
     for name in names {
         let plain = name.trim_end_matches(", sqlite").trim_end_matches(", postgres");
         assert!(plain.split_once("::").is_some(), "{name:?} is not of the form module::function");
+    }
+}
+
+// These suffixes exempt a statement from the checks on a fleet's database.
+#[test]
+fn exempt_statements_are_what_their_labels_say() {
+    for statement in statements() {
+        let Statement { label, text } = &statement;
+        assert!(!statement.is_template() || text.contains('{'), "{label} has no placeholder");
+        assert!(
+            !statement.is_for_simulation() || label.starts_with("simulation::"),
+            "{label} is not in the module that owns a plan's copy"
+        );
+    }
+}
+
+#[tokio::test]
+#[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
+async fn every_simulation_statement_is_prepared_on_a_copy() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let copy = SimulationDatabase::create().await.unwrap();
+    let snapshot = Snapshot::read(scratch.database(), &copy, None).await.unwrap();
+    copy.restore(&snapshot).await.unwrap();
+    let path = copy.database().url.replace("sqlite:", "sqlite://");
+    let mut connection = SqliteConnection::connect(&path).await.unwrap();
+    for Statement { label, text } in statements().into_iter().filter(Statement::is_for_simulation) {
+        // `restore` has run these, and they are valid only once.
+        if text.contains("DROP VIEW") || text.contains("CREATE TABLE") {
+            continue;
+        }
+        let prepared = (&mut connection)
+            .prepare(sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text)))
+            .await;
+        prepared.unwrap_or_else(|error| panic!("{label}: {error}"));
     }
 }
 

@@ -16,8 +16,8 @@ use trued_model::operator::{Operator, OperatorRole};
 use trued_revisions::check_confirmation;
 
 /// Releases a goal's circuit breakers, or one by name, until the cause clears. For a goal that is
-/// `GOAL_NO_DATA`, accepts its empty population. With `confirm`, instead allows the repairs that are
-/// over the goal's budget.
+/// `GOAL_NO_DATA`, accepts its empty population. With `confirm`, instead allows the repairs that
+/// are over the goal's budget.
 pub async fn approve(
     admin: &Admin,
     operator: Operator,

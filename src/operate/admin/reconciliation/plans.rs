@@ -80,6 +80,7 @@ pub async fn plan(
     let slots = &admin.review_slots;
     let slot = if before_apply { slots.for_change().await? } else { slots.for_plan().await? };
     let current = fresh_definitions(admin).await?;
+    let is_apply = request.source.is_some();
     let mut proposal = review(admin, current, request.source).await?;
     // A plan keeps its slot, so that the next one waits instead of finding the simulator busy.
     let _slot = if before_apply {
@@ -94,7 +95,7 @@ pub async fn plan(
 
     let simulation = if proposal.review.errors.is_empty() {
         let current = Arc::clone(&proposal.current);
-        let proposed = Arc::clone(&proposal.proposed);
+        let proposed = is_apply.then(|| Arc::clone(&proposal.proposed));
         match admin.simulator.run(current, proposed, &request.scenario).await {
             Ok(report) => Some(report),
             Err(error @ (SimulationError::Busy | SimulationError::Failed(_))) if before_apply => {

@@ -153,7 +153,7 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
     open.sort_unstable();
     assert_eq!(
         open,
-        ["/goals/check", "/mirrors/{name}/sync", "/repositories/{name}/compare"],
+        ["/goals/check", "/mirrors/{name}/sync", "/plan", "/repositories/{name}/compare"],
         "only these routes are read-only"
     );
     for below in [

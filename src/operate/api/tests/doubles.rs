@@ -29,7 +29,7 @@ impl Simulator for IdleSimulator {
     fn run<'a>(
         &'a self,
         _: Arc<Definitions>,
-        _: Arc<Definitions>,
+        _: Option<Arc<Definitions>>,
         _: &'a Scenario,
     ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>> {
         Box::pin(async { Ok(SimulationReport::default()) })

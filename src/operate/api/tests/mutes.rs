@@ -53,7 +53,8 @@ async fn muted_code_is_listed_and_expires() {
         assert_eq!(mute["code"], json!("OVERRIDE_INVALID"));
         assert_eq!(mute["by"], json!("local"));
         assert_eq!(mute["reason"], "it comes back tomorrow");
-        assert!(mute["message"].as_str().unwrap().contains("mode set for unknown goal"), "{mute}");
+        let message = mute["message"].as_str().unwrap();
+        assert!(message.contains("goal copies-are-many has no key \"param.gone\""), "{mute}");
         let (_, text) = fixture.send("GET", "/metrics", None).await;
         assert!(
             text.as_str().unwrap().contains("trued_health_code{code=\"OVERRIDE_INVALID\"} 0"),

@@ -247,7 +247,7 @@ impl Simulator for StuckSimulator {
     fn run<'a>(
         &'a self,
         _current: Arc<Definitions>,
-        _proposed: Arc<Definitions>,
+        _proposed: Option<Arc<Definitions>>,
         scenario: &'a Scenario,
     ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>> {
         if scenario.lose.is_empty() {

@@ -75,7 +75,7 @@ pub(super) struct Change {
 impl Change {
     pub(super) fn new(
         current: Arc<Definitions>,
-        proposed: Arc<Definitions>,
+        proposed: Option<Arc<Definitions>>,
         scenario: &Scenario,
         fileservers: &[Fileserver],
     ) -> Result<Self, SimulationError> {
@@ -87,14 +87,15 @@ impl Change {
         let mut capacities: Vec<_> =
             fileservers.iter().filter_map(|server| server.capacity.nonzero()).collect();
         capacities.sort_unstable();
-        let same_files = current.files.operator == proposed.files.operator;
+        // After a rebuild, applying the files that are in force is a change too.
+        let is_apply = proposed.is_some();
+        let proposed = proposed.unwrap_or_else(|| Arc::clone(&current));
         Ok(Self {
             lose: resolve(&scenario.lose, fileservers)?,
             evacuate: resolve(&scenario.evacuate, fileservers)?,
             add: scenario.add.clone(),
             median_capacity: capacities.get(capacities.len() / 2).copied().unwrap_or_default(),
-            // After a rebuild, applying the files that are in force is a change too.
-            is_apply: !same_files || (scenario.is_empty() && !Arc::ptr_eq(&current, &proposed)),
+            is_apply,
             current,
             proposed,
             harmless: BTreeSet::new(),

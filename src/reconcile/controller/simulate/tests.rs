@@ -1,11 +1,13 @@
 //! Tests of plans on small fleets with the built-in goals.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use trued_db::scratch::ScratchDatabase;
 use trued_db::simulation::{SimulationDatabase, Snapshot};
-use trued_db::{fileservers, repositories};
+use trued_db::{circuit_breakers, fileservers, fleet_settings, repositories};
 use trued_goals::session::GoalEvaluator;
+use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
 use trued_model::grant::Role;
 use trued_model::revision::DefinitionFiles;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
@@ -62,7 +64,7 @@ impl Fleet {
         files.operator = goals.iter().cloned().collect::<DefinitionFiles>();
         let proposed = Definitions::parse(current.revision + 1, files, Vec::new(), engine);
         assert!(proposed.errors.is_empty(), "{:?}", proposed.errors);
-        self.simulator.run(Arc::new(current), Arc::new(proposed), scenario).await
+        self.simulator.run(Arc::new(current), Some(Arc::new(proposed)), scenario).await
     }
 
     async fn plan(&self, goals: &[(String, String)]) -> SimulationReport {
@@ -113,7 +115,8 @@ on_each_engine! {
         let copy = SimulationDatabase::create().await.unwrap();
         let snapshot = Snapshot::read(fixture.db(), &copy, None).await.unwrap();
         copy.restore(&snapshot).await.unwrap();
-        let (live, copy) = (fixture.db(), copy.database());
+        let live = fixture.db();
+        let copy = copy.database();
         assert_eq!(copy.now().await.unwrap(), snapshot.now);
         for id in ids {
             assert_eq!(
@@ -168,6 +171,48 @@ async fn confirmed_lowering_exceeds_the_budget_and_trims_after_the_grace_period(
     let report = fleet(3, 12).await.plan(&[factor("two", 2)]).await;
     assert_eq!((report.lowered, counts(&report)), (12, [0, 0, 12]), "{report:#?}");
     assert_eq!(report.deleted[0].count, 12);
+}
+
+#[tokio::test]
+async fn findings_beyond_the_budget_are_blocked() {
+    // The goal finds nothing until the rule has moved replicas, so no subject is confirmed.
+    let lowering = goal(
+        "two-on-4",
+        "-- subject: repository\n-- repair: set-replication\n-- budget: 1",
+        "SELECT id AS repository_id, 2 AS desired_replicas FROM repositories \
+         WHERE replication_factor > 2 \
+         AND id IN (SELECT repository_id FROM replicas WHERE fileserver_id = 4 AND state = 'live')",
+    );
+    let report = fleet(4, 3).await.plan(&[rule("not-on-1", ON_FS_1), lowering]).await;
+    assert_eq!(report.lowered, 1, "{report:#?}");
+    let [blocked] = report.blocked.as_slice() else { panic!("{report:#?}") };
+    assert_eq!((blocked.goal.as_str(), blocked.count), ("two-on-4", 2), "{report:#?}");
+    assert!(blocked.reason.contains("(1 a day) is spent"), "{report:#?}");
+}
+
+#[tokio::test]
+async fn only_a_plan_with_an_apply_lifts_the_hold_after_a_rebuild() {
+    let fleet = fleet(4, 0).await;
+    let db = fleet.fixture.db();
+    fleet.fixture.repository("incomplete", 3, 2).await;
+    fleet.fixture.execute("UPDATE fleet_settings SET rebuilt_at = 1").await;
+    let tripped = BreakerObservation {
+        cause: Some(REBUILT_CAUSE.to_owned()),
+        at: db.now().await.unwrap(),
+        reset_count: 1,
+        reset_delay: Duration::ZERO,
+    };
+    circuit_breakers::observe(db, &[(REBUILT.to_owned(), tripped)]).await.unwrap();
+
+    let current = Arc::new(Definitions::builtin(fleet.simulator.evaluator.engine()));
+    let held = fleet.simulator.run(current, None, &Scenario::default()).await;
+    let held = complete(held.unwrap());
+    assert_eq!((counts(&held), held.pending_anyway), ([0, 0, 0], 0), "{held:#?}");
+
+    let applied = fleet.plan(&[]).await;
+    assert_eq!((counts(&applied), applied.pending_anyway), ([1, 0, 0], 0), "{applied:#?}");
+    assert!(applied.blocked.is_empty(), "{applied:#?}");
+    assert!(fleet_settings::awaits_goals(db).await.unwrap(), "the live database stays on hold");
 }
 
 #[tokio::test]

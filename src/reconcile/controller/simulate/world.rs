@@ -116,7 +116,8 @@ impl World {
         change: &Change,
     ) -> trued_db::Result<Self> {
         let db = scratch.database();
-        let (files, overrides) = (live.files.clone(), live.overrides.clone());
+        let files = live.files.clone();
+        let overrides = live.overrides.clone();
         let mut definitions =
             Definitions::parse(live.revision, files, overrides, SqlEngine::Sqlite);
         let simulated = live.goals.values().filter(|goal| change.simulates(live, goal));

@@ -9,7 +9,6 @@ use trued_testkit::on_each_engine;
 const REMOVING_REPAIR: &str = r#"
 summary = "Removes a repository."
 subject = "repository"
-step = "exec"
 program = "remove-repository"
 "#;
 
@@ -45,7 +44,11 @@ async fn install(fixture: &ControllerFixture, goal: Option<&str>) -> ActiveDefin
     let mut operator =
         DefinitionFiles::from([("repairs/discard.toml".into(), REMOVING_REPAIR.into())]);
     operator.extend(goal.map(|text| ("goals/tidy.sql".to_owned(), text.to_owned())));
-    trued_revisions::testing::install_files(fixture.db(), RevisionFiles { builtin, operator }).await
+    let files = RevisionFiles { builtin, operator };
+    let definitions = trued_revisions::testing::install_files(fixture.db(), files).await;
+    let errors = &definitions.current().errors;
+    assert!(errors.is_empty(), "{errors:?}");
+    definitions
 }
 
 /// Creates three repositories and starts the goal, once `allow` has set its allowance.
