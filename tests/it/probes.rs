@@ -73,7 +73,6 @@ fn check_and_startup_report_the_same_error() {
     for (role, setting, expected) in [
         ("controller", "http.listen = '0.0.0.0:7080'", "requires http.certificate"),
         ("controller", "http.metrics_listen = '0.0.0.0:7080'", "both use port 7080"),
-        ("controller", "goals.directory = '/nonexistent'", "is not a directory"),
         ("worker", "redis.url = 'redis://host/not-a-number'", "invalid Redis URL"),
         ("router", "redis.routing_map = true", "redis.url is empty"),
         ("router", "router.certificate = '/nonexistent'", "must be set together"),

@@ -225,6 +225,7 @@ fn one_command_recovers_an_old_or_lost_database() {
 fn assert_rebuild_holds_placement_until_goals_are_applied(up: &LocalFleet) {
     let codes = || up.json(&["status"])["health"]["codes"].to_string();
     assert!(codes().contains("GOALS_UNCONFIRMED"), "{}", codes());
+    up.set_goal("replicas-not-excess", &["--param", "grace=1s"]);
     up.run_ok(&["repo", "set-replicas", "pushed", "2"]);
     wait_until("the surplus replica is held", secs(60), || {
         up.json(&["goal", "evaluate", "replicas-not-excess"]);

@@ -29,12 +29,6 @@ pub struct Scenario {
     pub add: Vec<NewFileserver>,
 }
 
-impl Scenario {
-    pub fn is_empty(&self) -> bool {
-        self.lose.is_empty() && self.evacuate.is_empty() && self.add.is_empty()
-    }
-}
-
 /// An empty fileserver that a scenario adds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NewFileserver {

@@ -278,7 +278,7 @@ async fn rollback_needs_neither_a_slot_for_plans_nor_a_simulation() {
 
             let loss =
                 json!({ "scenario": Scenario { lose: vec!["x".into()], ..Scenario::default() } });
-            let roll_back = Box::pin(async {
+            let apply = Box::pin(async {
                 simulator.stuck.acquire_many(2).await.unwrap().forget();
                 let (status, plan) = send(rollback).await;
                 assert_eq!(status, StatusCode::OK, "{plan}");
@@ -292,7 +292,7 @@ async fn rollback_needs_neither_a_slot_for_plans_nor_a_simulation() {
             tokio::select! {
                 ended = send(loss.clone()) => panic!("the plan should be stuck: {ended:?}"),
                 ended = send(loss) => panic!("the plan should be stuck: {ended:?}"),
-                applied = roll_back => assert_eq!(applied["revision"], 3),
+                applied = apply => assert_eq!(applied["revision"], 3),
             }
             fixture.scratch.close().await;
         }

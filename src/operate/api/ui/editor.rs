@@ -45,7 +45,12 @@ impl GoalFile {
 
     /// Browsers submit CRLF line endings.
     fn unix_text(&self) -> String {
-        self.text.replace("\r\n", "\n")
+        let mut text = self.text.replace("\r\n", "\n");
+        // Text editors add this newline, without which a goal file looks truncated.
+        if !text.ends_with('\n') {
+            text.push('\n');
+        }
+        text
     }
 }
 
@@ -138,7 +143,7 @@ mod tests {
         let Ok(response) = download(draft("x.postgres.sql")).await else { panic!("rejected") };
         let disposition = &response.headers()[header::CONTENT_DISPOSITION];
         assert_eq!(disposition, "attachment; filename=\"x.postgres.sql\"");
-        assert_eq!(axum::body::to_bytes(response.into_body(), 100).await.unwrap(), "a\nb");
+        assert_eq!(axum::body::to_bytes(response.into_body(), 100).await.unwrap(), "a\nb\n");
 
         for file in ["", "x", "x.html", "../x.sql", "x\".sql", "x\r\n.sql"] {
             assert!(download(draft(file)).await.is_err(), "{file:?}");
