@@ -349,6 +349,7 @@ CREATE TABLE repositories (
     -- Last comparison of lfs_objects with the stores. 0 while one is requested, and NULL if the
     -- repository has no LFS objects.
     lfs_verified_at     BIGINT,
+    factor_set_at       BIGINT,                           -- when an operator last changed the replication factor
     CHECK ((checksum IS NULL) = (checksum_key IS NULL))
 );
 CREATE INDEX repositories_miscounted ON repositories (id) WHERE miscounted;
@@ -654,6 +655,7 @@ CREATE TABLE goal_states (
     is_lower_bound     BOOLEAN NOT NULL DEFAULT FALSE,  -- there may be more findings than were counted
     -- digest of the last definition (and, after a +, overrides) that completed
     completed_digest   TEXT,
+    changed_at         BIGINT,                          -- when its text, mode or parameters last changed
     -- confirmed subjects that destructive repairs have not used yet, or NULL if never confirmed
     budget_allowance   BIGINT
 );

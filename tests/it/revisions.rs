@@ -2,6 +2,7 @@
 //! and nothing in the database can choose a command line.
 
 use serde_json::Value;
+use sqlx::{Connection as _, PgConnection};
 use std::os::unix::fs::PermissionsExt as _;
 use trued_db::Database;
 use trued_db::testing::postgres_server;
@@ -67,6 +68,43 @@ fn assert_in_force(urls: &[String], revision: i64, count: u64) {
     }
 }
 
+/// Runs `apply`, and calls `interrupt` while its transaction has written the revision but cannot
+/// commit. Returns the result of `apply`.
+fn interrupt_apply(
+    database_url: &str,
+    apply: impl FnOnce() -> bool + Send,
+    interrupt: impl FnOnce(),
+) -> bool {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut connection = runtime.block_on(PgConnection::connect(database_url)).unwrap();
+    let mut holder = runtime.block_on(connection.begin()).unwrap();
+    // An apply clears this table after it has stored the files and goals. No other writer exists
+    // in this fleet, and the lock does not block readers.
+    let lock = sqlx::query("LOCK TABLE pending_change IN SHARE MODE");
+    runtime.block_on(lock.execute(&mut *holder)).unwrap();
+
+    std::thread::scope(|scope| {
+        let applying = scope.spawn(apply);
+        wait_until("the apply waits for the lock", secs(60), || {
+            let query = sqlx::query_scalar::<_, i64>(
+                r"SELECT count(*)
+                    FROM pg_locks
+                   WHERE NOT granted
+                     AND mode = 'RowExclusiveLock'
+                     AND relation = to_regclass('pending_change')
+                     AND database = (SELECT oid
+                                       FROM pg_database
+                                      WHERE datname = current_database())",
+            );
+            let waiting = runtime.block_on(query.fetch_one(&mut *holder)).unwrap();
+            if waiting > 0 { Ok(()) } else { Err("no session is waiting".to_owned()) }
+        });
+        interrupt();
+        runtime.block_on(holder.rollback()).unwrap();
+        applying.join().unwrap()
+    })
+}
+
 #[test]
 fn one_revision_is_in_force_despite_crashes_races_and_invalid_files() {
     let Some(server) = postgres_server() else {
@@ -93,22 +131,18 @@ fn one_revision_is_in_force_despite_crashes_races_and_invalid_files() {
 
     for (victim, next) in (0..4).zip(3..) {
         let base = active_revision(&urls[0]);
-        let acknowledged = std::thread::scope(|scope| {
-            let applying = scope.spawn(|| apply_probes(&urls[0], base, next));
-            // A command takes about as long to run as the apply, so the kill lands near its commit.
-            json_at(&urls[1], &["goal", "revisions"]);
+        let apply = || apply_probes(&urls[0], base, next);
+        let acknowledged = interrupt_apply(&database.url, apply, || {
             if victim < 2 {
                 fleet.kill_controller(victim);
             } else {
                 fleet.kill_worker(victim - 2);
             }
-            applying.join().unwrap()
         });
         wait_for_controllers(&urls);
-        let revision = active_revision(&urls[1]);
-        assert!(acknowledged || victim == 0, "only its own controller can fail an apply");
-        assert!(revision == base + 1 || (revision == base && !acknowledged), "{revision}");
-        if revision > base {
+        assert_eq!(acknowledged, victim != 0, "only the death of its controller fails an apply");
+        let revision = base + i64::from(acknowledged);
+        if acknowledged {
             count = next;
         }
         assert_in_force(&urls, revision, count);

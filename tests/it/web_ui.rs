@@ -23,7 +23,7 @@ const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)>";
 
 /// Error pages and form responses: name, start path, script that submits the form, and expected
 /// heading.
-const RESULT_PAGES: [(&str, &str, &str, &str); 5] = [
+const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
     ("problem", "/goals/nothing", "", "Not found"),
     (
         "confirm",
@@ -34,18 +34,11 @@ const RESULT_PAGES: [(&str, &str, &str, &str); 5] = [
         "Confirm this change",
     ),
     (
-        "editor-plan",
-        "/editor?goal=markup",
-        "document.querySelector('#text').value += 'AND repository_id > 0'; \
-         document.querySelector('#plan').click();",
-        "Plan for markup.sql",
-    ),
-    (
         "editor-invalid",
         "/editor",
         "document.querySelector('#text').value = '</textarea><img src=x onerror=alert(1)>'; \
          document.querySelector('#plan').click();",
-        "Plan for my-goal.sql",
+        "Errors in my-goal.sql",
     ),
     (
         "done",
@@ -97,26 +90,56 @@ fn unhealthy_fleet() -> LocalFleet {
     up
 }
 
-/// Plans an edit and an invalid file, and checks that neither is applied.
-fn assert_editor_only_plans(browser: &Browser, up: &LocalFleet) {
+/// Returns the text of each element that matches a CSS selector.
+fn texts(browser: &Browser, selector: &str) -> Vec<String> {
+    let found = browser.run(&format!(
+        "return Array.from(document.querySelectorAll({}), (element) => element.textContent)",
+        json!(selector)
+    ));
+    serde_json::from_value(found).expect("expected an array of strings")
+}
+
+/// Plans an edit and an invalid file, and checks that neither is applied. Returns the problems
+/// found on the plan's page.
+fn check_editor(browser: &Browser, up: &LocalFleet) -> Vec<String> {
     let revisions = || up.json(&["goal", "revisions"])["revisions"].clone();
     let before = revisions();
-    let submit = |text: &str| {
+    let submit = |text: &str, heading: &str| {
         browser.open(&format!("{}/editor?goal=markup", url(up)));
         browser.run(&format!(
             "document.querySelector('#text').value = {}; document.querySelector('#plan').click();",
             json!(text)
         ));
-        browser.wait_for("document.querySelector('h1').innerText === 'Plan for markup.sql'");
+        browser.wait_for(&format!(
+            "document.readyState === 'complete' \
+             && document.querySelector('h1').innerText === '{heading}'"
+        ));
         assert_eq!(browser.run("return document.querySelector('#text').value"), json!(text));
-        browser.run("return document.querySelector('main').innerText").to_string()
+        texts(browser, "main").concat()
     };
 
-    let planned = submit(&format!("{HOSTILE_GOAL}AND repository_id > 0\n"));
-    assert!(planned.contains("changes markup") && planned.contains("first"), "{planned}");
-    let invalid = submit(&HOSTILE_GOAL.replace("FROM replicas", "FROM replicaz"));
+    let planned = submit(&format!("{HOSTILE_GOAL}AND repository_id > 0\n"), "Plan for markup.sql");
+    assert!(texts(browser, ".notice.bad").is_empty(), "{planned}");
+    assert!(planned.contains("changes markup"), "{planned}");
+    assert!(texts(browser, ".effects li").concat().contains("Nothing is deleted."), "{planned}");
+    let subjects = texts(browser, "[aria-labelledby=rows-1] tbody th");
+    assert!(subjects.iter().any(|subject| subject.starts_with("first on fs-")), "{planned}");
+    let mut problems = check_page(browser, "editor-plan");
+    let logged = browser.console_messages().into_iter();
+    problems.extend(logged.map(|item| format!("editor-plan: console message {item}")));
+
+    let misspelt = HOSTILE_GOAL.replace("FROM replicas", "FROM replicaz");
+    let invalid = submit(&misspelt, "Errors in markup.sql");
     assert!(invalid.contains("goals/markup.sql:") && !invalid.contains("Effects"), "{invalid}");
     assert_eq!(revisions(), before);
+    problems
+}
+
+fn assert_revision_shows_its_diff(browser: &Browser, base: &str) {
+    browser.open(&format!("{base}/revisions/2"));
+    assert_eq!(texts(browser, "#file-1"), ["goals/markup.sql"]);
+    let added: Vec<_> = HOSTILE_GOAL.lines().map(|line| format!("+{line}")).collect();
+    assert_eq!(texts(browser, ".diff-added"), added);
 }
 
 fn screenshot_dir() -> PathBuf {
@@ -296,7 +319,8 @@ fn every_page_passes_browser_checks() {
             .filter(|item| name != "problem" || !item.contains("404"));
         problems.extend(logged.map(|item| format!("{name}: console message {item}")));
     }
-    assert_editor_only_plans(&browser, &up);
+    problems.extend(check_editor(&browser, &up));
+    assert_revision_shows_its_diff(&browser, &base);
     assert_search_and_sorting_work(&browser, &base);
     assert_checks_detect_problems(&browser, &base);
     // Every page must also be readable and usable without JavaScript.

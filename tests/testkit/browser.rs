@@ -153,9 +153,15 @@ impl Browser {
     pub fn screenshot(&self, file: &Path) {
         use base64::Engine as _;
         let size = self.command("Page.getLayoutMetrics", &json!({}))["cssContentSize"].clone();
-        let clip =
-            json!({ "x": 0, "y": 0, "width": size["width"], "height": size["height"], "scale": 1 });
-        let parameters = json!({ "format": "png", "captureBeyondViewport": true, "clip": clip });
+        // The capture has no scrollbar, so the page becomes wider than its measured content.
+        let width = self.run("return Math.max(innerWidth, document.documentElement.scrollWidth)");
+        let clip = json!({ "x": 0, "y": 0, "width": width, "height": size["height"], "scale": 1 });
+        let parameters = json!({
+            "format": "png",
+            "captureBeyondViewport": true,
+            "optimizeForSpeed": true,
+            "clip": clip,
+        });
         let shot = self.command("Page.captureScreenshot", &parameters);
         let bytes = base64::engine::general_purpose::STANDARD
             .decode(shot["data"].as_str().expect("missing screenshot data"));

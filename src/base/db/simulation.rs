@@ -1,7 +1,7 @@
 //! The private SQLite copy on which a plan runs. Its `clock` is a table, so time passes only when
 //! the simulation says so. The statements here stand in for heartbeats and operators.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use trued_model::{ByteSize, Millis, Timestamp};
 use crate::engine::sqlite::SqliteBackend;
 use crate::engine::transaction::Tx;
 use crate::query::Query;
-use crate::{Database, MAX_CONCURRENT_MERGES, Pools, Result, SqlContext as _};
+use crate::{Database, MAX_CONCURRENT_MERGES, Pools, Result, SqlContext as _, goals};
 
 pub use snapshot::{Snapshot, spread_repositories};
 
@@ -57,6 +57,17 @@ const RESTART_ATTEMPTS: [&str; 6] = [
     r"/* simulation::insert_sequences, simulation */
       INSERT INTO sqlite_sequence (name, seq)
       VALUES ('attempts', 1 << 52), ('findings', 1 << 52)",
+];
+
+/// Only tables that keep their size. If SQLite saw `findings` or `attempts` empty, it would scan
+/// them in the outer loop of joins, and each dispatch round would take quadratic time.
+const ANALYZE: [&str; 3] = [
+    r"/* simulation::analyze_fileservers, simulation */
+      ANALYZE fileservers",
+    r"/* simulation::analyze_repositories, simulation */
+      ANALYZE repositories",
+    r"/* simulation::analyze_replicas, simulation */
+      ANALYZE replicas",
 ];
 
 /// A database for one simulation. Deleted on drop.
@@ -102,11 +113,9 @@ impl SimulationDatabase {
         for sql in RESTART_ATTEMPTS {
             run(tx.query(sql)).await?;
         }
-        let query = tx.query(
-            r"/* simulation::analyze, simulation */
-              ANALYZE",
-        );
-        run(query).await?;
+        for sql in ANALYZE {
+            run(tx.query(sql)).await?;
+        }
         tx.commit().await
     }
 
@@ -206,7 +215,17 @@ impl SimulationDatabase {
     }
 
     /// Registers these goals with their file digests, and drops the findings of all others.
+    /// As after an apply, the past repairs of changed and dropped goals cause no conflicts.
     pub async fn keep_goals(&self, digests: &BTreeMap<String, String>) -> Result<()> {
+        let mut changed: BTreeSet<String> = digests.keys().cloned().collect();
+        for status in goals::states(&self.database).await? {
+            if digests.get(&status.goal) == status.digest.as_ref() {
+                changed.remove(&status.goal);
+            } else {
+                changed.insert(status.goal);
+            }
+        }
+
         for sql in [
             r"/* simulation::register_goals, simulation */
               INSERT INTO goal_states (goal, state, digest)
@@ -221,7 +240,12 @@ impl SimulationDatabase {
         ] {
             run(self.database.write(sql).bind(Json(digests))).await?;
         }
-        Ok(())
+
+        let mut tx = Tx::begin(&self.database).await?;
+        for goal in &changed {
+            goals::mark_changed(&mut tx, goal).await?;
+        }
+        tx.commit().await
     }
 
     /// Sets the number of subjects that an operator has confirmed for a goal.

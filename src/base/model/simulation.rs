@@ -83,11 +83,17 @@ impl FromStr for NewFileserver {
 /// The difference that a change or a scenario makes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SimulationReport {
+    /// Repositories whose last current copies are on the lost fileservers.
+    pub lost: AffectedRepositories,
+    /// Repositories that keep a current copy after the loss, but no write quorum until repaired.
+    pub read_only: AffectedRepositories,
     /// New replicas that are not moves.
     pub created: u64,
     pub moved: u64,
     /// Removed replicas, other than the old replicas of moves.
     pub removed: u64,
+    /// The part of `removed` that first waits for a grace period.
+    pub delayed_removals: u64,
     /// Repositories whose replicas or replication factor change.
     pub repositories: u64,
     /// Bytes transferred.
@@ -117,6 +123,14 @@ pub struct SimulationReport {
     pub sample: Option<Sample>,
     /// Why something was not simulated.
     pub incomplete: Vec<String>,
+}
+
+/// Repositories on which a loss of fileservers has the same effect.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AffectedRepositories {
+    pub count: u64,
+    /// Up to 1,000 of them.
+    pub names: Vec<String>,
 }
 
 /// Subjects of one goal that share a reason.
@@ -182,6 +196,16 @@ impl SimulationReport {
         let mut add = |label: &str, text: String| {
             lines.push(ReportLine { label: label.to_owned(), text });
         };
+        for (label, group, effect) in [
+            ("lost", &self.lost, "every current copy"),
+            ("read-only", &self.read_only, "the write quorum until repaired"),
+        ] {
+            if group.count > 0 {
+                let repositories = format_count(group.count, "repository");
+                let examples = format_examples(&group.names, group.count);
+                add(label, format!("{repositories} would lose {effect} ({examples})"));
+            }
+        }
         for (label, count, noun) in [
             ("create", self.created, "replica"),
             ("move", self.moved, "replica"),
@@ -196,6 +220,10 @@ impl SimulationReport {
         }
         if self.repositories > 0 {
             add("total", self.describe_total());
+        }
+        if self.delayed_removals > 0 {
+            let removals = format_count(self.delayed_removals, "removal");
+            add("wait", format!("{removals} after a grace period, which the duration leaves out"));
         }
         for (label, groups) in [("blocked", &self.blocked), ("delete", &self.deleted)] {
             for group in groups {
@@ -245,6 +273,10 @@ impl SimulationReport {
 
     /// States what does not happen, which an incomplete simulation cannot know.
     fn reassurances(&self) -> Vec<&'static str> {
+        // The claims are about repairs, but would be read as "the data is safe".
+        if self.lost.count > 0 || self.read_only.count > 0 {
+            return Vec::new();
+        }
         let claims = [
             (self.repositories == 0 && self.deleted.is_empty(), "No replica changes."),
             (self.deleted.is_empty(), "Nothing is deleted."),
@@ -258,10 +290,16 @@ impl SimulationReport {
 impl SubjectGroup {
     fn describe(&self) -> String {
         let Self { goal, reason, count, subjects } = self;
-        let examples = subjects[..subjects.len().min(EXAMPLES)].join(", ");
-        let more = if *count > subjects.len().min(EXAMPLES) as u64 { ", ..." } else { "" };
-        format!("{} of {goal}: {reason} ({examples}{more})", format_count(*count, "subject"))
+        let examples = format_examples(subjects, *count);
+        format!("{} of {goal}: {reason} ({examples})", format_count(*count, "subject"))
     }
+}
+
+/// Lists the first names of a group that has `count` members.
+fn format_examples(names: &[String], count: u64) -> String {
+    let shown = &names[..names.len().min(EXAMPLES)];
+    let more = if count > shown.len() as u64 { ", ..." } else { "" };
+    format!("{}{more}", shown.join(", "))
 }
 
 impl DiskChange {
@@ -289,6 +327,30 @@ mod tests {
         for invalid in ["", "disk=hdd", "r,hdd", "r,capacity=0", "r,capacity=x", "r,a=b,a=c"] {
             assert!(invalid.parse::<NewFileserver>().is_err(), "{invalid}");
         }
+    }
+
+    fn printed(report: &SimulationReport) -> Vec<String> {
+        report.lines().iter().map(|line| format!("{}: {}", line.label, line.text)).collect()
+    }
+
+    #[test]
+    fn loss_is_reported_without_reassurance() {
+        let lost = AffectedRepositories { count: 40, names: vec!["a".into(), "b".into()] };
+        let report = SimulationReport { lost, ..SimulationReport::default() };
+        let line = "lost: 40 repositories would lose every current copy (a, b, ...)";
+        assert_eq!(printed(&report), [line]);
+
+        let read_only = AffectedRepositories { count: 1, names: vec!["c".into()] };
+        let report = SimulationReport { read_only, ..SimulationReport::default() };
+        let line = "read-only: 1 repository would lose the write quorum until repaired (c)";
+        assert_eq!(printed(&report), [line]);
+    }
+
+    #[test]
+    fn delayed_removals_are_mentioned() {
+        let report = SimulationReport { delayed_removals: 6, ..SimulationReport::default() };
+        let line = "wait: 6 removals after a grace period, which the duration leaves out";
+        assert_eq!(printed(&report)[0], line);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 use trued_db::error::format_chain;
+use trued_db::report::availability::{self, Loss};
 use trued_db::simulation::{SimulationDatabase, Snapshot};
 use trued_db::{Database, fileservers, programs};
 use trued_goals::session::GoalEvaluator;
@@ -110,9 +111,23 @@ impl Simulator {
         }
         change.apply_scenario(&after, &self.settings).await?;
 
-        let (before, after) =
-            tokio::try_join!(Box::pin(before.settle(deadline)), Box::pin(after.settle(deadline)))?;
-        let mut report = report::difference(&before, &after, &names);
+        // A sample could miss a small loss, so this reads the live database.
+        let fileservers = change.lost_fileservers();
+        let mut loss = Loss::default();
+        let counting = Box::pin(async {
+            let count = availability::count_loss(&self.database, &fileservers, &mut loss);
+            tokio::time::timeout_at(deadline, count).await.ok().transpose()
+        });
+        let (before, after, counted) = tokio::try_join!(
+            Box::pin(before.settle(deadline)),
+            Box::pin(after.settle(deadline)),
+            counting
+        )?;
+        if counted.is_none() {
+            let reason = "counting lost and read-only repositories timed out; there may be more";
+            incomplete.insert(reason.to_owned());
+        }
+        let mut report = report::difference(&before, &after, loss, &names);
         if selection.is_some() && report::rebalances(&before, &after, &change.proposed) {
             incomplete.insert("a sample shows only roughly how disks are rebalanced".to_owned());
         }

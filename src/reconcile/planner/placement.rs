@@ -321,7 +321,12 @@ impl<'a> PlacementRequest<'a> {
         server: &Fileserver,
     ) -> Option<ExclusionCause> {
         if self.occupied.contains(&server.id) {
-            return Some(ExclusionCause::HasReplica);
+            // An offline fileserver may be lost, so do not claim that it stores the repository.
+            return Some(if server.health == Health::Offline {
+                ExclusionCause::NotOnline
+            } else {
+                ExclusionCause::HasReplica
+            });
         }
         self.unsuitability(fleet, in_flight, server)
     }

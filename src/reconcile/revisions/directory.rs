@@ -1,5 +1,6 @@
 //! Reads and writes a directory of definition files. All functions block.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -11,60 +12,177 @@ use trued_model::revision::DefinitionFiles;
 
 use crate::files::{DefinitionName, MAX_FILES, MAX_TOTAL_BYTES, invalid_path_error};
 
+/// The subdirectories that hold definitions, with the extension of their files.
+const KINDS: [(&str, &str); 2] = [("goals", ".sql"), ("repairs", ".toml")];
+/// Levels that are searched for misplaced files. Ends a loop of symlinks.
+const MAX_DEPTH: usize = 8;
+
 /// Why a directory could not be read. Part of a directory is never returned, because applying it
 /// would remove the other goals.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
     #[error("cannot read {}: {error}", path.display())]
     Read { path: PathBuf, error: io::Error },
-    /// A file or the directory breaks a limit. The message names it.
+    /// A file is misplaced, or a file or the directory breaks a limit. The message names it.
     #[error("{0}")]
     Invalid(String),
 }
 
 /// Reads `goals/*.sql`, `*.sql` (as if they were in `goals/`) and `repairs/*.toml`. Skips hidden
-/// files and editor backups. `dir` must exist, but its subdirectories need not.
+/// files, editor backups, fixtures and unrelated files.
+///
+/// # Errors
+/// Fails if a goal or repair is where it would not be read, or if `dir` has neither a goal nor one
+/// of the two subdirectories.
 pub fn read_directory(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
     let mut files = DefinitionFiles::new();
-    read_into(&mut files, dir, "goals", ".sql")?;
-    for (kind, extension) in [("goals", ".sql"), ("repairs", ".toml")] {
-        let subdirectory = dir.join(kind);
-        // A dangling symlink is an error, not an empty directory.
-        match subdirectory.symlink_metadata() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            _ => read_into(&mut files, &subdirectory, kind, extension)?,
+    let mut has_subdirectory = false;
+    for path in visible_entries(dir)? {
+        let name = file_name(&path);
+        if KINDS.iter().any(|(kind, _)| name == *kind) {
+            has_subdirectory = true;
+        } else if path.is_dir() {
+            // An unrelated directory may be huge or unreadable, so one level must do.
+            for inner in visible_entries(&path).unwrap_or_default() {
+                reject_stray_definition(&inner)?;
+            }
+        } else if path.extension() == Some(OsStr::new("sql")) {
+            add_file(&mut files, "goals", &path)?;
+        } else {
+            reject_stray_definition(&path)?;
         }
     }
+    if files.is_empty() && !has_subdirectory {
+        return Err(DirectoryError::Invalid(format!(
+            "{} has no goals/, repairs/ or NAME.sql; check the path. To remove all of your goals \
+             and repairs, keep an empty goals/ or run `trued goal apply --builtin`",
+            dir.display()
+        )));
+    }
+    add_subdirectories(&mut files, dir)?;
     Ok(files)
 }
 
-fn read_into(
-    files: &mut DefinitionFiles,
-    dir: &Path,
-    kind: &str,
-    extension: &str,
-) -> Result<(), DirectoryError> {
-    let unreadable = |error| DirectoryError::Read { path: dir.to_owned(), error };
-    for entry in fs::read_dir(dir).map_err(unreadable)? {
-        let entry = entry.map_err(unreadable)?;
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let path = entry.path();
-        if name.starts_with(['.', '#']) || !name.ends_with(extension) || path.is_dir() {
+/// Like [`read_directory`], but looks only at `goals/` and `repairs/`, for a directory that has
+/// other uses too.
+pub fn read_subdirectories(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
+    let mut files = DefinitionFiles::new();
+    add_subdirectories(&mut files, dir)?;
+    Ok(files)
+}
+
+fn add_subdirectories(files: &mut DefinitionFiles, dir: &Path) -> Result<(), DirectoryError> {
+    for (kind, extension) in KINDS {
+        let subdirectory = dir.join(kind);
+        // A dangling symlink is an error, not an empty directory.
+        if subdirectory
+            .symlink_metadata()
+            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+        {
             continue;
         }
-        if files.insert(format!("{kind}/{name}"), read_file(&path)?).is_some() {
-            return Err(DirectoryError::Invalid(format!(
-                "{}:1:1: the parent directory also has a {name}; remove one of them",
-                path.display()
-            )));
+        for path in visible_entries(&subdirectory)? {
+            if file_name(&path).ends_with(extension) && !path.is_dir() {
+                add_file(files, kind, &path)?;
+            } else {
+                let holds_fixtures = kind == "goals" && path.ends_with("tests");
+                reject_skipped(&path, holds_fixtures, MAX_DEPTH)?;
+            }
         }
-        let bytes: usize = files.values().map(String::len).sum();
-        if files.len() > MAX_FILES || bytes > MAX_TOTAL_BYTES {
-            return Err(DirectoryError::Invalid(format!(
-                "{} has more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes",
-                dir.display()
-            )));
+    }
+    Ok(())
+}
+
+/// Rejects each SQL or TOML file at or below a path that is skipped in `goals/` or `repairs/`.
+fn reject_skipped(path: &Path, holds_fixtures: bool, levels: usize) -> Result<(), DirectoryError> {
+    if !path.is_dir() {
+        if has_extension(path, "sql") || (has_extension(path, "toml") && !holds_fixtures) {
+            return Err(misplaced_error(path));
         }
+        return Ok(());
+    }
+    if levels == 0 {
+        return Err(DirectoryError::Invalid(format!(
+            "{} is nested too deeply; remove it, or the symlink that loops",
+            path.display()
+        )));
+    }
+    for inner in visible_entries(path)? {
+        reject_skipped(&inner, holds_fixtures, levels - 1)?;
+    }
+    Ok(())
+}
+
+/// Rejects a goal or repair outside `goals/` and `repairs/`. Other SQL and TOML files are common
+/// there, so the contents decide.
+fn reject_stray_definition(path: &Path) -> Result<(), DirectoryError> {
+    let is_definition = if has_extension(path, "sql") {
+        read_file(path).is_ok_and(|text| has_goal_header(&text))
+    } else {
+        has_extension(path, "toml") && read_file(path).is_ok_and(|text| has_repair_step(&text))
+    };
+    if is_definition { Err(misplaced_error(path)) } else { Ok(()) }
+}
+
+fn has_goal_header(text: &str) -> bool {
+    text.lines()
+        .filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix("--")?.split_once(':'))
+        .any(|(key, _)| key.trim() == "goal")
+}
+
+fn has_repair_step(text: &str) -> bool {
+    text.lines()
+        .take_while(|line| !line.starts_with('['))
+        .filter_map(|line| line.split_once('='))
+        .any(|(key, _)| key.trim() == "step")
+}
+
+fn misplaced_error(path: &Path) -> DirectoryError {
+    DirectoryError::Invalid(format!(
+        "{}:1:1: misplaced file; use goals/NAME.sql, goals/tests/NAME.toml or repairs/NAME.toml, \
+         in lower case, or start the name of the file or its directory with a dot to ignore it",
+        path.display()
+    ))
+}
+
+/// Lists a directory without hidden entries and autosaves. Sorted, so that two reads of the same
+/// files report the same error.
+fn visible_entries(dir: &Path) -> Result<Vec<PathBuf>, DirectoryError> {
+    let unreadable = |error| DirectoryError::Read { path: dir.to_owned(), error };
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir).map_err(unreadable)? {
+        let path = entry.map_err(unreadable)?.path();
+        if !file_name(&path).starts_with(['.', '#']) {
+            paths.push(path);
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+/// Ignores case.
+fn has_extension(path: &Path, extension: &str) -> bool {
+    path.extension().is_some_and(|found| found.eq_ignore_ascii_case(extension))
+}
+
+fn add_file(files: &mut DefinitionFiles, kind: &str, path: &Path) -> Result<(), DirectoryError> {
+    let name = file_name(path);
+    if files.insert(format!("{kind}/{name}"), read_file(path)?).is_some() {
+        return Err(DirectoryError::Invalid(format!(
+            "{}:1:1: the parent directory also has a {name}; remove one of them",
+            path.display()
+        )));
+    }
+    let bytes: usize = files.values().map(String::len).sum();
+    if files.len() > MAX_FILES || bytes > MAX_TOTAL_BYTES {
+        return Err(DirectoryError::Invalid(format!(
+            "{} has more than {MAX_FILES} files or {MAX_TOTAL_BYTES} bytes",
+            path.parent().unwrap_or(path).display()
+        )));
     }
     Ok(())
 }
@@ -115,8 +233,98 @@ pub fn write_directory(dir: &Path, files: &DefinitionFiles) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::symlink;
+
     use super::*;
     use crate::builtin_files;
+
+    const GOAL: &str = "-- goal: a\nSELECT 1\n";
+    const REPAIR: &str = "step = 'remove'\n";
+
+    fn directory_with(files: &[(&str, &str)]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for (path, text) in files {
+            let path = dir.path().join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        dir
+    }
+
+    #[test]
+    fn misplaced_definition_is_an_error() {
+        for (path, text) in [
+            ("goals/team/a.sql", GOAL),
+            ("goals/team/deeper/a.sql", GOAL),
+            ("goals/tests/a.sql", GOAL),
+            ("goals/a.SQL", GOAL),
+            ("repairs/a.sql", GOAL),
+            ("goal/a.sql", GOAL),
+            ("a.SQL", GOAL),
+            ("goals/a.toml", REPAIR),
+            ("repairs/team/a.toml", REPAIR),
+            ("repairs/a.TOML", REPAIR),
+            ("a.toml", REPAIR),
+        ] {
+            let dir = directory_with(&[("goals/kept.sql", GOAL), (path, text)]);
+            let error = read_directory(dir.path()).unwrap_err().to_string();
+            assert!(error.contains(&format!("/{path}:1:1: misplaced")), "{error}");
+        }
+    }
+
+    #[test]
+    fn backups_fixtures_and_unrelated_files_are_not_misplaced() {
+        let dir = directory_with(&[
+            ("goals/a.sql", GOAL),
+            ("goals/a.sql.bak", GOAL),
+            ("goals/team/a.sql~", GOAL),
+            ("goals/.drafts/b.sql", GOAL),
+            ("goals/README.md", "text"),
+            ("goals/tests/a.toml", "text"),
+            (".github/workflows/plan.yml", "text"),
+            ("ci/setup.sql", "SELECT 1"),
+            ("ci/pipeline.toml", "[job]\nstep = 'plan'"),
+        ]);
+        let files = read_directory(dir.path()).unwrap();
+        assert_eq!(files.into_keys().collect::<Vec<_>>(), ["goals/a.sql"]);
+    }
+
+    #[test]
+    fn only_an_empty_subdirectory_means_no_files() {
+        let dir = directory_with(&[("README.md", "text"), ("src/main.rs", "text")]);
+        assert!(read_directory(dir.path()).unwrap_err().to_string().contains("check the path"));
+        fs::create_dir(dir.path().join("goals")).unwrap();
+        assert!(read_directory(dir.path()).unwrap().is_empty());
+    }
+
+    // Kubernetes mounts a ConfigMap as symlinks through `..data` into a hidden directory.
+    #[test]
+    fn symlinked_files_are_read_once() {
+        let dir = directory_with(&[
+            ("..2026_01_01/a.sql", GOAL),
+            ("..2026_01_01/repairs/b.toml", REPAIR),
+            ("goals/..2026_01_01/c.sql", GOAL),
+        ]);
+        for (link, target) in [
+            ("..data", "..2026_01_01"),
+            ("a.sql", "..data/a.sql"),
+            ("repairs", "..data/repairs"),
+            ("goals/..data", "..2026_01_01"),
+            ("goals/c.sql", "..data/c.sql"),
+        ] {
+            symlink(target, dir.path().join(link)).unwrap();
+        }
+        let expected = [("goals/a.sql", GOAL), ("goals/c.sql", GOAL), ("repairs/b.toml", REPAIR)];
+        let expected = expected.map(|(path, text)| (path.to_owned(), text.to_owned()));
+        assert_eq!(read_directory(dir.path()).unwrap(), DefinitionFiles::from(expected));
+    }
+
+    #[test]
+    fn symlink_loop_is_an_error() {
+        let dir = directory_with(&[("goals/team/README.md", "text")]);
+        symlink(".", dir.path().join("goals/team/loop")).unwrap();
+        assert!(read_directory(dir.path()).unwrap_err().to_string().contains("too deeply"));
+    }
 
     #[test]
     fn written_files_are_read_back_and_other_files_are_ignored() {
@@ -151,7 +359,7 @@ mod tests {
             assert!(error.contains(expected), "{error}");
         }
         fs::remove_file(dir.path().join("a.sql")).unwrap();
-        std::os::unix::fs::symlink("nowhere", dir.path().join("goals")).unwrap();
+        symlink("nowhere", dir.path().join("goals")).unwrap();
         assert!(read_directory(dir.path()).is_err());
     }
 

@@ -24,6 +24,6 @@ pub use apply::{
     check_confirmation, store_builtins,
 };
 pub use definitions::Definitions;
-pub use directory::{DirectoryError, read_directory, write_directory};
+pub use directory::{DirectoryError, read_directory, read_subdirectories, write_directory};
 pub use files::{builtin_files, changes, effective_files};
 pub use review::{Proposal, review, review_overrides};

@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use trued_db::{Database, Result, programs, repositories};
+use trued_db::{Database, Result, fleet_settings, programs, repositories};
 use trued_goals::Goal;
 use trued_goals::file::Budget;
 use trued_goals::session::GoalEvaluator;
 use trued_model::finding::{Subject, Violation, desired_replicas};
+use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::revision::{ChangeReview, DestructiveEffect, GoalPreview};
 use trued_model::step::Step;
@@ -85,7 +86,7 @@ pub(crate) async fn add_preview(
 
     let repair = definitions.repair_of(goal);
     let destructive = match repair {
-        Some(repair) => destructive_effect(db, goal, repair, &rows).await?,
+        Some(repair) => destructive_effect(&mut review.warnings, db, goal, repair, &rows).await?,
         None => None,
     };
     if let Some(effect) = &destructive {
@@ -108,6 +109,7 @@ pub(crate) async fn add_preview(
 }
 
 async fn destructive_effect(
+    warnings: &mut Vec<String>,
     db: &Database,
     goal: &Goal,
     repair: &Repair,
@@ -118,11 +120,27 @@ async fn destructive_effect(
         (_, Some(program)) if programs::harmless(db).await?.contains(program) => return Ok(None),
         (_, Some(program)) => format!("runs the program {program}"),
         (Step::SetReplication, None) => {
-            subjects = count_lowered(db, &rows.desired_factors).await?;
+            let lowered = count_lowered(db, &rows.desired_factors).await?;
             // A `budget` header declares that the goal is meant to lower factors later.
-            if subjects == 0 && goal.budget == Budget::Default {
+            if lowered.allowed + lowered.blocked == 0 && goal.budget == Budget::Default {
+                let message = format!(
+                    "the goal lowers no replication factor now, so it is not confirmed and a \
+                     later lowering waits for `trued goal approve {}`; if it is meant to lower \
+                     factors, add a `budget` header",
+                    goal.name
+                );
+                warnings.push(goal.format_error(0, message));
                 return Ok(None);
             }
+            if lowered.blocked > 0 {
+                let message = format!(
+                    "the fleet's minimum replication factor blocks {}, which the confirmation \
+                     does not cover",
+                    format_count(lowered.blocked, "subject")
+                );
+                warnings.push(goal.format_error(0, message));
+            }
+            subjects = lowered.allowed;
             "lowers replication factors".to_owned()
         }
         (Step::Remove, None) => "removes replicas".to_owned(),
@@ -135,13 +153,24 @@ async fn destructive_effect(
     Ok(Some(DestructiveEffect { description, subjects, daily_budget: goal.budget.per_day() }))
 }
 
-async fn count_lowered(db: &Database, desired: &BTreeMap<RepositoryId, u32>) -> Result<u64> {
+/// Counts of the rows that ask for a lower replication factor.
+#[derive(Default)]
+struct Lowered {
+    allowed: u64,
+    /// Rows below the fleet's minimum. An allowance for them would be spent on other subjects.
+    blocked: u64,
+}
+
+async fn count_lowered(db: &Database, desired: &BTreeMap<RepositoryId, u32>) -> Result<Lowered> {
+    let minimum = fleet_settings::min_replication_factor(db).await?;
     let ids: Vec<_> = desired.keys().copied().collect();
-    let mut lowered = 0;
+    let mut lowered = Lowered::default();
     for batch in ids.chunks(LOOKUP_BATCH) {
         for repository in repositories::by_ids(db, batch).await? {
-            if desired.get(&repository.id).is_some_and(|to| *to < repository.replication_factor) {
-                lowered += 1;
+            match desired.get(&repository.id).filter(|to| **to < repository.replication_factor) {
+                Some(to) if *to < minimum => lowered.blocked += 1,
+                Some(_) => lowered.allowed += 1,
+                None => {}
             }
         }
     }

@@ -6,7 +6,9 @@ use trued_model::Timestamp;
 use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{Database, DatabaseError, Engine, Result, SqlContext, circuit_breakers};
+use crate::{
+    Database, DatabaseError, Engine, Result, SqlContext, budgets, circuit_breakers, goal_overrides,
+};
 
 /// Locks the settings row until the transaction ends, to serialize changes to rows that may not
 /// exist yet. Does nothing on SQLite, where the transaction already holds the write lock.
@@ -42,21 +44,27 @@ pub async fn default_replication_factor(db: &Database) -> Result<u32> {
     })
 }
 
+const MINIMUM: &str = r"/* fleet_settings::min_replication_factor */
+    SELECT min_replication_factor
+      FROM fleet_settings
+     WHERE id = 1";
+
 /// Returns the lowest replication factor that a repository may be given.
 pub async fn min_replication_factor(db: &Database) -> Result<u32> {
-    let factor: i64 = db
-        .read(
-            r"/* fleet_settings::min_replication_factor */
-              SELECT min_replication_factor
-                FROM fleet_settings
-               WHERE id = 1",
-        )
-        .scalar()
-        .await
-        .sql_context("reading the minimum replication factor")?;
+    let factor: i64 =
+        db.read(MINIMUM).scalar().await.sql_context("reading the minimum replication factor")?;
     u32::try_from(factor).map_err(|_| {
         DatabaseError::InvalidData(format!("minimum replication factor is out of range: {factor}"))
     })
+}
+
+/// A new minimum replication factor.
+#[derive(Debug, Clone, Copy)]
+pub struct NewMinimum<'a> {
+    pub factor: u32,
+    /// The goals that set replication factors. A lower minimum revokes their
+    /// [allowances](crate::budgets), because no confirmation covered what the old one blocked.
+    pub goals: &'a [String],
 }
 
 /// Sets the default replication factor, and the minimum if one is given. Existing repositories and
@@ -67,10 +75,31 @@ pub async fn min_replication_factor(db: &Database) -> Result<u32> {
 pub async fn set_default_replication_factor(
     db: &Database,
     replication_factor: u32,
-    minimum: Option<u32>,
+    minimum: Option<NewMinimum<'_>>,
 ) -> Result<()> {
-    // Only a transaction writes the handle's audit entries.
+    retry_conflicts(|| try_set_factors(db, replication_factor, minimum)).await
+}
+
+async fn try_set_factors(
+    db: &Database,
+    replication_factor: u32,
+    minimum: Option<NewMinimum<'_>>,
+) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
+    if let Some(minimum) = minimum {
+        // Also orders changes of the minimum, so that the old value stays valid.
+        goal_overrides::lock(&mut tx).await?;
+        let old: i64 = tx
+            .query(MINIMUM)
+            .scalar()
+            .await
+            .sql_context("reading the minimum replication factor")?;
+        if i64::from(minimum.factor) < old {
+            for goal in minimum.goals {
+                budgets::store_allowance(&mut tx, goal, None).await?;
+            }
+        }
+    }
     tx.query(
         r"/* fleet_settings::set_default_replication_factor */
           UPDATE fleet_settings
@@ -79,7 +108,7 @@ pub async fn set_default_replication_factor(
            WHERE id = 1",
     )
     .bind(i64::from(replication_factor))
-    .bind(minimum.map(i64::from))
+    .bind(minimum.map(|minimum| i64::from(minimum.factor)))
     .execute()
     .await
     .sql_context("setting the default replication factor")?;

@@ -7,7 +7,7 @@ use trued_model::Timestamp;
 use crate::audit::PendingAuditEntry;
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Strings;
-use crate::{Database, DatabaseError, Engine, Result, SqlContext, budgets};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext, budgets, goals};
 
 /// One override of a value in a goal's file.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -147,6 +147,14 @@ pub struct OverrideChange<'a> {
     pub reason: &'a str,
 }
 
+impl OverrideChange<'_> {
+    /// Whether the change affects what the goal repairs, and not only when.
+    fn alters_repairs(&self) -> bool {
+        let mut names = self.set.iter().map(|(name, _)| name).chain(self.unset);
+        names.any(|name| name == "mode" || name.starts_with("param."))
+    }
+}
+
 /// Applies the change in one transaction.
 ///
 /// # Errors
@@ -171,6 +179,9 @@ async fn try_change(db: &Database, change: OverrideChange<'_>) -> Result<()> {
     }
     for name in change.unset {
         delete(&mut tx, goal, name).await?;
+    }
+    if change.alters_repairs() {
+        goals::mark_changed(&mut tx, goal).await?;
     }
     match change.allowance {
         AllowanceChange::Keep => {}

@@ -34,6 +34,7 @@ pub struct GoalBudget {
     /// `None` is unlimited.
     pub per_day: Option<u64>,
     /// Whether the goal sets replication factors, so that only findings that lower one count.
+    /// Those below the fleet's minimum do not: no approval can start them.
     pub sets_factors: bool,
 }
 
@@ -231,6 +232,10 @@ pub async fn defer_if_exhausted(db: &Database, budget: &GoalBudget) -> Result<u6
                                       < (SELECT p.replication_factor
                                            FROM repositories p
                                           WHERE p.id = f.repository_id)
+                                  AND CAST(f.evidence->>'desired_replicas' AS BIGINT)
+                                      >= (SELECT min_replication_factor
+                                            FROM fleet_settings
+                                           WHERE id = 1)
                                  ELSE TRUE
                                END
                          LIMIT $6)",
@@ -282,6 +287,10 @@ pub async fn waiting(db: &Database, budget: &GoalBudget) -> Result<u64> {
                             < (SELECT p.replication_factor
                                  FROM repositories p
                                 WHERE p.id = f.repository_id)
+                        AND CAST(f.evidence->>'desired_replicas' AS BIGINT)
+                            >= (SELECT min_replication_factor
+                                  FROM fleet_settings
+                                 WHERE id = 1)
                        ELSE TRUE
                      END",
         )

@@ -566,10 +566,12 @@ pub struct ReplicaChange {
     pub step: String,
     #[sqlx(json(nullable))]
     pub factor_change: Option<FactorChange>,
+    /// Whether the goal still exists as it was when the attempt was queued.
+    pub is_goal_unchanged: bool,
 }
 
-/// Returns the changes to these repositories after `since` and after the last operator retry,
-/// oldest first.
+/// Returns the changes to these repositories after `since`, oldest first. Omits those from before
+/// an operator last retried a finding or set the replication factor.
 pub async fn recent_replica_changes(
     db: &Database,
     repositories: &[RepositoryId],
@@ -579,7 +581,11 @@ pub async fn recent_replica_changes(
     let sql = db.engine().sql(
         r"/* findings::recent_replica_changes, sqlite */
           SELECT h.repository_id AS repository, h.goal, h.step,
-                 h.plan->'factor_change' AS factor_change
+                 h.plan->'factor_change' AS factor_change,
+                 EXISTS (SELECT 1
+                           FROM goal_states g
+                          WHERE g.goal = h.goal
+                            AND h.queued_at > COALESCE(g.changed_at, 0)) AS is_goal_unchanged
             FROM attempt_history h
            WHERE h.repository_id IN (SELECT value FROM json_each($1))
              AND h.finished_at > $2
@@ -589,14 +595,23 @@ pub async fn recent_replica_changes(
                                              FROM findings f
                                             WHERE f.repository_id = h.repository_id),
                                           0)
+             AND h.finished_at > COALESCE((SELECT p.factor_set_at
+                                             FROM repositories p
+                                            WHERE p.id = h.repository_id),
+                                          0)
            ORDER BY h.finished_at, h.id",
         // Forces a lookup per repository regardless of statistics: one day of history may have
         // millions of rows.
         r"/* findings::recent_replica_changes, postgres */
           SELECT h.repository_id AS repository, h.goal, h.step,
-                 h.plan->'factor_change' AS factor_change
+                 h.plan->'factor_change' AS factor_change,
+                 EXISTS (SELECT 1
+                           FROM goal_states g
+                          WHERE g.goal = h.goal
+                            AND h.queued_at > COALESCE(g.changed_at, 0)) AS is_goal_unchanged
             FROM (SELECT DISTINCT unnest($1::BIGINT[])) AS r (id),
-                 LATERAL (SELECT h.id, h.repository_id, h.goal, h.step, h.plan, h.finished_at
+                 LATERAL (SELECT h.id, h.repository_id, h.goal, h.step, h.plan, h.queued_at,
+                                 h.finished_at
                             FROM attempt_history h
                            WHERE h.repository_id = r.id
                              AND h.finished_at > $2
@@ -605,6 +620,10 @@ pub async fn recent_replica_changes(
                              AND h.finished_at > COALESCE((SELECT max(f.retried_at)
                                                              FROM findings f
                                                             WHERE f.repository_id = r.id),
+                                                          0)
+                             AND h.finished_at > COALESCE((SELECT p.factor_set_at
+                                                             FROM repositories p
+                                                            WHERE p.id = r.id),
                                                           0)
                           OFFSET 0) h
            ORDER BY h.finished_at, h.id",

@@ -63,6 +63,7 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
         .await
         .sql_context(context)?;
 
+    let mut changed = Vec::new();
     for GoalRegistration { goal, digest } in goals {
         // Even an upsert that changes nothing would wait for a running merge of the goal.
         if registered.iter().any(|(name, old)| name == goal && old.as_ref() == Some(digest)) {
@@ -80,19 +81,48 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
         .execute()
         .await
         .sql_context(context)?;
+        changed.push(goal.clone());
     }
 
     let names = registered.into_iter().map(|(name, _)| name);
     let removed =
         Strings(names.filter(|name| goals.iter().all(|kept| kept.goal != *name)).collect());
-    if removed.0.is_empty() {
-        return Ok(());
+    if !removed.0.is_empty() {
+        for sql in removal_statements(tx.engine()) {
+            tx.query(sql).bind(&removed).execute().await.sql_context(context)?;
+        }
+        Box::pin(goal_overrides::delete_for_goals(tx, &removed)).await?;
+        Box::pin(pauses::delete_for_goals(tx, &removed)).await?;
     }
-    for sql in removal_statements(tx.engine()) {
-        tx.query(sql).bind(&removed).execute().await.sql_context(context)?;
+
+    // Comes last because it locks findings, and a merge locks its goal before its findings.
+    changed.extend(removed.0);
+    for goal in &changed {
+        Box::pin(mark_changed(tx, goal)).await?;
     }
-    Box::pin(goal_overrides::delete_for_goals(tx, &removed)).await?;
-    Box::pin(pauses::delete_for_goals(tx, &removed)).await
+    Ok(())
+}
+
+/// Records that a goal was added, changed or removed. Its earlier repairs no longer show a conflict
+/// with another goal, and the findings that are stuck on such a conflict are tried again.
+pub(crate) async fn mark_changed(tx: &mut Tx, goal: &str) -> Result<()> {
+    for sql in [
+        r"/* goals::mark_changed */
+          UPDATE goal_states
+             SET changed_at = (SELECT now FROM clock)
+           WHERE goal = $1",
+        r"/* goals::end_conflicts */
+          UPDATE findings
+             SET state = 'waiting',
+                 deferral = NULL,
+                 next_at = (SELECT now FROM clock)
+           WHERE state = 'stuck'
+             AND deferral->>'why' = 'undone'
+             AND (goal = $1 OR deferral->>'by' = $1)",
+    ] {
+        tx.query(sql).bind(goal).execute().await.sql_context("recording a goal's change")?;
+    }
+    Ok(())
 }
 
 /// Returns the names of the met goals whose population is 0.

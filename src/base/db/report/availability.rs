@@ -7,12 +7,16 @@ use trued_model::Timestamp;
 use trued_model::fleet::Availability;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::report::{RepositoryCounts, RepositoryGroup};
+use trued_model::simulation::{AffectedRepositories, MAX_LISTED_SUBJECTS};
 
 use crate::engine::values::Ids;
 use crate::{Database, Result, SqlContext};
 
 /// Error context of the queries behind [`impaired_after`].
 const LISTING: &str = "listing under-replicated repositories";
+
+/// Repositories that one statement of [`count_loss`] reads.
+const LOSS_PAGE: i64 = 2_000;
 
 /// Returns whether [`count`] reads fewer than `limit` index entries. Reads at most `limit` entries
 /// of each index itself.
@@ -146,6 +150,102 @@ pub async fn of(
         .await
         .sql_context("reading the availability of repositories")?;
     Ok(rows.into_iter().collect())
+}
+
+/// The effect of losing fileservers, before any repair.
+#[derive(Debug, Default)]
+pub struct Loss {
+    pub lost: AffectedRepositories,
+    pub read_only: AffectedRepositories,
+}
+
+/// Adds to `loss` the repositories with a current copy on `fileservers` that would have no current
+/// copy or no write quorum without them. `fileservers` must be distinct, and may be offline.
+///
+/// The cost grows with their replicas. A caller that cancels this keeps lower bounds in `loss`.
+pub async fn count_loss(
+    db: &Database,
+    fileservers: &[FileserverId],
+    loss: &mut Loss,
+) -> Result<()> {
+    for &fileserver in fileservers {
+        let mut after = RepositoryId(0);
+        loop {
+            let page = stored_on(db, fileserver, after, RepositoryId(i64::MAX), LOSS_PAGE).await?;
+            let Some(&last) = page.last() else { break };
+            after = last;
+            for (name, availability) in after_loss(db, &page, fileservers, fileserver).await? {
+                let group = match availability {
+                    Some(Availability::Unavailable) => &mut loss.lost,
+                    Some(Availability::ReadOnly) => &mut loss.read_only,
+                    _ => continue,
+                };
+                group.count += 1;
+                if group.names.len() < MAX_LISTED_SUBJECTS {
+                    group.names.push(name);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns names with their availability without `lost`, by the rules of `repository_health`, or
+/// with `None` if the write quorum survives. So that each repository counts once, it is returned
+/// only if `fileserver` has the lowest ID among the lost holders of its current copies.
+async fn after_loss(
+    db: &Database,
+    ids: &[RepositoryId],
+    lost: &[FileserverId],
+    fileserver: FileserverId,
+) -> Result<Vec<(String, Option<Availability>)>> {
+    let sql = db.engine().sql(
+        r"/* report::availability::after_loss, sqlite */
+          SELECT p.name,
+                 (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
+                              WHEN count(*) - count(l.version) <= p.voter_count / 2
+                              THEN 'read-only' END
+                    FROM healthy_replicas h
+                    LEFT JOIN replicas_ahead l
+                      ON l.repository_id = h.repository_id AND l.fileserver_id = h.fileserver_id
+                   WHERE h.repository_id = p.id
+                     AND NOT (h.fileserver_id IN (SELECT value FROM json_each($2))))
+            FROM repositories p
+           WHERE p.id IN (SELECT value FROM json_each($1))
+             AND p.removed_at IS NULL
+             AND $3 = (SELECT min(r.fileserver_id)
+                         FROM replicas r
+                        WHERE r.repository_id = p.id
+                          AND r.fileserver_id IN (SELECT value FROM json_each($2))
+                          AND r.in_sync
+                          AND r.state IN ('live', 'leaving'))",
+        r"/* report::availability::after_loss, postgres */
+          SELECT p.name,
+                 (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
+                              WHEN count(*) - count(l.version) <= p.voter_count / 2
+                              THEN 'read-only' END
+                    FROM healthy_replicas h
+                    LEFT JOIN replicas_ahead l
+                      ON l.repository_id = h.repository_id AND l.fileserver_id = h.fileserver_id
+                   WHERE h.repository_id = p.id
+                     AND NOT (h.fileserver_id = ANY($2)))
+            FROM repositories p
+           WHERE p.id = ANY($1)
+             AND p.removed_at IS NULL
+             AND $3 = (SELECT min(r.fileserver_id)
+                         FROM replicas r
+                        WHERE r.repository_id = p.id
+                          AND r.fileserver_id = ANY($2)
+                          AND r.in_sync
+                          AND r.state IN ('live', 'leaving'))",
+    );
+    db.read(sql)
+        .bind(Ids::of(ids))
+        .bind(Ids::of(lost))
+        .bind(fileserver)
+        .fetch_all()
+        .await
+        .sql_context("counting the repositories that a loss of fileservers affects")
 }
 
 /// Returns the repositories that are not healthy among the first `window` suspects with an ID above

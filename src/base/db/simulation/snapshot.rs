@@ -118,11 +118,16 @@ impl Table {
         };
         let values: Vec<_> = self.columns.iter().enumerate().map(value).collect();
         let values = values.join(", ");
+        // Unless each row is stored as JSONB first, SQLite prints and parses it for every column.
         let sql = format!(
             r"/* simulation::write_table, template */
               INSERT OR REPLACE INTO {name} ({columns})
+              WITH parsed (value) AS MATERIALIZED (
+                SELECT jsonb(value)
+                  FROM json_each($1)
+              )
               SELECT {values}
-                FROM json_each($1)"
+                FROM parsed"
         );
         sqlx::AssertSqlSafe(sql).into_sql_str()
     }

@@ -310,6 +310,19 @@ async fn try_set_replication_factor(
     .execute()
     .await
     .sql_context(context)?;
+    if planned.is_none() && replication_factor != before.replication_factor {
+        // Repairs that follow an operator's decision must not look like a conflict of goals.
+        tx.query(
+            r"/* repositories::mark_factor_set */
+              UPDATE repositories
+                 SET factor_set_at = (SELECT now FROM clock)
+               WHERE id = $1",
+        )
+        .bind(id)
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
 
     // The voter count must not change during a push.
     if !push_is_open(&mut tx, id).await? {

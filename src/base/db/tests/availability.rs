@@ -51,6 +51,18 @@ on_each_engine! {
         assert_eq!(counts(db).await, [4, 0, 0, 0]);
     }
 
+    async fn loss_counts_each_repository_once(db) {
+        let on = fileservers(db, 4).await;
+        repository(db, "pair", 2, &on[..2]).await;
+        repository(db, "minority", 3, &on[..3]).await;
+        repository(db, "majority", 3, &on[1..]).await;
+        let mut loss = availability::Loss::default();
+        availability::count_loss(db, &on[..2], &mut loss).await.unwrap();
+        assert_eq!(loss.lost.names, ["pair"]);
+        assert_eq!(loss.read_only.names, ["minority"]);
+        assert_eq!([loss.lost.count, loss.read_only.count], [1, 1]);
+    }
+
     async fn repositories_are_counted_by_availability(db) {
         let on = fileservers(db, 4).await;
         execute(db, "UPDATE fleet_settings SET min_replication_factor = 1").await;

@@ -87,10 +87,12 @@ on_each_engine! {
     async fn default_factor_is_never_below_the_minimum(db) {
         assert_eq!(fleet_settings::min_replication_factor(db).await.unwrap(), 2);
         for (default, minimum) in [(1, None), (2, Some(3)), (4, Some(4)), (3, Some(0))] {
+            let minimum = minimum.map(|factor| fleet_settings::NewMinimum { factor, goals: &[] });
             let result = fleet_settings::set_default_replication_factor(db, default, minimum).await;
             assert!(result.is_err(), "{default} with minimum {minimum:?}");
         }
-        fleet_settings::set_default_replication_factor(db, 1, Some(1)).await.unwrap();
+        let minimum = fleet_settings::NewMinimum { factor: 1, goals: &[] };
+        fleet_settings::set_default_replication_factor(db, 1, Some(minimum)).await.unwrap();
         fleet_settings::set_default_replication_factor(db, 3, None).await.unwrap();
         assert_eq!(fleet_settings::min_replication_factor(db).await.unwrap(), 1);
     }

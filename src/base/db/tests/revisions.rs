@@ -3,14 +3,18 @@
 use std::time::Duration;
 
 use trued_model::Timestamp;
+use trued_model::id::RepositoryId;
 use trued_model::revision::PendingChange;
 
-use super::{evaluate, merge, merge_target, next_tick, on_each_engine, query_i64, repository_rows};
-use crate::findings::{FindingMerge, MergeParams};
+use super::{
+    evaluate, execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64,
+    repository, repository_rows,
+};
+use crate::findings::{self, FindingMerge, MergeParams};
 use crate::goal_overrides::{self, AllowanceChange, OverrideChange, OverrideValues};
 use crate::goals::{self, GoalRegistration};
 use crate::revisions::{self, NewRevision};
-use crate::{Database, DatabaseError};
+use crate::{Database, DatabaseError, repositories};
 
 /// Returns a revision with the goal `a` at this digest, or without goals.
 fn revision(base: i64, digest: Option<&str>) -> NewRevision {
@@ -53,7 +57,85 @@ async fn set_override(db: &Database, revision: i64, allowance: AllowanceChange) 
     }
 }
 
+/// Replaces the history with one repair by the goal `a`, which is newer than all earlier changes.
+async fn record_repair(db: &Database) {
+    next_tick(db).await;
+    execute(db, "DELETE FROM attempt_history").await;
+    let insert = r"
+        INSERT INTO attempt_history
+               (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan,
+                bytes, epoch, queued_at, finished_at, message)
+        SELECT 1, 1, 'a', 'key:x', p.id, 'x', 'replicate', 1, 'succeeded', '{}', 0, 0, c.now,
+               c.now, 'done'
+          FROM repositories p, clock c";
+    execute(db, insert).await;
+}
+
+/// Whether a recorded repair can still show a conflict.
+async fn repair_counts(db: &Database, id: RepositoryId) -> bool {
+    let changes = findings::recent_replica_changes(db, &[id], Timestamp::EPOCH).await.unwrap();
+    changes.iter().any(|change| change.is_goal_unchanged)
+}
+
 on_each_engine! {
+    async fn repair_counts_until_its_goal_or_the_factor_is_changed(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        store(db, &revision(0, Some("d"))).await;
+        record_repair(db).await;
+        store(db, &revision(1, Some("d"))).await;
+        assert!(set_override(db, 2, AllowanceChange::Keep).await);
+        repositories::set_replication_factor(db, id, 3).await.unwrap();
+        assert!(repair_counts(db, id).await, "nothing that matters has changed");
+        store(db, &revision(2, Some("e"))).await;
+        assert!(!repair_counts(db, id).await, "edited");
+
+        record_repair(db).await;
+        store(db, &revision(3, None)).await;
+        assert!(!repair_counts(db, id).await, "removed");
+        store(db, &revision(4, Some("e"))).await;
+        assert!(!repair_counts(db, id).await, "added again");
+
+        record_repair(db).await;
+        let change = OverrideChange {
+            goal: "a",
+            revision: 5,
+            before: &OverrideValues::new(),
+            set: &[("mode".to_owned(), "observe".to_owned())],
+            unset: &[],
+            allowance: AllowanceChange::Keep,
+            actor: "anna",
+            reason: "a test",
+        };
+        goal_overrides::change(db, change).await.unwrap();
+        assert!(!repair_counts(db, id).await, "overridden");
+
+        record_repair(db).await;
+        assert!(repair_counts(db, id).await);
+        repositories::set_replication_factor(db, id, 4).await.unwrap();
+        assert!(!repair_counts(db, id).await, "an operator set the factor");
+    }
+
+    async fn conflict_ends_when_either_goal_is_changed_or_removed(db) {
+        let with_opponent = |base, digest| {
+            let mut new = revision(base, Some(digest));
+            new.goals.push(GoalRegistration { goal: "b".to_owned(), digest: "d".to_owned() });
+            new
+        };
+        let stuck = "SELECT count(*) FROM findings WHERE state = 'stuck'";
+        store(db, &with_opponent(0, "d")).await;
+        evaluate(db, "a", &repository_rows([1])).await;
+        let unchanged = with_opponent(1, "d");
+        let edited = with_opponent(2, "e");
+        let removed = revision(3, Some("e"));
+        for (new, expected) in [(unchanged, 1), (edited, 0), (removed, 0)] {
+            findings::hold_oscillating(db, RepositoryId(1), "a", "b").await.unwrap();
+            assert_eq!(query_i64(db, stuck).await, 1);
+            store(db, &new).await;
+            assert_eq!(query_i64(db, stuck).await, expected, "after revision {}", new.base);
+        }
+    }
+
     async fn concurrent_revision_and_override_store_one(db) {
         store(db, &revision(0, Some("d"))).await;
         for _ in 0..10 {

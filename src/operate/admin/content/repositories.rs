@@ -4,7 +4,7 @@ use crate::change::{Change, changed, unchanged};
 use crate::error::{AdminError, check_role};
 use crate::lookup::{fileservers_by_id, find_repository, removed_repository};
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::goals_with_step;
+use crate::reconciliation::loaded_goals::{fresh_definitions, goals_with_step};
 use crate::state::Admin;
 use crate::validate::{check_minimum_factor, check_replication_factor};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -16,6 +16,7 @@ use trued_api_types::{
     ReplicaDetails, RepositoryDetails, RepositoryList, RepositoryQuery, RepositorySummary,
     ScrubRequest, SetDefaultReplicationFactorRequest, SetReplicationFactorRequest,
 };
+use trued_db::fleet_settings::NewMinimum;
 use trued_db::labels::{self, LabelOwner};
 use trued_db::pushes::{self, PushBlockers};
 use trued_db::report::availability;
@@ -307,6 +308,8 @@ pub async fn default_replication_factor(
 
 /// Sets the default replication factor, and optionally the minimum. A value that the fleet cannot
 /// satisfy yet is accepted with a warning, because fileservers may be added later.
+///
+/// After the minimum is lowered, goals lower no factor until an admin approves them again.
 pub async fn set_default_replication_factor(
     admin: &Admin,
     operator: Operator,
@@ -321,6 +324,15 @@ pub async fn set_default_replication_factor(
                 "the minimum replication factor must be 1 to {MAX_MINIMUM_FACTOR}"
             )));
         }
+        if new_value < minimum {
+            return Err(AdminError::bad_request(format!(
+                "the default replication factor {new_value} is below the requested minimum of \
+                 {minimum}"
+            ))
+            .hint(format!("choose a default of at least {minimum}, or a lower minimum")));
+        }
+        // The goals that lose their allowance must include one that was just applied.
+        fresh_definitions(admin).await?;
     }
     let old = default_replication_factor(admin).await?;
     let old_value = old.replication_factor;
@@ -339,12 +351,25 @@ pub async fn set_default_replication_factor(
         return Ok(unchanged(describe(&format!("is {new_value} already"))));
     };
 
+    let goals = goals_with_step(admin, Step::SetReplication);
+    let revoked = if minimum < old.minimum && !goals.is_empty() {
+        detail["revoked"] = json!(goals);
+        format!(
+            "; these goals then need `trued goal approve NAME` before they lower a factor: {}",
+            goals.join(", ")
+        )
+    } else {
+        String::new()
+    };
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = describe(&format!("would be {values}"));
+    let preview = describe(&format!("would be {values}")) + &revoked;
     let write = async {
         let db = change.audited("repo.default-replicas", "fleet", detail);
-        fleet_settings::set_default_replication_factor(&db, new_value, request.minimum).await?;
-        Ok(changed(describe(&format!("is now {values}; existing repositories keep theirs"))))
+        let new_minimum = request.minimum.map(|factor| NewMinimum { factor, goals: &goals });
+        fleet_settings::set_default_replication_factor(&db, new_value, new_minimum).await?;
+        let message = describe(&format!("is now {values}; existing repositories keep theirs"));
+        Ok(changed(message + &revoked))
     };
     change.apply(preview, write).await
 }

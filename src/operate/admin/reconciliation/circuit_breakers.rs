@@ -106,7 +106,7 @@ impl OverBudget {
     fn unconfirmed_error(&self) -> AdminError {
         let goal = &self.budget.goal;
         let repairs = format_count(self.waiting, "destructive repair");
-        AdminError::refused(format!("goal {goal} has {repairs} over its budget")).hint(format!(
+        AdminError::unsafe_now(format!("goal {goal} has {repairs} over its budget")).hint(format!(
             "check `trued goal run {goal}`; an admin allows them with --confirm {}",
             self.waiting
         ))

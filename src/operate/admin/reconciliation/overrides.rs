@@ -120,16 +120,21 @@ pub async fn set(
     // Observing is the emergency brake, so it must not wait for a query or fail with one.
     let only_observes = request.unset.is_empty()
         && request.set.iter().all(|(key, value)| key == "mode" && value == "observe");
+    let mut warnings = String::new();
     let allowance = if goal.is_none() || only_observes {
         AllowanceChange::Keep
     } else {
         let review = review_request(admin, &definitions, &name, &request).await?;
+        for warning in &review.warnings {
+            warnings.push_str("; warning: ");
+            warnings.push_str(warning);
+        }
         confirm(&operator, &name, &review, request.confirm)?
     };
 
     let summary = describe_request(goal, &request);
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
-    let preview = format!("goal {name} would have {summary}");
+    let preview = format!("goal {name} would have {summary}{warnings}");
     let write = async {
         let detail = |key: &str, value: Option<&str>| json!({ "name": key, "was": before.get(key), "is": value });
         let mut db = admin.db.clone();
@@ -160,7 +165,7 @@ pub async fn set(
             }
             None => "no version is running".to_owned(),
         };
-        let message = format!("goal {name} has {summary}; {follow_up}");
+        let message = format!("goal {name} has {summary}; {follow_up}{warnings}");
         Ok(changed(message))
     };
     change.apply(preview, write).await
@@ -223,7 +228,7 @@ fn confirm(
         let effect = review.goals.iter().find_map(|preview| preview.destructive.as_ref());
         let description = effect.map_or("is destructive", |effect| effect.description.as_str());
         let affected = format_count(subjects, "subject");
-        AdminError::refused(format!("goal {name} {description}; this change affects {affected}"))
+        AdminError::unsafe_now(format!("goal {name} {description}; this change affects {affected}"))
             .hint(format!("if that is intended, repeat the command with --confirm {subjects}"))
     })?;
     Ok(AllowanceChange::Grant(subjects))

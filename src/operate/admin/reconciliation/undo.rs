@@ -22,7 +22,7 @@ const PAGE_SIZE: i64 = 5_000;
 const MAX_NOTED: u16 = 5_000;
 /// Reversals per request. Each is a transaction, and may call agents.
 const MAX_REVERSALS: usize = 500;
-/// Irreversible actions that a response names.
+/// Reversals, and irreversible actions, that a response names.
 const MAX_LISTED: usize = 50;
 
 /// What can still be reversed of the destructive repairs of some revisions.
@@ -110,6 +110,16 @@ impl Reversible {
         }
     }
 
+    fn reversal_lines(&self) -> Vec<String> {
+        let listed = self.reversals.iter().take(MAX_LISTED);
+        let mut lines: Vec<_> = listed.map(Reversal::describe).collect();
+        let unlisted = self.factors + self.repositories - lines.len() as u64;
+        if unlisted > 0 {
+            lines.push(format!("would restore {unlisted} more: see table destructive_actions"));
+        }
+        lines
+    }
+
     fn loss_lines(&self) -> Vec<String> {
         let mut lines: Vec<_> =
             self.losses.iter().map(|loss| format!("cannot reverse {loss}")).collect();
@@ -126,6 +136,18 @@ struct Reversal {
     repository: RepositoryId,
     name: String,
     kind: ReversalKind,
+}
+
+impl Reversal {
+    fn describe(&self) -> String {
+        let name = &self.name;
+        match self.kind {
+            ReversalKind::RestoreFactor { current, previous } => {
+                format!("would raise the replication factor of {name} from {current} to {previous}")
+            }
+            ReversalKind::Undelete => format!("would undelete {name}"),
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -206,31 +228,39 @@ pub async fn undo(
     }
     let found = assess_revision(admin, number).await?;
     let definitions = fresh_definitions(admin).await?;
-    check_not_repeated(&definitions, &found)?;
-
-    let with_losses = |first: String| [vec![first], found.loss_lines()].concat().join("\n");
+    let with_losses = |lines: Vec<String>| [lines, found.loss_lines()].concat().join("\n");
     if found.reversals.is_empty() {
-        return Ok(unchanged(with_losses(format!("revision {number} left nothing to restore"))));
+        let nothing = format!("revision {number} left nothing to restore");
+        return Ok(unchanged(with_losses(vec![nothing])));
     }
+
+    let mut lines = vec![format!("{} would be restored", found.counts())];
+    if let Some(goal) = repeating_goal(&definitions, &found) {
+        let problem = format!("goal {goal} would repeat its repairs");
+        let hint =
+            format!("first run `trued goal rollback` or `trued goal set {goal} --mode observe`");
+        // An admin reads the dry run to decide whether to stop the goal.
+        if !request.dry_run {
+            return Err(AdminError::refused(problem).hint(hint));
+        }
+        lines.push(format!("warning: {problem}; {hint}"));
+    }
+    lines.extend(found.reversal_lines());
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = with_losses(format!("{} would be restored", found.counts()));
+    let preview = with_losses(lines);
     change.apply(preview, reverse_all(admin, &change, number, &found)).await
 }
 
-/// Refuses while a goal is in force as it was. A goal that changed since then needed a new
+/// Returns a goal that is in force as it was. A goal that changed since then needed a new
 /// confirmation to stay destructive.
-fn check_not_repeated(definitions: &Definitions, found: &Reversible) -> Result<(), AdminError> {
+fn repeating_goal<'a>(definitions: &Definitions, found: &'a Reversible) -> Option<&'a str> {
     for (name, digest) in &found.versions {
         let Some(goal) = definitions.goals.get(name) else { continue };
         if definitions.repair_of(goal).is_some() && effective_digest(goal) == *digest {
-            return Err(AdminError::refused(format!("goal {name} would repeat its repairs")).hint(
-                format!(
-                    "first run `trued goal rollback` or `trued goal set {name} --mode observe`"
-                ),
-            ));
+            return Some(name.as_str());
         }
     }
-    Ok(())
+    None
 }
 
 async fn reverse_all(

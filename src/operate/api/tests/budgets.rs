@@ -4,6 +4,7 @@
 use super::{ApiFixture, fixture};
 use axum::http::StatusCode;
 use serde_json::json;
+use trued_admin::error::ErrorKind;
 use trued_admin::reconciliation::overrides;
 use trued_api_types::SetOverridesRequest;
 use trued_db::testing::query;
@@ -50,6 +51,7 @@ async fn shortening_retention_needs_an_admin_and_a_confirmation() {
     assert!(error.message.ends_with("requires admin"), "{error:?}");
     for confirm in [None, Some(1_000)] {
         let error = set(OperatorRole::Admin, confirm).await.unwrap_err();
+        assert!(matches!(error.kind, ErrorKind::Unsafe), "{error:?}");
         assert!(error.hint.unwrap().ends_with("--confirm 0"));
     }
     assert!(goal_overrides::all(&admin.db).await.unwrap().is_empty());
@@ -77,9 +79,59 @@ async fn approval_needs_the_number_of_waiting_findings() {
         let (status, response) =
             fixture.send("POST", "/api/v1/breakers/approve", Some(request)).await;
         assert_eq!(status == StatusCode::OK, confirm == Some(1), "{response}");
+        assert_eq!(response["code"] == "unsafe", confirm != Some(1), "{response}");
     }
     let allowance = "SELECT budget_allowance FROM goal_states WHERE goal = 'two-suffice'";
     assert_eq!(query(db, allowance).scalar::<i64>().await.unwrap(), 1);
+}
+
+#[tokio::test]
+async fn lowering_the_minimum_revokes_confirmations_and_says_so() {
+    let mut fixture = fixture().await;
+    seed(&mut fixture).await;
+    let db = &fixture.api.admin.db;
+    let confirmed = "SELECT count(budget_allowance) FROM goal_states WHERE goal = 'two-suffice'";
+    query(db, "UPDATE goal_states SET budget_allowance = 6").execute().await.unwrap();
+    for dry_run in [true, false] {
+        let request = json!({ "replication_factor": 3, "minimum": 1, "dry_run": dry_run });
+        let (_, response) =
+            fixture.send("PUT", "/api/v1/default-replication-factor", Some(request)).await;
+        assert!(response.to_string().contains("lower a factor: two-suffice"), "{response}");
+        assert_eq!(query(db, confirmed).scalar::<i64>().await.unwrap(), i64::from(dry_run));
+    }
+}
+
+#[tokio::test]
+async fn review_warns_of_lowerings_that_no_confirmation_covers() {
+    let mut fixture = fixture().await;
+    seed(&mut fixture).await;
+    let admin = &fixture.api.admin;
+    for (text, confirmation, warning) in [
+        (LOWERING_GOAL.replace("2 AS", "1 AS"), Some(0), "blocks 1 subject"),
+        (LOWERING_GOAL.replace("> 2", "> 3"), None, "so it is not confirmed"),
+    ] {
+        let files = [("goals/two-suffice.sql".to_owned(), text)].into();
+        let current = admin.definitions.current();
+        let proposal = Box::pin(trued_revisions::review(&admin.db, &admin.source, current, files));
+        let review = proposal.await.unwrap().review;
+        assert_eq!(review.confirmation, confirmation, "{review:?}");
+        assert!(review.warnings.iter().any(|line| line.contains(warning)), "{review:?}");
+    }
+}
+
+#[tokio::test]
+async fn override_that_leaves_a_goal_unconfirmed_warns() {
+    let mut fixture = fixture().await;
+    fixture.install(&[LOWERING_GOAL]).await;
+    let request = SetOverridesRequest {
+        set: vec![("breaker".into(), "none".into())],
+        reason: "intended".into(),
+        ..SetOverridesRequest::default()
+    };
+    let operator = Operator { name: "ann".into(), role: OperatorRole::Admin };
+    let set = overrides::set(&fixture.api.admin, operator, "two-suffice".into(), request);
+    let message = set.await.unwrap().message;
+    assert!(message.contains("so it is not confirmed"), "{message}");
 }
 
 #[tokio::test]
@@ -105,6 +157,9 @@ async fn undo_restores_factors_once_the_goal_has_stopped() {
     let factor = async || repositories::by_id(db, id).await.unwrap().unwrap().replication_factor;
 
     assert_eq!(undo(false).await["message"], "goal two-suffice would repeat its repairs");
+    let preview = undo(true).await.to_string();
+    assert!(preview.contains("factor of a from 2 to 3"), "{preview}");
+    assert!(preview.contains("warning: goal two-suffice would repeat"), "{preview}");
     goal_overrides::put(db, "two-suffice", "mode", "observe", "ann", "wrong").await.unwrap();
     assert_eq!(undo(true).await["changed"], false);
     assert_eq!(factor().await, 2);

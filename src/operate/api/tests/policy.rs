@@ -110,6 +110,17 @@ async fn default_replication_factor_applies_to_new_imports() {
 }
 
 #[tokio::test]
+async fn default_below_a_requested_minimum_does_not_blame_the_current_one() {
+    let fixture = fixture().await;
+    let payload = json!({ "replication_factor": 2, "minimum": 3 });
+    let (code, body) =
+        fixture.send("PUT", "/api/v1/default-replication-factor", Some(payload)).await;
+    assert_eq!(code, StatusCode::BAD_REQUEST);
+    assert!(body.to_string().contains("below the requested minimum of 3"), "{body}");
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
 async fn factor_below_the_minimum_is_refused() {
     let fixture = fixture().await;
     fixture.add_fileservers(3).await;

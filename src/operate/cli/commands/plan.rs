@@ -82,7 +82,14 @@ fn exit_code(plan: &PlanResponse) -> Exit {
         return Exit::Unsafe;
     }
     match &plan.simulation {
-        Some(report) if !report.blocked.is_empty() || !report.conflicts.is_empty() => Exit::Open,
+        Some(report) if report.lost.count > 0 => Exit::Unsafe,
+        Some(report)
+            if report.read_only.count > 0
+                || !report.blocked.is_empty()
+                || !report.conflicts.is_empty() =>
+        {
+            Exit::Open
+        }
         Some(report) if report.incomplete.is_empty() => Exit::Done,
         _ => Exit::Unknown,
     }
@@ -189,6 +196,19 @@ mod tests {
         assert_eq!(exit_code(&plan), Exit::Unsafe);
         plan.review.errors.push("goals/x.sql:1:1: no".into());
         assert_eq!(exit_code(&plan), Exit::Failed);
+    }
+
+    #[test]
+    fn data_loss_is_unsafe_and_a_lost_write_quorum_is_not_a_success() {
+        let mut plan = PlanResponse {
+            review: ChangeReview::default(),
+            names: BTreeMap::new(),
+            simulation: Some(SimulationReport::default()),
+        };
+        plan.simulation.as_mut().unwrap().read_only.count = 1;
+        assert_eq!(exit_code(&plan), Exit::Open);
+        plan.simulation.as_mut().unwrap().lost.count = 1;
+        assert_eq!(exit_code(&plan), Exit::Unsafe);
     }
 
     #[test]

@@ -6,7 +6,7 @@ mod purge;
 mod push_log;
 mod scrub;
 
-use crate::args::{ChangeArgs, GlobalArgs, parse_replication_factor};
+use crate::args::{ChangeArgs, GlobalArgs, parse_minimum_factor, parse_replication_factor};
 use crate::client::{ApiClient, pages};
 use crate::commands::label::{self, LabelArgs};
 use crate::commands::mirror;
@@ -23,12 +23,13 @@ use push_log::{PushLogArgs, UndoArgs};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use trued_api_types::{
-    AdoptReplica, AdoptReplicaRequest, BackupStatus, GetDefaultReplicationFactor, GetRepository,
-    LabelRepositories, ListRepositories, QuarantinedReplicaDetails, RemoveRepository,
-    RemoveRepositoryRequest, RenameRepository, RenameRepositoryRequest, RepositoryDetails,
-    RepositoryList, RepositoryQuery, RepositorySummary, SetDefaultReplicationFactor,
-    SetDefaultReplicationFactorRequest, SetHead, SetHeadRequest, SetReplicationFactor,
-    SetReplicationFactorRequest, UndeleteRepository, UndeleteRepositoryRequest,
+    AdoptReplica, AdoptReplicaRequest, BackupStatus, DefaultReplicationFactor,
+    GetDefaultReplicationFactor, GetRepository, LabelRepositories, ListRepositories,
+    QuarantinedReplicaDetails, RemoveRepository, RemoveRepositoryRequest, RenameRepository,
+    RenameRepositoryRequest, RepositoryDetails, RepositoryList, RepositoryQuery, RepositorySummary,
+    SetDefaultReplicationFactor, SetDefaultReplicationFactorRequest, SetHead, SetHeadRequest,
+    SetReplicationFactor, SetReplicationFactorRequest, UndeleteRepository,
+    UndeleteRepositoryRequest,
 };
 use trued_model::Timestamp;
 use trued_model::fleet::{ObjectFormat, quorum};
@@ -192,7 +193,7 @@ pub enum RepoSubcommand {
         /// Also set the lowest factor that any repository may be given, from 1 to 3. Requires the
         /// admin role.
         #[arg(long, value_name = "N", requires = "replicas")]
-        #[arg(value_parser = parse_replication_factor)]
+        #[arg(value_parser = parse_minimum_factor)]
         minimum: Option<u32>,
         #[command(flatten)]
         change: ChangeArgs,
@@ -392,6 +393,10 @@ async fn set_replicas(
     output::print_change(global.output, &changed)
 }
 
+fn format_default(default: &DefaultReplicationFactor) -> String {
+    format!("{} (minimum {})", default.replication_factor, default.minimum)
+}
+
 async fn default_replicas(
     global: &GlobalArgs,
     replication_factor: Option<u32>,
@@ -401,7 +406,7 @@ async fn default_replicas(
     let client = ApiClient::new(global)?;
     let Some(replication_factor) = replication_factor else {
         let default = client.call(GetDefaultReplicationFactor).await?;
-        output::print_value(global.output, &default, || default.replication_factor.to_string())?;
+        output::print_value(global.output, &default, || format_default(&default))?;
         return Ok(Exit::Done);
     };
     let request = SetDefaultReplicationFactorRequest {
@@ -535,7 +540,24 @@ fn quarantine_table(replicas: &[QuarantinedReplicaDetails], now: Timestamp) -> S
 
 #[cfg(test)]
 mod tests {
+    use clap::Subcommand as _;
     use serde_json::json;
+
+    #[test]
+    fn minimum_out_of_range_is_refused_with_its_own_range() {
+        for minimum in ["0", "4"] {
+            let command = super::RepoSubcommand::augment_subcommands(clap::Command::new("repo"));
+            let arguments = ["repo", "default-replicas", "4", "--minimum", minimum];
+            let error = command.try_get_matches_from(arguments).unwrap_err().to_string();
+            assert!(error.contains("from 1 to 3"), "{error}");
+        }
+    }
+
+    #[test]
+    fn default_factor_is_shown_with_the_minimum() {
+        let default = super::DefaultReplicationFactor { replication_factor: 3, minimum: 2 };
+        assert_eq!(super::format_default(&default), "3 (minimum 2)");
+    }
 
     #[test]
     fn replica_on_offline_fileserver_is_not_shown_as_healthy() {

@@ -140,6 +140,11 @@ impl DirectoryWatcher {
         {
             return Ok(());
         }
+        self.act_if_settled(&mut state, saved).await
+    }
+
+    /// Applies or holds `saved` if a second read agrees with it.
+    async fn act_if_settled(&self, state: &mut State, saved: SavedFiles) -> anyhow::Result<()> {
         tokio::time::sleep(SETTLE_TIME).await;
         if self.read().await? != saved {
             return Ok(());
@@ -147,7 +152,7 @@ impl DirectoryWatcher {
 
         let current = self.definitions.refresh().await?;
         let change = match &saved {
-            Ok(files) => self.apply(&mut state, current, files).await?,
+            Ok(files) => self.apply(state, current, files).await?,
             Err(error) => Some(PendingChange {
                 base: current.revision,
                 at: self.db.now().await?,
@@ -158,8 +163,8 @@ impl DirectoryWatcher {
             }),
         };
         match change {
-            Some(change) => self.hold(&mut state, saved, change).await,
-            None => self.release(&mut state).await,
+            Some(change) => self.hold(state, saved, change).await,
+            None => self.release(state).await,
         }
     }
 
@@ -283,10 +288,8 @@ fn read_saved(data: &Path) -> SavedFiles {
     if let Some(path) = DIRECTORIES.iter().map(|name| data.join(name)).find(|path| !path.is_dir()) {
         return Err(format!("{} is not a directory", path.display()));
     }
-    let mut files = trued_revisions::read_directory(data).map_err(|error| error.to_string())?;
     // An SQL file next to the database is not a goal.
-    files.retain(|path, _| data.join(path).exists());
-    Ok(files)
+    trued_revisions::read_subdirectories(data).map_err(|error| error.to_string())
 }
 
 /// Applies the difference between `applied` and `saved` to the operator's files in force.
@@ -335,6 +338,28 @@ mod tests {
     const GOAL: &str = "-- goal: probe\n-- summary: None is called so.\n-- subject: repository\n--\n\
                         SELECT id AS repository_id FROM repositories WHERE name = 'x'\n";
 
+    const DESTRUCTIVE_GOAL: &str = "\
+-- goal: probe
+-- summary: Two replicas suffice.
+-- subject: repository
+-- repair: set-replication
+-- budget: 1
+--
+SELECT id AS repository_id, 2 AS desired_replicas
+  FROM repositories
+ WHERE replication_factor > 2 AND removed_at IS NULL
+";
+
+    /// Stores a revision as `trued goal approve` or `trued goal rollback` does.
+    async fn apply_as_operator(watcher: &DirectoryWatcher, files: DefinitionFiles) {
+        let current = watcher.definitions.refresh().await.unwrap();
+        let review = trued_revisions::review(&watcher.db, &watcher.evaluator, current, files);
+        let proposal = review.boxed().await.unwrap();
+        let author = Author { actor: "anna", reason: "a test" };
+        let confirmed = proposal.review.confirmation;
+        trued_revisions::apply(&watcher.db, &proposal, author, confirmed).boxed().await.unwrap();
+    }
+
     async fn open(data: &Path, scratch: &ScratchDatabase) -> DirectoryWatcher {
         let db = scratch.database();
         crate::database::migrate(db).await.unwrap();
@@ -375,6 +400,57 @@ mod tests {
         }
         std::fs::remove_file(data.path().join(PATH)).unwrap();
         assert_eq!(text_after_check(&watcher).await, None);
+        scratch.close().await;
+    }
+
+    #[tokio::test]
+    async fn file_that_is_missing_for_one_read_stays_in_force() {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        let data = tempfile::tempdir().unwrap();
+        let watcher = open(data.path(), &scratch).await;
+        std::fs::write(data.path().join(PATH), GOAL).unwrap();
+        assert_eq!(text_after_check(&watcher).await.as_deref(), Some(GOAL));
+        let revision = revisions::latest_number(scratch.database()).await.unwrap();
+
+        let during_save = Ok(DefinitionFiles::new());
+        let mut state = watcher.state.lock().await;
+        watcher.act_if_settled(&mut state, during_save).boxed().await.unwrap();
+        drop(state);
+        assert_eq!(revisions::latest_number(scratch.database()).await.unwrap(), revision);
+        scratch.close().await;
+    }
+
+    #[tokio::test]
+    async fn misplaced_file_is_pending_and_removes_nothing() {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        let data = tempfile::tempdir().unwrap();
+        let watcher = open(data.path(), &scratch).await;
+        std::fs::write(data.path().join(PATH), GOAL).unwrap();
+        std::fs::write(data.path().join("dump.sql"), [0xff_u8]).unwrap();
+        assert_eq!(text_after_check(&watcher).await.as_deref(), Some(GOAL));
+
+        std::fs::rename(data.path().join(PATH), data.path().join("repairs/probe.sql")).unwrap();
+        assert_eq!(text_after_check(&watcher).await.as_deref(), Some(GOAL));
+        let pending = revisions::pending(scratch.database()).await.unwrap().unwrap();
+        assert!(pending.errors[0].contains("repairs/probe.sql:1:1: misplaced"), "{pending:?}");
+        scratch.close().await;
+    }
+
+    #[tokio::test]
+    async fn approved_change_is_not_proposed_again_after_a_rollback() {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        let data = tempfile::tempdir().unwrap();
+        let watcher = open(data.path(), &scratch).await;
+        std::fs::write(data.path().join(PATH), DESTRUCTIVE_GOAL).unwrap();
+        assert_eq!(text_after_check(&watcher).await, None);
+        let pending = revisions::pending(scratch.database()).await.unwrap().unwrap();
+        assert_eq!(pending.confirmation, Some(0), "{pending:?}");
+
+        // Both happen before the watcher looks again.
+        apply_as_operator(&watcher, pending.files).await;
+        apply_as_operator(&watcher, DefinitionFiles::new()).await;
+        assert_eq!(text_after_check(&watcher).await, None);
+        assert_eq!(revisions::pending(scratch.database()).await.unwrap(), None);
         scratch.close().await;
     }
 

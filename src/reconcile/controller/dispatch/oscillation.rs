@@ -58,7 +58,7 @@ pub(crate) async fn hold_oscillating(
     Ok(allowed)
 }
 
-/// Recent repairs by repository.
+/// Recent repairs by repository, since the last one of a goal that has changed or is gone.
 #[derive(Default)]
 struct ChangeHistory {
     counts: BTreeMap<RepositoryId, Vec<ReplicaCountChange>>,
@@ -71,7 +71,19 @@ struct ChangeHistory {
 impl ChangeHistory {
     fn new(changes: Vec<findings::ReplicaChange>) -> Self {
         let mut history = Self::default();
-        for findings::ReplicaChange { repository, goal, step, factor_change } in changes {
+        for change in changes {
+            let findings::ReplicaChange { repository, goal, step, factor_change, .. } = change;
+            if !change.is_goal_unchanged {
+                // Skipping only this repair would blame its effect on the goals before and after.
+                history.counts.remove(&repository);
+                history.factors.remove(&repository);
+                history.moves.remove(&repository);
+                continue;
+            }
+            if factor_change.is_some() {
+                // Adding and removing replicas for different factors is no disagreement.
+                history.counts.remove(&repository);
+            }
             if step == Step::Move.as_str() {
                 history.moves.entry(repository).or_default().push(goal);
                 continue;
@@ -132,6 +144,44 @@ mod tests {
     use trued_model::id::FileserverId;
     use trued_planner::plan::plan;
     use trued_planner::testing::{fleet, repair, replica_finding, repository};
+
+    fn change(goal: &str, step: Step) -> findings::ReplicaChange {
+        findings::ReplicaChange {
+            repository: RepositoryId(1),
+            goal: goal.to_owned(),
+            step: step.as_str().to_owned(),
+            factor_change: None,
+            is_goal_unchanged: true,
+        }
+    }
+
+    fn factor(goal: &str, from: u32, to: u32) -> findings::ReplicaChange {
+        let factor_change = Some(FactorChange { from, to });
+        findings::ReplicaChange { factor_change, ..change(goal, Step::SetReplication) }
+    }
+
+    #[test]
+    fn history_starts_again_after_repair_of_changed_goal() {
+        let lengths = |is_goal_unchanged| {
+            let history = ChangeHistory::new(vec![
+                factor("two", 3, 2),
+                change("excess", Step::Remove),
+                change("balance", Step::Move),
+                findings::ReplicaChange { is_goal_unchanged, ..change("mine", Step::Replicate) },
+            ]);
+            [history.factors.len(), history.counts.len(), history.moves.len()]
+        };
+        assert_eq!(lengths(true), [1, 1, 1]);
+        assert_eq!(lengths(false), [0, 0, 0]);
+    }
+
+    #[test]
+    fn removal_for_new_factor_does_not_repeat_earlier_one() {
+        let mut changes = vec![change("excess", Step::Remove), change("suffice", Step::Replicate)];
+        assert!(!ChangeHistory::new(changes.clone()).counts.is_empty());
+        changes.push(factor("two", 3, 2));
+        assert!(ChangeHistory::new(changes).counts.is_empty());
+    }
 
     #[test]
     fn only_removals_of_countable_replicas_can_oscillate() {

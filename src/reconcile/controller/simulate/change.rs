@@ -108,6 +108,10 @@ impl Change {
         &self.lose | &self.evacuate
     }
 
+    pub(super) fn lost_fileservers(&self) -> Vec<FileserverId> {
+        self.lose.iter().copied().collect()
+    }
+
     fn is_changed(&self, name: &str) -> bool {
         let version = |definitions: &Definitions| {
             let goal = definitions.goals.get(name)?;
@@ -209,6 +213,8 @@ impl Change {
         if repair.step != Step::SetReplication {
             return Ok(self.is_destructive(repair).then_some(rows.len()));
         }
+        let minimum = trued_db::fleet_settings::min_replication_factor(db).await?;
+        let mut is_destructive = goal.budget != Budget::Default;
         let mut lowered = 0;
         for chunk in rows.chunks(1_000) {
             let desired: BTreeMap<_, _> = chunk
@@ -218,10 +224,12 @@ impl Change {
             let ids: Vec<_> = desired.keys().copied().collect();
             for repository in repositories::by_ids(db, &ids).await? {
                 let to = desired.get(&repository.id);
-                lowered += usize::from(to.is_some_and(|to| *to < repository.replication_factor));
+                let to = to.filter(|to| **to < repository.replication_factor);
+                is_destructive |= to.is_some();
+                lowered += usize::from(to.is_some_and(|to| *to >= minimum));
             }
         }
-        Ok((lowered > 0 || goal.budget != Budget::Default).then_some(lowered))
+        Ok(is_destructive.then_some(lowered))
     }
 
     fn is_destructive(&self, repair: &Repair) -> bool {

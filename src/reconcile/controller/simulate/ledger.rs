@@ -63,6 +63,8 @@ pub(super) struct Action {
     pub(super) took: Duration,
     /// Working time of the simulation when the attempt ended.
     pub(super) ended_after: Duration,
+    /// Whether the attempt started only after the clock had skipped a grace period.
+    pub(super) is_delayed: bool,
 }
 
 #[derive(Debug, Default)]

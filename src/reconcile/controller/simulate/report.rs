@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use trued_db::report::availability::Loss;
 use trued_goals::file::GoalKind;
 use trued_model::finding::Subject;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -20,7 +21,12 @@ use super::world::{Blocked, Outcome, scale_signed};
 
 type Names = BTreeMap<RepositoryId, String>;
 
-pub(super) fn difference(before: &Outcome, after: &Outcome, names: &Names) -> SimulationReport {
+pub(super) fn difference(
+    before: &Outcome,
+    after: &Outcome,
+    mut loss: Loss,
+    names: &Names,
+) -> SimulationReport {
     let actions = additional(before, after);
     let count = |kinds: &[Kind]| {
         let matching = actions.iter().filter(|action| kinds.contains(&action.effect.kind));
@@ -36,10 +42,18 @@ pub(super) fn difference(before: &Outcome, after: &Outcome, names: &Names) -> Si
     let bound = tightest_limit(&actions, after);
     let duration = simulated.max(bound.as_ref().map_or(Duration::ZERO, |bound| bound.time));
     let pending: u64 = before.ledger.actions.iter().map(|action| action.weight).sum();
+    let delayed_removals = actions.iter().filter(|action| {
+        action.is_delayed && matches!(action.effect.kind, Kind::Removed | Kind::Trimmed)
+    });
+    loss.lost.names.sort();
+    loss.read_only.names.sort();
     SimulationReport {
+        lost: loss.lost,
+        read_only: loss.read_only,
         created: count(&[Kind::Created]),
         moved: count(&[Kind::Moved]),
         removed: count(&[Kind::Removed, Kind::Trimmed]),
+        delayed_removals: scale(1, delayed_removals.map(|action| action.weight).sum()),
         repositories: weighted_count(&repositories, after),
         bytes: ByteSize::new(actions.iter().map(transferred).sum()),
         raised: count(&[Kind::Raised]),

@@ -171,6 +171,7 @@ async fn confirmed_lowering_exceeds_the_budget_and_trims_after_the_grace_period(
     let report = fleet(3, 12).await.plan(&[factor("two", 2)]).await;
     assert_eq!((report.lowered, counts(&report)), (12, [0, 0, 12]), "{report:#?}");
     assert_eq!(report.deleted[0].count, 12);
+    assert_eq!(report.delayed_removals, 12, "{report:#?}");
 }
 
 #[tokio::test]
@@ -220,6 +221,7 @@ async fn evacuation_replaces_and_removes_replicas() {
     let scenario = Scenario { evacuate: names(&["fs-1"]), ..Scenario::default() };
     let report = fleet(4, 5).await.what_if(scenario).await;
     assert_eq!(counts(&report), [5, 0, 5], "{report:#?}");
+    assert_eq!(report.delayed_removals, 0, "{report:#?}");
     assert!(report.deleted.is_empty());
 }
 
@@ -230,11 +232,44 @@ async fn lost_rack_is_blocked_until_a_fileserver_is_added() {
     let report = fleet.what_if(scenario.clone()).await;
     assert_eq!(report.created, 0);
     assert_eq!(report.blocked[0].count, 4, "{report:#?}");
+    assert_eq!((report.lost.count, report.read_only.count), (0, 0), "{report:#?}");
 
     scenario.add.push("rack-9,disk=hdd".parse().unwrap());
     let report = fleet.what_if(scenario).await;
     assert_eq!(counts(&report), [4, 0, 0], "{report:#?}");
     assert!(report.blocked.is_empty(), "{report:#?}");
+}
+
+#[tokio::test]
+async fn loss_names_repositories_without_a_copy_or_a_write_quorum() {
+    let fleet = fleet(5, 2).await;
+    fleet.fixture.repository("pair", 2, 2).await;
+    let scenario = Scenario { lose: names(&["fs-1", "fs-2"]), ..Scenario::default() };
+    let report = fleet.what_if(scenario).await;
+    assert_eq!((report.lost.count, report.read_only.count), (1, 2), "{report:#?}");
+    assert_eq!(report.lost.names, ["pair"]);
+    assert_eq!(report.read_only.names, ["r00", "r01"]);
+}
+
+#[tokio::test]
+async fn last_current_copy_is_lost_even_if_its_fileserver_is_already_offline() {
+    let fleet = fleet(3, 1).await;
+    let diverge = "UPDATE replicas SET in_sync = FALSE WHERE fileserver_id <> 1";
+    fleet.fixture.execute(diverge).await;
+    fleet.fixture.execute("UPDATE fileservers SET health = 'offline' WHERE id = 1").await;
+    let report = fleet.what_if(Scenario { lose: names(&["fs-1"]), ..Scenario::default() }).await;
+    assert_eq!(report.lost.names, ["r00"], "{report:#?}");
+}
+
+#[tokio::test]
+async fn loss_is_exact_in_a_sampled_plan() {
+    let mut fleet = fleet(4, 40).await;
+    fleet.simulator.max_repositories = 12;
+    let scenario = Scenario { lose: names(&["fs-1", "fs-2", "fs-3"]), ..Scenario::default() };
+    let report = fleet.what_if(scenario).await;
+    assert!(report.sample.is_some(), "{report:#?}");
+    assert_eq!(report.lost.names.len(), 40, "{report:#?}");
+    assert_eq!(report.lost.count, 40, "{report:#?}");
 }
 
 #[tokio::test]
@@ -250,6 +285,31 @@ async fn goals_that_undo_each_other_are_named() {
     let report = fleet(5, 2).await.plan(&[factor("five", 5), factor("four", 4)]).await;
     let named = report.conflicts.iter().any(|conflict| conflict.goals == ["five", "four"]);
     assert!(named, "{report:#?}");
+}
+
+#[tokio::test]
+async fn goal_that_the_change_removes_causes_no_conflict() {
+    let fleet = fleet(3, 1).await;
+    let two = factor("two", 2);
+    fleet.fixture.write_goal("two", &two.1);
+    fleet.fixture.write_goal("three", &factor("three", 3).1);
+    fleet.fixture.apply().await;
+    fleet.fixture.execute("UPDATE goal_states SET changed_at = 0").await;
+    let lowered_and_raised = r#"
+        INSERT INTO attempt_history
+               (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan,
+                bytes, epoch, queued_at, finished_at, message)
+        SELECT n, n, goal, 'repository:' || p.id, p.id, 'set-replication', 'set-replication', 1,
+               'succeeded', plan, 0, 0, now - 10, now - 10 + n, 'done'
+          FROM repositories p, clock,
+               (SELECT 1 AS n, 'two' AS goal, '{"factor_change":{"from":3,"to":2}}' AS plan
+                 UNION ALL
+                SELECT 2, 'three', '{"factor_change":{"from":2,"to":3}}')"#;
+    fleet.fixture.execute(lowered_and_raised).await;
+
+    let report = fleet.plan(&[two]).await;
+    assert!(report.conflicts.is_empty(), "{report:#?}");
+    assert_eq!(report.lowered, 1, "{report:#?}");
 }
 
 #[tokio::test]

@@ -92,6 +92,8 @@ pub(super) struct World {
     pub(super) now: Timestamp,
     /// Simulated time, without the jumps over delays.
     worked: Duration,
+    /// Whether the clock has made a longer jump than the one that outlasts retries.
+    has_skipped_grace: bool,
     dispatch: DispatchState,
     running: Vec<Running>,
     ledger: Ledger,
@@ -137,7 +139,8 @@ impl World {
             settings: simulator.settings.clone(),
             database: db.clone(),
             source: GoalEvaluator::new(db.url())
-                .map_err(|error| DatabaseError::Rejected(error.message))?,
+                .map_err(|error| DatabaseError::Rejected(error.message))?
+                .with_fixed_schema(),
             definitions: active,
             agents: simulator.agents.clone(),
             previous_agents: None,
@@ -163,6 +166,7 @@ impl World {
             weights: Weights::default(),
             now,
             worked: Duration::ZERO,
+            has_skipped_grace: false,
             dispatch: DispatchState::default(),
             running: Vec::new(),
             ledger: Ledger::default(),
@@ -205,6 +209,7 @@ impl World {
                 None => break,
             };
             self.now += jump;
+            self.has_skipped_grace |= jump > JUMPS[0];
             self.scratch.set_clock(self.now).await?;
             self.scratch.shift_traffic(jump).await?;
             self.evaluate_all().await?;
@@ -406,7 +411,14 @@ impl World {
         }
         self.touched.extend(repository);
         let goal = attempt.goal.clone();
-        let action = Action { attempt, effect, weight, took, ended_after: self.worked };
+        let action = Action {
+            attempt,
+            effect,
+            weight,
+            took,
+            ended_after: self.worked,
+            is_delayed: self.has_skipped_grace,
+        };
         if let Some((other, id)) = self.ledger.record(action).zip(repository)
             && !(self.definitions.is_shipped(&goal) && self.definitions.is_shipped(&other))
         {

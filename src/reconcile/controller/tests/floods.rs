@@ -606,6 +606,10 @@ on_each_engine! {
         fixture.execute("UPDATE replicas SET verified_at = 1").await;
         fixture.execute(INSERT_MOVES).await;
         fixture.write_goal("copies-excess", EXCESS_GOAL);
+        fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
+        // Only the repairs of the goals in force count, so both must be older than the history.
+        fixture.apply().await;
+        fixture.execute("UPDATE goal_states SET changed_at = 0").await;
         let stop = fixture.run(fast_settings()).await;
         let stuck = "SELECT count(*) FROM findings WHERE state = 'stuck'";
         fixture.wait_until("stuck", async |fixture| fixture.query_i64(stuck).await == 1).await;

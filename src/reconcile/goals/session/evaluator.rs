@@ -135,6 +135,15 @@ impl GoalEvaluator {
         self
     }
 
+    /// Enables session reuse on a SQLite database whose schema never changes, such as a plan's
+    /// copy. There, reading the schema and preparing a query cost more than running it.
+    pub fn with_fixed_schema(mut self) -> Self {
+        if let GoalDatabase::Sqlite(connector) = &mut self.database {
+            connector.assume_fixed_schema();
+        }
+        self
+    }
+
     /// Sets the placement rules that the moves of balance goals must respect.
     pub fn with_placement_rules(mut self, rules: Vec<Arc<Goal>>) -> Self {
         self.placement_rules = rules.into();

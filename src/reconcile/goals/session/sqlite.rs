@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::TryStreamExt as _;
+use parking_lot::Mutex;
 use serde_json::Value as Json;
 use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
 use sqlx::{
@@ -51,6 +52,8 @@ const MAX_TEXT_BYTES: usize = 64 * 1024;
 const MAX_BLOB_BYTES: usize = 1_000;
 /// How long a query waits for a lock on the database file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Prepared statements of a reused session: enough for the queries of all simulated goals.
+const CACHED_STATEMENTS: usize = 100;
 const SQLITE_ERROR: i32 = 1;
 const SQLITE_INTERRUPT: i32 = 9;
 /// Result codes that blame the goal's definition: `SQLITE_ERROR`, `TOOBIG`, `MISMATCH`, `MISUSE`,
@@ -62,13 +65,29 @@ const DEFINITION_ERROR_CODES: [i32; 6] = [SQLITE_ERROR, 18, 20, 21, 23, 25];
 pub struct SqliteConnector {
     options: SqliteConnectOptions,
     accepted: Arc<sandbox::AcceptedQueries>,
+    /// The place for a session between two queries. `None` if sessions are not reused.
+    idle: Option<Arc<Mutex<Option<Session>>>>,
 }
 
 impl SqliteConnector {
     pub fn new(options: SqliteConnectOptions) -> Self {
         // As on PostgreSQL. It also lets a prefix pattern use an index.
         let options = options.pragma("case_sensitive_like", "on");
-        Self { options: session_options(options), accepted: Arc::default() }
+        Self { options: session_options(options), accepted: Arc::default(), idle: None }
+    }
+
+    /// Reuses a session and its prepared statements. The schema must not change afterwards, because
+    /// `EXPLAIN` would show the sandbox the schema that the session last read.
+    pub fn assume_fixed_schema(&mut self) {
+        self.options = self.options.clone().statement_cache_capacity(CACHED_STATEMENTS);
+        self.idle = Some(Arc::default());
+    }
+
+    /// Ends a session whose query succeeded and that is in no transaction.
+    fn release(&self, session: Session) {
+        if let Some(idle) = &self.idle {
+            *idle.lock() = Some(session);
+        }
     }
 }
 
@@ -102,20 +121,28 @@ impl Session {
         let unavailable = |error: sqlx::Error| {
             GoalError::unavailable(format!("cannot run goal queries: {error}"))
         };
-        let opening = tokio::time::timeout(CONNECT_TIMEOUT, connector.options.connect()).await;
-        let mut connection =
-            opening.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(unavailable)?;
+        let idle = connector.idle.as_ref().and_then(|idle| idle.lock().take());
+        let mut session = match idle {
+            Some(session) => session,
+            None => Self::connect(connector).await.map_err(unavailable)?,
+        };
 
-        let abandoned = Arc::new(AtomicBool::new(false));
-        let flag = Arc::clone(&abandoned);
+        let flag = Arc::clone(&session.abandoned);
         let should_continue = move || !flag.load(Ordering::Relaxed) && Instant::now() < deadline;
-        connection
+        session
+            .connection
             .lock_handle()
             .await
             .map_err(unavailable)?
             .set_progress_handler(PROGRESS_STEPS, should_continue);
+        Ok(session)
+    }
+
+    async fn connect(connector: &SqliteConnector) -> Result<Self, sqlx::Error> {
+        let opening = tokio::time::timeout(CONNECT_TIMEOUT, connector.options.connect()).await;
+        let connection = opening.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
         let accepted = Arc::clone(&connector.accepted);
-        Ok(Self { connection, accepted, abandoned })
+        Ok(Self { connection, accepted, abandoned: Arc::default() })
     }
 
     async fn now(&mut self) -> Result<Timestamp, sqlx::Error> {
@@ -198,7 +225,16 @@ pub async fn evaluate(
 ) -> Result<EvaluationSummary, GoalError> {
     let mut session = Session::open(connector, goal.timeout).await?;
     match stream_rows(&mut session, goal, now, rows).await {
-        Ok(evaluated) => Ok(evaluated),
+        Ok(evaluated) => {
+            // In an open transaction, the next query would read this snapshot again.
+            let end = "/* goal.end */ ROLLBACK";
+            if connector.idle.is_some()
+                && sqlx::query(end).execute(&mut session.connection).await.is_ok()
+            {
+                connector.release(session);
+            }
+            Ok(evaluated)
+        }
         Err(SessionError::Problem(problem)) => Err(problem),
         Err(SessionError::Sql(error)) => {
             Err(explain_error(&mut session, goal, &goal.query, error, goal.timeout).await)
@@ -302,9 +338,13 @@ pub async fn forbidden_placements(
         check_sandbox(&mut session, rule, &rule.query, &rule.query.text).await?;
         let now = session.now().await?;
         placement::forbidden(&mut session, rule, repositories, now).await
-    };
-    match found.await {
-        Ok(found) => Ok(found),
+    }
+    .await;
+    match found {
+        Ok(found) => {
+            connector.release(session);
+            Ok(found)
+        }
         Err(SessionError::Problem(problem)) => Err(problem),
         Err(SessionError::Sql(error)) => {
             Err(explain_error(&mut session, rule, &rule.query, error, timeout).await)
@@ -373,7 +413,10 @@ pub async fn recheck(
     }
     .await;
     match found {
-        Ok(found) => Ok(found),
+        Ok(found) => {
+            connector.release(session);
+            Ok(found)
+        }
         Err(SessionError::Problem(problem)) => Err(problem),
         Err(SessionError::Sql(error)) => {
             Err(explain_error(&mut session, goal, query, error, timeout).await)

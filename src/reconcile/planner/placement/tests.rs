@@ -47,6 +47,16 @@ fn evacuating_fileserver_is_never_a_destination() {
 }
 
 #[test]
+fn offline_fileserver_is_not_said_to_store_the_repository() {
+    let mut fleet = fleet(3, 3);
+    fleet.fileservers.get_mut(&FileserverId(3)).unwrap().health = Health::Offline;
+    assert_eq!(
+        deferral_message(&fleet, &repository(1, &[1, 2, 3]), 10),
+        "no fileserver is eligible for the replica: 2 already storing the repository, 1 not online"
+    );
+}
+
+#[test]
 fn reports_sizes_when_only_space_is_lacking() {
     let fleet = fleet(3, 3);
     assert_eq!(

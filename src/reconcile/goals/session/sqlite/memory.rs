@@ -32,7 +32,7 @@ pub fn fetch(
     text: String,
     arguments: SqliteArguments,
 ) -> impl Stream<Item = Result<SqliteRow, sqlx::Error>> + Send + Unpin + '_ {
-    let query = sqlx::query_with(dynamic_sql(text), arguments).persistent(false);
+    let query = sqlx::query_with(dynamic_sql(text), arguments);
     let mut steps = connection.fetch_many(query);
     let mut is_complete = false;
     stream::poll_fn(move |context| {
