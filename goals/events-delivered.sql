@@ -1,18 +1,18 @@
 -- goal:    events-delivered
--- summary: Every push event is delivered within :after.
+-- summary: Every push event and notification is delivered within :after.
 -- subject: key
 -- reason:  an event of {repository} is undelivered: {error}
 -- param:   after = 5m
 --
--- Returns one row per webhook, with its oldest event. Only the first event of each repository has a
+-- Returns one row per webhook, with its oldest event. Only the first push to each repository has a
 -- due_at; the others wait for it.
 WITH overdue AS (
   SELECT webhook, min(id) AS oldest_id, count(*) AS delayed_repositories
-    FROM push_events
+    FROM webhook_events
    WHERE due_at IS NOT NULL AND created_at < :now - :after
    GROUP BY webhook
 )
 SELECT 'webhook ' || o.webhook AS key, o.delayed_repositories, e.repository, e.created_at,
        e.failures, COALESCE(e.error, 'no controller has tried to send it') AS error
   FROM overdue o
-  JOIN push_events e ON e.id = o.oldest_id;
+  JOIN webhook_events e ON e.id = o.oldest_id;

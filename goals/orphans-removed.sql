@@ -8,7 +8,8 @@
 --
 -- An untracked replica may be the only remaining one, for example after a database rollback. It is
 -- returned only if its repository has a tombstone or is fully replicated without it. All others
--- raise UNKNOWN_REPOSITORY for an operator to review.
+-- raise UNKNOWN_REPOSITORY for an operator to review. A copy that a strict rule forbids, such as
+-- the leftover of an abandoned move, does not wait for :age.
 SELECT i.repository_id, i.fileserver_id, 10 AS priority, i.since,
        CASE WHEN p.id IS NULL THEN 'orphaned replica of deleted repository ' || t.name
             ELSE 'untracked replica of ' || p.name END AS reason
@@ -16,10 +17,11 @@ SELECT i.repository_id, i.fileserver_id, 10 AS priority, i.since,
   JOIN fileservers f ON f.id = i.fileserver_id
   LEFT JOIN repositories p ON p.id = i.repository_id
   LEFT JOIN tombstones t ON t.repository_id = i.repository_id
- WHERE i.found = 'untracked' AND i.since < :now - :age AND f.health = 'online'
+ WHERE i.found = 'untracked' AND f.health = 'online'
+   AND (i.since < :now - :age OR i.fileserver_id IN (
+     SELECT x.fileserver_id FROM forbidden_placements x WHERE x.repository_id = p.id AND x.strict))
    AND ((p.id IS NULL AND t.repository_id IS NOT NULL)
         OR (p.removed_at IS NULL AND p.replication_factor <= (
-              SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
-               WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync
-                 AND o.verified_at IS NOT NULL
-                 AND g.counts_for_replication AND g.health = 'online')));
+          SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
+           WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync
+             AND o.verified_at IS NOT NULL AND g.counts_for_replication AND g.health = 'online')));

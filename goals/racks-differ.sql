@@ -12,17 +12,11 @@
 --
 -- The repair adds a replica in another rack, and replicas-not-excess later removes the surplus one.
 -- Under-replicated repositories are left to replicas-suffice. A replica that is being created keeps
--- the finding open. Keep :max_utilization equal to `fleet.max_utilization`.
+-- the finding open. Keep :max_utilization equal to `fleet.max_utilization`. Placement rules
+-- and zones take precedence.
 SELECT repository_id, 200 AS priority, bytes, replication_factor, countable_racks AS racks
   FROM repository_redundancy p
  WHERE countable_racks < replication_factor AND countable_count >= replication_factor
    AND COALESCE(stale_since, :now) > :now - :resync_timeout
-   AND EXISTS (
-         SELECT 1 FROM fileservers f
-           LEFT JOIN replicas r ON r.repository_id = p.repository_id AND r.fileserver_id = f.id
-          WHERE f.accepts_replicas
-            AND f.rack_id NOT IN (SELECT rack_id FROM countable_replicas c
-                                   WHERE c.repository_id = p.repository_id)
-            AND (r.state = 'creating'
-                 OR (r.state IS NULL AND f.disk_free > p.bytes
-                     AND f.disk_used + p.bytes <= f.capacity * :max_utilization)));
+   AND (SELECT min(o.utilization) FROM spread_options o
+         WHERE o.repository_id = p.repository_id AND o.improves = 'racks') <= :max_utilization;

@@ -11,13 +11,15 @@
 -- param:      grace = 1h
 --
 -- A surplus replica is harmless, so it is removed only after all replicas have been healthy for
--- :grace. The goal prefers a replica that shares a rack, then the fullest disk. It compares disks
--- in steps of 10% so that the choice is stable between evaluations.
+-- :grace. The goal prefers a replica that a placement rule forbids, then the most crowded zone,
+-- then a shared rack, then the fullest disk. It compares disks in steps of 10% so that the choice
+-- is stable between evaluations.
 SELECT repository_id, fileserver_id, 40 AS priority, bytes, replication_factor,
        replica_count AS replicas
   FROM (SELECT *, row_number() OVER (
                     PARTITION BY repository_id
-                    ORDER BY shares_rack DESC, percent_used / 10 DESC, fileserver_id DESC) AS place
+                    ORDER BY forbidden DESC, zone_replicas DESC, shares_rack DESC,
+                             percent_used / 10 DESC, fileserver_id DESC) AS place
           FROM surplus_replicas
          WHERE stable_since <= :now - :grace) AS ranked
  WHERE place = 1;

@@ -35,6 +35,7 @@ pub async fn create_fleet(
         repositories,
         fileservers: 300,
         racks: 30,
+        zones: 0,
         replication_factor: 3,
         stale_per_million: 100,
         seed: 1,

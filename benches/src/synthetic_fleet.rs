@@ -35,6 +35,8 @@ pub struct SyntheticFleet {
     pub fileservers: i64,
     /// Number of racks. Fileservers are assigned round-robin.
     pub racks: i64,
+    /// Number of zones, which must divide the number of racks, or 0 for none.
+    pub zones: i64,
     /// Replicas per repository, at most the number of racks.
     pub replication_factor: i64,
     /// Replicas per million that are out of sync. The same number need a repack.
@@ -110,7 +112,7 @@ impl SyntheticFleet {
         let context = "creating synthetic fileservers";
         tx.query(
             r"/* synthetic_fleet::racks */
-              INSERT INTO racks (name)
+              INSERT INTO racks (name, zone)
               WITH RECURSIVE n (i) AS (
                 SELECT 1
                  UNION ALL
@@ -118,11 +120,13 @@ impl SyntheticFleet {
                   FROM n
                  WHERE i < $1
               )
-              SELECT 'rack-' || CAST(i AS TEXT)
+              SELECT 'rack-' || CAST(i AS TEXT),
+                     'zone-' || CAST(1 + (i - 1) % NULLIF(CAST($2 AS BIGINT), 0) AS TEXT)
                 FROM n
                ORDER BY i",
         )
         .bind(self.racks)
+        .bind(self.zones)
         .execute()
         .await
         .sql_context(context)?;
@@ -176,11 +180,16 @@ impl SyntheticFleet {
     ) -> Result<()> {
         let context = "creating synthetic repositories";
         let checksum = CHECKSUM.as_slice();
+        // Replicas take the zones in turn, and those in one zone choose from separate racks.
+        let zones = self.zones.max(1);
+        let replicas_per_zone = (self.replication_factor + zones - 1) / zones;
+        let racks_per_replica = self.racks / zones / replicas_per_zone;
         tx.query(
             r"/* synthetic_fleet::repositories */
               INSERT INTO repositories
                      (id, name, bytes, replication_factor, voter_count, replica_count, rack_count,
-                      version, checksum, checksum_key, created_at)
+                      uneven_from,
+                      version, checksum, checksum_key, created_at, last_used_at)
               WITH RECURSIVE n (i) AS (
                 SELECT CAST($1 AS BIGINT) + 1
                  UNION ALL
@@ -192,9 +201,11 @@ impl SyntheticFleet {
                      'project-' || CAST(1000000000 + i AS TEXT),
                      10000 + i * 48271 % 4000037,
                      $3, $3, $3, $3,
+                     CASE WHEN $6 > 0 AND $6 < $3 THEN $6 + 1 END,
                      1 + i % 1000,
                      $4, 1,
-                     $5 - 34560000000
+                     $5 - 34560000000,
+                     $5 - i % 60 * 86400000
                 FROM n",
         )
         .bind(after)
@@ -202,6 +213,7 @@ impl SyntheticFleet {
         .bind(self.replication_factor)
         .bind(checksum)
         .bind(now)
+        .bind(self.zones)
         .execute()
         .await
         .sql_context(context)?;
@@ -232,7 +244,9 @@ impl SyntheticFleet {
                      $8 - 3456000000,
                      TRUE
                 FROM (SELECT id, version, bytes, x, y,
-                             (id + copy * ($4 / $5) + y % ($4 / $5)) % $4 AS rack
+                             (id + copy) % $10
+                               + $10 * ((id / $10 + copy / $10 * $11 + y % $11) % ($4 / $10))
+                               AS rack
                         FROM (SELECT id, version, bytes, copy, x, x * x % 2147483647 AS y
                                 FROM (SELECT p.id, p.version, p.bytes,
                                              k.i AS copy,
@@ -253,6 +267,8 @@ impl SyntheticFleet {
         .bind(self.seed)
         .bind(now)
         .bind(checksum)
+        .bind(zones)
+        .bind(racks_per_replica)
         .execute()
         .await
         .sql_context(context)?;

@@ -38,6 +38,18 @@ CREATE INDEX replicas_verify_order ON replicas (fileserver_id, COALESCE(verified
 CREATE INDEX replicas_scrub_order
     ON replicas (fileserver_id, COALESCE(scrubbed_at, state_since - repository_id % 3600000));
 
+-- == Views ==
+
+-- Repositories that could be spread more evenly over the zones that they can use. In a fleet of two
+-- zones the index lists every repository, so only a range of it may be read. OFFSET keeps the
+-- subquery from becoming a join, and the lower bound makes the planner expect few rows.
+CREATE VIEW uneven_repositories AS
+  SELECT p.id AS repository_id
+    FROM (SELECT * FROM restriction_zones OFFSET 0) z
+   CROSS JOIN LATERAL (SELECT id FROM repositories
+                        WHERE restriction_id = z.restriction_id AND uneven_from BETWEEN 2 AND z.zones
+                       OFFSET 0) p;
+
 -- == Storage and statistics ==
 
 -- These rows change often. Free space lets an update stay on its page and skip the indexes.
@@ -56,13 +68,15 @@ ALTER TABLE replicas ALTER COLUMN repository_id SET (n_distinct = -0.33);
 CREATE FUNCTION replicas_recount() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
     UPDATE repositories p
-       SET replica_count = c.replicas, rack_count = c.racks
-      FROM (SELECT t.repository_id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS racks
+       SET replica_count = c.replicas, rack_count = c.racks, uneven_from = c.uneven_from
+      FROM (SELECT t.repository_id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS racks,
+                   (SELECT u.uneven_from FROM zone_evenness u WHERE u.repository_id = t.repository_id) AS uneven_from
               FROM (SELECT DISTINCT repository_id FROM touched) t
               LEFT JOIN replicas r ON r.repository_id = t.repository_id
               LEFT JOIN fileservers f ON f.id = r.fileserver_id
              GROUP BY t.repository_id) c
-     WHERE p.id = c.repository_id AND (p.replica_count <> c.replicas OR p.rack_count <> c.racks);
+     WHERE p.id = c.repository_id
+       AND (p.replica_count <> c.replicas OR p.rack_count <> c.racks OR p.uneven_from IS DISTINCT FROM c.uneven_from);
     UPDATE counters SET value = value + (CASE TG_OP WHEN 'INSERT' THEN 1 ELSE -1 END) * (SELECT count(*) FROM touched)
      WHERE name = 'replicas';
     -- The row lock taken above serializes these upserts, which prevents deadlocks.

@@ -39,6 +39,16 @@ CREATE INDEX replicas_scrub_order
     ON replicas (fileserver_id, COALESCE(scrubbed_at, state_since - repository_id % 3600000))
     WHERE COALESCE(scrubbed_at, state_since - repository_id % 3600000) IS NOT NULL;
 
+-- == Views ==
+
+-- Repositories that could be spread more evenly over the zones that they can use. In a fleet of two
+-- zones the index lists every repository, so only a range of it may be read.
+CREATE VIEW uneven_repositories AS
+  SELECT p.id AS repository_id
+    FROM restriction_zones z
+   CROSS JOIN repositories p
+   WHERE p.restriction_id = z.restriction_id AND p.uneven_from <= z.zones;
+
 -- == Row counts ==
 
 -- These triggers fire only on inserts and deletes, so pushes never contend on counters.
@@ -46,7 +56,8 @@ CREATE TRIGGER replicas_inserted AFTER INSERT ON replicas BEGIN
     UPDATE repositories
        SET replica_count = replica_count + 1,
            rack_count = (SELECT count(DISTINCT f.rack_id) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id
-                          WHERE r.repository_id = NEW.repository_id)
+                          WHERE r.repository_id = NEW.repository_id),
+           uneven_from = (SELECT u.uneven_from FROM zone_evenness u WHERE u.repository_id = NEW.repository_id)
      WHERE id = NEW.repository_id;
     UPDATE counters SET value = value + 1 WHERE name = 'replicas';
 END;
@@ -54,7 +65,8 @@ CREATE TRIGGER replicas_deleted AFTER DELETE ON replicas BEGIN
     UPDATE repositories
        SET replica_count = replica_count - 1,
            rack_count = (SELECT count(DISTINCT f.rack_id) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id
-                          WHERE r.repository_id = OLD.repository_id)
+                          WHERE r.repository_id = OLD.repository_id),
+           uneven_from = (SELECT u.uneven_from FROM zone_evenness u WHERE u.repository_id = OLD.repository_id)
      WHERE id = OLD.repository_id;
     UPDATE counters SET value = value - 1 WHERE name = 'replicas';
 END;

@@ -9,12 +9,43 @@
 --   * CROSS JOIN fixes the join order on SQLite.
 --   * + 0 and || '' rule out an index that only appears to be selective.
 
+-- What repositories.uneven_from should be. Zones whose replica counts differ by two can be evened
+-- out among themselves. Otherwise, two replicas in one zone can be parted only with a further zone.
+CREATE VIEW zone_evenness AS
+  SELECT p.id AS repository_id,
+         CASE WHEN EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL)
+              THEN (SELECT CASE WHEN max(z.replicas) - min(z.replicas) >= 2 THEN count(*)
+                                WHEN max(z.replicas) >= 2 THEN count(*) + 1 END
+                      FROM (SELECT count(*) AS replicas FROM replicas r
+                             WHERE r.repository_id = p.id
+                             GROUP BY (SELECT (SELECT k.zone FROM racks k WHERE k.id = f.rack_id)
+                                         FROM fileservers f WHERE f.id = r.fileserver_id)) AS z)
+         END AS uneven_from
+    FROM repositories p;
+
+-- The fileservers that placement rules were last known to forbid, whether or not they have a replica.
+CREATE VIEW forbidden_placements AS
+  SELECT p.id AS repository_id, v.fileserver_id, v.goal, v.strict
+    FROM repositories p
+    JOIN restriction_verdicts v ON v.restriction_id = p.restriction_id
+   WHERE NOT v.allowed;
+
+-- The largest unit that can fail with each fileserver: its zone, or its rack if there is only one zone.
+CREATE VIEW failure_domains AS
+  SELECT f.id AS fileserver_id, CASE WHEN z.zones > 1 THEN 'zone' ELSE 'rack' END AS level,
+         CASE WHEN z.zones > 1 THEN COALESCE(k.zone, '(none)') ELSE k.name END AS domain
+    FROM fileservers f
+    JOIN racks k ON k.id = f.rack_id
+   CROSS JOIN (SELECT count(DISTINCT COALESCE(zone, '')) AS zones FROM racks
+                WHERE id IN (SELECT rack_id FROM fileservers WHERE counts_for_replication)) AS z;
+
 -- A superset of the repositories that violate a placement goal, computed from indexes alone.
 --
 -- A candidate is single_fault if its replication factor is at least 3, all replicas are live and in
--- distinct racks, and exactly one is unhealthy. The replica count must equal the replication
--- factor, or exceed it by one if the unhealthy replica is on a lost fileserver. After a fileserver
--- failure most candidates are single_fault, and goals can handle them without reading their rows.
+-- distinct racks, their zones are even, and exactly one is unhealthy. The replica count must equal
+-- the replication factor, or exceed it by one if the unhealthy replica is on a lost fileserver. After
+-- a fileserver failure most candidates are single_fault, and goals can handle them without reading
+-- their rows.
 --
 -- Each anomaly has a weight, and single_fault requires a total of 1. CROSS JOIN makes SQLite start
 -- from the few unhealthy fileservers instead of scanning all replicas.
@@ -37,6 +68,9 @@ CREATE VIEW live_candidates AS
                           SELECT id, NULL, 0, 0, 2
                             FROM repositories
                            WHERE shares_rack
+                          UNION ALL
+                          SELECT repository_id, NULL, 0, 0, 2
+                            FROM uneven_repositories
                           UNION ALL
                           SELECT repository_id, fileserver_id, 0, 0, 1
                             FROM replicas
@@ -105,7 +139,8 @@ CREATE VIEW fileserver_usage AS
   SELECT f.id AS fileserver_id, f.name AS fileserver, f.rack_id, k.name AS rack,
          f.accepts_replicas, f.capacity,
          CAST(f.disk_used + w.arriving + w.landed - w.leaving AS DOUBLE PRECISION)
-           / NULLIF(f.capacity, 0) AS utilization
+           / NULLIF(f.capacity, 0) AS utilization,
+         k.zone
     FROM fileservers f
     JOIN racks k ON k.id = f.rack_id
     JOIN fileserver_flows w ON w.fileserver_id = f.id;
@@ -134,7 +169,9 @@ CREATE VIEW expirable_backup_chains AS
 CREATE VIEW countable_replicas AS
   SELECT r.repository_id, r.fileserver_id,
          (SELECT f.rack_id FROM fileservers f WHERE f.id = r.fileserver_id) AS rack_id,
-         r.in_sync, r.out_of_sync_since
+         r.in_sync, r.out_of_sync_since,
+         (SELECT (SELECT k.zone FROM racks k WHERE k.id = f.rack_id)
+            FROM fileservers f WHERE f.id = r.fileserver_id) AS zone
     FROM replicas r
    WHERE r.state = 'live'
      AND r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE NOT counts_for_replication);
@@ -162,7 +199,8 @@ CREATE VIEW replica_details AS
          (SELECT h.finished_at FROM attempt_history h
            WHERE h.repository_id = r.repository_id AND h.destination_id = r.fileserver_id
              AND h.step = 'repack' AND h.outcome = 'succeeded'
-           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repacked_at
+           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repacked_at,
+         p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
     FROM replicas r
     LEFT JOIN repositories p ON p.id = r.repository_id AND p.removed_at IS NULL;
 
@@ -170,6 +208,9 @@ CREATE VIEW replica_details AS
 --
 -- stale_since is the time since which the repository has depended on an out-of-sync replica. A
 -- replica is ignored once enough better ones exist to meet the replication factor.
+--
+-- may_be_uneven spares most repositories a look at their zones. uneven_from also counts replicas that
+-- are not countable, so it is conclusive only if there are none to spare.
 CREATE VIEW repository_redundancy AS
   SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.created_at,
          p.checksum IS NOT NULL AS initialized, p.replication_factor,
@@ -192,7 +233,10 @@ CREATE VIEW repository_redundancy AS
                    WHERE o.repository_id = p.id
                      AND (o.in_sync OR o.out_of_sync_since IS NULL
                           OR o.out_of_sync_since > r.out_of_sync_since))
-                 < p.replication_factor) AS stale_since
+                 < p.replication_factor) AS stale_since,
+         p.uneven_from IS NOT NULL
+           AND (p.miscounted
+                OR p.uneven_from <= (SELECT count(DISTINCT COALESCE(zone, '')) FROM racks)) AS may_be_uneven
     FROM repositories p
    WHERE p.removed_at IS NULL;
 
@@ -225,13 +269,71 @@ CREATE VIEW candidate_redundancy AS
          CASE WHEN f.counts_for_replication AND f.health = 'online'
               THEN (SELECT r.out_of_sync_since FROM replicas r
                      WHERE r.repository_id = s.repository_id AND r.fileserver_id = f.id
-                       AND NOT r.in_sync) END
+                       AND NOT r.in_sync) END,
+         CASE WHEN EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL)
+              THEN (SELECT p.may_be_uneven FROM repository_redundancy p
+                     WHERE p.repository_id = s.repository_id) IS TRUE
+              ELSE FALSE END
     FROM candidates s
     JOIN fileservers f ON f.id = s.faulty_fileserver_id;
+
+-- The zones in which one more replica would leave a repository with better diversity after the trim.
+-- improves is 'zones' or 'racks'. A repository with a forbidden replica has no row, because the
+-- rule's move comes first.
+--
+-- The trim takes from the most crowded zone, so the replicas that stay fill the zones level by level.
+-- A new replica evens the zones if the replicas up to its own level fall short of the factor. It adds
+-- a rack if the same holds below its level, counted in racks, and it can displace a replica that
+-- shares a rack from a zone that reaches its level.
+--
+-- utilization is that of the best eligible fileserver with the new replica, 0 if the replica is being
+-- created, and NULL if there is no such fileserver.
+CREATE VIEW spread_options AS
+  SELECT p.id AS repository_id, a.improves, NULLIF(z.zone, '') AS zone,
+         (SELECT min(CASE COALESCE((SELECT r.state FROM replicas r
+                                     WHERE r.repository_id = p.id AND r.fileserver_id = f.id), 'none')
+                       WHEN 'creating' THEN 0
+                       WHEN 'none' THEN CASE WHEN f.disk_free > p.bytes
+                                             THEN CAST(f.disk_used + p.bytes AS DOUBLE PRECISION) / f.capacity END
+                     END)
+            FROM fileservers f
+           WHERE f.accepts_replicas
+             AND f.rack_id IN (SELECT k.id FROM racks k WHERE COALESCE(k.zone, '') = z.zone)
+             AND (a.improves = 'zones'
+                  OR f.rack_id NOT IN (SELECT c.rack_id FROM countable_replicas c WHERE c.repository_id = p.id))
+             AND (p.restriction_id = 0
+                  OR COALESCE((SELECT min(CASE WHEN v.allowed THEN 1 ELSE 0 END) = 1
+                                 FROM restriction_verdicts v
+                                WHERE v.restriction_id = p.restriction_id AND v.fileserver_id = f.id),
+                              NOT EXISTS (SELECT 1 FROM restriction_verdicts v
+                                           WHERE v.restriction_id = p.restriction_id)))) AS utilization
+    FROM repositories p
+   CROSS JOIN (SELECT 'zones' AS improves UNION ALL SELECT 'racks') AS a
+   CROSS JOIN (SELECT DISTINCT COALESCE(zone, '') AS zone FROM racks
+                WHERE id IN (SELECT rack_id FROM fileservers WHERE accepts_replicas)) AS z
+   WHERE (p.restriction_id = 0
+          OR NOT EXISTS (SELECT 1 FROM countable_replicas c
+                          CROSS JOIN restriction_verdicts v
+                          WHERE c.repository_id = p.id AND v.restriction_id = p.restriction_id
+                            AND v.fileserver_id = c.fileserver_id AND NOT v.allowed))
+     AND (SELECT sum(CASE WHEN t.replicas < l.level THEN t.replicas ELSE l.level END) < p.replication_factor
+                 AND (a.improves = 'zones'
+                      OR count(*) FILTER (WHERE t.replicas > t.racks AND t.replicas > l.level) > 0)
+            FROM (SELECT count(*) AS replicas, count(DISTINCT c.rack_id) AS racks
+                    FROM countable_replicas c
+                   WHERE c.repository_id = p.id
+                   GROUP BY c.zone) AS t
+           CROSS JOIN (SELECT CASE a.improves WHEN 'zones' THEN count(*) + 1
+                                              ELSE count(DISTINCT c.rack_id) END AS level
+                         FROM countable_replicas c
+                        WHERE c.repository_id = p.id AND COALESCE(c.zone, '') = z.zone) AS l);
 
 -- Replicas on online fileservers that their repository does not need, because enough others are
 -- countable, in sync and online. Also includes replicas whose removal has begun. Single-fault
 -- candidates have neither.
+--
+-- A replica that a strict rule forbids can stand in only for an allowed one that must go anyway. So it
+-- stays until the allowed replicas meet the factor, and no allowed replica is trimmed in its place.
 --
 -- stable_since is the latest change to any of the repository's replicas or their fileservers. It is
 -- NULL unless all are countable, in sync and online.
@@ -247,7 +349,13 @@ CREATE VIEW surplus_replicas AS
             JOIN fileservers g ON g.id = o.fileserver_id
            WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync
              AND g.counts_for_replication AND g.health = 'online'
-          HAVING count(*) = p.replica_count) AS stable_since
+          HAVING count(*) = p.replica_count) AS stable_since,
+         (SELECT count(*) FROM restriction_verdicts v
+           WHERE v.restriction_id = p.restriction_id AND v.fileserver_id = f.id AND NOT v.allowed) > 0 AS forbidden,
+         (SELECT count(*) FROM countable_replicas o
+           WHERE o.repository_id = p.id
+             AND COALESCE(o.zone, '') = (SELECT COALESCE(k.zone, '') FROM racks k
+                                          WHERE k.id = f.rack_id)) AS zone_replicas
     FROM candidates s
    CROSS JOIN repositories p
    CROSS JOIN replicas r
@@ -257,23 +365,55 @@ CREATE VIEW surplus_replicas AS
      AND p.miscounted AND p.replica_count > p.replication_factor AND r.state IN ('live', 'leaving')
      AND (SELECT count(*) FROM countable_replicas o
            WHERE o.repository_id = p.id AND o.fileserver_id <> r.fileserver_id AND o.in_sync
-             AND o.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online'))
+             AND o.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online')
+             AND (p.restriction_id = 0
+                  OR (SELECT count(*) FROM restriction_verdicts v
+                       WHERE v.restriction_id = p.restriction_id AND v.strict AND NOT v.allowed
+                         AND v.fileserver_id = CASE WHEN r.state = 'live' AND f.counts_for_replication
+                                                    THEN o.fileserver_id ELSE f.id END) = 0
+                  OR (SELECT count(*) FROM restriction_verdicts v
+                       WHERE v.restriction_id = p.restriction_id AND v.strict AND NOT v.allowed
+                         AND v.fileserver_id = o.fileserver_id) = 0))
          >= p.replication_factor
   UNION ALL
   SELECT r.repository_id, r.fileserver_id, r.state, r.bytes, f.intent,
          p.replication_factor, p.replica_count,
-         CASE WHEN f.capacity > 0 THEN 100 * f.disk_used / f.capacity ELSE 0 END, FALSE, NULL
+         CASE WHEN f.capacity > 0 THEN 100 * f.disk_used / f.capacity ELSE 0 END, FALSE, NULL, FALSE, 0
     FROM replicas r
    CROSS JOIN repositories p
    CROSS JOIN fileservers f
    WHERE r.state <> 'live' AND r.state = 'removing' AND p.id = r.repository_id
      AND f.id = r.fileserver_id AND p.removed_at IS NULL AND f.health = 'online';
 
+-- Quarantined replicas on fileservers that a strict rule forbids. allowed_replicas counts those that
+-- are countable, verified, in sync and online. Without strict rules, the quarantine is not read.
+CREATE VIEW forbidden_copies AS
+  SELECT *
+    FROM (SELECT q.repository_id, q.fileserver_id, q.path, q.bytes, q.since,
+                 (SELECT min(x.goal || '') FROM forbidden_placements x
+                   WHERE x.repository_id = q.repository_id AND x.fileserver_id = q.fileserver_id
+                     AND x.strict) AS rule,
+                 (SELECT p.replication_factor FROM repositories p
+                   WHERE p.id = q.repository_id) AS replication_factor,
+                 (SELECT count(*) FROM replicas r
+                   WHERE r.repository_id = q.repository_id AND r.state = 'live' AND r.in_sync
+                     AND r.verified_at IS NOT NULL
+                     AND r.fileserver_id NOT IN (SELECT id FROM fileservers
+                                                  WHERE NOT counts_for_replication OR health <> 'online')
+                     AND (SELECT count(*) FROM forbidden_placements x
+                           WHERE x.repository_id = r.repository_id AND x.fileserver_id = r.fileserver_id
+                             AND x.strict) = 0) AS allowed_replicas
+            FROM quarantine q
+           WHERE q.fileserver_id IN (SELECT fileserver_id FROM restriction_verdicts
+                                      WHERE strict AND NOT allowed)) AS c
+   WHERE rule IS NOT NULL;
+
 -- The location of each countable replica, for placement rules. Other replicas are being replaced
 -- anyway, and moving them as well would create a surplus.
 CREATE VIEW placements AS
   SELECT p.id AS repository_id, p.name AS repository, p.bytes, p.replication_factor,
-         f.id AS fileserver_id, f.name AS fileserver, k.name AS rack
+         f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, k.zone,
+         p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
     FROM repositories p
     JOIN replicas r ON r.repository_id = p.id
     JOIN fileservers f ON f.id = r.fileserver_id
@@ -285,7 +425,8 @@ CREATE VIEW placements AS
 -- repositories are included, because evacuations move their replicas.
 CREATE VIEW possible_placements AS
   SELECT p.id AS repository_id, COALESCE(p.removed_name, p.name) AS repository, p.bytes,
-         p.replication_factor, f.id AS fileserver_id, f.name AS fileserver, k.name AS rack
+         p.replication_factor, f.id AS fileserver_id, f.name AS fileserver, k.name AS rack, k.zone,
+         p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
     FROM repositories p
    CROSS JOIN fileservers f
     JOIN racks k ON k.id = f.rack_id;
@@ -311,12 +452,49 @@ CREATE VIEW repair_backlog AS
   SELECT n.id AS finding_id, n.goal, n.repair, n.state, n.priority, n.subject, n.repository_id, p.name AS repository,
          n.fileserver_id, f.name AS fileserver, k.name AS rack, n.reason, n.deferral ->> 'why' AS wait_reason,
          COALESCE(n.deferral ->> 'fileserver', n.deferral ->> 'rack', n.deferral ->> 'name') AS waiting_on,
-         n.opened_at, n.next_at, n.tries, n.ineffective
+         n.opened_at, n.next_at, n.tries, n.ineffective, k.zone
     FROM findings n
     LEFT JOIN repositories p ON p.id = n.repository_id
     LEFT JOIN fileservers f ON f.id = n.fileserver_id
     LEFT JOIN racks k ON k.id = f.rack_id
    WHERE n.repair IS NOT NULL;
+
+-- Unlike repair_backlog, includes the findings of goals that have no repair.
+CREATE VIEW open_findings AS
+  SELECT n.id AS finding_id, n.goal, g.severity, n.repair, n.state, n.priority, n.subject,
+         n.repository_id, COALESCE(p.removed_name, p.name) AS repository,
+         n.fileserver_id, f.name AS fileserver, k.name AS rack, k.zone, n.reason, n.evidence,
+         COALESCE(CAST(n.hints ->> 'bytes' AS BIGINT), p.bytes) AS bytes, n.opened_at
+    FROM findings n
+    LEFT JOIN goal_states g ON g.goal = n.goal
+    LEFT JOIN repositories p ON p.id = n.repository_id
+    LEFT JOIN fileservers f ON f.id = n.fileserver_id
+    LEFT JOIN racks k ON k.id = f.rack_id;
+
+CREATE VIEW closed_findings AS
+  SELECT h.id AS finding_id, h.goal, g.severity, h.repair, h.priority, h.subject,
+         h.repository_id, COALESCE(p.removed_name, p.name) AS repository,
+         h.fileserver_id, f.name AS fileserver, h.reason, h.evidence, h.opened_at, h.closed_at,
+         h.tries, h.ineffective
+    FROM finding_history h
+    LEFT JOIN goal_states g ON g.goal = h.goal
+    LEFT JOIN repositories p ON p.id = h.repository_id
+    LEFT JOIN fileservers f ON f.id = h.fileserver_id;
+
+CREATE VIEW goal_evaluations AS
+  SELECT id AS evaluation_id, goal, started_at, duration_ms, findings, is_lower_bound, opened,
+         closed, error
+    FROM evaluations;
+
+CREATE VIEW labelled_repositories AS
+  SELECT l.repository_id, COALESCE(p.removed_name, p.name) AS repository, l.key, l.value
+    FROM repository_labels l
+    JOIN repositories p ON p.id = l.repository_id;
+
+CREATE VIEW labelled_fileservers AS
+  SELECT l.fileserver_id, f.name AS fileserver, l.key, l.value
+    FROM fileserver_labels l
+    JOIN fileservers f ON f.id = l.fileserver_id;
 
 CREATE VIEW goal_status AS
   SELECT g.goal, g.state, g.findings, g.is_lower_bound, g.evaluated_at, g.finished_at, g.duration_ms,
@@ -331,7 +509,7 @@ CREATE VIEW fileserver_status AS
          f.counts_for_replication, f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads,
          f.seen_at, f.self_test_error,
          f.drain_since, f.drain_replicas, f.drain_left, f.lost_at, f.agent_version, f.git_version,
-         f.disk_state
+         f.disk_state, k.zone
     FROM fileservers f
     JOIN racks k ON k.id = f.rack_id;
 
@@ -361,7 +539,8 @@ CREATE VIEW repository_health AS
             FROM healthy_replicas r
             LEFT JOIN replicas_ahead l
               ON l.repository_id = r.repository_id AND l.fileserver_id = r.fileserver_id
-           WHERE r.repository_id = p.id) AS availability
+           WHERE r.repository_id = p.id) AS availability,
+         p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
     FROM repositories p
    WHERE p.removed_at IS NULL;
 
@@ -407,8 +586,13 @@ CREATE VIEW traffic AS
 
 CREATE VIEW dashboard_views AS
   SELECT 'fileserver_status' AS name, 1 AS version
+  UNION ALL SELECT 'closed_findings', 1
+  UNION ALL SELECT 'goal_evaluations', 1
   UNION ALL SELECT 'goal_status', 1
   UNION ALL SELECT 'impaired_repositories', 1
+  UNION ALL SELECT 'labelled_fileservers', 1
+  UNION ALL SELECT 'labelled_repositories', 1
+  UNION ALL SELECT 'open_findings', 1
   UNION ALL SELECT 'repair_backlog', 1
   UNION ALL SELECT 'repair_history', 1
   UNION ALL SELECT 'repository_health', 1

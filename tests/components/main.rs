@@ -8,6 +8,7 @@ mod dry_runs;
 mod fuzz;
 mod goal_sandbox;
 mod goals;
+mod new_repository_rules;
 mod push_protocol;
 mod recipes;
 mod simulation;

@@ -1,6 +1,6 @@
 //! Tests the examples in `docs/how-to/write-a-goal.md` on both engines. The first goal must pass
 //! its fixture, and each recipe must load, run and return the documented subjects. Also tests
-//! the goal in `docs/how-to/handle-a-hot-repository.md`.
+//! the goal in `docs/how-to/handle-a-hot-repository.md`, and the conditions of the policy cookbook.
 
 use std::ops::Range;
 use std::path::Path;
@@ -66,10 +66,10 @@ async fn first_example_passes_its_fixture() {
 #[tokio::test]
 async fn recipes_return_documented_subjects() {
     let recipes: Vec<CodeBlock> = blocks("sql").into_iter().skip(1).collect();
-    assert_eq!(recipes.len(), 19, "the page should have nineteen recipes");
+    assert_eq!(recipes.len(), 4, "the page should have four recipes");
     assert_eq!(
         PAGE.matches("\n### ").count(),
-        20,
+        5,
         "expected one heading per recipe and one for the example fleet"
     );
     let fleet = cases(&blocks("toml").last().unwrap().text).remove(0);
@@ -184,6 +184,105 @@ async fn replication_factor_follows_load_and_converges() {
                 let diff = fixture::run(&mut scratch, &source, &goal, &case).await.unwrap();
                 assert_eq!(diff, None, "{} on {:?}", case.name, source.engine());
             }
+        }
+        drop(scratch);
+        tables.close().await;
+    }
+}
+
+const COOKBOOK: &str = include_str!("../../docs/how-to/set-a-policy.md");
+
+fn policies() -> impl Iterator<Item = &'static str> {
+    COOKBOOK.split("```sql\n").skip(1).map(|rest| rest.split_once("```").unwrap().0)
+}
+
+#[test]
+fn policies_have_at_most_eight_lines_of_sql() {
+    assert!(policies().count() >= 9);
+    for text in policies() {
+        assert!(text.lines().filter(|line| !line.starts_with("--")).count() <= 8, "{text}");
+    }
+}
+
+/// Each case is named after its goal, and has subjects on both sides of every condition.
+const POLICY_CASES: &str = r#"
+[[case]]
+name = "eu-stays-in-eu"
+fileservers = [
+  { name = "a", labels = { region = "eu" } },
+  { name = "b", labels = { region = "us" } },
+  { name = "c" },
+]
+repositories = [
+  { name = "eu/p", on = ["a", "b", "c"] },
+  { name = "europe", on = ["a", "b", "c"] },
+]
+expect = ["eu/p@b", "eu/p@c"]
+
+[[case]]
+name = "unused-on-hdd"
+fileservers = [{ name = "hdd", labels = { disk = "hdd" } }, { name = "ssd" }]
+repositories = [
+  { name = "cold", age = "91d", on = ["hdd", "ssd"] },
+  { name = "young", age = "89d", on = ["hdd", "ssd"] },
+  { name = "used", age = "200d", on = ["hdd", "ssd"], columns = { last_used_at = "1h ago" } },
+]
+expect = ["cold@ssd", "young@hdd", "used@hdd"]
+
+[[case]]
+name = "tmp-expires"
+repositories = [
+  { name = "tmp/old", age = "25h" },
+  { name = "tmp/new", age = "23h" },
+  { name = "tmp/removed", age = "25h", removed = true },
+  { name = "tmpl", age = "25h" },
+]
+expect = ["tmp/old"]
+
+[[case]]
+name = "sizes-are-modest"
+repositories = [
+  { name = "at-limit", bytes = "5GiB" },
+  { name = "large", bytes = "6GiB" },
+  { name = "removed", bytes = "6GiB", removed = true },
+]
+expect = ["large"]
+
+[[case]]
+name = "hot-replicas-move"
+fileservers = [
+  { name = "busy", columns = { load = 32000 } },
+  { name = "calm", columns = { load = 31999 } },
+]
+repositories = [{ name = "hot" }, { name = "mild" }, { name = "cooled" }, { name = "moved" }]
+replicas = [
+  { repository = "hot", fileserver = "busy", since = "2d" },
+  { repository = "hot", fileserver = "calm", since = "2d" },
+  { repository = "mild", fileserver = "busy", since = "2d" },
+  { repository = "cooled", fileserver = "busy", since = "2d" },
+  { repository = "moved", fileserver = "busy", since = "1h" },
+]
+traffic_minutes = [
+  { minute = "1m ago", fileserver = "busy", dimension = "repository", repository = "hot", cpu_ms = "20m" },
+  { minute = "2m ago", fileserver = "busy", dimension = "repository", repository = "hot", cpu_ms = "20m" },
+  { minute = "1m ago", fileserver = "calm", dimension = "repository", repository = "hot", cpu_ms = "40m" },
+  { minute = "1m ago", fileserver = "busy", dimension = "repository", repository = "mild", cpu_ms = "20m" },
+  { minute = "20m ago", fileserver = "busy", dimension = "repository", repository = "cooled", cpu_ms = "40m" },
+  { minute = "1m ago", fileserver = "busy", dimension = "repository", repository = "moved", cpu_ms = "40m" },
+]
+expect = ["hot@busy"]
+"#;
+
+#[tokio::test]
+async fn policies_return_exactly_their_violations() {
+    for tables in scratch_databases().await {
+        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
+        for case in cases(POLICY_CASES) {
+            let mut goals = policies().map(|text| goal(text, source.engine()));
+            let goal = goals.find(|goal| goal.name == case.name).unwrap();
+            let diff = fixture::run(&mut scratch, &source, &goal, &case).await.unwrap();
+            assert_eq!(diff, None, "{} on {:?}", case.name, source.engine());
         }
         drop(scratch);
         tables.close().await;

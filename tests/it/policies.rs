@@ -1,7 +1,11 @@
 //! Applies the recipes in `docs/how-to/set-a-policy.md` to running fleets. Each must pass
 //! `goal check` without warnings, do what `trued plan` predicted, and then cause no more repairs.
 
+mod cookbook;
+mod zones;
+
 use serde_json::Value;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use trued_db::Database;
 use trued_db::testing::postgres_server;
@@ -10,6 +14,7 @@ use trued_testkit::fleet::TestFleet;
 use trued_testkit::goals::builtin;
 use trued_testkit::plans::{self, LiveReplicas};
 use trued_testkit::source::heavy;
+use trued_testkit::up::ReplicaInfo;
 use trued_testkit::{secs, wait_until_with_diagnostics};
 
 const PAGE: &str = include_str!("../../docs/how-to/set-a-policy.md");
@@ -46,6 +51,21 @@ fn edited(text: &str, heading: &str) -> String {
     text.replace(&side('-'), &side('+'))
 }
 
+/// The long timeouts keep a busy machine from looking like a failed fileserver. A killed agent
+/// refuses connections, so it is still noticed at once.
+const SETTINGS: &str = "[goals]\npoll_interval = \"1s\"\n\
+     [heartbeat]\ninterval = \"1s\"\ntimeout = \"30s\"\n\
+     [router]\nanonymous_reads = true\nanonymous_writes = true\n\
+     per_try_timeout = \"30s\"\ndeadline = \"60s\"\n";
+
+/// Uses PostgreSQL if there is a server, and otherwise SQLite.
+fn preferred_database(directory: &Path, name: &str) -> TestDatabase {
+    postgres_server().map_or_else(
+        || TestDatabase::sqlite(directory),
+        |server| TestDatabase::postgres(&server, name),
+    )
+}
+
 /// A fleet with direct access to its database.
 struct PolicyFleet {
     fleet: TestFleet,
@@ -56,16 +76,48 @@ struct PolicyFleet {
 impl PolicyFleet {
     /// Starts one fileserver in each of `racks`, and a worker.
     fn start(directory: &Path, url: &str, racks: &[usize], capacity: &str) -> Self {
-        let settings = "[goals]\npoll_interval = \"1s\"\n[heartbeat]\ninterval = \"1s\"\n";
-        let mut fleet = TestFleet::start(directory, url, 0, settings);
+        let mut test = Self::without_fileservers(directory, url, "");
         for (n, rack) in (1..).zip(racks) {
-            fleet.add_agent_in(n, *rack, capacity.to_owned());
+            test.fleet.add_agent_in(n, *rack, capacity.to_owned());
         }
+        test.fleet.wait_until_countable();
+        test
+    }
+
+    /// Starts a controller and a worker. `sections` are added to their configuration.
+    fn without_fileservers(directory: &Path, url: &str, sections: &str) -> Self {
+        let mut fleet = TestFleet::start(directory, url, 0, &format!("{SETTINGS}{sections}"));
         fleet.start_worker();
-        fleet.wait_until_countable();
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let db = runtime.block_on(Database::open(url)).unwrap();
         Self { fleet, db, runtime }
+    }
+
+    /// Adds fileservers in racks of their own, which join three zones in turn as with `trued up`.
+    fn add_in_zones(&mut self, numbers: RangeInclusive<usize>, capacity: &str) {
+        for n in numbers {
+            self.fleet.add_agent_in(n, n, capacity.to_owned());
+            let zone = format!("zone-{}", (n - 1) % 3 + 1);
+            self.fleet.run_ok(&["fileserver", "set-zone", &format!("rack-{n}"), "--zone", &zone]);
+        }
+        self.fleet.wait_until_countable();
+    }
+
+    /// Returns a repository's URL on the first router.
+    fn url(&self, name: &str) -> String {
+        format!("http://{}/{name}.git", self.fleet.router_address(1))
+    }
+
+    /// Returns N for each replica on `fs-N`, in order.
+    fn holders(&self, name: &str) -> Vec<usize> {
+        let replicas = self.fleet.replicas(name);
+        let mut numbers: Vec<_> = replicas.iter().map(ReplicaInfo::fileserver_number).collect();
+        numbers.sort_unstable();
+        numbers
+    }
+
+    fn live_replicas(&self) -> LiveReplicas {
+        LiveReplicas::read(|arguments| self.fleet.json(arguments))
     }
 
     /// Imports a repository of about `bytes` under each name.
@@ -113,15 +165,20 @@ impl PolicyFleet {
         self.evaluate(&[name.to_owned()]);
     }
 
-    /// Applies a goal, waits until the fleet has converged, and compares the outcome with the plan,
-    /// which it returns.
-    fn enforce(&self, text: &str) -> Value {
-        let live = || LiveReplicas::read(|arguments| self.fleet.json(arguments));
-        let before = live();
+    /// Applies a goal, waits until the fleet has converged, and compares the live replicas with the
+    /// plan, which it returns.
+    fn enforce_with_deletions(&self, text: &str) -> Value {
+        let before = self.live_replicas();
         let plan = self.plan(text);
         self.install(text);
         self.converge();
-        plans::assert_predicted(&plan, &before, &live());
+        plans::assert_predicted(&plan, &before, &self.live_replicas());
+        plan
+    }
+
+    /// Like [`Self::enforce_with_deletions`], for a goal that must delete nothing.
+    fn enforce(&self, text: &str) -> Value {
+        let plan = self.enforce_with_deletions(text);
         assert_eq!(plans::subjects(&plan, "deleted"), 0, "{plan:#}");
         assert!(plan["review"]["confirmation"].is_null(), "{plan:#}");
         plan
@@ -142,14 +199,25 @@ impl PolicyFleet {
         self.fleet.run(&command).status.success()
     }
 
-    /// Waits until all goals are met. Then asserts that the goals which have run repairs stay met
-    /// and that no attempt starts.
+    /// Returns the goals that can be met: all but those whose findings stay open after a
+    /// notification.
+    fn attainable_goals(&self) -> Vec<String> {
+        self.query(
+            r"SELECT goal
+                FROM goal_states
+               WHERE goal NOT IN (SELECT goal FROM findings WHERE notified_by IS NOT NULL)",
+        )
+    }
+
+    /// Waits until all attainable goals are met. Then asserts that those which have run repairs
+    /// stay met and that no attempt starts.
     fn converge(&self) {
         let mut attempts = Vec::new();
         self.wait_until("all goals are met", || {
             attempts = self.attempts();
             // Evaluating every goal is slow, so that waits until the fleet appears settled.
-            let pending = self.query(
+            let attainable = self.attainable_goals();
+            let mut pending = self.query(
                 r"SELECT goal
                     FROM goal_states
                    WHERE state <> 'met'
@@ -158,16 +226,22 @@ impl PolicyFleet {
                     FROM replicas
                    WHERE state = 'leaving'",
             );
+            pending.retain(|goal| attainable.contains(goal));
             self.query("SELECT goal FROM findings WHERE state IN ('ready', 'running')").is_empty()
-                && self.evaluate(&pending)
+                && self.evaluate(if pending.is_empty() { &attainable } else { &pending })
                 && pending.is_empty()
                 // An evaluation can close a finding before its attempt reaches the history.
                 && self.query("SELECT repair FROM attempts WHERE state <> 'queued'").is_empty()
                 && self.attempts() == attempts
         });
-        let active = self.query("SELECT DISTINCT goal FROM attempt_history");
-        for _ in 0..3 {
-            assert!(self.evaluate(&active), "{}", self.fleet.run_unchecked(&["backlog"]));
+        let repaired = self.query("SELECT DISTINCT goal FROM attempt_history");
+        let mut active = self.attainable_goals();
+        active.retain(|goal| repaired.is_empty() || repaired.contains(goal));
+        // Without names, the command would evaluate every goal.
+        if !active.is_empty() {
+            for _ in 0..3 {
+                assert!(self.evaluate(&active), "{}", self.fleet.run_unchecked(&["backlog"]));
+            }
         }
         assert_eq!(self.attempts(), attempts);
     }
@@ -232,10 +306,7 @@ impl PolicyFleet {
 #[test]
 fn replication_and_scrub_recipes_converge() {
     let directory = tempfile::tempdir().unwrap();
-    let database = postgres_server().map_or_else(
-        || TestDatabase::sqlite(directory.path()),
-        |server| TestDatabase::postgres(&server, "policies"),
-    );
+    let database = preferred_database(directory.path(), "policies");
     let test = PolicyFleet::start(directory.path(), &database.url, &[1, 2, 3, 4], "100GiB");
     test.import(100, &["prod/api", "team/site"]);
     test.import(512 << 10, &["large"]);

@@ -77,7 +77,7 @@ impl Receiver {
 }
 
 /// Reads a request and verifies its signature. Returns `None` if the sender was killed meanwhile.
-fn read_event(stream: &TcpStream) -> Option<Value> {
+pub fn read_event(stream: &TcpStream) -> Option<Value> {
     let mut reader = BufReader::new(stream);
     let lines = reader.by_ref().lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();

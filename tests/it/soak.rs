@@ -115,6 +115,7 @@ fn create_fleet(url: &str, repositories: u64) {
         repositories: i64::try_from(repositories).expect("too many repositories"),
         fileservers: 300,
         racks: 30,
+        zones: 0,
         replication_factor: 3,
         stale_per_million: 100,
         seed: 1,

@@ -116,6 +116,7 @@ fn candidate(state: &State, at: usize, ready: bool) -> PotentialVoter {
     PotentialVoter {
         fileserver: id(at),
         rack: RackId(i64::try_from(at).unwrap()),
+        zone: None,
         state: ReplicaState::Live,
         intent: Intent::Serve,
         counts: true,

@@ -3,9 +3,10 @@
 use trued_model::ByteSize;
 use trued_model::fleet::{Fileserver, Health, Intent};
 use trued_model::id::FileserverId;
-use trued_model::placement::{NewRepository, Placement, Selection};
+use trued_model::placement::{NewRepository, Placement, RuleResult, Selection};
 
 /// Takes the first fileservers that are online and serving, and have reported a capacity.
+/// Those that a rule forbids come last, or not at all if the rule is strict.
 #[derive(Debug, Clone, Copy)]
 pub struct FirstAvailable;
 
@@ -15,6 +16,7 @@ impl Placement for FirstAvailable {
         repository: &NewRepository,
         eligible: &[&Fileserver],
         retained: Vec<FileserverId>,
+        rules: &[RuleResult],
         _seed: u64,
     ) -> Selection {
         let mut fileservers = retained;
@@ -23,6 +25,8 @@ impl Placement for FirstAvailable {
                 fileservers.push(fileserver.id);
             }
         }
+        fileservers.retain(|id| !rules.iter().any(|rule| rule.is_strict && rule.forbids(*id)));
+        fileservers.sort_by_key(|id| rules.iter().any(|rule| rule.forbids(*id)));
         fileservers.truncate(repository.replication_factor as usize);
         Selection { fileservers, shortfall: None }
     }

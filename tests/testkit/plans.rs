@@ -31,6 +31,14 @@ impl LiveReplicas {
         self.0.retain(|replica| !replica.ends_with(&suffix));
         self
     }
+
+    /// Leaves out a repository that is about to be removed, which a plan lists as `deleted`.
+    #[must_use]
+    pub fn without_repository(mut self, name: &str) -> Self {
+        let prefix = format!("{name}@");
+        self.0.retain(|replica| !replica.starts_with(&prefix));
+        self
+    }
 }
 
 /// Returns one of the plan's figures, such as `moved`.

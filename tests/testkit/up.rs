@@ -45,6 +45,13 @@ impl LocalFleet {
         Self { directory, environment: Vec::new(), process: None, arguments, keeps_defaults: false }
     }
 
+    /// Gives an [idle](Self::idle) fleet zones. Its racks join `zone-1`, `zone-2`, … in turn.
+    #[must_use]
+    pub fn zones(mut self, count: u16) -> Self {
+        self.arguments.extend(["--zones".to_owned(), count.to_string()]);
+        self
+    }
+
     /// Starts or restarts the fleet.
     pub fn launch(&mut self) {
         let mut command = trued();

@@ -211,6 +211,10 @@ pub struct SyntheticFleetArgs {
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(i64).range(1..=1_000))]
     #[arg(value_name = "N")]
     pub racks: i64,
+    /// Number of zones, each with the same number of racks. By default there are none.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..=1_000))]
+    #[arg(value_name = "N")]
+    pub zones: i64,
     /// Replication factor. Each replica is in a different rack.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(i64).range(1..=16))]
     #[arg(value_name = "N")]

@@ -215,6 +215,10 @@ async fn open_kept_database(
 }
 
 async fn generate_fleet(global: &GlobalArgs, args: &SyntheticFleetArgs) -> anyhow::Result<()> {
+    if args.zones > 0 && args.racks % args.zones != 0 {
+        let message = format!("{} racks cannot form {} equal zones", args.racks, args.zones);
+        return Err(CliError::usage(message).hint("make --racks a multiple of --zones").into());
+    }
     if args.replicas > args.racks || args.racks > args.fileservers {
         let message = format!(
             "{} replicas need as many racks, each with a fileserver; got {} racks and {} \
@@ -233,6 +237,7 @@ async fn generate_fleet(global: &GlobalArgs, args: &SyntheticFleetArgs) -> anyho
         repositories: args.repositories,
         fileservers: args.fileservers,
         racks: args.racks,
+        zones: args.zones,
         replication_factor: args.replicas,
         stale_per_million: args.stale,
         seed: args.seed,

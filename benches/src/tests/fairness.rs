@@ -33,6 +33,7 @@ async fn assert_fair(scratch: ScratchDatabase) {
         repositories: 40,
         fileservers: 4,
         racks: 4,
+        zones: 0,
         replication_factor: 3,
         stale_per_million: 0,
         seed: 1,

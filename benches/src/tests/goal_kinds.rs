@@ -16,6 +16,7 @@ async fn create_fleet(db: &Database) -> GoalEvaluator {
         repositories: 30,
         fileservers: 6,
         racks: 6,
+        zones: 0,
         replication_factor: 3,
         stale_per_million: 0,
         seed: 1,

@@ -22,6 +22,7 @@ async fn repack_is_due_after_more_than_twenty_pushes() {
             repositories: 2,
             fileservers: 3,
             racks: 3,
+            zones: 0,
             replication_factor: 3,
             stale_per_million: 0,
             seed: 1,

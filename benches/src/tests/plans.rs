@@ -43,6 +43,7 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("maintenance_leases::count_affected", "run on demand; reads every repository of a fileserver"),
     ("candidates::populations", "the background scan counts everything once per pass"),
     ("candidates::upper_bound", "finds the end of a batch by reading a fixed number of IDs"),
+    ("restrictions::page", "reads a fixed number of IDs from a given one, in order"),
     ("simulation::repositories_from", "reads a fixed number of IDs from a given one, in order"),
 ];
 
@@ -311,6 +312,8 @@ async fn no_full_scans_on_postgres() {
         repositories: 34_000,
         fileservers: 300,
         racks: 30,
+        // With two zones, the index of uneven repositories lists every repository.
+        zones: 2,
         replication_factor: 3,
         stale_per_million: 100,
         seed: 1,

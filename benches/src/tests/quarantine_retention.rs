@@ -24,6 +24,7 @@ async fn assert_retained_for_a_week(scratch: ScratchDatabase) {
         repositories: 4,
         fileservers: 4,
         racks: 4,
+        zones: 0,
         replication_factor: 3,
         stale_per_million: 0,
         seed: 1,

@@ -54,6 +54,7 @@ async fn batched_recheck_matches_evaluation_for_builtin_goals() {
             repositories: 12,
             fileservers: 6,
             racks: 6,
+            zones: 0,
             replication_factor: 3,
             stale_per_million: 200_000,
             seed: 1,

@@ -21,6 +21,7 @@ on_each_engine! {
             repositories: 40,
             fileservers: 6,
             racks: 3,
+            zones: 0,
             replication_factor: 2,
             stale_per_million: 0,
             seed: 1,

@@ -84,6 +84,7 @@ async fn builtin_goals_miss_no_violation_outside_candidates() {
             repositories: 900,
             fileservers: 24,
             racks: 12,
+            zones: 0,
             replication_factor: 3,
             stale_per_million: 100_000,
             seed: 1,

@@ -33,13 +33,14 @@ pub use access::{
 pub use engine::{address, health, query};
 pub use health::DatabaseHealth;
 pub use policy::{
-    debug_rules, fleet_settings, goal_overrides, limits, pauses, quota_overrides, routing_rules,
+    debug_rules, fleet_settings, goal_overrides, limits, pauses, quota_overrides, restrictions,
+    routing_rules,
 };
 pub use reconcile::{
     attempts, budgets, candidates, change_probes, circuit_breakers, events, findings, goals,
     history, leases, programs, revisions,
 };
-pub use serving::{push_events, pushes, route_leases, routing, traffic_minutes};
+pub use serving::{pushes, route_leases, routing, traffic_minutes, use_times, webhook_events};
 pub use storage::{
     backups, inventory, lfs, maintenance, mirrors, prunes, purges, quarantine, rebuild,
     removal_markers, removals, removed_replicas, replicas, repositories, scrubs,

@@ -6,4 +6,5 @@ pub mod goal_overrides;
 pub mod limits;
 pub mod pauses;
 pub mod quota_overrides;
+pub mod restrictions;
 pub mod routing_rules;

@@ -1,7 +1,8 @@
 //! What routers read and write to serve Git clients: routes, pushes, push events and traffic.
 
-pub mod push_events;
 pub mod pushes;
 pub mod route_leases;
 pub mod routing;
 pub mod traffic_minutes;
+pub mod use_times;
+pub mod webhook_events;

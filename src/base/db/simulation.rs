@@ -190,10 +190,13 @@ impl SimulationDatabase {
     pub async fn add(&self, name: &str, new: &NewFileserver, capacity: ByteSize) -> Result<()> {
         let query = self.database.write(
             r"/* simulation::add_rack, simulation */
-              INSERT OR IGNORE INTO racks (name)
-              VALUES ($1)",
+              INSERT INTO racks (name, zone)
+              VALUES ($1, $2)
+                  ON CONFLICT (name) DO UPDATE
+                 SET zone = excluded.zone
+               WHERE racks.zone IS NULL AND excluded.zone IS NOT NULL",
         );
-        run(query.bind(new.rack.as_str())).await?;
+        run(query.bind(new.rack.as_str()).bind(new.zone.as_deref())).await?;
         let query = self.database.write(
             r"/* simulation::add_fileserver, simulation */
               INSERT INTO fileservers

@@ -37,18 +37,20 @@ mod operator_actions;
 mod overrides;
 mod policy;
 mod prunes;
-mod push_events;
 mod pushes;
 mod quota_overrides;
 mod rebuild;
 mod removals;
 mod replicas;
 mod repository_ids;
+mod restrictions;
 mod revisions;
 mod routing;
 mod row_limit;
 mod statements;
 mod traffic_minutes;
+mod use_times;
+mod webhook_events;
 
 /// Runs a test body on each available engine.
 macro_rules! on_each_engine {

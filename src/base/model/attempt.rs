@@ -78,8 +78,8 @@ impl AttemptState {
 /// The properties of a repair that a goal is validated against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RepairSignature {
-    /// The kind of subject that the repair applies to.
-    pub subject: SubjectKind,
+    /// The kind of subject that the repair applies to, or `None` for any.
+    pub subject: Option<SubjectKind>,
     pub step: Step,
 }
 
@@ -103,7 +103,7 @@ impl FactorChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
     pub step: Step,
-    /// The target repository. Only an operator-supplied program may have none.
+    /// The target repository. A notification has none, and a program may have none.
     pub repository_id: Option<RepositoryId>,
     /// The fileserver to copy from.
     pub source_id: Option<FileserverId>,

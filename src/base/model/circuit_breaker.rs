@@ -55,6 +55,11 @@ pub fn name_for_rack(rack: &str) -> String {
     format!("rack:{rack}")
 }
 
+/// Returns the name of a zone's breaker.
+pub fn name_for_zone(zone: &str) -> String {
+    format!("zone:{zone}")
+}
+
 /// Returns the counter that gives the default population for a subject kind. Keys have none.
 pub const fn population_counter(kind: SubjectKind) -> Option<&'static str> {
     match kind {
@@ -184,12 +189,14 @@ impl CircuitBreaker {
         !self.tripped && self.approved_at.is_none()
     }
 
-    /// Returns whether an offline or rack breaker is still tripped although its fileservers are
-    /// back or no longer awaited.
+    /// Returns whether an offline, rack or zone breaker is still tripped although its fileservers
+    /// are back or no longer awaited.
     pub fn is_resetting(&self) -> bool {
         self.tripped
             && self.clear_since.is_some()
-            && (self.name == OFFLINE || self.name.starts_with("rack:"))
+            && (self.name == OFFLINE
+                || self.name.starts_with("rack:")
+                || self.name.starts_with("zone:"))
     }
 
     /// Returns the goal name of a goal or removals breaker.

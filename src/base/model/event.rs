@@ -1,8 +1,9 @@
 //! Fleet events that operators are notified of immediately.
 
+use crate::goal::Severity;
 use crate::humanize::is_bidi_override;
 use crate::{Timestamp, keyword_enum};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 keyword_enum!(
     /// The kinds of event that a webhook can deliver.
@@ -17,6 +18,8 @@ keyword_enum!(
         Stuck = "stuck",
         /// A draining fileserver is now empty and idle.
         DrainDone = "drain-done",
+        /// A finding's repair is `notify`. Sent from the outbox.
+        Notification = "notification",
         /// A push committed. Sent from the outbox, and only to webhooks that list this kind.
         Push = "push",
     }
@@ -33,6 +36,9 @@ pub struct FleetEvent {
     /// The related goal, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub goal: Option<String>,
+    /// The goal's severity. Unknown once the goal is deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub severity: Option<Severity>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<i64>,
     /// The first few findings.
@@ -54,11 +60,78 @@ impl FleetEvent {
             at,
             text: sanitize_for_chat(text),
             goal: None,
+            severity: None,
             count: None,
             findings: Vec::new(),
             name: None,
             tripped: None,
         }
+    }
+
+    /// Creates the event that the `notify` step sends.
+    pub fn notification(
+        goal: &str,
+        severity: Severity,
+        finding: EventFinding,
+        at: Timestamp,
+    ) -> Self {
+        let subject = finding.display_name();
+        let text = match &finding.reason {
+            Some(reason) => format!("goal {goal}: {subject}: {reason}"),
+            None => format!("goal {goal}: {subject}"),
+        };
+        Self {
+            goal: Some(goal.to_owned()),
+            severity: Some(severity),
+            count: Some(1),
+            findings: vec![finding],
+            ..Self::new(FleetEventKind::Notification, at, &text)
+        }
+    }
+}
+
+/// Selects the goals whose events a webhook receives.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GoalFilter {
+    /// Empty means every goal.
+    pub goals: Vec<GoalPattern>,
+    pub min_severity: Severity,
+}
+
+impl GoalFilter {
+    /// An unknown severity passes, because a needless event does less harm than a missing one.
+    pub fn accepts(&self, goal: &str, severity: Option<Severity>) -> bool {
+        (self.goals.is_empty() || self.goals.iter().any(|pattern| pattern.matches(goal)))
+            && severity.is_none_or(|severity| severity >= self.min_severity)
+    }
+}
+
+/// A goal's name, or a prefix followed by `*`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GoalPattern(String);
+
+impl GoalPattern {
+    fn matches(&self, goal: &str) -> bool {
+        self.0.strip_suffix('*').map_or(self.0 == goal, |prefix| goal.starts_with(prefix))
+    }
+}
+
+impl std::str::FromStr for GoalPattern {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let prefix = text.strip_suffix('*').unwrap_or(text);
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+        if text.is_empty() || !prefix.bytes().all(is_allowed) {
+            return Err(format!("{text:?} is not a goal's name, or a prefix followed by *"));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
+impl std::fmt::Display for GoalPattern {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
     }
 }
 
@@ -91,9 +164,34 @@ pub struct EventFinding {
     pub reason: Option<String>,
 }
 
+impl EventFinding {
+    /// Describes the subject by repository and fileserver name, where available.
+    pub fn display_name(&self) -> String {
+        match (&self.repository, &self.fileserver) {
+            (Some(repository), Some(fileserver)) => format!("{repository} on {fileserver}"),
+            (Some(name), None) | (None, Some(name)) => name.clone(),
+            (None, None) => self.subject.clone(),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn filter_requires_a_matching_name_and_severity() {
+        let goals = ["small", "team-*"].map(|text| text.parse().unwrap()).to_vec();
+        let filter = GoalFilter { goals, min_severity: Severity::Normal };
+        assert!(filter.accepts("small", Some(Severity::Normal)));
+        assert!(filter.accepts("team-a", Some(Severity::High)));
+        assert!(filter.accepts("team-a", None));
+        assert!(!filter.accepts("smaller", Some(Severity::High)));
+        assert!(!filter.accepts("small", Some(Severity::Low)));
+        for invalid in ["", "*-a", "a**", "a b"] {
+            assert!(invalid.parse::<GoalPattern>().is_err(), "{invalid}");
+        }
+    }
 
     #[test]
     fn neutralizes_chat_mentions_and_links() {

@@ -181,7 +181,7 @@ pub struct Finding {
     pub goal: String,
     /// The subject that violates the goal.
     pub subject: Subject,
-    /// Repair name, or `None` if the finding is only reported.
+    /// Repair name, or `None` if the finding is only reported or was notified.
     pub repair: Option<String>,
     /// The priority class in which the finding is queued.
     pub priority_class: PriorityClass,

@@ -127,6 +127,8 @@ pub struct Fileserver {
     pub name: String,
     pub rack_id: RackId,
     pub rack: String,
+    /// The zone of its rack. Racks without one together form the unnamed zone.
+    pub zone: Option<String>,
     /// Base URL of the agent, without a trailing slash.
     pub url: String,
     /// Keys that the agent may present: one, two during a rotation, or none if it was revoked.
@@ -185,6 +187,7 @@ impl<R: EngineRow> FromRow<'_, R> for Fileserver {
             name: row.read("name")?,
             rack_id: row.read("rack_id")?,
             rack: row.read("rack")?,
+            zone: row.read("zone")?,
             url: row.read("url")?,
             keys: AgentKeys::from_row(row)?.0,
             intent: row.read("intent")?,

@@ -101,7 +101,7 @@ keyword_enum!(
         NoReplica = "NO_REPLICA",
         /// The returned repositories have only one healthy replica.
         LastReplica = "LAST_REPLICA",
-        /// The data on the returned fileservers would not fit elsewhere after a rack failure.
+        /// The data on the returned fileservers would not fit elsewhere if they failed.
         HeadroomLow = "HEADROOM_LOW",
         /// The returned repositories have LFS objects of which no intact copy is left.
         LfsLost = "LFS_LOST",

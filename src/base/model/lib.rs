@@ -48,6 +48,7 @@ pub mod step;
 mod time;
 pub mod traffic;
 pub mod units;
+pub mod window;
 pub mod wire;
 
 pub use time::{Millis, Timestamp};

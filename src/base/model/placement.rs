@@ -1,10 +1,15 @@
-//! The interface between creating a repository and choosing its fileservers. The planner implements
-//! it, and the process wiring passes it to the code that creates repositories.
+//! The interface between creating a repository and choosing its fileservers. The process wiring
+//! implements it with the planner and the goals.
+
+use std::collections::BTreeSet;
+use std::pin::Pin;
+use std::sync::Arc;
 
 use crate::ByteSize;
 use crate::finding::Deferral;
 use crate::fleet::{Fileserver, ObjectFormat};
 use crate::id::FileserverId;
+use crate::labels::Labels;
 
 /// A repository that is about to be created.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,6 +19,26 @@ pub struct NewRepository {
     pub replication_factor: u32,
     /// Estimated size of one replica. 0 for an empty repository.
     pub bytes: ByteSize,
+    pub labels: Labels,
+}
+
+/// The result of one placement rule for one repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RuleResult {
+    pub goal: String,
+    /// Whether the rule holds even at the cost of redundancy.
+    pub is_strict: bool,
+    /// The fileservers that must not store the repository. After a failure, those that the rule
+    /// last forbade; for a strict rule, all that it is not known to allow.
+    pub forbidden: Arc<BTreeSet<FileserverId>>,
+    /// Why the rule's query failed.
+    pub error: Option<Arc<str>>,
+}
+
+impl RuleResult {
+    pub fn forbids(&self, id: FileserverId) -> bool {
+        self.forbidden.contains(&id)
+    }
 }
 
 /// The fileservers chosen for a new repository.
@@ -25,15 +50,30 @@ pub struct Selection {
     pub shortfall: Option<Deferral>,
 }
 
+/// The results of all enforced rules, or why it is unknown which rules there are.
+pub type RuleResultsFuture<'a> =
+    Pin<Box<dyn Future<Output = Result<Vec<RuleResult>, String>> + Send + 'a>>;
+
 /// Chooses where new repositories are stored.
 pub trait Placement: std::fmt::Debug + Send + Sync {
-    /// Extends `retained` with `eligible` fileservers, up to the replication factor. `seed` breaks
-    /// ties.
+    /// Evaluates the enforced placement rules for a repository that does not exist yet. The results
+    /// cover `fileservers`, which the caller must have read before. By default there are no rules.
+    fn evaluate_rules<'a>(
+        &'a self,
+        _repository: &'a NewRepository,
+        _fileservers: &'a [Fileserver],
+    ) -> RuleResultsFuture<'a> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// Extends `retained` with `eligible` fileservers, up to the replication factor. Never returns
+    /// one that a strict rule forbids. `seed` breaks ties.
     fn choose(
         &self,
         repository: &NewRepository,
         eligible: &[&Fileserver],
         retained: Vec<FileserverId>,
+        rules: &[RuleResult],
         seed: u64,
     ) -> Selection;
 

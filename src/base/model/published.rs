@@ -4,7 +4,7 @@
 //! if a table is in none of them.
 
 /// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 55] = [
+pub const PUBLISHED: [&str; 64] = [
     "adoptions",
     "attempt_history",
     "attempts",
@@ -20,6 +20,7 @@ pub const PUBLISHED: [&str; 55] = [
     "due_backups",
     "evaluations",
     "expirable_backup_chains",
+    "failure_domains",
     "fileserver_flows",
     "fileserver_labels",
     "fileserver_usage",
@@ -27,6 +28,8 @@ pub const PUBLISHED: [&str; 55] = [
     "finding_history",
     "findings",
     "fleet_settings",
+    "forbidden_copies",
+    "forbidden_placements",
     "goal_backlogs",
     "goal_settings",
     "goal_states",
@@ -45,8 +48,6 @@ pub const PUBLISHED: [&str; 55] = [
     "placements",
     "possible_placements",
     "prune_requests",
-    "push_events",
-    "push_subscriptions",
     "pushes",
     "quarantine",
     "racks",
@@ -56,10 +57,18 @@ pub const PUBLISHED: [&str; 55] = [
     "repositories",
     "repository_labels",
     "repository_redundancy",
+    "restriction_verdicts",
+    "restriction_zones",
+    "restrictions",
+    "spread_options",
     "surplus_replicas",
     "tombstones",
     "traffic",
     "traffic_minutes",
+    "uneven_repositories",
+    "webhook_events",
+    "webhook_subscriptions",
+    "zone_evenness",
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
@@ -90,11 +99,16 @@ pub const PRIVATE: [&str; 22] = [
 
 /// Dashboard views, whose stable columns are documented in `docs/reference/views.md`. The dashboard
 /// role can read only these.
-pub const DASHBOARDS: [&str; 8] = [
+pub const DASHBOARDS: [&str; 13] = [
     "dashboard_views",
+    "closed_findings",
     "fileserver_status",
+    "goal_evaluations",
     "goal_status",
     "impaired_repositories",
+    "labelled_fileservers",
+    "labelled_repositories",
+    "open_findings",
     "repair_backlog",
     "repair_history",
     "repository_health",

@@ -1,7 +1,7 @@
 //! Rows of the operator's reports. The database returns them, and the API serves them unchanged.
 
 use crate::attempt::AttemptState;
-use crate::finding::FindingState;
+use crate::finding::{Deferral, FindingState};
 use crate::fleet::Availability;
 use crate::traffic::TrafficTotals;
 use crate::{ByteSize, Millis, Timestamp, keyword_enum};
@@ -95,7 +95,17 @@ impl BacklogRow {
     /// The repair's progress or deferral reason. Empty if dispatch has not considered the finding
     /// yet.
     pub fn status_text(&self) -> &str {
-        self.progress.as_deref().or(self.wait_reason.as_deref()).unwrap_or_default()
+        let wait_reason = self.wait_reason.as_deref().filter(|_| !self.is_notified());
+        self.progress.as_deref().or(wait_reason).unwrap_or_default()
+    }
+
+    /// Returns what to show instead of the state of a finding that has no repair.
+    pub fn reported_as(&self) -> &'static str {
+        if self.is_notified() { "notified" } else { "report only" }
+    }
+
+    pub fn is_notified(&self) -> bool {
+        self.wait_reason == Some(Deferral::Notified.to_string())
     }
 }
 

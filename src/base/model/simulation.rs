@@ -21,9 +21,9 @@ const EXAMPLES: usize = 5;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Scenario {
-    /// Fileservers or racks that fail and do not return.
+    /// Fileservers, racks or zones that fail and do not return.
     pub lose: Vec<String>,
-    /// Fileservers or racks to evacuate.
+    /// Fileservers, racks or zones to evacuate.
     pub evacuate: Vec<String>,
     /// Empty fileservers to add.
     pub add: Vec<NewFileserver>,
@@ -34,6 +34,9 @@ pub struct Scenario {
 pub struct NewFileserver {
     /// An existing or a new rack.
     pub rack: String,
+    /// The rack's zone. The default is the zone that the rack is already in, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// The default is the median of the fleet.
     #[serde(default)]
     pub capacity: Option<ByteSize>,
@@ -42,11 +45,15 @@ pub struct NewFileserver {
 }
 
 impl NewFileserver {
-    /// Checks the rack, the capacity and the labels.
+    /// Checks the rack, the zone, the capacity and the labels.
     pub fn check(&self) -> Result<(), String> {
         let is_allowed = |c: char| c.is_ascii_graphic() && c != '=';
-        if self.rack.is_empty() || self.rack.len() > 255 || !self.rack.chars().all(is_allowed) {
+        let is_name = |name: &str| (1..=255).contains(&name.len()) && name.chars().all(is_allowed);
+        if !is_name(&self.rack) {
             return Err("a new fileserver starts with its rack, as in rack-4,capacity=4TiB".into());
+        }
+        if let Some(zone) = self.zone.as_deref().filter(|zone| !is_name(zone)) {
+            return Err(format!("{zone:?} is not a valid name for a zone"));
         }
         if self.capacity == Some(ByteSize::ZERO) {
             return Err("the capacity of a new fileserver must not be 0".into());
@@ -58,7 +65,7 @@ impl NewFileserver {
 impl FromStr for NewFileserver {
     type Err = String;
 
-    /// Parses `RACK[,capacity=SIZE][,KEY=VALUE]...`.
+    /// Parses `RACK[,zone=ZONE][,capacity=SIZE][,KEY=VALUE]...`.
     fn from_str(text: &str) -> Result<Self, String> {
         let mut parts = text.split(',');
         let mut new = Self { rack: parts.next().unwrap_or_default().to_owned(), ..Self::default() };
@@ -68,6 +75,8 @@ impl FromStr for NewFileserver {
             let is_repeated = if key == "capacity" {
                 let capacity = value.parse::<ByteSize>().map_err(|error| error.to_string())?;
                 new.capacity.replace(capacity).is_some()
+            } else if key == "zone" {
+                new.zone.replace(value.to_owned()).is_some()
             } else {
                 new.labels.insert(key.to_owned(), value.to_owned()).is_some()
             };
@@ -104,6 +113,8 @@ pub struct SimulationReport {
     pub lowered: u64,
     /// Subjects for which a program runs.
     pub programs: u64,
+    /// Findings about which webhooks are notified.
+    pub notifications: u64,
     /// Time spent working, without grace periods and other delays.
     pub duration_ms: Millis,
     /// The limit that determines the duration.
@@ -112,11 +123,15 @@ pub struct SimulationReport {
     pub disks: Vec<DiskChange>,
     /// Findings that cannot be repaired.
     pub blocked: Vec<SubjectGroup>,
-    /// Purges, expired backups, surplus replicas, and programs that are not harmless.
+    /// Removed repositories, purges, expired backups, surplus replicas, and programs that are not
+    /// harmless.
     pub deleted: Vec<SubjectGroup>,
     pub conflicts: Vec<GoalConflict>,
     /// Circuit breakers that will trip. The figures assume that they are approved.
     pub approvals: Vec<String>,
+    /// Maintenance windows that the work waits for. The figures assume that they are open.
+    #[serde(default)]
+    pub windows: Vec<String>,
     /// Attempts that also happen without the change.
     pub pending_anyway: u64,
     /// Set if the figures are scaled from a sample.
@@ -213,6 +228,7 @@ impl SimulationReport {
             ("raise", self.raised, "replication factor"),
             ("lower", self.lowered, "replication factor"),
             ("run", self.programs, "program"),
+            ("send", self.notifications, "notification"),
         ] {
             if count > 0 {
                 add(label, format_count(count, noun));
@@ -224,6 +240,9 @@ impl SimulationReport {
         if self.delayed_removals > 0 {
             let removals = format_count(self.delayed_removals, "removal");
             add("wait", format!("{removals} after a grace period, which the duration leaves out"));
+        }
+        for window in &self.windows {
+            add("window", window.clone());
         }
         for (label, groups) in [("blocked", &self.blocked), ("delete", &self.deleted)] {
             for group in groups {

@@ -48,6 +48,10 @@ keyword_enum!(
         ScrubLfs = "scrub-lfs",
         /// Update a mirror from its upstream.
         PullMirror = "pull-mirror",
+        /// Remove a repository, which can be undeleted until it is purged.
+        RemoveRepository = "remove-repository",
+        /// Send one event about the finding to the webhooks that match its goal.
+        Notify = "notify",
         /// Run an operator-supplied program.
         Exec = "exec",
     }
@@ -106,6 +110,10 @@ impl Step {
                 ..Row::for_repository(Background)
             },
             Self::ScrubLfs => Row::for_repository(Maintenance),
+            Self::RemoveRepository => {
+                Row { is_destructive: true, ..Row::for_repository(Uninterrupted) }
+            }
+            Self::Notify => Row::new(None, Uninterrupted),
             Self::Exec => Row { runs_program: true, ..Row::new(None, Uninterrupted) },
         }
     }

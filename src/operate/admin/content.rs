@@ -12,3 +12,4 @@ pub mod push_log;
 pub mod refs;
 pub mod removals;
 pub mod repositories;
+pub(crate) mod strict_rules;

@@ -43,8 +43,8 @@ pub(crate) fn positive_duration(requested: Millis, max: Duration) -> Option<Dura
     duration_within(requested, Duration::from_millis(1)..=max)
 }
 
-/// Validates the name of a component, fileserver or rack. Names must be short and safe in logs,
-/// labels and paths.
+/// Validates the name of a component, fileserver, rack or zone. Names must be short and safe in
+/// logs, labels and paths.
 pub fn check_name(kind: &str, name: &str) -> Result<(), AdminError> {
     let is_allowed =
         |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '.' | '_');
@@ -56,6 +56,12 @@ pub fn check_name(kind: &str, name: &str) -> Result<(), AdminError> {
         "{name:?} is not a valid name for {kind}: use at most {MAX_NAME_LEN} lower-case letters, \
          digits, '-', '.' or '_'"
     )))
+}
+
+/// Validates the names of a rack and, if it has one, its zone.
+pub fn check_rack(rack: &str, zone: Option<&str>) -> Result<(), AdminError> {
+    check_name("a rack", rack)?;
+    zone.map_or(Ok(()), |zone| check_name("a zone", zone))
 }
 
 pub(crate) fn check_key(component: &Component) -> Result<(), AdminError> {

@@ -70,6 +70,16 @@ operations! {
         request: Json<SetWeightRequest>,
         response: ChangeResponse,
     }
+
+    SetZone {
+        id: "fileservers_set_zone",
+        summary: "Set or remove the zone of racks, all or none",
+        method: Post,
+        path: "/racks/zone",
+        role: Admin,
+        request: Json<SetZoneRequest>,
+        response: ChangeResponse,
+    }
 }
 
 /// All fileservers.
@@ -86,6 +96,9 @@ pub struct FileserverSummary {
     pub name: String,
     /// The fileserver's rack.
     pub rack: String,
+    /// The zone of its rack. Absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// Desired state, set by operators.
     pub intent: Intent,
     /// Last observed health.
@@ -155,6 +168,9 @@ pub struct AddFileserverRequest {
     pub name: String,
     /// The fileserver's rack.
     pub rack: String,
+    /// The zone of its rack. A rack without a zone adopts it, and any other must already be in it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// URL of the fileserver's agent.
     pub url: String,
     /// The agent's public key. The CLI generates the key pair; the private key is never sent.
@@ -187,6 +203,22 @@ pub struct SetIntentRequest {
 pub struct SetUrlRequest {
     /// URL of the fileserver's agent.
     pub url: String,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Request to change the zone of racks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetZoneRequest {
+    /// Rack names.
+    pub racks: Vec<String>,
+    /// The new zone, or null for none.
+    pub zone: Option<String>,
     /// Reason for the audit log.
     #[serde(default)]
     pub reason: Option<String>,

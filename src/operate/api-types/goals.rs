@@ -87,6 +87,9 @@ pub struct GoalDetails {
     pub repair: Option<String>,
     /// Severity for alerting.
     pub severity: Option<Severity>,
+    /// The times at which repairs may start, if they are restricted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub window: Option<String>,
     /// Evaluation schedule; null if the default applies.
     pub schedule: Option<String>,
     /// The default schedule, if it applies and is known. Only in `show`.

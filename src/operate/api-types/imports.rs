@@ -8,6 +8,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::grant::{Endpoint, SignedReceipt};
 use trued_model::id::RepositoryId;
 use trued_model::key::PublicKey;
+use trued_model::labels::Labels;
 use utoipa::ToSchema;
 
 operations! {
@@ -76,6 +77,9 @@ pub struct PlanImportRequest {
     pub replication_factor: Option<u32>,
     /// Estimated size of one replica.
     pub bytes: ByteSize,
+    /// Labels that the repository starts with. Placement rules see them.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    pub labels: Labels,
     /// The key that the uploading client presents to agents. The grants are valid only with it.
     pub client_key: PublicKey,
     /// Fileservers that ran out of space during the upload and must be replaced.

@@ -128,6 +128,9 @@ pub struct JoinRequest {
 pub struct JoiningFileserver {
     /// Rack that the fileserver is in.
     pub rack: String,
+    /// Zone that the rack is in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
     /// URL at which other components reach the agent.
     pub url: String,
 }

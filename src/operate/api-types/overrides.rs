@@ -162,7 +162,7 @@ pub struct ResumeGoalRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetOverridesRequest {
-    /// Key-value pairs to set. Keys are `mode`, `schedule`, `breaker` and `param.<name>`.
+    /// Key-value pairs to set. Keys are `mode`, `schedule`, `window`, `breaker` and `param.<name>`.
     #[serde(default)]
     pub set: Vec<(String, String)>,
     /// Keys to unset.

@@ -175,6 +175,18 @@ pub struct RepositoryDetails {
     pub version: i64,
     /// The authoritative checksum, in display form.
     pub checksum: Option<String>,
+    /// When the repository was created, or restored from a backup or from the disks.
+    #[serde(default)]
+    pub created_at: Option<Timestamp>,
+    /// Time of the last push; null if none is known.
+    #[serde(default)]
+    pub last_pushed_at: Option<Timestamp>,
+    /// Time of the last read by a client, up to an hour early; null if none is known.
+    #[serde(default)]
+    pub last_read_at: Option<Timestamp>,
+    /// The latest of the creation, an undelete, a push and a read.
+    #[serde(default)]
+    pub last_used_at: Option<Timestamp>,
     /// When the repository was removed. Its replicas have not served requests since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub removed_at: Option<Timestamp>,

@@ -103,11 +103,41 @@ pub struct CircuitBreakerStatus {
     pub held: i64,
 }
 
+/// Where lists show a goal. They show the groups in this order.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema,
+)]
+#[serde(rename_all = "kebab-case")]
+pub enum GoalGroup {
+    /// An operator wrote the goal, or replaced its file.
+    #[default]
+    Own,
+    /// The goal is built in and has parameters.
+    Tunable,
+    /// The goal is built in and has nothing to tune.
+    Internal,
+}
+
+impl GoalGroup {
+    pub const ALL: [Self; 3] = [Self::Own, Self::Tunable, Self::Internal];
+
+    pub const fn title(self) -> &'static str {
+        match self {
+            Self::Own => "Your goals",
+            Self::Tunable => "Built-in goals with parameters",
+            Self::Internal => "Engine internals",
+        }
+    }
+}
+
 /// State of one goal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct GoalSummary {
     /// Goal name.
     pub name: String,
+    /// Where lists show the goal.
+    #[serde(default)]
+    pub group: GoalGroup,
     /// Whether the goal is met, unmet or unknown.
     pub state: GoalState,
     /// Whether the goal is met only because its population is 0. Only in the goal list.
@@ -123,7 +153,8 @@ pub struct GoalSummary {
     pub duration_ms: Option<Millis>,
     /// Why the last evaluation failed.
     pub error: Option<String>,
-    /// The health code that the goal raises while it has findings, if any.
+    /// The health code that the goal raises while it has findings, if any. It is `routine` while
+    /// they wait for a window.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<GoalHealthCode>,
     /// The goal's pause, which blocks its repairs, if any.
@@ -132,6 +163,11 @@ pub struct GoalSummary {
 }
 
 impl GoalSummary {
+    /// Whether the goal is unmet, unknown, invalid or paused.
+    pub fn is_notable(&self) -> bool {
+        self.state != GoalState::Met || self.error.is_some() || self.is_paused()
+    }
+
     /// Whether the goal's findings are routine work, which raises no warning.
     pub fn is_routine(&self) -> bool {
         self.health == Some(GoalHealthCode::Routine)
@@ -149,7 +185,7 @@ pub struct BacklogSummary {
     pub ready: i64,
     /// Findings with an active attempt.
     pub running: i64,
-    /// Findings blocked by a circuit breaker or a pause.
+    /// Findings blocked by a circuit breaker, a pause or a closed window.
     pub held: i64,
     /// Findings that need manual intervention.
     pub stuck: i64,

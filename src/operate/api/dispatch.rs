@@ -64,6 +64,7 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             SetIntent => fileservers::set_intent,
             SetUrl => fileservers::set_url,
             SetWeight => fileservers::set_weight,
+            SetZone => fileservers::set_zone,
         }
         GitTokenOperation {
             ListGitTokens => git_tokens::list,

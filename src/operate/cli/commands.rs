@@ -98,7 +98,7 @@ pub enum Command {
     JoinToken(join_token::JoinTokenCommand),
     /// Manage the SSH keys of Git clients.
     SshKey(ssh_key::SshKeyCommand),
-    /// Unsubscribe a removed webhook from push events.
+    /// Unsubscribe a removed webhook from push events and notifications.
     Webhook(webhook::WebhookCommand),
     /// Create, import, inspect, change and remove repositories.
     Repo(repo::RepoCommand),

@@ -46,6 +46,8 @@ pub struct AgentJoinOptions {
     pub listen: SocketAddr,
     /// Rack. Defaults to the short host name.
     pub rack: Option<String>,
+    /// Zone that the rack is in.
+    pub zone: Option<String>,
     /// URL at which other components reach the agent. Derived from `listen` by default.
     pub url: Option<String>,
 }
@@ -83,7 +85,10 @@ pub async fn ensure_credentials(
         None => None,
     };
 
-    let fileserver = agent.map(|agent| locate_agent(agent.listen, agent.rack, agent.url));
+    let fileserver = agent.map(|agent| JoiningFileserver {
+        zone: agent.zone,
+        ..locate_agent(agent.listen, agent.rack, agent.url)
+    });
     let key = PendingKey::open(path)?;
     let request = JoinRequest { token, name, role, fileserver, fleet };
     let membership = request_membership(url, &key, &request).await?;
@@ -104,6 +109,12 @@ fn log_ignored_flags(path: &Path, options: &JoinOptions) {
             "--name is ignored: {} contains the credentials of {component}; to join under another \
              name, use another --credentials file",
             path.display()
+        );
+    }
+    if options.agent.as_ref().is_some_and(|agent| agent.zone.is_some()) {
+        tracing::info!(
+            "--zone is ignored because {component} has joined already; change the zone of its \
+             rack with `trued fileserver set-zone`"
         );
     }
     // An agent does not know its registered location, so it cannot detect a difference.
@@ -220,6 +231,7 @@ fn locate_agent(
     };
     JoiningFileserver {
         rack: rack.unwrap_or_else(|| default_name(Role::Agent)),
+        zone: None,
         url: url.unwrap_or_else(default_url),
     }
 }

@@ -16,6 +16,7 @@ mod listeners;
 pub mod local;
 mod membership;
 mod notify;
+mod placement;
 mod probes;
 pub mod process;
 pub mod settings;

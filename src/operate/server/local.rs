@@ -67,10 +67,18 @@ pub struct LocalFleetOptions {
     pub data: PathBuf,
     /// Number of fileservers.
     pub fileservers: u16,
+    /// Number of zones to deal the racks without a zone into, or 0 to leave them as they are.
+    pub zones: u16,
     /// Whether an agent that exits is restarted.
     pub respawn: bool,
     /// Command-line flags that give the agents the log level and format of this process.
     pub log_flags: Vec<String>,
+}
+
+impl LocalFleetOptions {
+    fn size(&self) -> fleet::FleetSize {
+        fleet::FleetSize { fileservers: self.fileservers, zones: self.zones }
+    }
 }
 
 /// Addresses and locations of a running local fleet.
@@ -135,8 +143,8 @@ async fn run_fleet(
     let (db, identity) = progress.during("the database to open", open_db).await?;
     config.lfs.url.get_or_insert_with(|| data.object_store());
     let port = router_sockets.http_port()?;
-    let register =
-        startup.retry(|| fleet::prepare(&db, &identity, &data, options.fileservers, port));
+    let size = options.size();
+    let register = startup.retry(|| fleet::prepare(&db, &identity, &data, size, port));
     let members = progress.during("the database to register the components", register).await?;
     let capacity = match config.agent.capacity.nonzero() {
         Some(configured) => configured,

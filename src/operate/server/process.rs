@@ -27,6 +27,7 @@ use crate::error::{ServerError, format_chain};
 use crate::heartbeat::{Heartbeat, database_clock};
 use crate::listeners::{ApiListener, bind_if_set};
 use crate::membership::{verify_membership, wait_until_trusted};
+use crate::placement::RuledPlacement;
 use crate::shutdown::{
     SHUTDOWN_TIMEOUT, ShutdownTiming, run_until_stopped, wait_for_signal, worker_timeout,
 };
@@ -222,6 +223,7 @@ async fn router(
     let load_lfs =
         || router::lfs_context(&config, lfs_store.as_ref(), &db, &fleet.fleet_id, &clock);
     let lfs = startup.retry(load_lfs).await?;
+    let placement = startup.retry(|| RuledPlacement::load(&config, &db)).await?;
 
     let rng = Arc::new(Rng::new(random::seed()?));
     let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
@@ -245,6 +247,7 @@ async fn router(
         registry: Registry::default(),
         clock: &clock,
         lfs,
+        placement: Arc::new(placement),
     };
     let listeners = RouterListeners { http: listener, ssh, metrics: metrics_listener };
     inputs.start(shutdown, listeners, authorizer)?;

@@ -16,6 +16,7 @@ use trued_db::Database;
 use trued_db::fleet::FleetIdentity;
 use trued_goals::session::GoalEvaluator;
 use trued_model::grant::Credentials;
+use trued_model::placement::Placement;
 use trued_model::rng::Rng;
 use trued_notify::{AttemptNotifier, Outbox, ReconcileTrigger, RedisTransport};
 use trued_object_store::Store;
@@ -30,6 +31,7 @@ use trued_runtime::telemetry::metrics::Registry;
 
 use crate::dependencies::{Dependencies, monitor_store, redis_transport, start_redis_sender};
 use crate::heartbeat::{Heartbeat, database_clock};
+use crate::placement::RuledPlacement;
 use crate::{ServerError, goal_evaluator, stores};
 
 /// State shared by all components of one process.
@@ -39,6 +41,7 @@ pub(crate) struct ProcessContext {
     fleet: FleetIdentity,
     pub(crate) evaluator: GoalEvaluator,
     pub(crate) definitions: ActiveDefinitions,
+    placement: Arc<dyn Placement>,
     /// Guards the tasks that run once per process, however many components it has.
     shared_tasks: Once,
     /// Percentage of the full dispatch and evaluation rate that backpressure allows.
@@ -71,6 +74,7 @@ impl ProcessContext {
             return Err(error.hint("store the built-in goals with `trued migrate`").into());
         }
 
+        let placement = RuledPlacement::new(&config, definitions.clone(), evaluator.clone());
         let rng = Arc::new(Rng::new(random::seed()?));
         let redis = redis_transport(&config, &fleet.fleet_id, &rng)?;
         let outbox = redis.as_ref().map(|redis| redis.outbox().clone());
@@ -81,6 +85,7 @@ impl ProcessContext {
             fleet,
             evaluator,
             definitions,
+            placement: Arc::new(placement),
             shared_tasks: Once::new(),
             lfs_store,
             rate: Arc::new(AtomicU32::new(FULL_RATE)),

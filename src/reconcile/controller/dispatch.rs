@@ -33,8 +33,8 @@ use crate::{ControllerContext, backpressure};
 use batch_size::BatchSize;
 use budgets::Budgets;
 use circuit_breakers::monitor::{BreakerMonitor, Screened, hold_blocked};
+use holds::GoalHolds;
 use outflow::OutflowCache;
-use paused::PauseTracker;
 use placement_rules::{CheckedFindings, PlacementRules, placing_repair};
 use recent_sources::RecentSources;
 use selector::{Classes, FindingSelector};
@@ -43,10 +43,11 @@ use start_counter::StartCounter;
 mod batch_size;
 mod budgets;
 pub mod circuit_breakers;
+mod holds;
+mod notifications;
 mod oscillation;
 mod outflow;
-mod paused;
-mod placement_rules;
+pub(crate) mod placement_rules;
 mod recent_sources;
 mod selector;
 mod start_counter;
@@ -144,7 +145,7 @@ pub(super) struct DispatchState {
     breakers: BreakerMonitor,
     selector: FindingSelector,
     outflow: OutflowCache,
-    paused: PauseTracker,
+    holds: GoalHolds,
     rules: PlacementRules,
     recent_sources: RecentSources,
     batch_size: BatchSize,
@@ -163,7 +164,7 @@ impl DispatchState {
     /// that it starts and the findings that it holds for a pause that ends meanwhile.
     pub(super) fn invalidate(&mut self) {
         self.starts = StartCounter::default();
-        self.paused = PauseTracker::default();
+        self.holds = GoalHolds::default();
         self.rules = PlacementRules::default();
     }
 }
@@ -180,7 +181,7 @@ pub(super) async fn round(
     let fileservers = fileservers::all(db).await?;
     let breakers = state.breakers.refresh(shared, &fileservers).await?;
     promote(db, state.batch_size).await?;
-    state.paused.refresh(db).await?;
+    state.holds.refresh(db, &shared.definitions.current()).await?;
     let running = attempts::live(db).await?;
     let summary = decide(shared, state, fileservers, &breakers, &running).await?;
     state.batch_size = state.batch_size.after(summary.considered, summary.started, start.elapsed());
@@ -221,9 +222,12 @@ async fn decide(
         selected = state.selector.select(db, size, classes, &excluded, shared.rng.next()).await?;
     }
     state.rules.add_waiting(shared, &mut selected).await?;
-    let selected = state.paused.hold(db, selected).await?;
+    let selected = state.holds.hold(db, selected).await?;
+    let goals = shared.definitions.current();
+    let selected = Box::pin(notifications::defer_unheard(db, &goals, selected)).await?;
+    let checked = state.rules.check(shared, &fileservers, selected, Instant::now());
     let CheckedFindings { findings: selected, rule_results } =
-        state.rules.check(shared, &fileservers, selected, Instant::now());
+        Box::pin(checked.record(db, &fileservers)).await?;
     if selected.is_empty() {
         return Ok(RoundStats::default());
     }
@@ -479,10 +483,11 @@ mod tests {
     async fn assert_releases_expired_pause(scratch: ScratchDatabase) {
         let db = scratch.database();
         let mut state = DispatchState::default();
-        state.paused.refresh(db).await.unwrap();
+        let definitions = trued_revisions::Definitions::builtin(trued_goals::SqlEngine::Sqlite);
+        state.holds.refresh(db, &definitions).await.unwrap();
         state.invalidate();
         trued_db::testing::query(db, INSERT_HELD_FINDING).execute().await.unwrap();
-        state.paused.refresh(db).await.unwrap();
+        state.holds.refresh(db, &definitions).await.unwrap();
         let finding = findings::for_repository(db, RepositoryId(1)).await.unwrap().remove(0);
         assert_eq!(finding.state, FindingState::Ready);
         assert_eq!(finding.deferral, None);

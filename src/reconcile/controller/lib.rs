@@ -128,6 +128,9 @@ impl Controller {
             evaluate::background_scan::run(shared, stop).boxed()
         });
         spawn_loop("drains", |shared, stop| housekeeping::drains::run(shared, stop).boxed());
+        spawn_loop("rule-sweep", |shared, stop| {
+            housekeeping::rule_sweep::run(shared, stop).boxed()
+        });
         spawn_loop("removal-markers", |shared, stop| {
             distribution::removal_markers::run(shared, stop).boxed()
         });

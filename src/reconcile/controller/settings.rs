@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use trued_model::event::FleetEventKind;
+use trued_model::event::{FleetEventKind, GoalFilter, GoalPattern};
+use trued_model::goal::Severity;
 use trued_model::settings::format::{
     count, duration, http_url, list, parsed, path, positive_duration, schedule,
 };
@@ -55,7 +56,7 @@ settings_section! {
         #[format(duration())]
         grace: Duration = Duration::from_mins(30),
 
-        /// Grace period when a whole rack of at least two fileservers goes down, before its
+        /// Grace period when a whole rack or zone of at least two fileservers goes down, before its
         /// replicas are re-replicated. Switch and power failures are usually temporary.
         #[format(duration())]
         rack_grace: Duration = Duration::from_hours(1),
@@ -199,6 +200,15 @@ settings_section! {
         /// retried until they are delivered (`docs/how-to/notify-ci-of-pushes.md`).
         #[format(list("event kinds", parsed("an event kind")))]
         events: Vec<FleetEventKind> = all_events_except_pushes(),
+
+        /// Goals whose events to deliver: names, or prefixes such as `team-*`. Empty means all.
+        /// Events without a goal are always delivered.
+        #[format(list("goal names", parsed("a goal name")))]
+        goals: Vec<GoalPattern> = Vec::new(),
+
+        /// Lowest severity of a goal whose events to deliver.
+        #[format(parsed("low, normal or high"))]
+        min_severity: Severity = Severity::Low,
     }
     internal {
         /// The `NAME` of the section.
@@ -206,6 +216,12 @@ settings_section! {
 
         /// Certificate authorities trusted for an HTTPS URL.
         roots: TrustedRoots = TrustedRoots::default(),
+    }
+}
+
+impl WebhookSettings {
+    pub(crate) fn goal_filter(&self) -> GoalFilter {
+        GoalFilter { goals: self.goals.clone(), min_severity: self.min_severity }
     }
 }
 

@@ -128,6 +128,8 @@ impl Simulator {
             incomplete.insert(reason.to_owned());
         }
         let mut report = report::difference(&before, &after, loss, &names);
+        let now = self.database.now().await?;
+        report.windows = report::windows(&before, &after, change, now);
         if selection.is_some() && report::rebalances(&before, &after, &change.proposed) {
             incomplete.insert("a sample shows only roughly how disks are rebalanced".to_owned());
         }

@@ -44,6 +44,7 @@ pub(crate) fn fileserver(id: i64) -> Fileserver {
         name: format!("fs-{id}"),
         rack_id: RackId(id),
         rack: format!("rack-{id}"),
+        zone: None,
         url: format!("https://127.0.0.1:{}", 10_000 + id),
         keys: Vec::new(),
         intent: Intent::Serve,

@@ -40,6 +40,7 @@ mod floods;
 mod placement_rules;
 mod replication_factor;
 mod traffic;
+mod windows;
 
 const MISSING_REPLICAS_GOAL: &str = "\
 -- goal: copies-suffice

@@ -6,27 +6,28 @@
 //! event reports how many were dropped. It exists only in memory: events queued at shutdown are not
 //! resent, but the underlying data remains in the database.
 //!
-//! Push events must not be lost, so they bypass the queue; see the `pushes` module.
+//! Pushes and notifications must not be lost, so they bypass the queue; see the `outbox` module.
 
 mod client;
 mod cursor;
-mod pushes;
+mod outbox;
 mod queue;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
-use trued_db::{Database, leases};
-use trued_model::event::FleetEventKind;
+use trued_db::{Database, leases, webhook_events};
+use trued_model::event::{FleetEvent, FleetEventKind};
 use trued_model::rng::Rng;
+use trued_revisions::ActiveDefinitions;
 use trued_runtime::periodic::Ticker;
 use trued_runtime::shutdown::Shutdown;
 
 use crate::WebhookSettings;
 use client::WebhookClient;
 use cursor::EventCursor;
-use pushes::PushSender;
+use outbox::OutboxSender;
 use queue::WebhookQueue;
 
 pub use client::{SIGNATURE_HEADER, signature};
@@ -40,6 +41,8 @@ const LEASE_TTL: Duration = Duration::from_secs(15);
 pub struct WebhookDispatcher {
     /// Database from which events are read.
     pub database: Database,
+    /// The goals, for their severity.
+    pub definitions: ActiveDefinitions,
     pub webhooks: Vec<WebhookSettings>,
     /// Fleet ID, which lets a receiver distinguish fleets.
     pub fleet: String,
@@ -68,10 +71,17 @@ impl WebhookDispatcher {
         for webhook in &dispatcher.webhooks {
             let rng = Arc::clone(&dispatcher.rng);
             let queue = Arc::new(WebhookQueue::new(webhook, &dispatcher.fleet, rng)?);
-            if webhook.events.contains(&FleetEventKind::Push) {
-                let client = queue.client.clone();
-                let sender = PushSender { dispatcher: Arc::clone(&dispatcher), client };
-                tasks.spawn("push-events", move |stop| sender.clone().run(stop));
+            for kind in webhook_events::KINDS {
+                if !webhook.events.contains(&kind) {
+                    continue;
+                }
+                let sender = OutboxSender {
+                    dispatcher: Arc::clone(&dispatcher),
+                    client: queue.client.clone(),
+                    kind,
+                    filter: (kind == FleetEventKind::Notification).then(|| webhook.goal_filter()),
+                };
+                tasks.spawn("webhook-outbox", move |stop| sender.clone().run(stop));
             }
             let handle = Arc::clone(&queue);
             tasks.spawn("webhook", move |stop| {
@@ -119,9 +129,13 @@ impl WebhookDispatcher {
             };
             match result {
                 Ok(events) => {
-                    for event in &events {
+                    let definitions = self.definitions.current();
+                    for event in events {
+                        let goal = event.goal.as_ref().and_then(|name| definitions.goals.get(name));
+                        let severity = goal.map(|goal| goal.severity);
+                        let event = FleetEvent { severity, ..event };
                         for queue in queues {
-                            queue.enqueue(event);
+                            queue.enqueue(&event);
                         }
                     }
                 }

@@ -34,6 +34,7 @@ files!(
     "events-delivered",
     "factors-suffice",
     "fileservers-evacuate",
+    "forbidden-copies-purged",
     "goals-evaluate",
     "headroom-remains",
     "inventory-matches",
@@ -61,6 +62,7 @@ files!(
     "replicas-verified",
     "replicas-writable",
     "unreachable-purged",
+    "zones-differ",
 );
 
 /// Parses the built-in goals for one engine.

@@ -4,12 +4,17 @@
 //! performs only syntactic checks. Tables and columns are checked by the database engine (see
 //! [`session`](super::session)).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use trued_model::Timestamp;
+use trued_model::finding::{Deferral, STALLED_AFTER};
 use trued_model::goal::{GoalEvent, GoalHealthCode, GoalMode, Severity, SubjectKind};
+use trued_model::id::FileserverId;
+use trued_model::placement::RuleResult;
+use trued_model::window::Window;
 
 use super::SqlEngine;
 use super::diagnostic::{Diagnostic, GoalFileError};
@@ -54,6 +59,8 @@ pub struct Goal {
     pub subject: SubjectKind,
     /// How the engine interprets the rows.
     pub kind: GoalKind,
+    /// Whether this is a placement rule that no copy may break, not even that of a last replica.
+    pub is_strict: bool,
     /// The reason for rows that return none.
     pub reason: Option<ReasonTemplate>,
     /// The limit on rows per evaluation, if any.
@@ -62,6 +69,8 @@ pub struct Goal {
     pub repair: Option<String>,
     /// Cron schedule with seconds, in UTC. If `None`, the configured default applies.
     pub schedule: Option<cron::Schedule>,
+    /// The times at which repairs may start. If `None`, they always may.
+    pub window: Option<Window>,
     /// Events that bring the next evaluation forward.
     pub triggers: Vec<GoalEvent>,
     pub timeout: Duration,
@@ -132,6 +141,20 @@ impl Goal {
         parse_goal(path, text, engine).map_err(|error| error.or_code(HEADER).in_file(path, text))
     }
 
+    /// Returns why the goal's repairs cannot start at `now`, if its window is the reason.
+    pub fn window_deferral(&self, now: Timestamp) -> Option<Deferral> {
+        let repairs = self.repair.is_some() && self.mode == GoalMode::Repair;
+        self.window.as_ref().filter(|_| repairs)?.deferral(now)
+    }
+
+    /// Returns the `health` header. Without one, findings are routine work while they wait for the
+    /// window, and until repairs have had time to make progress in it.
+    pub fn health_at(&self, now: Timestamp) -> Option<GoalHealthCode> {
+        let is_waiting =
+            [now, now - STALLED_AFTER].into_iter().any(|at| self.window_deferral(at).is_some());
+        self.health.or(is_waiting.then_some(GoalHealthCode::Routine))
+    }
+
     /// Returns all queries of the goal, the main one first.
     pub fn queries(&self) -> impl Iterator<Item = &GoalQuery> {
         std::iter::once(&self.query).chain(&self.recheck).chain(self.population_query())
@@ -158,6 +181,20 @@ impl Goal {
     /// Whether the goal restricts where new replicas go. A rule that only observes does not.
     pub fn is_enforced_placement_rule(&self) -> bool {
         self.kind == GoalKind::Placement && self.repair.is_some() && self.mode == GoalMode::Repair
+    }
+
+    /// Returns this rule's result for one repository. A failed result forbids nothing until it has
+    /// fallen back to the recorded verdicts.
+    pub fn rule_result(
+        &self,
+        forbidden: Result<Arc<BTreeSet<FileserverId>>, Arc<str>>,
+    ) -> RuleResult {
+        RuleResult {
+            goal: self.name.clone(),
+            is_strict: self.is_strict,
+            error: forbidden.as_ref().err().cloned(),
+            forbidden: forbidden.unwrap_or_default(),
+        }
     }
 
     /// Returns the summary with parameters replaced by their values, such as `7 days` for `:age`.
@@ -236,18 +273,21 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
     let subject = keys.required_word("subject", SubjectKind::ALL, SubjectKind::as_str)?;
     let default_breaker =
         if repair.is_some() { BreakerSetting::DEFAULT } else { BreakerSetting::Never };
+    let kind = keys.one_of("kind", &["plain", "placement", "strict-placement", "balance"])?;
     let goal = Goal {
         name,
-        kind: match keys.one_of("kind", &["plain", "placement", "balance"])? {
-            Some("placement") => GoalKind::Placement,
+        kind: match kind {
+            Some("placement" | "strict-placement") => GoalKind::Placement,
             Some("balance") => GoalKind::Balance,
             _ => GoalKind::Plain,
         },
+        is_strict: kind == Some("strict-placement"),
         reason: keys.parsed("reason", reason::SYNTAX, ReasonTemplate::parse)?,
         batch: keys.parsed("batch", batch::SYNTAX, Batch::parse)?,
         summary: keys.required("summary")?.value.to_owned(),
         subject,
         schedule: keys.schedule()?,
+        window: keys.window()?,
         triggers: keys.triggers()?,
         health: keys.word("health", GoalHealthCode::ALL, GoalHealthCode::as_str)?,
         timeout: keys.timeout()?.unwrap_or(DEFAULT_TIMEOUT),
@@ -282,8 +322,14 @@ fn parse_goal(path: &Path, text: &str, engine: SqlEngine) -> Result<Goal, Diagno
 
 /// Tables and views with one row per existing replica. A placement rule that depended on them would
 /// forbid no destination, and so would move replicas forever.
-const REPLICA_TABLES: [&str; 5] =
-    ["replicas", "replica_details", "countable_replicas", "healthy_replicas", "surplus_replicas"];
+const REPLICA_TABLES: [&str; 6] = [
+    "replicas",
+    "replica_details",
+    "countable_replicas",
+    "healthy_replicas",
+    "surplus_replicas",
+    "spread_options",
+];
 
 /// Rejects header keys that contradict each other or the query.
 fn check_combinations(goal: &Goal, keys: &HeaderValues<'_>) -> Result<(), Diagnostic> {
@@ -314,6 +360,9 @@ fn check_combinations(goal: &Goal, keys: &HeaderValues<'_>) -> Result<(), Diagno
         }
     }
 
+    if goal.is_strict && goal.repair.is_none() {
+        reject_if_set("kind", "requires a repair, such as `relocate`, or it restricts nothing")?;
+    }
     if goal.kind == GoalKind::Placement {
         if !goal.reads("placements") {
             reject_if_set("kind", "requires a query that reads the view `placements`")?;

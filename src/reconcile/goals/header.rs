@@ -10,7 +10,7 @@ use super::diagnostic::{Diagnostic, did_you_mean, position};
 use super::value::Unit;
 
 /// All standard keys, in documentation order.
-pub const KEYS: [&str; 21] = [
+pub const KEYS: [&str; 22] = [
     "goal",
     "summary",
     "subject",
@@ -19,6 +19,7 @@ pub const KEYS: [&str; 21] = [
     "batch",
     "repair",
     "schedule",
+    "window",
     "triggers",
     "timeout",
     "max-rows",

@@ -1,13 +1,14 @@
 //! Overrides of a goal's file, which `trued goal set` stores in the database.
 //!
-//! An override changes a goal's mode, schedule, circuit breaker or parameter values. One that no
-//! longer matches the file is ignored and reported. This module does not store overrides.
+//! An override changes a goal's mode, schedule, window, circuit breaker or parameter values. One
+//! that no longer matches the file is ignored and reported. This module does not store overrides.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use trued_model::cron::{self, CronError};
 use trued_model::goal::GoalMode;
+use trued_model::window::{Window, WindowError};
 
 use super::Goal;
 use super::diagnostic::{did_you_mean, nearest};
@@ -16,13 +17,13 @@ use super::header;
 use super::value::{ParamValue, Unit, ValueError};
 
 /// Keys that can be overridden, in addition to `param.<name>`.
-const OVERRIDABLE_KEYS: [&str; 3] = ["mode", "schedule", "breaker"];
+const OVERRIDABLE_KEYS: [&str; 4] = ["mode", "schedule", "window", "breaker"];
 
 /// An override of one value in a goal's file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GoalOverride {
     pub goal: String,
-    /// `mode`, `schedule`, `breaker` or `param.<name>`.
+    /// `mode`, `schedule`, `window`, `breaker` or `param.<name>`.
     pub name: String,
     /// The unparsed value.
     pub value: String,
@@ -42,6 +43,9 @@ pub enum OverrideError {
     /// The value of `schedule` is invalid.
     #[error("\"{0}\" is not cron with seconds, UTC, such as `0 */2 * * * *`; {1}")]
     Schedule(String, CronError),
+    /// The value of `window` is invalid.
+    #[error("\"{0}\" is not none or a window such as `SAT,SUN 22:00-06:00 Europe/Berlin`; {1}")]
+    Window(String, WindowError),
     /// The value of `breaker` is invalid.
     #[error("\"{0}\" is not a count, a percentage such as 20%, both, or none")]
     Breaker(String),
@@ -159,6 +163,10 @@ pub fn apply_override(goal: &mut Goal, name: &str, value: &str) -> Result<(), Ov
             let invalid = |error| OverrideError::Schedule(value.to_owned(), error);
             goal.schedule = Some(cron::parse(value).map_err(invalid)?);
         }
+        "window" => {
+            let invalid = |error| OverrideError::Window(value.to_owned(), error);
+            goal.window = Window::parse_optional(value).map_err(invalid)?;
+        }
         "breaker" => {
             goal.circuit_breaker = BreakerSetting::parse(value)
                 .ok_or_else(|| OverrideError::Breaker(value.to_owned()))?;
@@ -204,6 +212,8 @@ mod tests {
     use super::*;
     use crate::SqlEngine;
     use std::path::Path;
+    use trued_model::Timestamp;
+    use trued_model::goal::GoalHealthCode;
 
     #[test]
     fn unknown_goal_is_reported_once_with_suggestion() {
@@ -277,6 +287,33 @@ mod tests {
     }
 
     #[test]
+    fn window_override_replaces_or_clears_the_header() {
+        let text = goal().text.replace("-- param", "-- window: 01:00-05:00 UTC\n-- param");
+        let file = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap();
+        let midnight = Timestamp::EPOCH;
+        assert!(file.window_deferral(midnight).is_some());
+        for (name, value) in
+            [("window", "23:00-01:00 UTC"), ("window", "none"), ("mode", "observe")]
+        {
+            let overridden = apply_overrides(&file, &[setting(name, value)]).goal;
+            assert_eq!(overridden.window_deferral(midnight), None, "{value}");
+        }
+    }
+
+    #[test]
+    fn findings_are_routine_until_the_window_has_been_open_for_a_while() {
+        let mut goal = apply_overrides(&goal(), &[setting("window", "01:00-05:00 UTC")]).goal;
+        let minute = |minutes: i64| Timestamp::from_secs(minutes * 60);
+        for waiting in [0, 60, 69, 300] {
+            assert_eq!(goal.health_at(minute(waiting)), Some(GoalHealthCode::Routine));
+        }
+        assert_eq!(goal.health_at(minute(70)), None);
+
+        goal.health = Some(GoalHealthCode::LastReplica);
+        assert_eq!(goal.health_at(minute(0)), goal.health, "a window hides no health code");
+    }
+
+    #[test]
     fn rejects_numeric_weekdays() {
         let OverriddenGoal { errors, .. } =
             apply_overrides(&goal(), &[setting("schedule", "0 0 3 * * 2-6")]);
@@ -288,6 +325,7 @@ mod tests {
         let invalid = [
             ("mode", "sleep", "not repair or observe"),
             ("schedule", "* * * * *", "the fields are second (0-59), minute"),
+            ("window", "01:00-05:00 Berlin", "not an IANA time zone"),
             ("breaker", "much", "a count, a percentage"),
             ("param.aeg", "1d", "no key \"param.aeg\"; did you mean \"param.age\"?"),
             ("param.age", "soon", "does not match the type"),
@@ -314,7 +352,7 @@ mod tests {
             ("breakr", "breaker"),
         ] {
             let message = check_key(&goal(), name).unwrap_err().to_string();
-            let keys = "(keys: mode, schedule, breaker, param.age)";
+            let keys = "(keys: mode, schedule, window, breaker, param.age)";
             assert_eq!(
                 message,
                 format!("goal x has no key \"{name}\"; did you mean \"{suggestion}\"? {keys}")

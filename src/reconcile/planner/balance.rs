@@ -41,6 +41,8 @@ pub struct Pool {
     pub disks: Vec<Disk>,
     /// The rack of every countable fileserver, including those outside the pool.
     pub racks: BTreeMap<FileserverId, RackId>,
+    /// The zone of every rack that has one.
+    pub zones: BTreeMap<RackId, String>,
     /// Acceptable difference in utilization, as a fraction.
     pub tolerance: f64,
     /// Size of one replica of every repository, in bytes. A rack cannot usefully store more.
@@ -85,8 +87,8 @@ pub struct Move {
 struct Levels {
     emptiest: f64,
     mean: f64,
-    /// What disks can actually reach. A rack that stays below the mean with one replica of every
-    /// repository leaves the rest to the other racks.
+    /// What disks can actually reach. A zone or rack that stays below the mean with one replica of
+    /// every repository leaves the rest to the others.
     target: f64,
 }
 
@@ -98,25 +100,22 @@ impl Pool {
 
     /// Returns a limited number of overfull disks: the fullest of each rack, then the second
     /// fullest, and so on. If there are as many racks as replicas, a new disk can only be filled
-    /// from its own rack, even when the other racks are fuller.
+    /// from its own rack, even when the other racks are fuller. Zones take turns for the same
+    /// reason.
     pub fn sources(&self) -> Vec<Source> {
         let mut overfull: Vec<&Disk> = self.disks.iter().filter(|disk| disk.overfull).collect();
         overfull.sort_by(|left, right| {
             right.utilization.total_cmp(&left.utilization).then(left.id.cmp(&right.id))
         });
 
-        let mut seen: BTreeMap<RackId, usize> = BTreeMap::new();
-        let mut ranked: Vec<(usize, &Disk)> = Vec::new();
-        for disk in overfull {
-            let rank_in_rack = seen.entry(disk.rack_id).or_default();
-            ranked.push((*rank_in_rack, disk));
-            *rank_in_rack += 1;
-        }
-        // The sort is stable, so the fullest disk still comes first within each rank.
-        ranked.sort_by_key(|(rank, _)| *rank);
-
+        let ordered = take_turns(overfull, |disk| disk.rack_id);
+        let ordered = take_turns(ordered, |disk| self.zone(disk.rack_id));
         let levels = self.levels();
-        ranked.into_iter().take(MAX_SOURCES).map(|(_, disk)| self.source(disk, levels)).collect()
+        ordered.into_iter().take(MAX_SOURCES).map(|disk| self.source(disk, levels)).collect()
+    }
+
+    fn zone(&self, rack: RackId) -> Option<&str> {
+        self.zones.get(&rack).map(String::as_str)
     }
 
     /// Works out the limits on moves from an overfull disk.
@@ -143,34 +142,45 @@ impl Pool {
     }
 
     fn levels(&self) -> Levels {
-        let mut rack_capacities: BTreeMap<RackId, f64> = BTreeMap::new();
-        for disk in &self.disks {
-            *rack_capacities.entry(disk.rack_id).or_default() += disk.capacity.as_u64() as f64;
-        }
         let mut used: f64 =
             self.disks.iter().map(|disk| disk.utilization * disk.capacity.as_u64() as f64).sum();
-        let mut capacity: f64 = rack_capacities.values().sum();
+        let racks = self.capacities(|disk| disk.rack_id);
+        let zones = self.capacities(|disk| self.zone(disk.rack_id));
+        let mut capacity: f64 = racks.iter().sum();
         let mean = used / capacity;
 
-        // With fewer racks than replicas, racks have to store several replicas of a repository.
-        // The factors leave slack in both comparisons, because sizes are approximate.
-        if rack_capacities.len() as f64 * self.dataset_bytes > 0.99 * used {
-            for rack in
-                rack_capacities.values().filter(|rack| *rack * mean > 1.02 * self.dataset_bytes)
-            {
+        // With fewer zones or racks than replicas, each has to store several replicas of a
+        // repository. The factors leave slack in both comparisons, because sizes are approximate.
+        let domains = [zones, racks]
+            .into_iter()
+            .find(|domains| domains.len() as f64 * self.dataset_bytes > 0.99 * used);
+        for domain in domains.into_iter().flatten() {
+            if domain * mean > 1.02 * self.dataset_bytes {
                 used -= self.dataset_bytes;
-                capacity -= rack;
+                capacity -= domain;
             }
         }
         Levels { emptiest: self.min_utilization(), mean, target: used / capacity }
     }
 
-    /// Returns the disks that can take a replica without reducing its rack diversity.
+    /// Returns the total capacity of each group of disks.
+    fn capacities<K: Ord>(&self, group: impl Fn(&Disk) -> K) -> Vec<f64> {
+        let mut totals: BTreeMap<K, f64> = BTreeMap::new();
+        for disk in &self.disks {
+            *totals.entry(group(disk)).or_default() += disk.capacity.as_u64() as f64;
+        }
+        totals.into_values().collect()
+    }
+
+    /// Returns the disks that can take a replica without reducing its zone or rack diversity.
     fn destinations(&self, source: &Source, replica: &MovableReplica) -> Vec<FileserverId> {
         let others = replica.fileservers.iter().filter(|id| **id != source.disk.id);
         let other_racks: Vec<RackId> =
             others.filter_map(|id| self.racks.get(id)).copied().collect();
         let in_rack = |rack: RackId| other_racks.iter().filter(|&&other| other == rack).count();
+        let in_zone = |rack: RackId| {
+            other_racks.iter().filter(|&&other| self.zone(other) == self.zone(rack)).count()
+        };
         let is_eligible = |disk: &&Disk| {
             let after =
                 disk.utilization + replica.bytes.as_u64() as f64 / disk.capacity.as_u64() as f64;
@@ -179,6 +189,7 @@ impl Pool {
                 && !replica.fileservers.contains(&disk.id)
                 && !replica.forbidden.contains(&disk.id)
                 && in_rack(disk.rack_id) <= in_rack(source.disk.rack_id)
+                && in_zone(disk.rack_id) <= in_zone(source.disk.rack_id)
         };
 
         let mut eligible: Vec<&Disk> = self.disks.iter().filter(is_eligible).collect();
@@ -187,6 +198,19 @@ impl Pool {
         ids.sort_unstable();
         ids
     }
+}
+
+/// Reorders disks: the first of each group, then the second, and so on. Keeps the order otherwise.
+fn take_turns<K: Ord>(disks: Vec<&Disk>, group: impl Fn(&Disk) -> K) -> Vec<&Disk> {
+    let mut seen: BTreeMap<K, usize> = BTreeMap::new();
+    let mut ranked = Vec::new();
+    for disk in disks {
+        let turn = seen.entry(group(disk)).or_default();
+        ranked.push((*turn, disk));
+        *turn += 1;
+    }
+    ranked.sort_by_key(|(turn, _)| *turn);
+    ranked.into_iter().map(|(_, disk)| disk).collect()
 }
 
 /// Selects replicas to move off `source`, until they cover its excess. Returns no moves if no
@@ -230,7 +254,7 @@ mod tests {
         };
         let disks: Vec<Disk> = (1..).zip(utilizations).map(disk).collect();
         let racks = disks.iter().map(|disk| (disk.id, disk.rack_id)).collect();
-        Pool { disks, racks, tolerance: 0.07, dataset_bytes: 0.0 }
+        Pool { disks, racks, tolerance: 0.07, ..Pool::default() }
     }
 
     fn replica(id: i64, bytes: u64) -> MovableReplica {
@@ -263,6 +287,24 @@ mod tests {
         assert_eq!(moves(&pool, vec![replica.clone()])[0].destinations, [FileserverId(7)]);
         replica.forbidden.insert(FileserverId(7));
         assert_eq!(moves(&pool, vec![replica]), []);
+    }
+
+    #[test]
+    fn destinations_exclude_the_zones_of_other_replicas() {
+        let mut pool = pool(&[0.7, 0.3, 0.3, 0.3, 0.3]);
+        pool.zones = (1..).map(RackId).zip(["a", "b", "a", "b", "c"].map(String::from)).collect();
+        assert_eq!(moves(&pool, vec![replica(1, 10)])[0].destinations, [3, 5].map(FileserverId));
+    }
+
+    #[test]
+    fn fullest_zone_does_not_take_every_source() {
+        let mut pool = pool(&[[0.8; MAX_SOURCES].as_slice(), &[0.6, 0.1]].concat());
+        for disk in &mut pool.disks {
+            disk.overfull = disk.utilization > 0.5;
+            let zone = if disk.utilization > 0.7 { "a" } else { "b" };
+            pool.zones.insert(disk.rack_id, zone.to_owned());
+        }
+        assert_eq!(pool.sources()[1].disk.id, pool.disks[MAX_SOURCES].id);
     }
 
     #[test]

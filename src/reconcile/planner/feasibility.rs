@@ -1,9 +1,10 @@
 //! Checks from aggregate figures whether fileservers can be evacuated, before any data moves.
 //!
 //! An evacuation with no destination would stall silently for days. This check requires enough
-//! fileservers, racks and space below the utilization limit, accounting for other evacuations and
-//! transfers in flight. A rejected evacuation cannot complete. An accepted evacuation may still
-//! stall on individual repositories, which are reported while it runs.
+//! fileservers, zones, racks and space below the utilization limit, accounting for other
+//! evacuations and transfers in flight. A rejected evacuation cannot complete without losing
+//! diversity. An accepted one may still stall on individual repositories, which are reported while
+//! it runs.
 
 use super::placement::accepts_replicas;
 use super::view::FleetView;
@@ -48,6 +49,14 @@ pub enum InfeasibleEvacuation {
         /// The highest replication factor of an affected repository.
         needed: usize,
         /// Remaining fileservers that count.
+        has: usize,
+    },
+    /// Replicas now in separate zones would have to share a zone.
+    #[error("needs {needed} zones, has {has} others")]
+    Zones {
+        /// The smaller of the highest replication factor and the current zone count.
+        needed: usize,
+        /// Remaining zones.
         has: usize,
     },
     /// Replicas now in separate racks would have to share a rack.
@@ -115,6 +124,8 @@ pub fn check_evacuation(
         });
     }
 
+    check_zones(fleet, leaving, &others, demand)?;
+
     let racks: BTreeSet<RackId> = others.iter().map(|fileserver| fileserver.rack_id).collect();
     let affected_racks: BTreeSet<RackId> = leaving
         .iter()
@@ -153,6 +164,46 @@ pub fn check_evacuation(
         return Err(InfeasibleEvacuation::Largest { needed: demand.largest, placeable: largest });
     }
     Ok(FeasibleEvacuation { needed: demand.bytes, placeable })
+}
+
+/// Checks that repositories can stay in as many zones as now, given the fileservers that remain.
+fn check_zones(
+    fleet: &FleetView,
+    leaving: &BTreeSet<FileserverId>,
+    remaining: &[&Fileserver],
+    demand: &EvacuationDemand,
+) -> Result<(), InfeasibleEvacuation> {
+    let replication_factor = demand.replication_factor as usize;
+    let zones: BTreeSet<_> = remaining.iter().map(|server| server.zone.as_deref()).collect();
+    let mut before = zones.clone();
+    let evacuated = leaving.iter().filter_map(|id| fleet.fileservers.get(id));
+    before.extend(evacuated.map(|server| server.zone.as_deref()));
+    let needed = replication_factor.min(before.len());
+    if zones.len() < needed {
+        return Err(InfeasibleEvacuation::Zones { needed, has: zones.len() });
+    }
+    if zones.len() != replication_factor {
+        return Ok(());
+    }
+
+    // Every zone stores one replica of every repository, so data must stay in its zone.
+    for zone in zones.into_iter().flatten() {
+        let in_zone = |server: &&Fileserver| server.zone.as_deref() == Some(zone);
+        let members = || fleet.fileservers.values().filter(in_zone);
+        let needed: ByteSize = members()
+            .filter_map(|server| demand.bytes_by_fileserver.get(&server.id))
+            .copied()
+            .sum();
+        let placeable: ByteSize = members()
+            .filter(|server| !leaving.contains(&server.id) && accepts_replicas(server))
+            .map(|server| fleet.available_bytes(server))
+            .sum();
+        if placeable < needed {
+            let location = format!("in zone {zone}");
+            return Err(InfeasibleEvacuation::Bytes { needed, placeable, location });
+        }
+    }
+    Ok(())
 }
 
 /// Free space in one rack.
@@ -215,7 +266,7 @@ fn check_same_rack_space(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::fleet;
+    use crate::testing::{fleet, zoned_fleet};
     use trued_model::fleet::{Health, Intent};
 
     /// Builds fileservers of 1000 GiB with 400 used and a 90% fill limit, leaving 500 GiB each.
@@ -318,6 +369,25 @@ mod tests {
             "feasible",
             "the fleet only has one rack"
         );
+    }
+
+    #[test]
+    fn data_stays_in_zone_when_zones_equal_replicas() {
+        let with_zones = |zones| {
+            let mut fleet = large(8, 8);
+            for (id, server) in zoned_fleet(zones, 8, 8).fileservers {
+                fleet.fileservers.get_mut(&id).unwrap().zone = server.zone;
+            }
+            fleet
+        };
+        let mut demand = need(3, 600);
+        demand.bytes_by_fileserver.insert(FileserverId(3), ByteSize::gib(600));
+        assert_eq!(
+            outcome(&with_zones(3), &[3], &demand),
+            "needs 600 GiB in zone zone-3, only 500 GiB available"
+        );
+        assert_eq!(outcome(&with_zones(3), &[3, 6], &demand), "needs 3 zones, has 2 others");
+        assert_eq!(outcome(&with_zones(4), &[3, 7], &demand), "feasible");
     }
 
     #[test]

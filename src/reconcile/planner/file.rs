@@ -16,11 +16,11 @@ pub struct Repair {
     /// Repair name, taken from the file stem.
     pub name: String,
     pub summary: String,
-    /// The kind of subject that the repair applies to.
-    pub subject: SubjectKind,
+    /// The kind of subject that the repair applies to, or `None` for any.
+    pub subject: Option<SubjectKind>,
     pub step: Step,
-    /// Whether the new replica must be in a rack that has none yet. Only for [`Step::Replicate`].
-    pub distinct_rack: bool,
+    /// Whether the new replica must improve zone or rack diversity. Only for [`Step::Replicate`].
+    pub spread: bool,
     /// For [`Step::Exec`], the name of a program in the workers' configuration.
     pub program: Option<String>,
     pub throttle: Throttle,
@@ -120,11 +120,11 @@ impl Repair {
     /// Returns whether the repair only changes where a repository is stored, as opposed to adding
     /// a missing replica. Such a repair can always wait.
     pub const fn is_relocation(&self) -> bool {
-        matches!(self.step, Step::Move) || self.distinct_rack
+        matches!(self.step, Step::Move) || self.spread
     }
 
     pub fn applies_to(&self, subject: SubjectKind) -> bool {
-        self.subject == subject
+        self.subject.is_none_or(|required| required == subject)
     }
 }
 

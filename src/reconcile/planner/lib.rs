@@ -6,6 +6,7 @@
 //! crate does not depend on goals, the database or agents.
 
 pub mod balance;
+mod diversity;
 pub mod feasibility;
 pub mod file;
 pub mod library;

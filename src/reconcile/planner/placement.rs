@@ -2,10 +2,10 @@
 //!
 //! A fileserver is eligible if it is serving, is online with its original root directory, has no
 //! replica of the repository in any state, is allowed by every placement rule, and stays below the
-//! utilization limit after the reservation. Only eligible fileservers in the racks with the fewest
-//! replicas are considered, so replicas share a rack only when unavoidable. A few of those are
-//! sampled at random, weighted by capacity, and the least utilized wins. This avoids a stampede on
-//! the emptiest disk.
+//! utilization limit after the reservation. Only eligible fileservers in the zones with the fewest
+//! replicas are considered, and there only those in the racks with the fewest, so replicas share a
+//! zone or rack only when unavoidable. A few of those are sampled at random, weighted by capacity,
+//! and the least utilized wins. This avoids a stampede on the emptiest disk.
 //!
 //! Sampling is seeded and its sequence never changes between versions, so a seed gives the same
 //! decision everywhere.
@@ -17,10 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use trued_model::ByteSize;
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
-use trued_model::id::{FileserverId, RackId};
-use trued_model::placement::{NewRepository, Placement, Selection};
+use trued_model::id::FileserverId;
+use trued_model::placement::{NewRepository, Placement, RuleResult, Selection};
 
-use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, RuleResult, is_available};
+use crate::diversity::{self, Crowding};
+use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, is_available};
 use sampler::WeightedSampler;
 
 /// Makes a full disk reject even an empty repository.
@@ -32,8 +33,8 @@ const SAMPLE_SIZE: usize = 3;
 /// Restrictions on a destination that come from the finding, its repair and the placement rules.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Restrictions<'a> {
-    /// Whether the rack must have no countable replica yet.
-    pub distinct_rack: bool,
+    /// Whether the new replica must improve the repository's diversity.
+    pub spread: bool,
     /// The placement rules to respect.
     pub rules: &'a [RuleResult],
     /// If not empty, the only permitted fileservers.
@@ -57,13 +58,34 @@ impl Restrictions<'_> {
 pub(crate) struct PlacementRequest<'a> {
     /// Fileservers that have a replica of the repository, in any state.
     occupied: BTreeSet<FileserverId>,
-    /// Countable replicas per rack.
-    racks: BTreeMap<RackId, u32>,
+    /// Fileservers of the countable replicas, except the one that is being moved.
+    countable: Vec<&'a Fileserver>,
+    /// Those of `countable` that no rule forbids.
+    staying: Vec<&'a Fileserver>,
     /// Bytes to reserve.
     bytes: ByteSize,
-    /// Maximum number of replicas that the destination's rack may already have.
-    max_rack_replicas: u32,
+    requirement: DiversityRequirement<'a>,
     restrictions: Restrictions<'a>,
+}
+
+/// The diversity below which a request waits instead of using the best eligible fileserver.
+#[derive(Debug)]
+enum DiversityRequirement<'a> {
+    Any,
+    /// The destination's rack may already have this many replicas.
+    Rack(usize),
+    /// Neither the destination's zone nor its rack may be more crowded than this.
+    ZoneAndRack(Crowding),
+    /// The destination must be a better place than that of one of these replicas.
+    Improves(Vec<&'a Fileserver>),
+}
+
+/// Orders destinations, best first. Forbidden replicas are about to move, so they only break ties.
+/// Otherwise they would push a new replica into a zone from which it has to move again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    among_staying: Crowding,
+    among_countable: Crowding,
 }
 
 /// Returns whether a fileserver accepts new replicas, ignoring free space.
@@ -96,6 +118,8 @@ enum ExclusionCause {
     NoWeight,
     NoStatus,
     RackOccupied,
+    ZoneOccupied,
+    NoImprovement,
     AboveTarget,
     /// Too little space. Contains the available bytes.
     NoSpace(ByteSize),
@@ -113,6 +137,8 @@ impl ExclusionCause {
             Self::NoWeight => "with weight 0",
             Self::NoStatus => "with no status yet",
             Self::RackOccupied => "in a rack that has a replica",
+            Self::ZoneOccupied => "in a zone that has a replica",
+            Self::NoImprovement => "not improving diversity",
             Self::AboveTarget => "above the target utilization",
             Self::NoSpace(_) => "without free space",
         };
@@ -121,7 +147,7 @@ impl ExclusionCause {
 }
 
 /// Chooses a fileserver for a request, accounting for work in flight. A fileserver at its limit is
-/// skipped only for one in an equally good rack. Returns a deferral if none is eligible.
+/// skipped only for one in an equally good zone and rack. Returns a deferral if none is eligible.
 pub(crate) fn choose_with_load(
     fleet: &FleetView,
     request: &PlacementRequest<'_>,
@@ -144,24 +170,28 @@ pub(crate) fn check_destination(
     cause.map_or(Ok(()), |cause| Err(to_deferral(request, &[cause])))
 }
 
-/// Returns whether no eligible fileserver is in a rack with fewer replicas than that of `id`.
-pub(crate) fn is_best_rack(
+/// Returns whether an unfinished copy on `id` is placed well enough to be resumed. Any eligible
+/// rack will do for a move, because the request already limits the racks.
+pub(crate) fn is_worth_resuming(
     fleet: &FleetView,
     request: &PlacementRequest<'_>,
     in_flight: &dyn InFlightLoad,
     id: FileserverId,
 ) -> bool {
     let Some(server) = fleet.fileservers.get(&id) else { return false };
-    let own_rack_replicas = request.rack_replicas(server);
-    fleet
-        .fileservers
-        .values()
-        .filter(|other| request.exclusion_cause(fleet, in_flight, other).is_none())
-        .all(|other| own_rack_replicas <= request.rack_replicas(other))
+    let own = request.rank(server);
+    request.eligible(fleet, in_flight).map(|other| request.rank(other)).all(|other| {
+        match request.requirement {
+            DiversityRequirement::Rack(_) | DiversityRequirement::ZoneAndRack(_) => {
+                own.among_staying.zone <= other.among_staying.zone
+            }
+            DiversityRequirement::Any | DiversityRequirement::Improves(_) => own <= other,
+        }
+    })
 }
 
-/// Finds a healthy leaving replica that can be retained instead of creating a new one. Its rack
-/// must be at least as good as any eligible destination's. It needs no free space.
+/// Finds a healthy leaving replica that can be retained instead of creating a new one. Its zone and
+/// rack must be at least as good as any eligible destination's. It needs no free space.
 pub(crate) fn find_retainable_replica(
     fleet: &FleetView,
     repository: &RepositoryView,
@@ -177,10 +207,10 @@ pub(crate) fn find_retainable_replica(
         .filter(|server| {
             server.counts_for_replication && server.intent == Intent::Serve && is_available(server)
         })
-        .min_by_key(|server| (request.rack_replicas(server), server.id))?;
-    let fits = request.rack_replicas(server) <= request.max_rack_replicas
-        && is_best_rack(fleet, request, in_flight, server.id);
-    fits.then_some(server.id)
+        .filter(|server| request.diversity_cause(server).is_none())
+        .min_by_key(|server| (request.rank(server), server.id))?;
+    let own = request.rank(server);
+    request.eligible(fleet, in_flight).all(|other| own <= request.rank(other)).then_some(server.id)
 }
 
 /// Places a repository as [`WeightedPlacement`] does, but on a given view of the fleet.
@@ -191,35 +221,54 @@ pub fn place_new_repository(
     bytes: ByteSize,
     seed: u64,
 ) -> Vec<FileserverId> {
-    complete_placement(fleet, Vec::new(), replication_factor, bytes, seed)
+    complete_placement(fleet, Vec::new(), &[], replication_factor, bytes, seed).fileservers
 }
 
-/// Extends `chosen` with fileservers for a new repository, best first and in distinct racks where
-/// possible. Returns fewer than requested if there are not enough.
+/// Extends `chosen` with fileservers for a new repository, best first and in distinct zones and
+/// racks where possible. Returns fewer than requested if there are not enough.
 fn complete_placement(
     fleet: &FleetView,
     mut chosen: Vec<FileserverId>,
+    rules: &[RuleResult],
     replication_factor: u32,
     bytes: ByteSize,
     seed: u64,
-) -> Vec<FileserverId> {
+) -> Selection {
     let sampler = WeightedSampler::new(seed);
-    let mut request = PlacementRequest::for_new_repository(chosen.iter().copied().collect(), bytes);
-    for fileserver in chosen.iter().filter_map(|id| fleet.fileservers.get(id)) {
-        *request.racks.entry(fileserver.rack_id).or_insert(0) += 1;
-    }
+    let strict = strict_rules(rules);
+    chosen.retain(|id| !strict.iter().any(|rule| rule.forbids(*id)));
     while chosen.len() < replication_factor as usize {
-        let Ok(id) = choose(fleet, &request, &NoLoad, &sampler) else { break };
-        if let Some(fileserver) = fleet.fileservers.get(&id) {
-            *request.racks.entry(fileserver.rack_id).or_insert(0) += 1;
+        let preferred = PlacementRequest::for_new_repository(fleet, &chosen, bytes, rules);
+        let mut fallback = PlacementRequest::for_new_repository(fleet, &chosen, bytes, &strict);
+        let pick = |request: &PlacementRequest<'_>| choose(fleet, request, &NoLoad, &sampler);
+        let fewest_in_rack = preferred
+            .eligible(fleet, &NoLoad)
+            .map(|server| Crowding::of(server, &preferred.countable).rack)
+            .min();
+        let next = match fewest_in_rack {
+            None => pick(&fallback),
+            Some(0) => pick(&preferred),
+            // As in a move, a rule that is not strict yields to rack diversity.
+            Some(fewest) => {
+                fallback.requirement = DiversityRequirement::Rack(fewest - 1);
+                pick(&fallback).or_else(|_| pick(&preferred))
+            }
+        };
+        match next {
+            Ok(id) => chosen.push(id),
+            Err(deferral) => return Selection { fileservers: chosen, shortfall: Some(deferral) },
         }
-        request.occupied.insert(id);
-        chosen.push(id);
     }
-    chosen
+    Selection { fileservers: chosen, shortfall: None }
 }
 
-/// Places new repositories like any other replica, but without placement rules.
+/// Returns the rules that hold even when redundancy is at stake.
+pub(crate) fn strict_rules(rules: &[RuleResult]) -> Vec<RuleResult> {
+    rules.iter().filter(|rule| rule.is_strict).cloned().collect()
+}
+
+/// Places new repositories like any other replica. A fileserver that only ordinary rules forbid is
+/// used if the replication factor or rack diversity requires it.
 #[derive(Debug, Clone, Copy)]
 pub struct WeightedPlacement {
     /// Maximum disk utilization for new replicas, in percent.
@@ -232,6 +281,7 @@ impl Placement for WeightedPlacement {
         repository: &NewRepository,
         eligible: &[&Fileserver],
         retained: Vec<FileserverId>,
+        rules: &[RuleResult],
         seed: u64,
     ) -> Selection {
         let fleet = FleetView {
@@ -240,13 +290,7 @@ impl Placement for WeightedPlacement {
             ..FleetView::default()
         };
         let NewRepository { replication_factor, bytes, .. } = *repository;
-        let fileservers = complete_placement(&fleet, retained, replication_factor, bytes, seed);
-        let shortfall = if fileservers.len() < replication_factor as usize {
-            explain_shortfall(&fleet, &fileservers, bytes)
-        } else {
-            None
-        };
-        Selection { fileservers, shortfall }
+        complete_placement(&fleet, retained, rules, replication_factor, bytes, seed)
     }
 
     fn accepts_replicas(&self, fileserver: &Fileserver) -> bool {
@@ -254,63 +298,115 @@ impl Placement for WeightedPlacement {
     }
 }
 
-/// Returns why no further fileserver can take a replica of a new repository, or `None` if one can.
-fn explain_shortfall(
-    fleet: &FleetView,
-    chosen: &[FileserverId],
-    bytes: ByteSize,
-) -> Option<Deferral> {
-    let occupied = chosen.iter().copied().collect();
-    let request = PlacementRequest::for_new_repository(occupied, bytes);
-    choose(fleet, &request, &NoLoad, &WeightedSampler::new(0)).err()
-}
-
 impl<'a> PlacementRequest<'a> {
-    /// Builds the request for one more replica.
-    pub(crate) fn additional_replica(
-        fleet: &FleetView,
-        repository: &RepositoryView,
+    fn new(
+        occupied: BTreeSet<FileserverId>,
+        countable: Vec<&'a Fileserver>,
         bytes: ByteSize,
         restrictions: Restrictions<'a>,
     ) -> Self {
+        let mut staying = countable.clone();
+        staying.retain(|server| !restrictions.rules.iter().any(|rule| rule.forbids(server.id)));
         Self {
-            occupied: repository.replicas.iter().map(|replica| replica.fileserver_id).collect(),
-            racks: fleet.replicas_per_rack(repository),
+            occupied,
+            countable,
+            staying,
             bytes: bytes.max(MIN_RESERVATION),
-            max_rack_replicas: if restrictions.distinct_rack { 0 } else { u32::MAX },
+            requirement: DiversityRequirement::Any,
             restrictions,
         }
     }
 
-    /// Turns the request into a move of the live replica on `moved_from`. The destination rack may
-    /// not have more replicas than the source rack has after the move, so that rack diversity does
-    /// not decrease.
-    pub(crate) fn replacing(mut self, fleet: &FleetView, moved_from: FileserverId) -> Self {
-        let rack = fleet
-            .fileservers
-            .get(&moved_from)
-            .filter(|server| server.counts_for_replication)
-            .map(|server| server.rack_id);
-        self.max_rack_replicas = 0;
-        if let Some(count) = rack.and_then(|rack| self.racks.get_mut(&rack)) {
-            *count = count.saturating_sub(1);
-            self.max_rack_replicas = *count;
+    /// Builds the request for one more replica.
+    pub(crate) fn additional_replica(
+        fleet: &'a FleetView,
+        repository: &RepositoryView,
+        bytes: ByteSize,
+        restrictions: Restrictions<'a>,
+    ) -> Self {
+        let occupied = repository.replicas.iter().map(|replica| replica.fileserver_id).collect();
+        let countable = fleet.countable_fileservers(repository);
+        let mut request = Self::new(occupied, countable, bytes, restrictions);
+        if restrictions.spread {
+            let factor = repository.repository.replication_factor as usize;
+            request.requirement = if request.countable.len() < factor {
+                // No trim follows, so the new replica replaces none.
+                DiversityRequirement::Rack(0)
+            } else {
+                let kept = diversity::trimmed(request.countable.clone(), factor);
+                DiversityRequirement::Improves(kept)
+            };
         }
+        request
+    }
+
+    /// Turns the request into a move of the live replica on `from`. The move may reduce zone
+    /// diversity only if a rule forbids that replica, and rack diversity only if a strict one does.
+    pub(crate) fn replacing(mut self, from: &Fileserver) -> Self {
+        self.countable.retain(|server| server.id != from.id);
+        self.staying.retain(|server| server.id != from.id);
+        let mut limit = Crowding::of(from, &self.countable);
+        if !from.counts_for_replication {
+            limit.rack = 0;
+        }
+        let rules = self.restrictions.rules;
+        self.requirement = if rules.iter().any(|rule| rule.is_strict && rule.forbids(from.id)) {
+            DiversityRequirement::Any
+        } else if rules.iter().any(|rule| rule.forbids(from.id)) {
+            DiversityRequirement::Rack(limit.rack)
+        } else {
+            DiversityRequirement::ZoneAndRack(limit)
+        };
         self
     }
 
-    fn for_new_repository(occupied: BTreeSet<FileserverId>, bytes: ByteSize) -> Self {
-        Self {
-            occupied,
-            racks: BTreeMap::new(),
-            bytes: bytes.max(MIN_RESERVATION),
-            max_rack_replicas: u32::MAX,
-            restrictions: Restrictions::default(),
+    fn for_new_repository(
+        fleet: &'a FleetView,
+        chosen: &[FileserverId],
+        bytes: ByteSize,
+        rules: &'a [RuleResult],
+    ) -> Self {
+        let countable = chosen.iter().filter_map(|id| fleet.fileservers.get(id)).collect();
+        let restrictions = Restrictions { rules, ..Restrictions::default() };
+        Self::new(chosen.iter().copied().collect(), countable, bytes, restrictions)
+    }
+
+    fn rank(&self, server: &Fileserver) -> Rank {
+        Rank {
+            among_staying: Crowding::of(server, &self.staying),
+            among_countable: Crowding::of(server, &self.countable),
         }
     }
 
-    fn rack_replicas(&self, server: &Fileserver) -> u32 {
-        self.racks.get(&server.rack_id).copied().unwrap_or(0)
+    fn eligible<'f>(
+        &'f self,
+        fleet: &'f FleetView,
+        in_flight: &'f dyn InFlightLoad,
+    ) -> impl Iterator<Item = &'f Fileserver> {
+        let fileservers = fleet.fileservers.values();
+        fileservers.filter(move |server| self.exclusion_cause(fleet, in_flight, server).is_none())
+    }
+
+    /// Returns why a fileserver's zone or rack is not good enough.
+    fn diversity_cause(&self, server: &Fileserver) -> Option<ExclusionCause> {
+        let crowding = || Crowding::of(server, &self.countable);
+        match &self.requirement {
+            DiversityRequirement::Any => None,
+            DiversityRequirement::Rack(limit) => {
+                (crowding().rack > *limit).then_some(ExclusionCause::RackOccupied)
+            }
+            DiversityRequirement::ZoneAndRack(limit) if crowding().rack > limit.rack => {
+                Some(ExclusionCause::RackOccupied)
+            }
+            DiversityRequirement::ZoneAndRack(limit) => {
+                (crowding().zone > limit.zone).then_some(ExclusionCause::ZoneOccupied)
+            }
+            DiversityRequirement::Improves(kept) if diversity::improves(server, kept) => None,
+            DiversityRequirement::Improves(_) if crowding().rack > 0 => {
+                Some(ExclusionCause::RackOccupied)
+            }
+            DiversityRequirement::Improves(_) => Some(ExclusionCause::NoImprovement),
+        }
     }
 
     /// Returns the first reason to exclude a fileserver, in order of relevance to an operator.
@@ -338,12 +434,13 @@ impl<'a> PlacementRequest<'a> {
         in_flight: &dyn InFlightLoad,
         server: &Fileserver,
     ) -> Option<ExclusionCause> {
-        let cause = self.restrictions.exclusion_cause(server.id).or_else(|| ineligibility(server));
+        let cause = self
+            .restrictions
+            .exclusion_cause(server.id)
+            .or_else(|| ineligibility(server))
+            .or_else(|| self.diversity_cause(server));
         if cause.is_some() {
             return cause;
-        }
-        if self.rack_replicas(server) > self.max_rack_replicas {
-            return Some(ExclusionCause::RackOccupied);
         }
         let free_bytes =
             fleet.available_bytes(server).saturating_sub(in_flight.incoming_bytes(server.id));
@@ -368,7 +465,7 @@ impl<'a> PlacementRequest<'a> {
     }
 }
 
-/// Chooses among the eligible fileservers in the racks with the fewest replicas.
+/// Chooses among the eligible fileservers in the zones and racks with the fewest replicas.
 fn choose(
     fleet: &FleetView,
     request: &PlacementRequest<'_>,
@@ -384,15 +481,15 @@ fn choose(
         }
     }
 
-    let fewest = eligible
+    let best = eligible
         .iter()
-        .map(|server| request.rack_replicas(server))
+        .map(|server| request.rank(server))
         .min()
         .ok_or_else(|| to_deferral(request, &causes))?;
-    eligible.retain(|server| request.rack_replicas(server) == fewest);
+    eligible.retain(|server| request.rank(server) == best);
 
-    // Limits are temporary but a poor rack choice is permanent, so apply limits only within the
-    // best racks.
+    // Limits are temporary but a poor zone or rack is permanent, so apply limits only within the
+    // best ones.
     let unthrottled: Vec<&Fileserver> =
         eligible.iter().filter(|server| !in_flight.is_at_limit(server)).copied().collect();
     least_utilized(fleet, request, in_flight, &unthrottled, sampler).ok_or_else(|| {

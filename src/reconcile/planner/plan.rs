@@ -9,12 +9,13 @@ use trued_model::attempt::Plan;
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
+use trued_model::placement::RuleResult;
 use trued_model::step::Step;
 
 use crate::file::Repair;
 use crate::placement::{self, PlacementRequest, Restrictions};
 use crate::safety::check_removal;
-use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, RuleResult, is_available};
+use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, is_available};
 
 mod removed;
 mod replication_factor;
@@ -59,7 +60,9 @@ pub fn plan_with_load(
         | Step::ExpireBackups
         | Step::ReconcileLfs
         | Step::ScrubLfs
+        | Step::RemoveRepository
         | Step::PullMirror => plan_repository_wide(finding, repair, fleet),
+        Step::Notify => Ok(plan_notify(repair)),
         Step::Exec => plan_exec(finding, repair, fleet, in_flight),
     }
 }
@@ -89,6 +92,24 @@ fn plan_repository_wide(
         factor_change: None,
         program: None,
     })
+}
+
+/// Plans a notification. It names no repository, so that it neither waits for that repository's
+/// attempt nor fences it with a new epoch.
+fn plan_notify(repair: &Repair) -> Plan {
+    Plan {
+        step: Step::Notify,
+        repository_id: None,
+        source_id: None,
+        destination_id: None,
+        bytes: ByteSize::ZERO,
+        deadline_ms: repair.deadline.for_bytes(ByteSize::ZERO).into(),
+        bytes_per_second: 0,
+        write_lock: false,
+        path: None,
+        factor_change: None,
+        program: None,
+    }
 }
 
 /// The inputs for planning one finding about an existing repository.
@@ -239,16 +260,12 @@ impl<'a> Planner<'a> {
     }
 
     fn rule_results(&self) -> &[RuleResult] {
-        self.fleet.rule_results.get(&self.repository.repository.id).map_or(&[], Vec::as_slice)
+        self.fleet.rules_for(self.repository)
     }
 
     /// Returns a deferral if a placement rule cannot be evaluated.
     fn require_rule_results(&self) -> Result<(), Deferral> {
-        let unavailable = self.rule_results().iter().find_map(|rule| {
-            let error = rule.forbidden.as_ref().err()?.to_string();
-            Some(Deferral::RuleUnavailable { goal: rule.goal.clone(), error })
-        });
-        unavailable.map_or(Ok(()), Err)
+        first_failure(self.rule_results()).map_or(Ok(()), Err)
     }
 
     /// Builds the placement request for one more replica.
@@ -256,7 +273,7 @@ impl<'a> Planner<'a> {
         let hints = &self.finding.hints;
         let bytes = hints.bytes.unwrap_or_default().max(self.repository.repository.bytes);
         let restrictions = Restrictions {
-            distinct_rack: self.repair.distinct_rack,
+            spread: self.repair.spread,
             rules,
             destinations: &hints.destination_ids,
             utilization_limit: hints.utilization_limit,
@@ -265,16 +282,20 @@ impl<'a> Planner<'a> {
     }
 
     /// Chooses the destination of an additional replica. A last replica is copied to a forbidden
-    /// fileserver rather than not at all.
+    /// fileserver rather than not at all, unless the rule is strict.
     fn replicate_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
-        match self.choose_destination(&self.request(self.rule_results()), seed) {
-            Err(Deferral::NoDestination { .. })
-                if self.finding.priority_class == PriorityClass::LastReplica =>
-            {
-                self.choose_destination(&self.request(&[]), seed)
-            }
-            chosen => chosen,
+        let strict = placement::strict_rules(self.rule_results());
+        let mut chosen = self.choose_destination(&self.request(self.rule_results()), seed);
+        if matches!(chosen, Err(Deferral::NoDestination { .. }))
+            && self.finding.priority_class == PriorityClass::LastReplica
+        {
+            chosen = self.choose_destination(&self.request(&strict), seed);
         }
+        chosen.map_err(|deferral| match deferral {
+            // A failing strict rule excludes fileservers that it may allow once it works again.
+            Deferral::NoDestination { .. } => first_failure(&strict).unwrap_or(deferral),
+            other => other,
+        })
     }
 
     /// Chooses the destination of a move.
@@ -284,7 +305,8 @@ impl<'a> Planner<'a> {
             .replica_on(moved_from)
             .filter(|replica| replica.state == ReplicaState::Live)
             .ok_or_else(subject_missing)?;
-        let request = self.request(self.rule_results()).replacing(self.fleet, moved_from);
+        let from = self.fleet.fileservers.get(&moved_from).ok_or_else(subject_missing)?;
+        let request = self.request(self.rule_results()).replacing(from);
         self.choose_destination(&request, seed)
     }
 
@@ -313,11 +335,8 @@ impl<'a> Planner<'a> {
 
         let unfinished =
             repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
-        // Any eligible rack will do for a move, because none reduces rack diversity.
         let resumable = unfinished.map(|replica| replica.fileserver_id).find(|id| {
-            check(*id).is_ok()
-                && (self.repair.step == Step::Move
-                    || placement::is_best_rack(fleet, request, in_flight, *id))
+            check(*id).is_ok() && placement::is_worth_resuming(fleet, request, in_flight, *id)
         });
         match resumable {
             Some(id) => in_flight.limit_deferral(id).map_or(Ok(id), Err),
@@ -435,6 +454,14 @@ impl<'a> Planner<'a> {
             "unrecoverable: no replica has the authoritative checksum; nothing will be removed";
         Deferral::Stuck { reason: reason.to_owned() }
     }
+}
+
+/// Returns the deferral for the first rule that cannot be evaluated.
+fn first_failure(rules: &[RuleResult]) -> Option<Deferral> {
+    rules.iter().find_map(|rule| {
+        let error = rule.error.as_ref()?.to_string();
+        Some(Deferral::RuleUnavailable { goal: rule.goal.clone(), error })
+    })
 }
 
 /// Checks that a fileserver is online and has its original root directory.

@@ -3,10 +3,14 @@
 //! The *other* replicas must meet the replication factor. Each must be countable, verified,
 //! reachable and have the authoritative checksum. This check runs during planning, and the worker
 //! confirms with those replicas' agents before changing anything.
+//!
+//! A replica that a strict rule forbids is replaced only by allowed ones. A zone's only replica
+//! stays while another zone has two.
 
+use super::diversity::Crowding;
 use super::view::{FleetView, RepositoryView, is_available};
 use trued_model::finding::Deferral;
-use trued_model::fleet::{Replica, ReplicaState, quorum};
+use trued_model::fleet::{Fileserver, Intent, Replica, ReplicaState, quorum};
 use trued_model::id::FileserverId;
 
 /// Returns whether a replica counts towards the safe removal of another: it must be live,
@@ -31,9 +35,14 @@ pub fn check_removal(
     repository: &RepositoryView,
     from: FileserverId,
 ) -> Result<(), Deferral> {
-    let others = repository.replicas.iter().filter(|replica| replica.fileserver_id != from);
-    let healthy = others.filter(|replica| is_verified_healthy(fleet, repository, replica)).count();
-    let healthy = u32::try_from(healthy).unwrap_or(u32::MAX);
+    let others: Vec<&Fileserver> = repository
+        .replicas
+        .iter()
+        .filter(|replica| replica.fileserver_id != from)
+        .filter(|replica| is_verified_healthy(fleet, repository, replica))
+        .filter_map(|replica| fleet.fileservers.get(&replica.fileserver_id))
+        .collect();
+    let healthy = u32::try_from(others.len()).unwrap_or(u32::MAX);
     let replication_factor = repository.repository.replication_factor;
     if healthy < quorum(repository.repository.voter_count) {
         return Err(Deferral::QuorumAtRisk);
@@ -41,16 +50,49 @@ pub fn check_removal(
     if healthy < replication_factor {
         return Err(Deferral::ReplicaNeeded { others: healthy, replication_factor });
     }
+
+    let rules = fleet.rules_for(repository);
+    let strictly_forbidding = |id| rules.iter().find(|rule| rule.is_strict && rule.forbids(id));
+    if let Some(rule) = strictly_forbidding(from) {
+        let allowed = others.iter().filter(|other| strictly_forbidding(other.id).is_none()).count();
+        let allowed = u32::try_from(allowed).unwrap_or(u32::MAX);
+        if allowed < replication_factor {
+            let goal = rule.goal.clone();
+            return Err(Deferral::AllowedReplicasNeeded { goal, allowed, replication_factor });
+        }
+    }
+    if rules.iter().any(|rule| rule.forbids(from)) {
+        return Ok(());
+    }
+    check_zone_is_kept(fleet, repository, from, &others)
+}
+
+/// Refuses to remove a zone's only healthy replica if one of `others` could go instead.
+fn check_zone_is_kept(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    from: FileserverId,
+    others: &[&Fileserver],
+) -> Result<(), Deferral> {
+    let Some(server) = fleet.fileservers.get(&from) else { return Ok(()) };
+    let could_stay = server.intent != Intent::Evacuate
+        && repository
+            .replica_on(from)
+            .is_some_and(|replica| is_verified_healthy(fleet, repository, replica));
+    let shares_zone = |server: &Fileserver| Crowding::of(server, others).zone > 0;
+    if could_stay && !shares_zone(server) && others.iter().copied().any(shares_zone) {
+        return Err(Deferral::LastInZone);
+    }
     Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{fleet, repository};
+    use crate::testing::{fleet, repository, rule, strict_rule, zoned_fleet};
     use trued_model::Timestamp;
     use trued_model::checksum::Checksum;
-    use trued_model::fleet::{Health, Intent};
+    use trued_model::fleet::Health;
 
     /// Builds five fileservers and four replicas with replication factor 3. The replica on
     /// fileserver 5 is to be removed.
@@ -109,7 +151,43 @@ mod tests {
         assert_eq!(check_removal(&fleet, &view, TO_REMOVE), Ok(()));
     }
 
-    fn fileserver_mut(fleet: &mut FleetView, id: i64) -> &mut trued_model::fleet::Fileserver {
+    #[test]
+    fn strictly_forbidden_replica_stays_until_allowed_ones_meet_the_factor() {
+        let (mut fleet, view) = fixture();
+        let mut check = |rules| {
+            fleet.rule_results.insert(view.repository.id, rules);
+            check_removal(&fleet, &view, TO_REMOVE).map_err(|deferral| deferral.to_string())
+        };
+        assert_eq!(check(vec![strict_rule("eu", &[5])]), Ok(()));
+        assert_eq!(check(vec![rule("hdd", &[1, 5])]), Ok(()));
+        assert_eq!(
+            check(vec![strict_rule("ssd", &[5]), strict_rule("eu", &[1])]).unwrap_err(),
+            "goal ssd does not allow the replica, but it is needed: strict rules allow 2 healthy \
+             replicas, the replication factor is 3"
+        );
+    }
+
+    #[test]
+    fn only_replica_of_a_zone_stays_unless_it_has_to_go() {
+        // Fileservers 1 and 4 share a zone.
+        let fleet = zoned_fleet(3, 6, 6);
+        let view = repository(1, &[1, 3, 4, 5]);
+        assert_eq!(check_removal(&fleet, &view, TO_REMOVE), Err(Deferral::LastInZone));
+        assert_eq!(check_removal(&fleet, &view, FileserverId(4)), Ok(()));
+        assert_eq!(check_removal(&zoned_fleet(6, 6, 6), &view, TO_REMOVE), Ok(()));
+
+        let mut leaving = view.clone();
+        leaving.replicas[3].state = ReplicaState::Leaving;
+        assert_eq!(check_removal(&fleet, &leaving, TO_REMOVE), Ok(()));
+        let mut evacuating = fleet.clone();
+        fileserver_mut(&mut evacuating, 5).intent = Intent::Evacuate;
+        assert_eq!(check_removal(&evacuating, &view, TO_REMOVE), Ok(()));
+        let mut forbidden = fleet;
+        forbidden.rule_results.insert(view.repository.id, vec![rule("eu", &[5])]);
+        assert_eq!(check_removal(&forbidden, &view, TO_REMOVE), Ok(()));
+    }
+
+    fn fileserver_mut(fleet: &mut FleetView, id: i64) -> &mut Fileserver {
         fleet.fileservers.get_mut(&FileserverId(id)).unwrap()
     }
 }

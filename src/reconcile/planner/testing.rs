@@ -2,6 +2,7 @@
 
 use super::file::{ProgressDeadline, Repair, RetryPolicy, Throttle};
 use super::view::{FleetView, RepositoryView};
+use std::sync::Arc;
 use std::time::Duration;
 use trued_model::attempt::{Attempt, AttemptState, Plan};
 use trued_model::checksum::Checksum;
@@ -11,6 +12,7 @@ use trued_model::fleet::{
 };
 use trued_model::goal::SubjectKind;
 use trued_model::id::{AttemptId, EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
+use trued_model::placement::RuleResult;
 use trued_model::step::Step;
 use trued_model::{ByteSize, Millis, Timestamp};
 
@@ -24,6 +26,30 @@ pub fn fleet(racks: i64, fileservers: i64) -> FleetView {
     }
 }
 
+/// Like [`fleet`], with round-robin zones: rack n is in zone 1 + (n − 1) mod `zones`.
+pub fn zoned_fleet(zones: i64, racks: i64, fileservers: i64) -> FleetView {
+    let mut fleet = fleet(racks, fileservers);
+    for server in fleet.fileservers.values_mut() {
+        server.zone = Some(format!("zone-{}", 1 + (server.rack_id.0 - 1) % zones));
+    }
+    fleet
+}
+
+/// Builds the result of a placement rule that is not strict.
+pub fn rule(goal: &str, forbidden: &[i64]) -> RuleResult {
+    RuleResult {
+        goal: goal.to_owned(),
+        is_strict: false,
+        forbidden: Arc::new(forbidden.iter().copied().map(FileserverId).collect()),
+        error: None,
+    }
+}
+
+/// Builds the result of a strict placement rule.
+pub fn strict_rule(goal: &str, forbidden: &[i64]) -> RuleResult {
+    RuleResult { is_strict: true, ..rule(goal, forbidden) }
+}
+
 /// Builds a serving, online fileserver with 600 of 1,000 bytes free.
 pub fn fileserver(id: i64, rack: i64) -> Fileserver {
     Fileserver {
@@ -31,6 +57,7 @@ pub fn fileserver(id: i64, rack: i64) -> Fileserver {
         name: format!("fs-{id:02}"),
         rack_id: RackId(rack),
         rack: format!("rack-{rack}"),
+        zone: None,
         url: format!("https://fs-{id:02}"),
         keys: Vec::new(),
         intent: Intent::Serve,
@@ -116,9 +143,9 @@ pub fn repair(step: Step) -> Repair {
     Repair {
         name: name.to_owned(),
         summary: "Test repair.".to_owned(),
-        subject: step.properties().subject.unwrap_or(SubjectKind::Key),
+        subject: (step == Step::Exec).then_some(SubjectKind::Key).or(step.properties().subject),
         step,
-        distinct_rack: false,
+        spread: false,
         program: (step == Step::Exec).then(|| "tell".to_owned()),
         throttle: Throttle {
             in_flight: 400,
@@ -163,6 +190,8 @@ pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
         Step::ReconcileLfs => ("lfs-objects-intact", 110),
         Step::ScrubLfs => ("lfs-objects-scrubbed", 20),
         Step::PullMirror => ("mirrors-fresh", 60),
+        Step::RemoveRepository => ("scratch-expires", 100),
+        Step::Notify => ("repositories-small", 100),
         Step::Exec => ("things-told", 20),
     };
     Finding {

@@ -3,14 +3,14 @@
 //! A snapshot is small. It has all fileservers, of which there are hundreds, but only the
 //! repositories involved in the round's findings and live attempts.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use trued_model::ByteSize;
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
-use trued_model::id::{FileserverId, RackId, RepositoryId};
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::per_id::PerId;
+use trued_model::placement::RuleResult;
 
 /// The fleet snapshot for one dispatch round.
 #[derive(Debug, Clone, Default)]
@@ -28,23 +28,8 @@ pub struct FleetView {
     pub max_utilization: i64,
     /// Lowest replication factor that a repair may set.
     pub min_replication_factor: u32,
-    /// Results of the placement rules, for the repositories that may get a new replica.
+    /// Results of the placement rules, for the repositories that may gain or lose a replica.
     pub rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
-}
-
-/// The result of one placement rule for one repository.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RuleResult {
-    pub goal: String,
-    /// The fileservers that must not store the repository, or why the rule cannot be evaluated.
-    pub forbidden: Result<Arc<BTreeSet<FileserverId>>, Arc<str>>,
-}
-
-impl RuleResult {
-    /// Returns whether the rule is known to forbid a fileserver.
-    pub fn forbids(&self, id: FileserverId) -> bool {
-        self.forbidden.as_ref().is_ok_and(|forbidden| forbidden.contains(&id))
-    }
 }
 
 /// One repository with its replicas.
@@ -73,16 +58,17 @@ impl FleetView {
         with_arrivals.saturating_sub(self.leaving.get(fileserver.id))
     }
 
-    /// Counts a repository's countable replicas per rack. A replica that no longer counts does not
-    /// occupy its rack.
-    pub fn replicas_per_rack(&self, repository: &RepositoryView) -> BTreeMap<RackId, u32> {
-        let mut racks = BTreeMap::new();
+    /// Returns the fileservers of a repository's countable replicas. A replica that no longer
+    /// counts does not occupy its zone or rack.
+    pub fn countable_fileservers(&self, repository: &RepositoryView) -> Vec<&Fileserver> {
         let live = repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Live);
         let fileservers = live.filter_map(|replica| self.fileservers.get(&replica.fileserver_id));
-        for fileserver in fileservers.filter(|fileserver| fileserver.counts_for_replication) {
-            *racks.entry(fileserver.rack_id).or_insert(0) += 1;
-        }
-        racks
+        fileservers.filter(|fileserver| fileserver.counts_for_replication).collect()
+    }
+
+    /// Returns the results of the placement rules for a repository.
+    pub fn rules_for(&self, repository: &RepositoryView) -> &[RuleResult] {
+        self.rule_results.get(&repository.repository.id).map_or(&[], Vec::as_slice)
     }
 
     /// Returns a fileserver's display name.

@@ -116,7 +116,11 @@ pub(crate) fn new_revision(
     let mut invalid_goals = BTreeMap::new();
     // A goal that this binary cannot parse stays registered, so that it keeps its findings.
     for file in goal_files(&effective, sql_engine(db)) {
-        goals.push(GoalRegistration { goal: file.name.to_owned(), digest: digest(file.text) });
+        goals.push(GoalRegistration {
+            goal: file.name.to_owned(),
+            digest: digest(file.text),
+            severity: proposed.goals.get(file.name).map(|goal| goal.severity),
+        });
         if let Some(error) = proposed.errors.get(file.path)
             && !proposed.goals.contains_key(file.name)
         {

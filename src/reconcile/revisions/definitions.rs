@@ -9,7 +9,9 @@ use trued_goals::library::{check_repair, check_variant};
 use trued_goals::overrides::{GoalOverride, apply_overrides};
 use trued_goals::{Goal, SqlEngine};
 use trued_model::goal::GoalMode;
+use trued_model::placement::RuleResult;
 use trued_model::revision::RevisionFiles;
+use trued_model::step::Step;
 use trued_planner::{Repair, RepairSet};
 
 use crate::files::{DefinitionName, builtin_files, effective_files, goal_files};
@@ -29,12 +31,18 @@ pub struct Definitions {
     /// Errors by path. A stored file was valid for the binary that reviewed it, but another version
     /// may reject it.
     pub errors: BTreeMap<String, String>,
-    /// The errors of the placement rules that cannot be parsed, by goal. What they forbid is
-    /// unknown.
-    pub invalid_rules: BTreeMap<String, Arc<str>>,
+    /// A failed result for each placement rule that cannot be parsed. What it forbids is unknown.
+    pub invalid_rules: Vec<RuleResult>,
 }
 
 impl Definitions {
+    /// Whether the goal's findings stay open by design: it has no repair, or only notifies.
+    pub fn only_reports(&self, goal: &Goal) -> bool {
+        goal.repair.as_deref().is_none_or(|name| {
+            self.repairs.get(name).is_some_and(|repair| repair.step == Step::Notify)
+        })
+    }
+
     /// Parses the files in force. An invalid file is left out and does not affect the others.
     pub fn parse(
         revision: i64,
@@ -59,7 +67,7 @@ impl Definitions {
 
         let subjects = repairs.subjects();
         let mut written = BTreeMap::new();
-        let mut invalid_rules = BTreeMap::new();
+        let mut invalid_rules = Vec::new();
         for file in goal_files(&effective, engine) {
             let path = Path::new(file.path);
             match check_variant(path, engine).and_then(|()| Goal::parse(path, file.text, engine)) {
@@ -72,8 +80,14 @@ impl Definitions {
                 }
                 Err(error) => {
                     let error = error.to_string();
-                    if declares_placement(file.text) {
-                        invalid_rules.insert(file.name.to_owned(), Arc::from(error.as_str()));
+                    let is_strict = declares_kind(file.text, "strict-placement");
+                    if is_strict || declares_kind(file.text, "placement") {
+                        invalid_rules.push(RuleResult {
+                            goal: file.name.to_owned(),
+                            is_strict,
+                            forbidden: Arc::default(),
+                            error: Some(Arc::from(error.as_str())),
+                        });
                     }
                     errors.insert(file.path.to_owned(), error);
                 }
@@ -150,11 +164,11 @@ impl Definitions {
     }
 }
 
-/// Looks for `-- kind: placement` without the header's parser, which rejects unknown keys.
-fn declares_placement(text: &str) -> bool {
+/// Looks for `-- kind: KIND` without the header's parser, which rejects unknown keys.
+fn declares_kind(text: &str, kind: &str) -> bool {
     text.lines()
         .filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix("--")?.split_once(':'))
-        .any(|(key, value)| key.trim() == "kind" && value.trim() == "placement")
+        .any(|(key, value)| key.trim() == "kind" && value.trim() == kind)
 }
 
 fn overridden_goals(

@@ -12,6 +12,8 @@ mod files;
 mod goal_budget;
 mod preview;
 mod review;
+mod zone_loss;
+mod windows;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

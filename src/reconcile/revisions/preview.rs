@@ -1,6 +1,6 @@
 //! Runs a goal once on the live database, and decides whether its repair is destructive.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -15,7 +15,7 @@ use trued_model::revision::{ChangeReview, DestructiveEffect, GoalPreview};
 use trued_model::step::Step;
 use trued_planner::Repair;
 
-use crate::Definitions;
+use crate::{Definitions, zone_loss};
 
 /// Each row needs about a hundred bytes of memory.
 const MAX_ROWS: u64 = 500_000;
@@ -84,6 +84,13 @@ pub(crate) async fn add_preview(
         return Ok(());
     }
 
+    if goal.is_enforced_placement_rule() {
+        let ids: BTreeSet<_> = rows.subjects.iter().filter_map(Subject::repository).collect();
+        let ids: Vec<_> = ids.into_iter().take(zone_loss::SAMPLE_SIZE).collect();
+        let warning = Box::pin(zone_loss::warning(db, &evaluator, definitions, goal, &ids)).await?;
+        review.warnings.extend(warning);
+    }
+
     let repair = definitions.repair_of(goal);
     let destructive = match repair {
         Some(repair) => destructive_effect(&mut review.warnings, db, goal, repair, &rows).await?,
@@ -143,6 +150,7 @@ async fn destructive_effect(
             subjects = lowered.allowed;
             "lowers replication factors".to_owned()
         }
+        (Step::RemoveRepository, None) => "removes repositories".to_owned(),
         (Step::Remove, None) => "removes replicas".to_owned(),
         (Step::Purge, None) => "deletes replicas".to_owned(),
         (Step::PurgeUnreachable, None) => "deletes unreachable objects".to_owned(),

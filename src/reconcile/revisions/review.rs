@@ -111,6 +111,7 @@ async fn validate(
     for error in apply_overrides(&checked.goal, &proposed.overrides).errors {
         review.warnings.push(goal.format_error(0, format!("an override is ignored: {error}")));
     }
+    review.warnings.extend(crate::windows::warning(proposed, goal));
     if let Some(program) = proposed.repair_of(goal).and_then(|repair| repair.program.as_ref())
         && !programs::known(db).await?.contains(program)
     {
@@ -158,6 +159,12 @@ pub async fn review_overrides(
         ..ChangeReview::default()
     };
 
+    if let Some(old) = current.goals.get(goal)
+        && let Some(new) = proposed.goals.get(goal)
+        && (old.window != new.window || old.schedule != new.schedule)
+    {
+        review.warnings.extend(crate::windows::warning(&proposed, new));
+    }
     if let Some(old) = current.goals.get(goal)
         && let Some(new) = proposed.goals.get(goal)
         && review.errors.is_empty()

@@ -19,6 +19,7 @@ use super::barrier::WriteBarrier;
 use super::lease::LeaseRenewer;
 use super::steps::{self, StepContext};
 use crate::outcome::StepOutcome;
+use crate::strict_rules::StrictRules;
 
 /// Lower limit of the stall timeout, regardless of the plan's deadline.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -115,6 +116,23 @@ impl Worker {
         if let Some(reason) = self.recheck.why_obsolete(&definitions, attempt) {
             return StepOutcome::Stale(reason);
         }
+        if let Some(goal) = definitions.goals.get(&attempt.goal)
+            && goal.window.is_some()
+        {
+            // The attempt may have been queued just before the window closed.
+            match self.database.now().await.map(|now| goal.window_deferral(now)) {
+                Ok(None) => {}
+                Ok(Some(deferral)) => return StepOutcome::Stale(deferral.to_string()),
+                Err(error) => return error.into(),
+            }
+        }
+        let rules = match Box::pin(StrictRules::load(self, &definitions, &attempt.plan)).await {
+            Ok(rules) => rules,
+            Err(error) => {
+                let reason = format!("cannot check the placement rules: {error}");
+                return StepOutcome::Unavailable(reason);
+            }
+        };
         match self.recheck.is_still_violated(&attempt.goal, &attempt.subject).await {
             Some(true) => {}
             // An additive repair is harmless even if it is no longer needed. A program may not be.
@@ -130,8 +148,14 @@ impl Worker {
             }
         }
 
-        let step =
-            StepContext { worker: self, attempt, definitions: &definitions, control, barrier };
+        let step = StepContext {
+            worker: self,
+            attempt,
+            definitions: &definitions,
+            rules: &rules,
+            control,
+            barrier,
+        };
         let outcome = steps::run(step).await.unwrap_or_else(identity);
         if outcome != StepOutcome::ConcurrentPush {
             return outcome;

@@ -30,6 +30,7 @@ mod recheck;
 mod settings;
 mod snapshot;
 mod steps;
+mod strict_rules;
 
 #[cfg(test)]
 mod testing;

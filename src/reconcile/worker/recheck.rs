@@ -1,10 +1,14 @@
 //! Checks that an attempt is still wanted, just before its step runs.
 
+use std::collections::BTreeSet;
+
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use trued_goals::Goal;
 use trued_goals::session::{GoalEvaluator, RecheckBatcher};
 use trued_model::attempt::Attempt;
 use trued_model::finding::Subject;
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
 use trued_revisions::{ActiveDefinitions, Definitions};
 
@@ -23,11 +27,21 @@ pub trait Recheck: Send + Sync + 'static {
         goal: &'a str,
         subject: &'a Subject,
     ) -> BoxFuture<'a, Option<bool>>;
+
+    /// Returns the fileservers that a placement rule forbids for a repository, or why it failed.
+    fn forbidden_fileservers<'a>(
+        &'a self,
+        _rule: &'a Goal,
+        _repository: RepositoryId,
+    ) -> BoxFuture<'a, Result<BTreeSet<FileserverId>, String>> {
+        std::future::ready(Err("this worker cannot query rules".to_owned())).boxed()
+    }
 }
 
 /// Rechecks attempts against the goals in force.
 #[derive(Debug)]
 pub struct GoalRechecker {
+    evaluator: GoalEvaluator,
     rechecks: RecheckBatcher,
     definitions: ActiveDefinitions,
 }
@@ -35,7 +49,7 @@ pub struct GoalRechecker {
 impl GoalRechecker {
     /// `definitions` must be a clone of the worker's, which refreshes them.
     pub fn new(evaluator: GoalEvaluator, definitions: ActiveDefinitions) -> Self {
-        Self { rechecks: RecheckBatcher::new(evaluator), definitions }
+        Self { rechecks: RecheckBatcher::new(evaluator.clone()), evaluator, definitions }
     }
 }
 
@@ -60,6 +74,20 @@ impl Recheck for GoalRechecker {
                     None
                 }
             }
+        }
+        .boxed()
+    }
+
+    fn forbidden_fileservers<'a>(
+        &'a self,
+        rule: &'a Goal,
+        repository: RepositoryId,
+    ) -> BoxFuture<'a, Result<BTreeSet<FileserverId>, String>> {
+        async move {
+            let ids = [repository];
+            let found = self.evaluator.forbidden_placements(rule, &ids).await;
+            let mut found = found.map_err(|error| error.message)?;
+            Ok(found.remove(&repository).unwrap_or_default())
         }
         .boxed()
     }

@@ -14,12 +14,14 @@ mod exec;
 mod expire_backups;
 mod move_removed;
 mod move_replica;
+mod notify;
 mod pull_mirror;
 mod purge;
 mod purge_unreachable;
 mod reconcile_lfs;
 mod recover_push;
 mod remove;
+mod remove_repository;
 mod repack;
 mod replicate;
 mod resume;
@@ -68,6 +70,8 @@ pub(super) fn run(step: StepContext<'_>) -> BoxFuture<'_, StepResult> {
         Step::ReconcileLfs => reconcile_lfs::run(step).boxed(),
         Step::ScrubLfs => scrub_lfs::run(step).boxed(),
         Step::PullMirror => pull_mirror::run(step).boxed(),
+        Step::RemoveRepository => remove_repository::run(step).boxed(),
+        Step::Notify => notify::run(step).boxed(),
         Step::Exec => exec::run(step).boxed(),
     }
 }

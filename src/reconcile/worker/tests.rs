@@ -21,11 +21,14 @@ use trued_testkit::{on_each_engine, secs, wait_for, wait_until_async};
 mod concurrent_push;
 mod lfs;
 mod maintenance;
+mod notifications;
 mod programs;
 mod removal;
 mod removed_repositories;
 mod replication_factor;
+mod repository_removal;
 mod retention;
+mod strict_rules;
 
 on_each_engine! {
     async fn resynced_replica_is_in_sync_after_comparison(scratch) {

@@ -10,6 +10,7 @@ pub mod http;
 pub mod leased_cache;
 pub mod lfs;
 pub mod metrics;
+mod recent_reads;
 pub mod route_cache;
 pub mod service;
 mod settings;
@@ -22,6 +23,7 @@ use authorize::Authorizer;
 use authorize::tokens::CredentialCache;
 use leased_cache::LeaseStore;
 use metrics::{RouterMetrics, SshMetrics};
+use recent_reads::RecentReads;
 use route_cache::RouteCache;
 use service::{ConcurrencyLimits, Dispatcher, RejectionCounter};
 use std::sync::Arc;
@@ -82,6 +84,7 @@ impl Router {
         let metrics: Arc<RouterMetrics> = Arc::new(self.registry.register());
         let route_cache = self.start_route_cache(shutdown, &metrics);
         let reads = self.start_reads(shutdown);
+        let recent_reads = self.start_recording_reads(shutdown);
         // A push coordinator belongs to one router, so this cell is still empty.
         let _ = self.push_coordinator.health_tracker.set(Arc::clone(&reads.health_tracker));
         let limits = Arc::new(ConcurrencyLimits::new(&self.settings));
@@ -110,6 +113,7 @@ impl Router {
                 placement: self.placement,
             },
             reads,
+            recent_reads,
             push_coordinator: Arc::clone(&self.push_coordinator),
             metrics,
             lfs: self.lfs.clone(),
@@ -189,6 +193,16 @@ impl Router {
             health_tracker::run_heartbeats(Arc::clone(&tracker), Arc::clone(&rng), stop)
         });
         reads
+    }
+
+    fn start_recording_reads(&self, shutdown: &Shutdown) -> Arc<RecentReads> {
+        let recent_reads = Arc::new(RecentReads::default());
+        let reads = Arc::clone(&recent_reads);
+        let db = self.database.clone();
+        // A support task stops after the servers, so its last flush includes their last requests.
+        shutdown
+            .spawn_support("recent reads", move |stop| Arc::clone(&reads).run(db.clone(), stop));
+        recent_reads
     }
 
     /// Starts the tasks that record fileserver health and the router's saturation in the database.

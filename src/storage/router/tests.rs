@@ -472,6 +472,18 @@ async fn rejects_requests_over_concurrency_limit() {
     fixture.close().await;
 }
 
+#[tokio::test]
+async fn read_is_recorded_by_the_end_of_shutdown() {
+    let fixture = Fixture::open(&[AgentBehaviour::Serve]).await;
+    assert_eq!(fixture.get(REFS).await.0, StatusCode::OK);
+    fixture.shutdown.finish(Duration::from_secs(5)).await;
+    let db = fixture.scratch.database();
+    let id = repositories::by_name(db, "team/it").await.unwrap().unwrap().id;
+    let times = trued_db::use_times::of(db, id).await.unwrap().unwrap();
+    assert_eq!(times.last_read_at, Some(times.last_used_at));
+    fixture.close().await;
+}
+
 // Git sends this probe before a request larger than `http.postBuffer`, and aborts unless it
 // gets 200.
 #[tokio::test]

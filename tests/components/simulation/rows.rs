@@ -22,6 +22,7 @@ pub fn fileserver(id: i64, rack: i64) -> Fileserver {
         name: format!("fs-{id}"),
         rack_id: RackId(rack),
         rack: format!("rack-{rack}"),
+        zone: None,
         url: String::new(),
         keys: Vec::new(),
         intent: Intent::Serve,

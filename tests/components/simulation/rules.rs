@@ -11,7 +11,7 @@ pub enum SafetyRule {
     ExcludeRemoving,
     /// Removal trusts the database without checking the other replicas' agents.
     VerifyBeforeRemoval,
-    /// Placement ignores racks.
+    /// Placement ignores zones and racks.
     Racks,
     /// A new replica is marked in sync despite concurrent pushes.
     VersionCheck,

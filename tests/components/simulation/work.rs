@@ -42,6 +42,7 @@ impl World {
         if self.is_disabled(SafetyRule::Racks) {
             for (id, item) in &mut fleet.fileservers {
                 item.rack_id = RackId(1_000 + id.0);
+                item.zone = None;
             }
         }
         if self.is_disabled(SafetyRule::ExcludeRemoving) {
@@ -65,7 +66,7 @@ impl World {
         for decision in schedule(&facts) {
             if let Decision::Start { finding, plan } = decision {
                 let finding = self.findings[finding].clone();
-                self.check_rack_diversity(&plan)?;
+                self.check_diversity(&plan)?;
                 let busy = |item: &Attempt| item.plan.repository_id == plan.repository_id;
                 // When this rule is disabled, the global invariants must detect the problem.
                 if !self.is_disabled(SafetyRule::ExclusiveAttempts)
@@ -83,8 +84,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a new replica goes to an unused rack when one is available.
-    fn check_rack_diversity(&self, plan: &Plan) -> InvariantResult {
+    /// Checks that a new replica goes to the emptiest available zone, and there to an unused rack.
+    fn check_diversity(&self, plan: &Plan) -> InvariantResult {
         let (Some(id), Some(destination), Step::Replicate) =
             (plan.repository_id, plan.destination_id, plan.step)
         else {
@@ -92,15 +93,18 @@ impl World {
         };
         let used_racks = self.racks(id);
         let view = &self.database.repositories[&id];
-        let free = |item: &&trued_model::fleet::Fileserver| {
-            item.health == Health::Online
-                && !used_racks.contains(&item.rack_id)
-                && view.replica_on(item.id).is_none()
+        let crowding = |item: &trued_model::fleet::Fileserver| {
+            (self.replicas_in_zone_of(id, item.id), used_racks.contains(&item.rack_id))
         };
-        if used_racks.contains(&self.database.fileservers[&destination].rack_id)
-            && self.database.fileservers.values().any(|item| free(&item))
-        {
-            return Err(format!("tick {}: {plan:?} shares a rack unnecessarily", self.tick));
+        let chosen = crowding(&self.database.fileservers[&destination]);
+        let has_better = self.database.fileservers.values().any(|item| {
+            item.health == Health::Online
+                && view.replica_on(item.id).is_none()
+                && crowding(item) < chosen
+        });
+        if has_better {
+            let tick = self.tick;
+            return Err(format!("tick {tick}: {plan:?} shares a rack unnecessarily, or a zone"));
         }
         Ok(())
     }

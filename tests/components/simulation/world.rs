@@ -82,7 +82,9 @@ impl World {
         let racks = 3 + world.random_below(2);
         let servers = 5 + world.random_below(3);
         for id in 1..=servers {
-            let row = fileserver(id, 1 + id % racks);
+            let mut row = fileserver(id, 1 + id % racks);
+            // The largest fleets have three zones. A fourth rack belongs to the third.
+            row.zone = (servers == 7).then(|| format!("zone-{}", row.rack_id.0.min(3)));
             let detector = FailureDetector::resume(&row, world.now);
             let disk = BTreeMap::new();
             let epochs = BTreeMap::new();
@@ -303,10 +305,11 @@ impl World {
             if counted.len() < replication_factor {
                 violations.push((Step::Replicate, Subject::Repository(*id)));
             } else if counted.len() > replication_factor {
-                violations.push((
-                    Step::Remove,
-                    Subject::Replica(*id, counted[replication_factor].fileserver_id),
-                ));
+                let first_excess = counted[replication_factor].fileserver_id;
+                let crowding = |on: &FileserverId| self.replicas_in_zone_of(*id, *on);
+                let fileservers = counted.iter().map(|item| item.fileserver_id);
+                let excess = fileservers.max_by_key(|on| (crowding(on), *on == first_excess));
+                violations.push((Step::Remove, Subject::Replica(*id, excess.unwrap())));
             }
             for item in view
                 .replicas
@@ -357,6 +360,13 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Counts a repository's countable replicas in the zone of a fileserver.
+    pub fn replicas_in_zone_of(&self, id: RepositoryId, fileserver: FileserverId) -> usize {
+        let zone = &self.database.fileservers[&fileserver].zone;
+        let countable = self.database.countable_fileservers(&self.database.repositories[&id]);
+        countable.iter().filter(|server| server.zone == *zone).count()
     }
 
     /// Returns the actual racks of a repository's countable replicas.

@@ -124,13 +124,6 @@ pub async fn by_hash(db: &Database, hash: &[u8; 32]) -> Result<Option<JoinTokenR
     .sql_context("verifying a join token")
 }
 
-/// Where a joining agent's fileserver is.
-#[derive(Debug, Clone, Copy)]
-pub struct AgentLocation<'a> {
-    pub rack: &'a str,
-    pub url: &'a str,
-}
-
 /// Takes one use of the token named `token` and adds a component, in one transaction. An agent has
 /// a `location`, and also gets a fileserver.
 ///
@@ -141,15 +134,15 @@ pub async fn redeem(
     db: &Database,
     token: &str,
     component: &Component,
-    location: Option<AgentLocation<'_>>,
+    location: Option<fileservers::AgentLocation<'_>>,
 ) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     // The row lock serializes joins with one token, so the name check sees every earlier one.
     take_use(&mut tx, token, component.role).await?;
     ensure_name_unused(&mut tx, component).await?;
-    if let Some(AgentLocation { rack, url }) = location {
-        ensure_url_unused(&mut tx, url).await?;
-        fileservers::insert(&mut tx, &component.id, rack, url, component).await?;
+    if let Some(location) = location {
+        ensure_url_unused(&mut tx, location.url).await?;
+        fileservers::insert(&mut tx, &component.id, location, component).await?;
     } else {
         components::insert(&mut tx, component).await?;
     }

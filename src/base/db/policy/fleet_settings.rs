@@ -97,6 +97,7 @@ async fn try_set_factors(
         if i64::from(minimum.factor) < old {
             for goal in minimum.goals {
                 budgets::store_allowance(&mut tx, goal, None).await?;
+                retry_below_minimum(&mut tx, goal).await?;
             }
         }
     }
@@ -113,6 +114,25 @@ async fn try_set_factors(
     .await
     .sql_context("setting the default replication factor")?;
     tx.commit().await
+}
+
+/// Requeues the goal's findings that the old minimum blocked. The planner checks them again.
+async fn retry_below_minimum(tx: &mut Tx, goal: &str) -> Result<()> {
+    tx.query(
+        r"/* fleet_settings::retry_below_minimum */
+          UPDATE findings
+             SET state = 'waiting',
+                 deferral = NULL,
+                 next_at = (SELECT now FROM clock)
+           WHERE goal = $1
+             AND state IN ('waiting', 'stuck')
+             AND deferral->>'reason' LIKE '%below the fleet''s minimum%'",
+    )
+    .bind(goal)
+    .execute()
+    .await
+    .sql_context("retrying findings below the old minimum")?;
+    Ok(())
 }
 
 /// Returns whether no operator has applied goals since the database was rebuilt from the disks.

@@ -13,7 +13,7 @@ use crate::{Database, DatabaseError, Engine, Result, SqlContext, budgets, goals}
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct GoalOverride {
     pub goal: String,
-    /// `mode`, `schedule`, `breaker` or `param.<name>`.
+    /// `mode`, `schedule`, `window`, `breaker` or `param.<name>`.
     pub name: String,
     /// The value, in the file's syntax.
     pub value: String,

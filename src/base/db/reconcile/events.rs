@@ -39,7 +39,7 @@ pub async fn changes(db: &Database, after: i64, limit: i64) -> Result<Vec<Evalua
 
 /// A finding with the names of its repository and fileserver.
 #[derive(sqlx_macros::FromRow)]
-struct FindingEventRow {
+pub(crate) struct FindingEventRow {
     id: i64,
     subject: String,
     repository: Option<String>,

@@ -475,7 +475,7 @@ pub async fn for_repository(db: &Database, id: RepositoryId) -> Result<Vec<Findi
 }
 
 /// Holds up to `limit` ready findings of a goal, and updates the deferral of findings held by an
-/// earlier pause. Returns the number changed.
+/// earlier pause or closed window. Returns the number changed.
 pub async fn hold_goal(db: &Database, goal: &str, deferral: &Deferral, limit: i64) -> Result<u64> {
     retry_conflicts(|| try_hold(db, goal, deferral, limit)).await
 }
@@ -491,7 +491,7 @@ async fn try_hold(db: &Database, goal: &str, deferral: &Deferral, limit: i64) ->
                          WHERE goal = $1
                            AND (state = 'ready'
                                 OR (state = 'held'
-                                    AND deferral->>'why' = 'paused'
+                                    AND deferral->>'why' IN ('paused', 'outside_window')
                                     AND deferral <> $2))
                          LIMIT $3)",
         r"/* findings::hold_paused, postgres */
@@ -502,7 +502,7 @@ async fn try_hold(db: &Database, goal: &str, deferral: &Deferral, limit: i64) ->
                                   WHERE goal = $1
                                     AND (state = 'ready'
                                          OR (state = 'held'
-                                             AND deferral->>'why' = 'paused'
+                                             AND deferral->>'why' IN ('paused', 'outside_window')
                                              AND deferral <> $2))
                                   LIMIT $3
                                     FOR UPDATE SKIP LOCKED))",
@@ -514,12 +514,13 @@ async fn try_hold(db: &Database, goal: &str, deferral: &Deferral, limit: i64) ->
         .bind(limit)
         .execute()
         .await
-        .sql_context("holding the findings of a paused goal")?;
+        .sql_context("holding the findings of a goal")?;
     tx.commit().await?;
     Ok(held)
 }
 
-/// Makes up to `limit` paused findings ready, except those of `goals`. Returns their number.
+/// Makes up to `limit` findings that [`hold_goal`] held ready, except those of `goals`. Returns
+/// their number. They are due from now, so that the time on hold does not count as a stall.
 pub async fn release_except(db: &Database, goals: &[String], limit: i64) -> Result<u64> {
     retry_conflicts(|| try_release(db, goals, limit)).await
 }
@@ -529,20 +530,20 @@ async fn try_release(db: &Database, goals: &[String], limit: i64) -> Result<u64>
     let sql = tx.engine().sql(
         r"/* findings::release_except, sqlite */
           UPDATE findings
-             SET state = 'ready', deferral = NULL
+             SET state = 'ready', deferral = NULL, next_at = (SELECT now FROM clock)
            WHERE id IN (SELECT id
                           FROM findings
                          WHERE state = 'held'
-                           AND deferral->>'why' = 'paused'
+                           AND deferral->>'why' IN ('paused', 'outside_window')
                            AND goal NOT IN (SELECT value FROM json_each($1))
                          LIMIT $2)",
         r"/* findings::release_except, postgres */
           UPDATE findings
-             SET state = 'ready', deferral = NULL
+             SET state = 'ready', deferral = NULL, next_at = (SELECT now FROM clock)
            WHERE id = ANY (ARRAY(SELECT id
                                    FROM findings
                                   WHERE state = 'held'
-                                    AND deferral->>'why' = 'paused'
+                                    AND deferral->>'why' IN ('paused', 'outside_window')
                                     AND goal <> ALL($1)
                                   LIMIT $2
                                     FOR UPDATE SKIP LOCKED))",
@@ -553,7 +554,7 @@ async fn try_release(db: &Database, goals: &[String], limit: i64) -> Result<u64>
         .bind(limit)
         .execute()
         .await
-        .sql_context("releasing paused findings")?;
+        .sql_context("releasing held findings")?;
     tx.commit().await?;
     Ok(released)
 }

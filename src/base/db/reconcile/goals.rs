@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use trued_model::goal::GoalStatus;
+use trued_model::goal::{GoalStatus, Severity};
 use trued_model::id::EvaluationId;
 use trued_model::report::EvaluationRow;
 use trued_model::{Millis, Timestamp};
@@ -64,20 +64,22 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
         .sql_context(context)?;
 
     let mut changed = Vec::new();
-    for GoalRegistration { goal, digest } in goals {
+    for GoalRegistration { goal, digest, severity } in goals {
         // Even an upsert that changes nothing would wait for a running merge of the goal.
         if registered.iter().any(|(name, old)| name == goal && old.as_ref() == Some(digest)) {
             continue;
         }
         tx.query(
             r"/* goals::register */
-              INSERT INTO goal_states (goal, state, digest)
-              VALUES ($1, 'unknown', $2)
+              INSERT INTO goal_states (goal, state, digest, severity)
+              VALUES ($1, 'unknown', $2, $3)
                   ON CONFLICT (goal) DO UPDATE
-                 SET digest = excluded.digest",
+                 SET digest = excluded.digest,
+                     severity = excluded.severity",
         )
         .bind(goal)
         .bind(digest)
+        .bind(severity.map(|severity| severity.as_str().to_owned()))
         .execute()
         .await
         .sql_context(context)?;
@@ -257,6 +259,8 @@ pub struct GoalRegistration {
     pub goal: String,
     /// Digest of the goal's file.
     pub digest: String,
+    /// Stored for dashboards. `None` if the file cannot be parsed.
+    pub severity: Option<Severity>,
 }
 
 /// A goal's state, read while locking its row.

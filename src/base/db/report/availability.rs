@@ -18,6 +18,52 @@ const LISTING: &str = "listing under-replicated repositories";
 /// Repositories that one statement of [`count_loss`] reads.
 const LOSS_PAGE: i64 = 2_000;
 
+/// Returns the strict rules that forbid every fileserver that could take a new replica of a
+/// repository that `goal` reports, alone or together. Examines the goal's first 100 findings.
+///
+/// `|| ''` makes SQLite look verdicts up by fileserver, instead of reading them in order of goal.
+pub async fn confining_rules(db: &Database, goal: &str) -> Result<Vec<String>> {
+    db.read(
+        r"/* report::availability::confining_rules */
+          WITH reported AS MATERIALIZED (
+            SELECT n.repository_id,
+                   (SELECT p.restriction_id
+                      FROM repositories p
+                     WHERE p.id = n.repository_id) AS restriction_id
+              FROM findings n
+             WHERE n.goal = $1
+             ORDER BY n.goal, n.subject
+             LIMIT 100
+          ),
+          destinations AS MATERIALIZED (
+            SELECT s.repository_id,
+                   (SELECT min(v.goal || '')
+                      FROM restriction_verdicts v
+                     WHERE v.restriction_id = s.restriction_id
+                       AND v.fileserver_id = f.id
+                       AND v.strict
+                       AND NOT v.allowed) AS rule
+              FROM reported s
+             CROSS JOIN fileservers f
+             WHERE s.restriction_id <> 0
+               AND f.accepts_replicas
+               AND (SELECT r.state
+                      FROM replicas r
+                     WHERE r.repository_id = s.repository_id
+                       AND r.fileserver_id = f.id
+                       AND r.state <> 'creating') IS NULL
+          )
+          SELECT DISTINCT rule
+            FROM destinations
+           WHERE repository_id NOT IN (SELECT repository_id FROM destinations WHERE rule IS NULL)
+           ORDER BY rule",
+    )
+    .bind(goal)
+    .scalars()
+    .await
+    .sql_context("finding the strict rules that prevent a copy")
+}
+
 /// Returns whether [`count`] reads fewer than `limit` index entries. Reads at most `limit` entries
 /// of each index itself.
 pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
@@ -35,6 +81,8 @@ pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
                                     FROM repositories
                                    WHERE shares_rack
                                    LIMIT $1) AS s)
+                       + (SELECT count(*)
+                            FROM (SELECT 1 AS n FROM uneven_repositories LIMIT $1) AS s)
                        + (SELECT count(*)
                             FROM (SELECT 1 AS n
                                     FROM replicas

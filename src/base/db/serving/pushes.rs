@@ -28,7 +28,7 @@ use trued_model::{ByteSize, MAX_LEASE_DURATION, Millis, Timestamp};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
 use crate::repositories::{lock, lock_live};
-use crate::{Database, Result, SqlContext, push_events};
+use crate::{Database, Result, SqlContext, webhook_events};
 
 pub(crate) use adopt::make_authoritative;
 pub use adopt::{
@@ -58,6 +58,7 @@ pub struct PushReplica {
     pub id: FileserverId,
     pub endpoint: Endpoint,
     pub rack: RackId,
+    pub zone: Option<String>,
     pub state: ReplicaState,
     /// Whether the replica has the authoritative checksum.
     pub in_sync: bool,
@@ -81,6 +82,7 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for PushReplica {
             id: row.read("fileserver_id")?,
             endpoint: Endpoint { name: row.read("name")?, url: row.read("url")?, keys },
             rack: row.read("rack_id")?,
+            zone: row.read("zone")?,
             state: row.read("state")?,
             in_sync: row.read("in_sync")?,
             intent: row.read("intent")?,
@@ -112,6 +114,7 @@ impl PushReplica {
         PotentialVoter {
             fileserver: self.id,
             rack: self.rack,
+            zone: self.zone.clone(),
             state: self.state,
             intent: self.intent,
             counts: self.counts,
@@ -125,11 +128,12 @@ impl PushReplica {
 pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     db.read(
         r"/* pushes::replicas */
-          SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, r.in_sync, f.intent,
+          SELECT r.fileserver_id, f.name, f.url, f.rack_id, k.zone, r.state, r.in_sync, f.intent,
                  f.health, f.counts_for_replication, f.empty_since, f.disk_state, c.public_key,
                  c.next_public_key
             FROM replicas r
             JOIN fileservers f ON f.id = r.fileserver_id
+            LEFT JOIN racks k ON k.id = f.rack_id
             LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
            WHERE r.repository_id = $1
            ORDER BY r.fileserver_id",
@@ -143,11 +147,12 @@ pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<Pus
 async fn replicas_in_tx(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<PushReplica>> {
     tx.query(
         r"/* pushes::replicas_in_tx */
-          SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, r.in_sync, f.intent,
+          SELECT r.fileserver_id, f.name, f.url, f.rack_id, k.zone, r.state, r.in_sync, f.intent,
                  f.health, f.counts_for_replication, f.empty_since, f.disk_state, c.public_key,
                  c.next_public_key
             FROM replicas r
             JOIN fileservers f ON f.id = r.fileserver_id
+            LEFT JOIN racks k ON k.id = f.rack_id
             LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
            WHERE r.repository_id = $1
            ORDER BY r.fileserver_id",
@@ -584,7 +589,8 @@ async fn try_commit(
     {
         return Ok(false);
     }
-    advance_version(&mut tx, push.repository, push.base_version + 1, new, matching, bytes).await?;
+    let version = push.base_version + 1;
+    advance_version(&mut tx, push.repository, version, new, matching, bytes, true).await?;
     tx.commit().await?;
     Ok(true)
 }
@@ -682,7 +688,7 @@ async fn close(
                  AND repository_id = $2
                  AND epoch = $3
                  AND state = 'open'
-              RETURNING EXISTS (SELECT 1 FROM push_subscriptions)",
+              RETURNING EXISTS (SELECT 1 FROM webhook_subscriptions WHERE event = 'push')",
         )
         .bind(push.id)
         .bind(push.repository)
@@ -694,7 +700,7 @@ async fn close(
         .sql_context("closing a push")?;
     let Some(has_subscribers) = has_subscribers else { return Ok(false) };
     if has_subscribers && state == ClosedState::Committed {
-        Box::pin(push_events::add_batch(tx, push)).await?;
+        Box::pin(webhook_events::add_batch(tx, push)).await?;
     }
     close_batched(tx, push.repository, state, recovered_by).await?;
     Ok(true)
@@ -726,6 +732,9 @@ async fn close_batched(
 
 /// Advances the repository to `version` with `checksum`. In-sync replicas in `matching`
 /// advance with it; all others are marked out of sync.
+///
+/// With `is_push`, the change counts as use, unless the repository is a mirror: a mirror is pulled
+/// whether or not anyone needs it.
 async fn advance_version(
     tx: &mut Tx,
     repository: RepositoryId,
@@ -733,6 +742,7 @@ async fn advance_version(
     checksum: &Checksum,
     matching: &Ids,
     bytes: ByteSize,
+    is_push: bool,
 ) -> Result<()> {
     let context = "recording a push's outcome";
     tx.query(
@@ -742,6 +752,18 @@ async fn advance_version(
                  checksum = $3,
                  checksum_key = $4,
                  bytes = CASE WHEN $5 > 0 THEN $5 ELSE bytes END,
+                 last_pushed_at = CASE
+                                    WHEN $6 AND NOT EXISTS (SELECT 1 FROM mirrors
+                                                             WHERE repository_id = $1)
+                                    THEN (SELECT now FROM clock)
+                                    ELSE last_pushed_at
+                                  END,
+                 last_used_at = CASE
+                                  WHEN $6 AND NOT EXISTS (SELECT 1 FROM mirrors
+                                                           WHERE repository_id = $1)
+                                  THEN (SELECT now FROM clock)
+                                  ELSE last_used_at
+                                END,
                  backup_changes = backup_changes + 1,
                  backup_due_since = COALESCE(backup_due_since, (SELECT now FROM clock))
            WHERE id = $1",
@@ -751,6 +773,7 @@ async fn advance_version(
     .bind(checksum.sum.to_vec())
     .bind(checksum.key)
     .bind(bytes)
+    .bind(is_push)
     .execute()
     .await
     .sql_context(context)?;

@@ -256,6 +256,8 @@ pub struct PeerReport {
     pub observer: String,
     /// The observer's rack ID, or 0 if unknown.
     pub rack: i64,
+    /// The zone of the observer's rack. `None` also if the whole fleet is in one zone.
+    pub zone: Option<String>,
     pub fileserver: FileserverId,
     /// Whether the fileserver responded.
     pub online: bool,
@@ -266,6 +268,7 @@ pub struct PeerReport {
 struct PeerReportRow {
     observer: String,
     rack_id: i64,
+    zone: Option<String>,
     fileserver_id: FileserverId,
     verdict: Health,
 }
@@ -275,7 +278,11 @@ pub async fn peer_reports(db: &Database, max_age: Duration) -> Result<Vec<PeerRe
     let rows: Vec<PeerReportRow> = db
         .read(
             r"/* routing::peer_reports */
-              SELECT observer, rack_id, fileserver_id, verdict
+              SELECT observer, rack_id, fileserver_id, verdict,
+                     CASE
+                       WHEN (SELECT count(DISTINCT COALESCE(zone, '')) FROM racks) > 1
+                       THEN (SELECT zone FROM racks WHERE racks.id = observations.rack_id)
+                     END AS zone
                 FROM observations
                WHERE at > (SELECT now FROM clock) - $1
                ORDER BY observer, fileserver_id",
@@ -287,6 +294,7 @@ pub async fn peer_reports(db: &Database, max_age: Duration) -> Result<Vec<PeerRe
     let to_report = |row: PeerReportRow| PeerReport {
         observer: row.observer,
         rack: row.rack_id,
+        zone: row.zone,
         fileserver: row.fileserver_id,
         online: row.verdict == Health::Online,
     };

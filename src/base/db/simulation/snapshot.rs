@@ -15,7 +15,7 @@ const MAX_ROWS: usize = 100_000;
 const MAX_BYTES: usize = 128 << 20;
 /// Tables of which only the newest rows are copied.
 const HISTORIES: [&str; 6] =
-    ["attempt_history", "audit_log", "evaluations", "finding_history", "push_events", "pushes"];
+    ["attempt_history", "audit_log", "evaluations", "finding_history", "webhook_events", "pushes"];
 const HISTORY_ROWS: i64 = 10_000;
 /// Published tables that the copy derives, or that belong to running processes.
 const NOT_COPIED: [&str; 7] = [
@@ -202,7 +202,8 @@ async fn tables(scratch: &Database) -> Result<Vec<Table>> {
           FROM sqlite_schema s, pragma_table_info(s.name) c
          WHERE s.type = 'table'
            AND s.name = $1
-           AND NOT (s.name = 'repositories' AND c.name IN ('replica_count', 'rack_count'))";
+           AND NOT (s.name = 'repositories'
+                    AND c.name IN ('replica_count', 'rack_count', 'uneven_from'))";
     let mut names: Vec<&'static str> = PUBLISHED.to_vec();
     // Dispatch must know which programs are harmless, and what is left of each budget.
     names.extend(["programs", "destructive_actions"]);

@@ -264,7 +264,7 @@ async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> 
           INSERT INTO repositories
                  (id, name, object_format, bytes, replication_factor, voter_count, version,
                   checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at,
-                  created_at, lfs_verified_at)
+                  created_at, last_used_at, lfs_verified_at)
           SELECT value->>'id',
                  value->>'name',
                  value->>'object_format',
@@ -279,18 +279,20 @@ async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> 
                  value->>'removed_name',
                  (SELECT now FROM clock WHERE value->>'removed_name' IS NOT NULL),
                  (SELECT now FROM clock),
+                 (SELECT now FROM clock),
                  0
             FROM json_each($1)",
         r"/* rebuild::repositories, postgres */
           INSERT INTO repositories
                  (id, name, object_format, bytes, replication_factor, voter_count, version,
                   checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at,
-                  created_at, lfs_verified_at)
+                  created_at, last_used_at, lfs_verified_at)
           SELECT n.id, n.name, n.object_format, n.bytes, n.replication_factor,
                  n.replication_factor, n.version,
                  decode(n.checksum, 'hex'),
                  n.checksum_key, n.push_epoch, n.repair_epoch, n.removed_name,
                  (SELECT now FROM clock WHERE n.removed_name IS NOT NULL),
+                 (SELECT now FROM clock),
                  (SELECT now FROM clock),
                  0
             FROM jsonb_to_recordset($1) AS n (id BIGINT,

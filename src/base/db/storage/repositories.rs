@@ -19,7 +19,9 @@ use crate::removal_markers::{self, MarkerKind};
 use crate::{Database, DatabaseError, Engine, Result, SqlContext, replicas};
 use import::ensure_name_unused;
 
-pub use import::{Import, abandon_import, find_import, finish_import, plan_import, replan_import};
+#[cfg(any(test, feature = "test-util"))]
+pub use import::plan_import;
+pub use import::{Import, abandon_import, begin_import, find_import, finish_import, replan_import};
 pub use trued_model::fleet::MAX_REPLICATION_FACTOR;
 
 mod import;
@@ -410,13 +412,65 @@ const LOST_PURGE_GRACE: Duration = Duration::from_mins(2);
 /// # Errors
 /// Fails if the repository does not exist.
 pub async fn remove(db: &Database, id: RepositoryId) -> Result<Repository> {
-    retry_conflicts(|| try_remove(db, id)).await
+    retry_conflicts(|| try_remove(db, id, None)).await
 }
 
-async fn try_remove(db: &Database, id: RepositoryId) -> Result<Repository> {
+/// Like [`remove`], for an attempt whose goal returned the repository after `checked` was read.
+///
+/// # Errors
+/// Also returns [`DatabaseError::Rejected`] if the repository was pushed to or renamed since, or
+/// the attempt has lost its lease.
+pub async fn remove_if_unchanged(
+    db: &Database,
+    checked: &Repository,
+    attempt: &Attempt,
+) -> Result<Repository> {
+    retry_conflicts(|| try_remove(db, checked.id, Some((checked, attempt)))).await
+}
+
+/// The caller must hold the repository's row lock, which blocks pushes and later attempts.
+async fn check_removal_is_current(
+    tx: &mut Tx,
+    current: &Repository,
+    checked: &Repository,
+    attempt: &Attempt,
+) -> Result<()> {
+    let has_lease: bool = tx
+        .query(
+            r"/* repositories::check_removal_is_current */
+              SELECT EXISTS (SELECT 1
+                               FROM attempts
+                              WHERE id = $1
+                                AND epoch = $2
+                                AND state = 'running'
+                                AND lease_until >= (SELECT now FROM clock))",
+        )
+        .bind(attempt.id)
+        .bind(attempt.epoch)
+        .scalar()
+        .await
+        .sql_context("checking a planned removal")?;
+    let reason = if !has_lease {
+        "the attempt has lost its lease"
+    } else if current.version != checked.version || current.name != checked.name {
+        "the repository was pushed to or renamed after the recheck"
+    } else {
+        return Ok(());
+    };
+    Err(DatabaseError::Rejected(reason.to_owned()))
+}
+
+async fn try_remove(
+    db: &Database,
+    id: RepositoryId,
+    planned: Option<(&Repository, &Attempt)>,
+) -> Result<Repository> {
     let context = "removing a repository";
     let mut tx = Tx::begin(db).await?;
     let before = lock_live(&mut tx, id).await?.ok_or_else(|| not_found(id))?;
+    if let Some((checked, attempt)) = planned {
+        check_removal_is_current(&mut tx, &before, checked, attempt).await?;
+    }
     // Otherwise the name would redirect to an earlier, unrelated repository that had it.
     record_former_name(&mut tx, id).await?;
     for sql in [
@@ -493,6 +547,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
           UPDATE repositories
              SET removed_at = NULL,
                  removed_name = NULL,
+                 last_used_at = (SELECT now FROM clock),
                  name = $2
            WHERE id = $1",
     )

@@ -62,6 +62,43 @@ on_each_engine! {
         assert!(moved.is_some(), "a clock rollback ends the period");
     }
 
+    async fn scan_applies_new_zones_without_drift(db) {
+        healthy_repositories(db, 2).await;
+        let uneven = "SELECT count(*) FROM repositories WHERE uneven_from = 3";
+        execute(db, "UPDATE racks SET zone = 'east' WHERE name <> 'rack3'").await;
+        assert_eq!(query_i64(db, uneven).await, 0);
+        assert_eq!(next_batch(db, 100).await.corrected, 0);
+        assert_eq!(query_i64(db, uneven).await, 2);
+
+        execute(db, "UPDATE racks SET zone = NULL").await;
+        next_batch(db, 100).await;
+        assert_eq!(query_i64(db, uneven).await, 0);
+        assert_eq!(background_scan::total_drift(db).await.unwrap(), 0);
+    }
+
+    async fn uneven_repository_is_a_candidate_only_if_it_can_use_another_zone(db) {
+        let on = fileservers(db, 4).await;
+        execute(db, "UPDATE racks SET zone = 'east' WHERE name IN ('rack1', 'rack2')").await;
+        repository(db, "p", 3, &on[..3]).await;
+        let candidates = "SELECT count(*) FROM live_candidates";
+        assert_eq!(query_i64(db, candidates).await, 0, "two zones");
+
+        execute(db, "UPDATE racks SET zone = 'west' WHERE name = 'rack4'").await;
+        assert_eq!(query_i64(db, candidates).await, 1, "three zones");
+
+        execute(db, "INSERT INTO restrictions (id, digest) VALUES (1, 'a')").await;
+        execute(
+            db,
+            r"INSERT INTO restriction_verdicts
+                     (restriction_id, goal, fileserver_id, allowed, strict)
+              SELECT 1, 'rule', id, name <> 'fs4', FALSE
+                FROM fileservers",
+        )
+        .await;
+        execute(db, "UPDATE repositories SET restriction_id = 1").await;
+        assert_eq!(query_i64(db, candidates).await, 0, "the rule forbids the third zone");
+    }
+
     async fn fleet_smaller_than_batch_needs_no_rewrites(db) {
         healthy_repositories(db, 3).await;
         next_batch(db, 100).await;

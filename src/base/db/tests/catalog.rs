@@ -58,6 +58,28 @@ fn status(root: &str) -> AgentStatus {
     }
 }
 
+fn at<'a>(rack: &'a str, url: &'a str) -> crate::fileservers::AgentLocation<'a> {
+    crate::fileservers::AgentLocation { rack, zone: None, url }
+}
+
+on_each_engine! {
+    async fn rack_adopts_a_zone_and_then_rejects_another(db) {
+        use crate::fileservers::{AgentLocation, add_at, all, set_zone};
+        let in_zone = |zone| AgentLocation { zone: Some(zone), ..at("rack1", "https://a") };
+        add_at(db, "fs1", at("rack1", "https://a"), &component("fs1", 1)).await.unwrap();
+        add_at(db, "fs2", in_zone("a"), &component("fs2", 2)).await.unwrap();
+        add_at(db, "fs3", at("rack1", "https://a"), &component("fs3", 3)).await.unwrap();
+        rejection(add_at(db, "fs4", in_zone("b"), &component("fs4", 4)).await);
+        rejection(set_zone(db, &["rack1".to_owned(), "rack9".to_owned()], Some("b")).await);
+        let fleet = all(db).await.unwrap();
+        let zones: Vec<_> = fleet.iter().map(|server| server.zone.as_deref()).collect();
+        assert_eq!(zones, [Some("a"); 3]);
+
+        set_zone(db, &["rack1".to_owned()], None).await.unwrap();
+        assert_eq!(all(db).await.unwrap()[0].zone, None);
+    }
+}
+
 on_each_engine! {
     async fn adding_fileserver_is_idempotent_and_updates_url(db) {
         let id = crate::fileservers::add(db, "fs1", "rack1", "https://a", &component("fs1", 1))
@@ -205,18 +227,18 @@ on_each_engine! {
         rejection(components::enroll(db, &component("w", 3)).await);
         components::record_heartbeat(db, "w", components::Heartbeat::First).await.unwrap();
         rejection(components::enroll(db, &worker(3)).await);
-        let id = crate::fileservers::enroll(db, "fs1", "rack1", "https://a", &component("fs1", 1))
-            .await
-            .unwrap();
+        let place = at("rack1", "https://a");
+        let id = crate::fileservers::enroll(db, "fs1", place, &component("fs1", 1)).await.unwrap();
         rejection(
-            crate::fileservers::enroll(db, "fs1", "rack2", "https://a", &component("fs1", 2)).await,
+            crate::fileservers::enroll(db, "fs1", at("rack2", "https://a"), &component("fs1", 2))
+                .await,
         );
         assert!(
             components::list(db).await.unwrap().contains(&component("fs1", 1)),
             "a rejected request changes nothing"
         );
         assert_eq!(
-            crate::fileservers::enroll(db, "fs1", "rack1", "https://b", &component("fs1", 2))
+            crate::fileservers::enroll(db, "fs1", at("rack1", "https://b"), &component("fs1", 2))
                 .await
                 .unwrap(),
             id
@@ -226,7 +248,8 @@ on_each_engine! {
             .await
             .unwrap();
         rejection(
-            crate::fileservers::enroll(db, "fs1", "rack1", "https://b", &component("fs1", 3)).await,
+            crate::fileservers::enroll(db, "fs1", at("rack1", "https://b"), &component("fs1", 3))
+                .await,
         );
     }
 

@@ -146,7 +146,11 @@ on_each_engine! {
     }
 
     async fn approval_does_not_survive_parameter_change(db) {
-        let declared = goals::GoalRegistration { goal: "a".to_owned(), digest: "d".to_owned() };
+        let declared = goals::GoalRegistration {
+            goal: "a".to_owned(),
+            digest: "d".to_owned(),
+            severity: None,
+        };
         goals::register(db, &[declared]).await.unwrap();
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
         circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood")

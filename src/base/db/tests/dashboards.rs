@@ -30,6 +30,12 @@ fn queries() -> Vec<String> {
     texts.map(|text| text.replace("$__from", "0").replace("$__to", "9000000000000")).collect()
 }
 
+/// The example queries of the documentation.
+fn examples() -> Vec<&'static str> {
+    let blocks = VIEWS_DOC.split("```sql\n").skip(1);
+    blocks.map(|block| block.split_once(";\n```").unwrap().0).collect()
+}
+
 /// The view's documented columns, in order.
 fn documented(view: &str) -> Vec<String> {
     let section = VIEWS_DOC.split(&format!("## `{view}`\n")).nth(1).unwrap_or_default();
@@ -50,7 +56,10 @@ async fn columns(db: &Database, view: &str) -> Vec<String> {
 }
 
 /// Typical dashboard queries, each with the table that it must not scan.
-const INDEXED_QUERIES: [(&str, &str); 6] = [
+const INDEXED_QUERIES: [(&str, &str); 9] = [
+    ("SELECT * FROM open_findings WHERE goal = 'a'", "findings"),
+    ("SELECT * FROM closed_findings WHERE closed_at >= 9000000000000", "finding_history"),
+    ("SELECT * FROM goal_evaluations WHERE goal = 'a'", "evaluations"),
     ("SELECT * FROM repair_backlog ORDER BY priority DESC, finding_id LIMIT 100", "findings"),
     ("SELECT * FROM goal_status ORDER BY goal", "findings"),
     ("SELECT * FROM fileserver_status ORDER BY fileserver", "replicas"),
@@ -125,6 +134,42 @@ on_each_engine! {
         }
     }
 
+    async fn documented_queries_run(db) {
+        assert!(examples().len() >= 4);
+        for sql in examples() {
+            assert_runs(db, sql).await;
+        }
+    }
+
+    async fn report_only_findings_are_listed_while_open_and_afterwards(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "big", 3, &on).await.id;
+        let label = "INSERT INTO repository_labels SELECT id, 'team', 'web' FROM repositories";
+        execute(db, label).await;
+        let goal = crate::goals::GoalRegistration {
+            goal: "a".to_owned(),
+            digest: "d".to_owned(),
+            severity: Some(trued_model::goal::Severity::High),
+        };
+        crate::goals::register(db, &[goal]).await.unwrap();
+        let report = |at| crate::findings::MergeParams { repair: None, ..merge_target("a", at) };
+
+        merge(db, report(next_tick(db).await), &repository_rows([id.0])).await;
+        let open = r"
+            SELECT n.bytes
+              FROM open_findings n
+              JOIN labelled_repositories l ON l.repository_id = n.repository_id
+             WHERE n.repository = 'big' AND n.severity = 'high' AND l.value = 'web'
+               AND CAST(n.evidence ->> 'countable' AS BIGINT) = 2";
+        assert_eq!(query_i64(db, open).await, 100);
+
+        merge(db, report(next_tick(db).await), &[]).await;
+        assert_eq!(query_i64(db, "SELECT count(*) FROM open_findings").await, 0);
+        let closed = "SELECT count(*) FROM closed_findings WHERE repository = 'big'";
+        assert_eq!(query_i64(db, closed).await, 1);
+        assert_eq!(query_i64(db, "SELECT max(closed) FROM goal_evaluations").await, 1);
+    }
+
     async fn dashboard_queries_use_indexes(db) {
         SyntheticBacklog { fileservers: 6, open: 20_000, due: 2_000 }.fill(db).await.unwrap();
         for (query, table) in INDEXED_QUERIES {
@@ -164,7 +209,7 @@ async fn dashboard_role_reads_only_views() {
     for view in DASHBOARDS {
         run_query(&mut session, format!("SELECT count(*) FROM {view}")).await.expect(view);
     }
-    for sql in queries() {
+    for sql in queries().into_iter().chain(examples().into_iter().map(str::to_owned)) {
         run_query(&mut session, sql.clone()).await.expect(&sql);
     }
     let tables = trued_model::published::PUBLISHED.iter().chain(&trued_model::published::PRIVATE);

@@ -394,8 +394,11 @@ on_each_engine! {
     }
 
     async fn removed_goal_closes_its_findings(db) {
-        let declared =
-            |name: &str| goals::GoalRegistration { goal: name.to_owned(), digest: "d".to_owned() };
+        let declared = |name: &str| goals::GoalRegistration {
+            goal: name.to_owned(),
+            digest: "d".to_owned(),
+            severity: None,
+        };
         goals::register(db, &[declared("a"), declared("b")]).await.unwrap();
         let states = goals::states(db).await.unwrap();
         assert!(

@@ -7,11 +7,12 @@ use trued_model::grant::Role;
 
 use super::{component, execute, on_each_engine};
 use crate::credentials::{self, TokenKind};
-use crate::join_tokens::{self, AgentLocation, NewJoinToken};
+use crate::fileservers::AgentLocation;
+use crate::join_tokens::{self, NewJoinToken};
 use crate::{Database, components, fileservers};
 
 const LOCATION: Option<AgentLocation<'_>> =
-    Some(AgentLocation { rack: "rack", url: "https://127.0.0.1:1" });
+    Some(AgentLocation { rack: "rack", zone: None, url: "https://127.0.0.1:1" });
 
 /// Creates a token with three uses. `name` must be one letter.
 async fn create(db: &Database, name: &str, role: Role, ttl: Duration) {
@@ -30,7 +31,7 @@ on_each_engine! {
         let agents: Vec<_> = (1..=6).map(|n| component(&format!("fs{n}"), n)).collect();
         let urls: Vec<_> = (1..=6).map(|n| format!("https://127.0.0.1:{n}")).collect();
         let joins = agents.iter().zip(&urls).map(|(agent, url)| {
-            join_tokens::redeem(db, "t", agent, Some(AgentLocation { rack: "rack", url }))
+            join_tokens::redeem(db, "t", agent, Some(AgentLocation { rack: "rack", zone: None, url }))
         });
         let results = join_all(joins).await;
         assert_eq!(results.iter().filter(|result| result.is_ok()).count(), 3, "{results:?}");
@@ -62,7 +63,8 @@ on_each_engine! {
         // Unlike `enroll`, joining does not replace credentials that were never used.
         join_tokens::redeem(db, "t", &component("fs", 1), LOCATION).await.unwrap();
         for key in [1, 2] {
-            let elsewhere = Some(AgentLocation { rack: "rack", url: "https://127.0.0.1:2" });
+            let elsewhere =
+                Some(AgentLocation { rack: "rack", zone: None, url: "https://127.0.0.1:2" });
             join_tokens::redeem(db, "t", &component("fs", key), elsewhere).await.unwrap_err();
         }
         assert_eq!(components::list(db).await.unwrap(), [component("fs", 1)]);

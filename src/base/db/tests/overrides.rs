@@ -43,6 +43,19 @@ on_each_engine! {
         assert_eq!(query_i64(db, READY).await, 7);
     }
 
+    async fn time_outside_a_window_does_not_count_as_ready(db) {
+        evaluate(db, "a", &repository_rows(1..=2)).await;
+        let closed = Deferral::OutsideWindow {
+            window: "01:00-05:00 UTC".to_owned(),
+            opens_at: trued_model::Timestamp::EPOCH,
+        };
+        assert_eq!(findings::hold_goal(db, "a", &closed, 9).await.unwrap(), 2);
+        crate::testing::query(db, "UPDATE findings SET next_at = 1").execute().await.unwrap();
+        let opened = db.now().await.unwrap();
+        assert_eq!(findings::release_except(db, &[], 9).await.unwrap(), 2);
+        assert!(query_i64(db, "SELECT min(next_at) FROM findings").await >= opened.as_millis());
+    }
+
     async fn pauses_and_breakers_release_independently(db) {
         let bound = BreakerThreshold { count: Some(10), share: None };
         let breaker = Some(BreakerCheck { bound, population: Some(20) });
@@ -87,8 +100,11 @@ on_each_engine! {
     }
 
     async fn removing_goal_clears_and_audits_overrides_pauses_and_mutes(db) {
-        let declared =
-            |name: &str| goals::GoalRegistration { goal: name.to_owned(), digest: "d".to_owned() };
+        let declared = |name: &str| goals::GoalRegistration {
+            goal: name.to_owned(),
+            digest: "d".to_owned(),
+            severity: None,
+        };
         let until = Some(db.now().await.unwrap() + Duration::from_mins(10));
         for goal in ["a", "b"] {
             goal_overrides::put(db, goal, "param.size", "1B", "anna", "look").await.unwrap();

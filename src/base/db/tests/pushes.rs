@@ -90,6 +90,28 @@ async fn version(db: &Database, id: RepositoryId) -> i64 {
 }
 
 on_each_engine! {
+    async fn push_counts_as_use_unless_it_updates_a_mirror(db) {
+        let on = fileservers(db, 3).await;
+        for (name, is_mirror) in [("pushed", false), ("mirror", true)] {
+            let id = repository(db, name, 3, &on).await.id;
+            let open = opened(db, id, 1, &on).await;
+            if is_mirror {
+                let mirror = r"
+                    INSERT INTO mirrors (repository_id, url, refs, interval_ms, due_at, created_at)
+                    SELECT id, 'https://example.com/a', 'refs/*', 60000, 0, 0
+                      FROM repositories
+                     WHERE name = 'mirror'";
+                execute(db, mirror).await;
+            }
+            let later = next_tick(db).await;
+            let new = test_checksum(2);
+            pushes::commit(db, closing(id, &open), &new, &on, ByteSize::ZERO).await.unwrap();
+            let times = crate::use_times::of(db, id).await.unwrap().unwrap();
+            assert_eq!(times.last_pushed_at.is_none(), is_mirror, "{name}");
+            assert_eq!(times.last_used_at < later, is_mirror, "{name}");
+        }
+    }
+
     async fn batched_pushes_close_with_open_push(db) {
         let on = fileservers(db, 3).await;
         let one = commands();

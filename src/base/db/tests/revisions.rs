@@ -18,7 +18,11 @@ use crate::{Database, DatabaseError, repositories};
 
 /// Returns a revision with the goal `a` at this digest, or without goals.
 fn revision(base: i64, digest: Option<&str>) -> NewRevision {
-    let goal = |digest: &str| GoalRegistration { goal: "a".to_owned(), digest: digest.to_owned() };
+    let goal = |digest: &str| GoalRegistration {
+        goal: "a".to_owned(),
+        digest: digest.to_owned(),
+        severity: None,
+    };
     NewRevision { base, goals: digest.map(goal).into_iter().collect(), ..NewRevision::default() }
 }
 
@@ -119,7 +123,11 @@ on_each_engine! {
     async fn conflict_ends_when_either_goal_is_changed_or_removed(db) {
         let with_opponent = |base, digest| {
             let mut new = revision(base, Some(digest));
-            new.goals.push(GoalRegistration { goal: "b".to_owned(), digest: "d".to_owned() });
+            new.goals.push(GoalRegistration {
+                goal: "b".to_owned(),
+                digest: "d".to_owned(),
+                severity: None,
+            });
             new
         };
         let stuck = "SELECT count(*) FROM findings WHERE state = 'stuck'";

@@ -121,6 +121,11 @@ on_each_engine! {
             })
             .collect();
         assert_eq!(shown, [("rt-1", 2, 1, false), ("rt-1", 2, 2, false), ("rt-2", 0, 1, true)]);
+        let zone = async || peer_reports(db, Duration::from_secs(30)).await.unwrap().remove(0).zone;
+        execute(db, "UPDATE racks SET zone = 'a'").await;
+        assert_eq!(zone().await, None, "the only zone does not group its racks");
+        execute(db, "UPDATE racks SET zone = 'b' WHERE name = 'rack2'").await;
+        assert_eq!(zone().await.as_deref(), Some("b"));
         execute(db, "UPDATE observations SET at = at - 31000 WHERE observer = 'rt-1'").await;
         assert_eq!(peer_reports(db, Duration::from_secs(30)).await.unwrap().len(), 1);
         assert_eq!(query_i64(db, "SELECT count(*) FROM observations").await, 3);

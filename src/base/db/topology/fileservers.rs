@@ -1,4 +1,4 @@
-//! Fileservers and racks.
+//! Fileservers, racks and zones.
 //!
 //! A change of health or intent updates one row and never rewrites replicas. Desired state
 //! (`intent`) and observed state (`health`, `counts_for_replication`) are written by separate
@@ -20,7 +20,7 @@ pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
     db.read(
         r"/* fileservers::all */
           SELECT f.id, f.name, f.rack_id,
-                 r.name AS rack,
+                 r.name AS rack, r.zone,
                  f.url, f.intent, f.health, f.health_since, f.offline_ms,
                  f.counts_for_replication, f.empty_since, f.compared_start_id, f.start_id,
                  f.root_id, f.root, f.capacity, f.disk_used, f.disk_free, f.disk_state,
@@ -50,7 +50,7 @@ pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserve
     let sql = db.engine().sql(
         r"/* fileservers::by_ids, sqlite */
           SELECT f.id, f.name, f.rack_id,
-                 r.name AS rack,
+                 r.name AS rack, r.zone,
                  f.url, f.intent, f.health, f.health_since, f.offline_ms,
                  f.counts_for_replication, f.empty_since, f.compared_start_id, f.start_id,
                  f.root_id, f.root, f.capacity, f.disk_used, f.disk_free, f.disk_state,
@@ -63,7 +63,7 @@ pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserve
            WHERE f.id IN (SELECT value FROM json_each($1))",
         r"/* fileservers::by_ids, postgres */
           SELECT f.id, f.name, f.rack_id,
-                 r.name AS rack,
+                 r.name AS rack, r.zone,
                  f.url, f.intent, f.health, f.health_since, f.offline_ms,
                  f.counts_for_replication, f.empty_since, f.compared_start_id, f.start_id,
                  f.root_id, f.root, f.capacity, f.disk_used, f.disk_free, f.disk_state,
@@ -79,6 +79,15 @@ pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserve
     db.read(sql).bind(&ids).fetch_all().await.sql_context("reading fileservers by ID")
 }
 
+/// Where a new fileserver is.
+#[derive(Debug, Clone, Copy)]
+pub struct AgentLocation<'a> {
+    pub rack: &'a str,
+    /// Must be the rack's zone, if the rack has one. `None` leaves the rack as it is.
+    pub zone: Option<&'a str>,
+    pub url: &'a str,
+}
+
 /// Adds a fileserver, its agent component and, if new, its rack in one transaction. If it already
 /// exists with the same rack and key, only its URL is updated.
 ///
@@ -91,27 +100,39 @@ pub async fn add(
     url: &str,
     component: &Component,
 ) -> Result<FileserverId> {
+    add_at(db, name, AgentLocation { rack, zone: None, url }, component).await
+}
+
+/// Like [`add`], with a zone, which a rack without one adopts.
+///
+/// # Errors
+/// Also fails if the rack is in another zone.
+pub async fn add_at(
+    db: &Database,
+    name: &str,
+    location: AgentLocation<'_>,
+    component: &Component,
+) -> Result<FileserverId> {
     let mut tx = Tx::begin(db).await?;
-    let id = insert(&mut tx, name, rack, url, component).await?;
+    let id = insert(&mut tx, name, location, component).await?;
     tx.commit().await?;
     Ok(id)
 }
 
-/// Like [`add`], for an operator who requests credentials. Replaces the credentials of an agent
+/// Like [`add_at`], for an operator who requests credentials. Replaces the credentials of an agent
 /// that has never responded, because the earlier response with its key may have been lost.
 ///
 /// # Errors
-/// See [`add`].
+/// See [`add_at`].
 pub async fn enroll(
     db: &Database,
     name: &str,
-    rack: &str,
-    url: &str,
+    location: AgentLocation<'_>,
     component: &Component,
 ) -> Result<FileserverId> {
     let mut tx = Tx::begin(db).await?;
     components::delete_unused(&mut tx, component).await?;
-    let id = insert(&mut tx, name, rack, url, component).await?;
+    let id = insert(&mut tx, name, location, component).await?;
     tx.commit().await?;
     Ok(id)
 }
@@ -120,35 +141,25 @@ pub async fn enroll(
 pub async fn check_enroll(
     db: &Database,
     name: &str,
-    rack: &str,
-    url: &str,
+    location: AgentLocation<'_>,
     component: &Component,
 ) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     components::delete_unused(&mut tx, component).await?;
-    insert(&mut tx, name, rack, url, component).await.map(drop)
+    insert(&mut tx, name, location, component).await.map(drop)
 }
 
-/// Like [`add`], within a transaction.
+/// Like [`add_at`], within a transaction.
 pub(crate) async fn insert(
     tx: &mut Tx,
     name: &str,
-    rack: &str,
-    url: &str,
+    location: AgentLocation<'_>,
     component: &Component,
 ) -> Result<FileserverId> {
     let context = "adding a fileserver";
+    let AgentLocation { rack, zone, url } = location;
     components::insert(tx, component).await?;
-    tx.query(
-        r"/* fileservers::add_rack */
-          INSERT INTO racks (name)
-          VALUES ($1)
-              ON CONFLICT (name) DO NOTHING",
-    )
-    .bind(rack)
-    .execute()
-    .await
-    .sql_context(context)?;
+    ensure_rack(tx, rack, zone).await?;
 
     tx.query(
         r"/* fileservers::add */
@@ -186,6 +197,73 @@ pub(crate) async fn insert(
         )));
     }
     Ok(id)
+}
+
+/// Adds a rack if it is new. A rack without a zone adopts `zone`.
+async fn ensure_rack(tx: &mut Tx, rack: &str, zone: Option<&str>) -> Result<()> {
+    let context = "adding a rack";
+    tx.query(
+        r"/* fileservers::add_rack */
+          INSERT INTO racks (name, zone)
+          VALUES ($1, $2)
+              ON CONFLICT (name) DO UPDATE
+             SET zone = excluded.zone
+           WHERE racks.zone IS NULL AND excluded.zone IS NOT NULL",
+    )
+    .bind(rack)
+    .bind(zone)
+    .execute()
+    .await
+    .sql_context(context)?;
+
+    let Some(zone) = zone else { return Ok(()) };
+    let actual: String = tx
+        .query(
+            r"/* fileservers::rack_zone */
+              SELECT zone
+                FROM racks
+               WHERE name = $1",
+        )
+        .bind(rack)
+        .scalar()
+        .await
+        .sql_context(context)?;
+    if actual != zone {
+        return Err(DatabaseError::Rejected(format!(
+            "rack {rack} is in zone {actual}, not {zone}; rack names are unique across zones, so \
+             choose another, or move the rack with `trued fileserver set-zone`"
+        )));
+    }
+    Ok(())
+}
+
+/// Moves racks into a zone, or out of theirs if `zone` is `None`, in one transaction.
+///
+/// # Errors
+/// Fails without a change if a rack does not exist.
+pub async fn set_zone(db: &Database, racks: &[String], zone: Option<&str>) -> Result<()> {
+    // Concurrent requests lock the rows in the same order.
+    let mut racks = racks.to_vec();
+    racks.sort_unstable();
+    let mut tx = Tx::begin(db).await?;
+    for rack in &racks {
+        let changed = tx
+            .query(
+                r"/* fileservers::set_zone */
+                  UPDATE racks
+                     SET zone = $2
+                   WHERE name = $1",
+            )
+            .bind(rack.as_str())
+            .bind(zone)
+            .execute()
+            .await
+            .sql_context("changing a rack's zone")?;
+        if changed == 0 {
+            return Err(DatabaseError::Rejected(format!("no rack is named {rack}")));
+        }
+    }
+    tx.commit().await
 }
 
 /// Marks a reachable fileserver as online and countable without comparing its inventory.

@@ -68,6 +68,17 @@ pub enum Deferral {
         /// The replication factor.
         replication_factor: u32,
     },
+    /// A strict placement rule does not allow the replica, but too few allowed ones replace it.
+    AllowedReplicasNeeded {
+        /// The rule's name.
+        goal: String,
+        /// Other healthy, verified replicas that every strict rule allows.
+        allowed: u32,
+        /// The replication factor.
+        replication_factor: u32,
+    },
+    /// The step would remove a zone's only replica, although another zone has several.
+    LastInZone,
     /// No reachable replica has the authoritative checksum.
     NoSource,
     /// No fileserver is eligible for the new replica.
@@ -98,6 +109,10 @@ pub enum Deferral {
         /// Why the goal cannot be evaluated.
         error: String,
     },
+    /// No webhook accepts notifications from the finding's goal.
+    NoWebhook,
+    /// The notification was sent. Nothing more happens until the goal stops returning the subject.
+    Notified,
     /// Paused by an operator.
     Paused {
         /// Operator name.
@@ -106,6 +121,13 @@ pub enum Deferral {
         until: Option<Timestamp>,
         /// Reason for the pause.
         reason: String,
+    },
+    /// The goal's maintenance window is closed.
+    OutsideWindow {
+        /// The window, such as `01:00-05:00 Europe/Berlin`.
+        window: String,
+        /// When it opens next.
+        opens_at: Timestamp,
     },
     /// Blocked by a circuit breaker.
     BreakerTripped {
@@ -222,15 +244,15 @@ impl std::fmt::Display for Deferral {
                      replication factor is {replication_factor}"
                 )
             }
+            Self::AllowedReplicasNeeded { goal, allowed, replication_factor } => write!(
+                f,
+                "goal {goal} does not allow the replica, but it is needed: strict rules allow {}, \
+                 the replication factor is {replication_factor}",
+                format_count(*allowed, "healthy replica")
+            ),
+            Self::LastInZone => f.write_str("it is its zone's only replica; another zone has more"),
             Self::NoSource => f.write_str("no reachable replica has the authoritative checksum"),
-            Self::NoDestination { causes } => {
-                f.write_str("no fileserver is eligible for the replica")?;
-                for (index, (cause, count)) in causes.iter().enumerate() {
-                    let separator = if index == 0 { ": " } else { ", " };
-                    write!(f, "{separator}{count} {cause}")?;
-                }
-                Ok(())
-            }
+            Self::NoDestination { causes } => write_no_destination(f, causes),
             Self::TooFewFileservers { replication_factor, fileservers, rules } => {
                 write!(
                     f,
@@ -250,7 +272,10 @@ impl std::fmt::Display for Deferral {
             Self::RuleUnavailable { goal, error } => {
                 write!(f, "cannot check destinations against goal {goal}: {error}")
             }
+            Self::NoWebhook => f.write_str("no webhook accepts notifications from this goal"),
+            Self::Notified => f.write_str("notified"),
             Self::Paused { by, reason, .. } => write!(f, "paused by {by}: {reason}"),
+            Self::OutsideWindow { window, opens_at } => write_outside_window(f, window, *opens_at),
             Self::BreakerTripped { name } => write!(f, "blocked by circuit breaker {name}"),
             Self::OverBudget { goal, per_day } => write_over_budget(f, goal, *per_day),
             Self::FileserverDown { fileserver } => {
@@ -267,6 +292,30 @@ impl std::fmt::Display for Deferral {
             ),
         }
     }
+}
+
+fn write_outside_window(
+    f: &mut std::fmt::Formatter<'_>,
+    window: &str,
+    opens_at: Timestamp,
+) -> std::fmt::Result {
+    write!(f, "waiting for the window {window}")?;
+    match chrono::DateTime::from_timestamp_millis(opens_at.as_millis()) {
+        Some(at) => write!(f, ", which opens at {} UTC", at.format("%Y-%m-%d %H:%M")),
+        None => Ok(()),
+    }
+}
+
+fn write_no_destination(
+    f: &mut std::fmt::Formatter<'_>,
+    causes: &[(String, u32)],
+) -> std::fmt::Result {
+    f.write_str("no fileserver is eligible for the replica")?;
+    for (index, (cause, count)) in causes.iter().enumerate() {
+        let separator = if index == 0 { ": " } else { ", " };
+        write!(f, "{separator}{count} {cause}")?;
+    }
+    Ok(())
 }
 
 fn write_over_budget(

@@ -2,8 +2,6 @@
 //!
 //! Voters are chosen once, in the transaction that opens the push, and recorded in its row.
 
-use std::collections::BTreeSet;
-
 use crate::fleet::{Intent, ReplicaState, quorum};
 use crate::id::{FileserverId, RackId};
 
@@ -12,6 +10,7 @@ use crate::id::{FileserverId, RackId};
 pub struct PotentialVoter {
     pub fileserver: FileserverId,
     pub rack: RackId,
+    pub zone: Option<String>,
     pub state: ReplicaState,
     /// The desired state of the fileserver.
     pub intent: Intent,
@@ -55,8 +54,8 @@ pub struct QuorumUnavailable {
     pub needed: u32,
 }
 
-/// Selects voters up to the voter count. Prefers countable replicas, and among them one per rack.
-/// All other ready, in-sync replicas become followers.
+/// Selects voters up to the voter count. Prefers countable replicas, and among them distinct
+/// zones, then distinct racks. All other ready, in-sync replicas become followers.
 ///
 /// # Errors
 /// Fails if there are fewer voters than a quorum.
@@ -85,20 +84,20 @@ pub fn select_voters(
     Ok(VoterSelection { voters, followers })
 }
 
-/// Orders potential voters: countable replicas first, and within each group those that add a rack.
+/// Orders potential voters: countable replicas first, then those in the zone with the fewest voters
+/// so far, then those that add a rack.
 fn preference_order(eligible: &[&PotentialVoter]) -> Vec<FileserverId> {
-    let mut racks = BTreeSet::new();
-    let mut order = Vec::with_capacity(eligible.len());
-    for countable in [true, false] {
-        let mut same_rack = Vec::new();
-        for replica in eligible.iter().filter(|replica| replica.is_countable() == countable) {
-            if racks.insert(replica.rack) {
-                order.push(replica.fileserver);
-            } else {
-                same_rack.push(replica.fileserver);
-            }
-        }
-        order.append(&mut same_rack);
+    let mut remaining = eligible.to_vec();
+    let mut order: Vec<&PotentialVoter> = Vec::with_capacity(eligible.len());
+    loop {
+        let rank = |replica: &PotentialVoter| {
+            let in_zone = order.iter().filter(|voter| voter.zone == replica.zone).count();
+            let shares_rack = order.iter().any(|voter| voter.rack == replica.rack);
+            (!replica.is_countable(), in_zone, shares_rack)
+        };
+        let Some(best) = (0..remaining.len()).min_by_key(|index| rank(remaining[*index])) else {
+            return order.iter().map(|voter| voter.fileserver).collect();
+        };
+        order.push(remaining.remove(best));
     }
-    order
 }

@@ -19,7 +19,8 @@ use trued_api_types::{
     JoinTokenDetails, JoinTokenList, JoiningFileserver, PageQuery, RevokeTokenRequest,
 };
 use trued_db::credentials::{TokenKind, check_new};
-use trued_db::join_tokens::{self, AgentLocation, JoinTokenRow, NewJoinToken};
+use trued_db::fileservers::AgentLocation;
+use trued_db::join_tokens::{self, JoinTokenRow, NewJoinToken};
 use trued_db::{Database, components, fileservers};
 use trued_model::grant::{Component, Role};
 use trued_model::key::PublicKey;
@@ -226,16 +227,16 @@ async fn register(
     Ok(())
 }
 
-/// Validates an agent's rack and URL, and returns them in normal form.
+/// Validates an agent's rack, zone and URL, and returns them in normal form.
 fn check_location(fileserver: &JoiningFileserver) -> Result<AgentLocation<'_>, AdminError> {
-    check_name("a rack", &fileserver.rack)?;
+    crate::validate::check_rack(&fileserver.rack, fileserver.zone.as_deref())?;
     let url = normalize_url(&fileserver.url)?;
     let is_printable = url.len() <= MAX_URL_BYTES && url.chars().all(|c| c.is_ascii_graphic());
     if !is_printable || !reqwest::Url::parse(url).is_ok_and(|url| url.port() != Some(0)) {
         return Err(AdminError::bad_request(format!("invalid agent URL {url:?}"))
             .hint("set a URL such as https://10.0.0.7:7090 with --agent-url"));
     }
-    Ok(AgentLocation { rack: &fileserver.rack, url })
+    Ok(AgentLocation { rack: &fileserver.rack, zone: fileserver.zone.as_deref(), url })
 }
 
 fn token_error(message: &str, role: Role) -> AdminError {

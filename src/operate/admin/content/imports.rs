@@ -14,15 +14,16 @@ use trued_api_types::{
     ChangeResponse, FinishImportRequest, ImportPlan, ImportTarget, PlanImportRequest,
     RepositoryDetails,
 };
+use trued_db::repositories::Import;
 use trued_db::{Database, components, fileservers, fleet_settings, repositories};
-use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat, quorum};
+use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat, Repository, quorum};
 use trued_model::grant::{Action, Component, Grant, Receipt, Role, SignedReceipt};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::key::PublicKey;
 use trued_model::operator::Operator;
 use trued_model::placement::NewRepository;
 use trued_model::{ByteSize, Timestamp};
-use trued_replication::creation::{Agreement, Creation, NoQuorum, WrittenReplica};
+use trued_replication::creation::{Agreement, Creation, PlacementError, WrittenReplica};
 use trued_runtime::clock;
 
 /// The ID in the plan of a dry run, which gets no grants.
@@ -44,7 +45,7 @@ struct ImportSpec {
 }
 
 /// Selects fileservers and signs a grant for each. For an import in progress, returns the existing
-/// plan with unavailable or full fileservers replaced.
+/// plan with unavailable, full or forbidden fileservers replaced.
 pub async fn plan(
     admin: &Admin,
     operator: Operator,
@@ -56,10 +57,12 @@ pub async fn plan(
         object_format,
         replication_factor,
         bytes,
+        labels,
         client_key,
         full,
         dry_run,
     } = request;
+    labels.check().map_err(|error| AdminError::bad_request(error.to_string()))?;
     let replication_factor = match replication_factor {
         Some(requested) => requested,
         None => fleet_settings::default_replication_factor(&admin.db).await?,
@@ -74,8 +77,10 @@ pub async fn plan(
 
     let all = fileservers::all(&admin.db).await?;
     let repository =
-        NewRepository { name: spec.name.clone(), object_format, replication_factor, bytes };
-    let mut creation = Creation::new(repository, &*admin.placement, &all);
+        NewRepository { name: spec.name.clone(), object_format, replication_factor, bytes, labels };
+    let mut creation = Creation::new(repository, &*admin.placement, &all)
+        .await
+        .map_err(|error| cannot_place(&spec.name, &error))?;
     creation.exclude(|fileserver| full.contains(&fileserver.name));
     let chosen = creation.place(Vec::new()).map_err(|error| cannot_place(&spec.name, &error))?;
 
@@ -104,6 +109,7 @@ async fn store_plan(
     }
 
     let spec = ImportSpec { replication_factor: import.replication_factor, ..spec };
+    creation.adopt(&import).await.map_err(|error| cannot_place(&spec.name, &error))?;
     let replaced = creation
         .replace_unusable(&import, is_usable)
         .map_err(|error| cannot_place(&spec.name, &error))?;
@@ -115,15 +121,31 @@ async fn store_plan(
     Ok(build_plan(admin, import.id, &spec, all, &placements))
 }
 
-fn cannot_place(name: &str, error: &NoQuorum) -> AdminError {
-    let cause = error.cause.as_ref().map_or_else(String::new, |cause| format!(": {cause}"));
-    AdminError::refused(format!(
-        "only {} of {} replicas of {name} can be placed, {} are required{cause}",
-        error.available,
-        error.replication_factor,
-        error.needed()
-    ))
-    .hint("`trued fileserver list` shows which fileservers are serving, online and have free space")
+fn cannot_place(name: &str, error: &PlacementError) -> AdminError {
+    let list_hint =
+        "`trued fileserver list` shows which fileservers are serving, online and have free space";
+    match error {
+        PlacementError::NoQuorum(error) => {
+            let cause = error.cause.as_ref().map_or_else(String::new, |cause| format!(": {cause}"));
+            AdminError::refused(format!(
+                "only {} of {} replicas of {name} can be placed, {} are required{cause}",
+                error.available,
+                error.replication_factor,
+                error.needed()
+            ))
+            .hint(list_hint)
+        }
+        PlacementError::Forbidden { .. } => {
+            AdminError::refused(format!("cannot place {name}: {error}")).hint(list_hint)
+        }
+        PlacementError::RuleFailed { goal, detail } => {
+            AdminError::refused(format!("cannot place {name}: {error}: {detail}"))
+                .hint(format!("try again, or fix the rule; see `trued goal show {goal}`"))
+        }
+        PlacementError::RulesUnknown { detail } => {
+            AdminError::unavailable(format!("cannot place {name}: {error}: {detail}"))
+        }
+    }
 }
 
 /// Returns a database handle that audits the plan with its fileservers.
@@ -238,14 +260,39 @@ pub async fn finish(
     let Agreement { checksum, replicas: agreeing } =
         outcome.map_err(|problem| with_skipped_fileservers(problem, drained))?;
 
-    let detail =
+    let mut detail =
         json!({ "replicas": agreeing.len(), "replication_factor": import.replication_factor });
+    if let Some(fields) = detail.as_object_mut().filter(|_| !import.labels.is_empty()) {
+        fields.insert("labels".to_owned(), json!(import.labels));
+    }
     let change = Change::unconditional(&admin.db, &operator.name, request.reason.as_deref());
     let db = change.audited("repo.import", &import.name, detail);
     let repository = repositories::finish_import(&db, id, &checksum, &agreeing).await?;
+    record_restriction(admin, &import, &repository, &all).await;
     // The name may have led to another repository until now.
     trued_db::route_leases::wait_for_outdated(&admin.db, id).await;
     crate::content::repositories::details(admin, repository).await
+}
+
+/// Evaluates the rules again, because they may have changed during the upload. Replicas that they
+/// forbid by now are registered anyway: their data is on disk, and the rule then moves it.
+async fn record_restriction(
+    admin: &Admin,
+    import: &Import,
+    created: &Repository,
+    all: &[Fileserver],
+) {
+    let repository = NewRepository {
+        name: import.name.clone(),
+        object_format: import.object_format,
+        replication_factor: import.replication_factor,
+        bytes: created.bytes,
+        labels: import.labels.clone(),
+    };
+    // Without a restriction, strict rules allow no copy until they can be evaluated.
+    if let Ok(creation) = Creation::new(repository, &*admin.placement, all).await {
+        creation.record_restriction(&admin.db, created.id).await;
+    }
 }
 
 /// Discards an unfinished import.

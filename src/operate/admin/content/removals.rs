@@ -1,6 +1,7 @@
 //! Operations that remove, undelete and rename repositories.
 
 use crate::change::{Change, changed, unchanged};
+use crate::content::strict_rules::move_notice;
 use crate::error::{AdminError, check_role};
 use crate::lookup::{find_repository, removed_repository};
 use crate::state::Admin;
@@ -85,7 +86,9 @@ pub async fn undelete(
         repositories::check_undelete(&admin.db, repository.id, new_name)
             .await
             .map_err(with_hint)?;
-        Ok(unchanged(format!("repository {} would be restored as {new_name}", repository.id)))
+        let notice = move_notice(admin, &repository, new_name, None).await;
+        let id = repository.id;
+        Ok(unchanged(format!("repository {id} would be restored as {new_name}{notice}")))
     };
     let write = async {
         let detail = json!({ "id": repository.id, "was": repository.name });
@@ -93,8 +96,9 @@ pub async fn undelete(
         repositories::undelete(&db, repository.id, new_name).await.map_err(with_hint)?;
         admin.storage.deliver_removal_markers(repository.id).await;
         route_leases::wait_for_outdated(&admin.db, repository.id).await;
+        let notice = move_notice(admin, &repository, new_name, None).await;
         let message = format!(
-            "repository {} is restored as {new_name}; its replicas will be verified",
+            "repository {} is restored as {new_name}; its replicas will be verified{notice}",
             repository.id
         );
         Ok(changed(message))
@@ -142,14 +146,16 @@ pub async fn rename(
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = async {
         repositories::check_rename(&admin.db, repository.id, &request.name).await?;
-        Ok(unchanged(format!("{} would be renamed to {}", repository.name, request.name)))
+        let notice = move_notice(admin, &repository, &request.name, None).await;
+        Ok(unchanged(format!("{} would be renamed to {}{notice}", repository.name, request.name)))
     };
     let write = async {
         let detail = json!({ "id": repository.id, "was": repository.name, "is": request.name });
         let db = change.audited("repo.rename", &request.name, detail);
         repositories::rename(&db, repository.id, &request.name).await?;
         route_leases::wait_for_outdated(&admin.db, repository.id).await;
-        Ok(changed(format!("{} renamed to {}", repository.name, request.name)))
+        let notice = move_notice(admin, &repository, &request.name, None).await;
+        Ok(changed(format!("{} renamed to {}{notice}", repository.name, request.name)))
     };
     change.preview_or_apply(preview, write).await
 }

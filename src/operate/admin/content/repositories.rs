@@ -160,6 +160,7 @@ pub async fn details(
 
     let replicas = replica_details(admin, repository.id).await?;
     let mut labels = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
+    let times = trued_db::use_times::of(&admin.db, repository.id).await?;
     Ok(RepositoryDetails {
         id: repository.id,
         availability: availability::of(&admin.db, &[repository.id]).await?.remove(&repository.id),
@@ -171,6 +172,10 @@ pub async fn details(
         voter_count: repository.voter_count,
         version: repository.version,
         checksum: repository.checksum.map(|checksum| checksum.display_hash()),
+        created_at: times.map(|times| times.created_at),
+        last_pushed_at: times.and_then(|times| times.last_pushed_at),
+        last_read_at: times.and_then(|times| times.last_read_at),
+        last_used_at: times.map(|times| times.last_used_at),
         removed_at: repository.removed_at,
         mirror: trued_db::mirrors::by_id(&admin.db, repository.id)
             .await?

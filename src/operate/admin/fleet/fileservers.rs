@@ -1,4 +1,4 @@
-//! Operations that list, show and add fileservers and set their intent, URL or weight.
+//! Operations that list, show and add fileservers and set their intent, URL, weight or zone.
 
 use crate::access::components;
 use crate::change::{Change, changed, unchanged};
@@ -8,20 +8,21 @@ use crate::fleet::drains;
 use crate::lookup::find_fileserver;
 use crate::pagination::truncate_page;
 use crate::state::Admin;
-use crate::validate::{check_key, check_name, normalize_url};
+use crate::validate::{check_key, check_name, check_rack, normalize_url};
 use serde_json::json;
 use std::collections::BTreeMap;
 use trued_api_types::{
     AddFileserverRequest, ChangeResponse, EvacuateRequest, FileserverDetails, FileserverList,
     FileserverSummary, FleetMembership, MAX_WEIGHT, SetIntentRequest, SetUrlRequest,
-    SetWeightRequest, replica_health,
+    SetWeightRequest, SetZoneRequest, replica_health,
 };
-use trued_db::fileservers;
+use trued_db::fileservers::{self, AgentLocation};
 use trued_db::labels::{self, LabelOwner};
 use trued_db::report::replicas::{self, StoredReplica};
 use trued_model::fleet::{Fileserver, Intent};
 use trued_model::goal::GoalEvent;
 use trued_model::grant::{Component, Role};
+use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
 use trued_model::operator::Operator;
@@ -126,8 +127,9 @@ pub async fn add(
     request: AddFileserverRequest,
 ) -> Result<FleetMembership, AdminError> {
     check_name("a fileserver", &request.name)?;
-    check_name("a rack", &request.rack)?;
+    check_rack(&request.rack, request.zone.as_deref())?;
     let url = normalize_url(&request.url)?;
+    let location = AgentLocation { rack: &request.rack, zone: request.zone.as_deref(), url };
     let component = Component {
         id: request.name.clone(),
         name: request.name.clone(),
@@ -139,13 +141,13 @@ pub async fn add(
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = async {
-        fileservers::check_enroll(&admin.db, &request.name, &request.rack, url, &component).await?;
+        fileservers::check_enroll(&admin.db, &request.name, location, &component).await?;
         Ok(())
     };
     let write = async {
-        let detail = json!({ "rack": request.rack, "url": url });
+        let detail = json!({ "rack": request.rack, "zone": request.zone, "url": url });
         let db = change.audited("fileserver.add", &request.name, detail);
-        fileservers::enroll(&db, &request.name, &request.rack, url, &component).await?;
+        fileservers::enroll(&db, &request.name, location, &component).await?;
         Ok(())
     };
     change.preview_or_apply(preview, write).await?;
@@ -213,6 +215,48 @@ pub async fn set_weight(
     change.apply(preview, write).await
 }
 
+/// Moves racks into a zone, or out of theirs. Goals then spread the replicas.
+pub async fn set_zone(
+    admin: &Admin,
+    operator: Operator,
+    request: SetZoneRequest,
+) -> Result<ChangeResponse, AdminError> {
+    if request.racks.is_empty() {
+        return Err(AdminError::bad_request("name at least one rack"));
+    }
+    let zone = request.zone.as_deref();
+    let all = fileservers::all(&admin.db).await?;
+    let mut old_zones = BTreeMap::new();
+    for rack in &request.racks {
+        check_rack(rack, zone)?;
+        let Some(member) = all.iter().find(|fileserver| fileserver.rack == *rack) else {
+            return Err(AdminError::bad_request(format!("no rack is named {rack}"))
+                .hint("`trued fileserver list` shows the racks"));
+        };
+        if member.zone != request.zone {
+            old_zones.insert(rack.clone(), member.zone.clone());
+        }
+    }
+    let place = zone.map_or_else(|| "no zone".to_owned(), |zone| format!("zone {zone}"));
+    if old_zones.is_empty() {
+        return Ok(unchanged(format!("these racks are in {place} already")));
+    }
+
+    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let racks: Vec<String> = old_zones.keys().cloned().collect();
+    let count = format_count(racks.len(), "rack");
+    let preview = format!("{count} would be in {place}");
+    let entries =
+        old_zones.iter().map(|(rack, old)| (rack.as_str(), json!({ "was": old, "is": zone })));
+    let db = change.audited_each("fileserver.set-zone", entries);
+    let write = async {
+        fileservers::set_zone(&db, &racks, zone).await?;
+        admin.trigger.raise(GoalEvent::FileserverChanged);
+        Ok(changed(format!("{count} now in {place}; replicas may move to spread across zones")))
+    };
+    change.apply(preview, write).await
+}
+
 /// Sets a fileserver's intent. An evacuation must be feasible, and only a fileserver without
 /// replicas can retire.
 pub async fn set_intent(
@@ -274,6 +318,7 @@ fn fileserver_summary(fileserver: &Fileserver, replicas: i64, labels: Labels) ->
     FileserverSummary {
         name: fileserver.name.clone(),
         rack: fileserver.rack.clone(),
+        zone: fileserver.zone.clone(),
         intent: fileserver.intent,
         health: fileserver.health,
         counts_for_replication: fileserver.counts_for_replication,

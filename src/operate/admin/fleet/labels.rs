@@ -1,6 +1,7 @@
 //! Operations that change the labels of fileservers and repositories.
 
 use crate::change::{Change, changed, unchanged};
+use crate::content::strict_rules::move_notice;
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_fileserver_in};
 use crate::state::Admin;
@@ -16,6 +17,8 @@ use trued_model::operator::Operator;
 
 /// Maximum number of objects per request, which bounds its transaction.
 const MAX_OBJECTS: usize = 1_000;
+/// Relabelled repositories that are checked against the strict rules. Each costs a query per rule.
+const MAX_CHECKED: usize = 10;
 
 pub async fn change_fileservers(
     admin: &Admin,
@@ -56,7 +59,8 @@ async fn change(
     let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
     let preview = async {
         let relabelled = labels::preview(&admin.db, &update).await?;
-        Ok(unchanged(describe(&relabelled, "would have")))
+        let notice = first_move_notice(admin, owner, &relabelled).await;
+        Ok(unchanged(describe(&relabelled, "would have") + &notice))
     };
     let write = async {
         let relabelled = labels::update(&admin.db, &update).await?;
@@ -68,9 +72,25 @@ async fn change(
             LabelOwner::Fileserver => GoalEvent::FileserverChanged,
             LabelOwner::Repository => GoalEvent::RepositoryChanged,
         });
-        Ok(changed(message))
+        let notice = first_move_notice(admin, owner, &relabelled).await;
+        Ok(changed(message + &notice))
     };
     change.preview_or_apply(preview, write).await
+}
+
+/// Returns the notice for the first repository whose replicas a strict rule will move.
+async fn first_move_notice(admin: &Admin, owner: LabelOwner, relabelled: &[Relabelled]) -> String {
+    if matches!(owner, LabelOwner::Fileserver) {
+        return String::new();
+    }
+    for object in relabelled.iter().take(MAX_CHECKED) {
+        let Ok(repository) = find_active_repository(admin, &object.name).await else { continue };
+        let notice = move_notice(admin, &repository, &object.name, Some(&object.after)).await;
+        if !notice.is_empty() {
+            return notice;
+        }
+    }
+    String::new()
 }
 
 /// Looks up objects by name or ID. Returns the name of each, keyed by its ID.

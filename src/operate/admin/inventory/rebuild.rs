@@ -29,7 +29,8 @@ pub const MAX_LISTED_CONFLICTS: usize = 10_000;
 /// Options of a rebuild.
 #[derive(Debug)]
 pub struct RebuildOptions<'a> {
-    /// Fileservers as `NAME`, to scan only the named ones, or as `NAME=RACK@URL`, to register them.
+    /// Fileservers as `NAME`, to scan only the named ones, or as `NAME=[ZONE/]RACK@URL`, to
+    /// register them.
     pub fileservers: &'a [String],
     /// Fileservers that no longer exist. Their replicas are not waited for.
     pub gone: &'a [String],
@@ -243,11 +244,10 @@ async fn ensure_same_fleet(
     Ok(components::add(&context.db, &credentials.component).await?)
 }
 
-/// A fileserver that was given as `NAME=RACK@URL`.
+/// A fileserver that was given as `NAME=[ZONE/]RACK@URL`.
 struct NewFileserver<'a> {
     name: &'a str,
-    rack: &'a str,
-    url: &'a str,
+    location: fileservers::AgentLocation<'a>,
 }
 
 /// Resolves the fileservers to scan. Registers unknown ones, along with the components that their
@@ -263,13 +263,17 @@ async fn resolve_targets(
             selected.push(entry.clone());
             continue;
         };
-        let Some((rack, url)) = target.split_once('@') else {
+        let Some((place, url)) = target.split_once('@') else {
             return Err(AdminError::bad_request(format!(
-                "{entry:?} is not in the form NAME=RACK@URL"
+                "{entry:?} is not in the form NAME=RACK@URL or NAME=ZONE/RACK@URL"
             ))
             .into());
         };
-        pending.push(NewFileserver { name, rack, url: normalize_url(url)? });
+        let (zone, rack) =
+            place.split_once('/').map_or((None, place), |(zone, rack)| (Some(zone), rack));
+        crate::validate::check_rack(rack, zone)?;
+        let location = fileservers::AgentLocation { rack, zone, url: normalize_url(url)? };
+        pending.push(NewFileserver { name, location });
     }
 
     // Agents are authenticated by key. The files contain at least one key, and each authenticated
@@ -292,10 +296,11 @@ async fn resolve_targets(
 
     while let Some(next) = pending.iter().position(|fileserver| keys.contains_key(fileserver.name))
     {
-        let NewFileserver { name, rack, url } = pending.remove(next);
+        let NewFileserver { name, location } = pending.remove(next);
         let pinned = keys.get(name).cloned().unwrap_or_default();
-        let endpoint = Endpoint { name: name.to_owned(), url: url.to_owned(), keys: pinned };
-        keys.extend(agent_keys(&register(context, &endpoint, rack).await?));
+        let endpoint =
+            Endpoint { name: name.to_owned(), url: location.url.to_owned(), keys: pinned };
+        keys.extend(agent_keys(&register(context, &endpoint, location).await?));
     }
     if let Some(NewFileserver { name, .. }) = pending.first() {
         return Err(AdminError::bad_request(format!("the key of fileserver {name} is unknown"))
@@ -345,7 +350,7 @@ fn agent_keys(components: &[Component]) -> HashMap<String, Vec<PublicKey>> {
 async fn register(
     context: &InventoryContext,
     endpoint: &Endpoint,
-    rack: &str,
+    location: fileservers::AgentLocation<'_>,
 ) -> anyhow::Result<Vec<Component>> {
     let Endpoint { name, url, .. } = endpoint;
     let response =
@@ -359,7 +364,7 @@ async fn register(
 
     // Also in a dry run, after which the database no longer looks empty.
     fleet_settings::mark_rebuilt_if_empty(&context.db).await?;
-    let id = fileservers::add(&context.db, name, rack, url, agent).await?;
+    let id = fileservers::add_at(&context.db, name, location, agent).await?;
     // The whole disk is about to be scanned, so count its replicas now. Otherwise they would appear
     // missing and be re-replicated before a controller checks it.
     fileservers::mark_countable(&context.db, id).await?;

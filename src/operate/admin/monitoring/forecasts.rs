@@ -67,7 +67,7 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
     let mut outlooks = Vec::new();
     for (name, samples) in goals {
         let goal = definitions.goals.get(&name);
-        if goal.is_some_and(|goal| goal.repair.is_none()) {
+        if goal.is_some_and(|goal| definitions.only_reports(goal)) {
             continue;
         }
 
@@ -79,6 +79,8 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
             Some("no worker is running".to_owned())
         } else if pauses.iter().any(|pause| pause.goal() == Some(name.as_str())) {
             Some("the goal is paused".to_owned())
+        } else if let Some(deferral) = goal.and_then(|goal| goal.window_deferral(now)) {
+            Some(deferral.to_string())
         } else {
             blocker(&name, &trend::sample(db, &name, SAMPLE_SIZE).await?, &breakers)
         };

@@ -109,6 +109,8 @@ pub struct HealthInputs<'a> {
     pub ahead_of_database: &'a [String],
     /// Some of the repositories that have lost LFS objects.
     pub lost_lfs: &'a [String],
+    /// Strict rules that leave no destination for a copy of a last replica.
+    pub confining_rules: &'a [String],
     /// Push outcomes during the last [`PUSH_FAILURE_WINDOW`].
     pub recent_pushes: RecentPushCounts,
     /// `(component, limit)` pairs reported during the last [`SATURATION_WINDOW`].

@@ -62,6 +62,8 @@ trued_runtime::metrics! {
         disk_used: Gauge[fileserver, rack],
         #[metric("fileserver_disk_capacity_bytes", "Usable disk capacity of the fileserver")]
         disk_capacity: Gauge[fileserver, rack],
+        #[metric("fileserver_zone", "1 for the fileserver's zone; absent if it has none")]
+        fileserver_zone: Gauge[fileserver, zone],
         #[metric(
             "fileserver_locks_removed",
             "Stale git lock files removed by the agent since it started",
@@ -164,6 +166,14 @@ impl FleetMetrics {
     pub fn set_disk_usage(&self, fileserver: &str, rack: &str, used: ByteSize, capacity: ByteSize) {
         self.disk_used.with([fileserver, rack]).set(used.as_i64());
         self.disk_capacity.with([fileserver, rack]).set(capacity.as_i64());
+    }
+
+    /// Replaces the zones of all fileservers, given as pairs of a fileserver and its zone.
+    pub fn set_zones<'a>(&self, zones: impl IntoIterator<Item = (&'a str, &'a str)>) {
+        self.fileserver_zone.clear();
+        for (fileserver, zone) in zones {
+            self.fileserver_zone.with([fileserver, zone]).set(1);
+        }
     }
 
     pub fn set_locks_removed(&self, fileserver: &str, count: i64) {

@@ -241,6 +241,9 @@ impl MetricsSampler {
                 server.capacity,
             );
         }
+        self.metrics.set_zones(
+            all.iter().filter_map(|server| Some((server.name.as_str(), server.zone.as_deref()?))),
+        );
         for (name, count) in maintenance::locks_removed(db).await? {
             self.metrics.set_locks_removed(&name, count);
         }

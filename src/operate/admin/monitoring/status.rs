@@ -93,6 +93,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         unknown_replicas: &[],
         ahead_of_database: &[],
         lost_lfs: &[],
+        confining_rules: &[],
         recent_pushes: pushes::RecentPushCounts::default(),
         saturated: &[],
         stalled: &[],
@@ -182,6 +183,7 @@ pub(crate) async fn assess(
     let roles = liveness::role_counts(&components, &expected);
     let forecasts = forecasts::of_backlog(&outlooks);
     let goal_codes = goal_codes(admin);
+    let confining_rules = gather::confining_rules(db, &states, &goal_codes).await?;
     let lost_lfs = gather::lost_lfs_examples(db, &states, &goal_codes).await?;
     let goal_examples = gather::goal_examples(db, &states, &goal_codes).await?;
     let redis_error = admin.redis_error();
@@ -202,6 +204,7 @@ pub(crate) async fn assess(
         unknown_replicas: &unknown,
         ahead_of_database: &ahead,
         lost_lfs: &lost_lfs,
+        confining_rules: &confining_rules,
         recent_pushes,
         saturated: &saturated,
         stalled: &stalled,
@@ -219,7 +222,7 @@ pub(crate) async fn assess(
 
     let summary = |status: GoalStatus| {
         let goal = definitions.goals.get(&status.goal).map(Arc::as_ref);
-        goal_summary(status, &pauses, goal)
+        goal_summary(status, &pauses, goal, &definitions.files)
     };
     Ok(FleetStatus {
         fleet_id: admin.fleet.clone(),

@@ -75,8 +75,9 @@ pub async fn read(admin: &Admin) -> Result<Trends, AdminError> {
     let since = recorded_times.fold(now - MIN_PERIOD, Timestamp::min).floor(MINUTE);
 
     let definitions = admin.definitions.current();
-    let has_repair =
-        |name: &str| definitions.goals.get(name).is_some_and(|goal| goal.repair.is_some());
+    let has_repair = |name: &str| {
+        definitions.goals.get(name).is_some_and(|goal| !definitions.only_reports(goal))
+    };
     let counts = goals::states(&admin.db)
         .await?
         .into_iter()

@@ -97,7 +97,9 @@ fn report_only_note(states: &[GoalStatus], definitions: &Definitions) -> Option<
     let is_report_only = |status: &&GoalStatus| {
         let goal = definitions.goals.get(&status.goal);
         status.findings > 0
-            && goal.is_some_and(|goal| goal.repair.is_none() || goal.mode == GoalMode::Observe)
+            && goal.is_some_and(|goal| {
+                definitions.only_reports(goal) || goal.mode == GoalMode::Observe
+            })
     };
     let found: Vec<_> = states.iter().filter(is_report_only).collect();
     let command = match found.as_slice() {

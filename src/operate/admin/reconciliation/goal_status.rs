@@ -1,19 +1,31 @@
 //! Combines a goal's stored status with its pause.
 
-use trued_api_types::{GoalPause, GoalSummary};
+use trued_api_types::{GoalGroup, GoalOrigin, GoalPause, GoalSummary};
 use trued_db::pauses::Pause;
 use trued_goals::Goal;
 use trued_model::goal::{GoalState, GoalStatus, NO_DATA_CODE};
+use trued_model::revision::{DefinitionFiles, RevisionFiles};
+
+use crate::reconciliation::loaded_goals::is_file_of;
 
 /// Builds a goal's summary from its status, its pause and its definition, if that parses.
 pub(crate) fn goal_summary(
     status: GoalStatus,
     pauses: &[Pause],
     definition: Option<&Goal>,
+    files: &RevisionFiles,
 ) -> GoalSummary {
+    let group = match origin(files, &status.goal) {
+        GoalOrigin::Operator | GoalOrigin::Overridden => GoalGroup::Own,
+        GoalOrigin::BuiltIn if definition.is_some_and(|goal| goal.params.is_empty()) => {
+            GoalGroup::Internal
+        }
+        GoalOrigin::BuiltIn => GoalGroup::Tunable,
+    };
     GoalSummary {
+        group,
         paused: find_pause(pauses, &status.goal, definition),
-        health: definition.and_then(|goal| goal.health),
+        health: definition.and_then(|goal| goal.health_at(trued_runtime::clock::now())),
         name: status.goal,
         state: status.state,
         no_subjects: false,
@@ -22,6 +34,17 @@ pub(crate) fn goal_summary(
         evaluated_at: status.evaluated_at,
         duration_ms: status.duration_ms,
         error: status.error,
+    }
+}
+
+pub(crate) fn origin(files: &RevisionFiles, goal: &str) -> GoalOrigin {
+    let has_goal = |files: &DefinitionFiles| files.keys().any(|path| is_file_of(path, goal));
+    if !has_goal(&files.builtin) {
+        GoalOrigin::Operator
+    } else if has_goal(&files.operator) {
+        GoalOrigin::Overridden
+    } else {
+        GoalOrigin::BuiltIn
     }
 }
 

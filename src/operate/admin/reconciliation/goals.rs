@@ -2,7 +2,7 @@
 
 use crate::error::AdminError;
 use crate::names;
-use crate::reconciliation::goal_status::goal_summary;
+use crate::reconciliation::goal_status::{goal_summary, origin};
 use crate::reconciliation::loaded_goals::{
     evaluator, find_goal, fresh_definitions, goal_not_found, header_values, is_file_of, parse_error,
 };
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use trued_api_types::{
     CheckGoalRequest, CheckGoalResponse, EvaluateGoalsRequest, EvaluateGoalsResponse, GoalDetails,
-    GoalList, GoalOrigin, GoalRun, GoalRunQuery,
+    GoalList, GoalRun, GoalRunQuery,
 };
 use trued_db::goals;
 use trued_db::pauses::{self, Pause};
@@ -22,7 +22,7 @@ use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, lint};
 use trued_model::finding::Violation;
 use trued_model::goal::GoalStatus;
-use trued_model::revision::{DefinitionFiles, PendingChange, RevisionFiles};
+use trued_model::revision::PendingChange;
 use trued_revisions::Definitions;
 
 /// Default number of rows returned by a goal run.
@@ -88,17 +88,6 @@ async fn unknown_goal(
     })
 }
 
-fn origin(files: &RevisionFiles, goal: &str) -> GoalOrigin {
-    let has_goal = |files: &DefinitionFiles| files.keys().any(|path| is_file_of(path, goal));
-    if !has_goal(&files.builtin) {
-        GoalOrigin::Operator
-    } else if has_goal(&files.operator) {
-        GoalOrigin::Overridden
-    } else {
-        GoalOrigin::BuiltIn
-    }
-}
-
 fn goal_details(
     mut status: GoalStatus,
     definitions: &Definitions,
@@ -117,6 +106,7 @@ fn goal_details(
         severity: goal.map(|goal| goal.severity),
         schedule: goal.and_then(|goal| goal.schedule.as_ref()).map(ToString::to_string),
         default_schedule: None,
+        window: goal.and_then(|goal| goal.window.as_ref()).map(ToString::to_string),
         timeout_ms: goal.map(|goal| goal.timeout.into()),
         origin: origin(&definitions.files, &status.goal),
         path: goal.map(|goal| goal.path.display().to_string()),
@@ -125,7 +115,7 @@ fn goal_details(
         sql: goal.map(|goal| goal.sql.clone()),
         text: goal.map(|goal| goal.text.to_string()),
         settings: Vec::new(),
-        row: goal_summary(status, pauses, goal),
+        row: goal_summary(status, pauses, goal, &definitions.files),
     }
 }
 

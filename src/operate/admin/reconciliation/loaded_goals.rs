@@ -91,8 +91,13 @@ pub(crate) fn goals_with_step(admin: &Admin, step: Step) -> Vec<String> {
         .collect()
 }
 
-/// Returns the `health` header of each goal that has one, by goal name.
+/// Returns the current health code of each goal that has one, by goal name.
 pub(crate) fn goal_codes(admin: &Admin) -> BTreeMap<String, GoalHealthCode> {
     let definitions = admin.definitions.current();
-    definitions.goals.values().filter_map(|goal| Some((goal.name.clone(), goal.health?))).collect()
+    let now = trued_runtime::clock::now();
+    definitions
+        .goals
+        .values()
+        .filter_map(|goal| Some((goal.name.clone(), goal.health_at(now)?)))
+        .collect()
 }

@@ -112,7 +112,7 @@ pub async fn set(
     let reason = validate_text("reason", &request.reason)?;
     if request.set.is_empty() && request.unset.is_empty() {
         return Err(AdminError::bad_request("no overrides were given")
-            .hint("use --mode, --schedule, --breaker-threshold, --param or --unset"));
+            .hint("use --mode, --schedule, --window, --breaker-threshold, --param or --unset"));
     }
     check_values(goal, &request.set)?;
     check_unset(goal, &name, &request.unset, &before)?;

@@ -167,7 +167,8 @@ enum Assessment {
 fn assess(action: &DestructiveAction) -> Assessment {
     const PROGRAM_RAN: &str = "its program may have had other effects";
     let ran_program = action.step == Step::Exec.as_str();
-    if !ran_program && action.previous_factor.is_none() {
+    let removed_repository = action.step == Step::RemoveRepository.as_str();
+    if !ran_program && !removed_repository && action.previous_factor.is_none() {
         return Assessment::Lost("the repair deletes data");
     }
     let Some(repository) = action.repository_id else { return Assessment::Lost(PROGRAM_RAN) };
@@ -178,6 +179,7 @@ fn assess(action: &DestructiveAction) -> Assessment {
     let previous = action.previous_factor.and_then(|factor| u32::try_from(factor).ok());
     let kind = match (previous, action.removed_at) {
         (None, Some(removed_at)) if removed_at >= action.at => ReversalKind::Undelete,
+        (None, _) if removed_repository => return Assessment::Intact,
         (None, _) => return Assessment::Lost(PROGRAM_RAN),
         (Some(previous), _) if current >= i64::from(previous) => return Assessment::Intact,
         (Some(_), Some(_)) => return Assessment::Lost("the repository is removed"),
@@ -215,7 +217,7 @@ async fn assess_revision(admin: &Admin, revision: i64) -> Result<Reversible, Adm
 }
 
 /// Restores the replication factors that a revision lowered and undeletes the repositories that its
-/// programs removed. Can be repeated, and continues where an earlier request stopped.
+/// repairs removed. Can be repeated, and continues where an earlier request stopped.
 pub async fn undo(
     admin: &Admin,
     operator: Operator,
@@ -368,13 +370,15 @@ mod tests {
     }
 
     #[test]
-    fn undeletes_only_what_was_removed_after_a_program_started() {
+    fn undeletes_only_what_was_removed_after_the_repair_started() {
         let removed = |step, seconds| {
             let removed_at = Some(Timestamp::from_secs(seconds));
             assess(&DestructiveAction { removed_at, ..action(step) })
         };
         assert!(matches!(removed(Step::Exec, 11), Assessment::Reversible(_)));
         assert!(matches!(removed(Step::Exec, 9), Assessment::Lost(_)));
+        assert!(matches!(removed(Step::RemoveRepository, 11), Assessment::Reversible(_)));
+        assert_eq!(assess(&action(Step::RemoveRepository)), Assessment::Intact);
         assert!(matches!(removed(Step::Remove, 11), Assessment::Lost(_)));
     }
 

@@ -16,6 +16,7 @@ use trued_api_types::{
 };
 use trued_db::findings::{self, ActionContext};
 use trued_db::{attempts, report};
+use trued_model::goal::SubjectKind;
 use trued_model::id::{AttemptId, FindingId};
 use trued_model::operator::Operator;
 use trued_planner::Repair;
@@ -185,7 +186,7 @@ pub async fn repairs(admin: &Admin) -> Result<RepairList, AdminError> {
         RepairDetails {
             name: repair.name.clone(),
             summary: repair.summary.clone(),
-            subject: repair.subject.to_string(),
+            subject: repair.subject.map_or("any", SubjectKind::as_str).to_owned(),
             step: repair.step.to_string(),
             program: repair.program.clone(),
             in_flight: in_flight

@@ -1,4 +1,4 @@
-//! Ends a webhook's subscription to pushes. A configuration change alone never does, so that a
+//! Ends a webhook's subscriptions. A configuration change alone never does, so that a
 //! controller with a wrong configuration loses no events.
 
 use crate::change::{Change, changed, unchanged};
@@ -7,10 +7,11 @@ use crate::state::Admin;
 use crate::validate::reason;
 use serde_json::json;
 use trued_api_types::{ChangeResponse, UnsubscribeWebhookRequest};
-use trued_db::push_events::{self, SubscriptionStatus};
+use trued_db::webhook_events;
 use trued_model::operator::Operator;
 
-/// Stops recording push events for a webhook and deletes its undelivered ones. Idempotent.
+/// Stops recording the kinds of event that no controller delivers to a webhook, and deletes the
+/// undelivered ones. Idempotent.
 pub async fn unsubscribe(
     admin: &Admin,
     operator: Operator,
@@ -18,25 +19,40 @@ pub async fn unsubscribe(
 ) -> Result<ChangeResponse, AdminError> {
     let name = &request.name;
     let reason = reason(&request.reason)?;
-    let SubscriptionStatus { subscribed, active, undelivered } =
-        push_events::status(&admin.db, name).await?;
-    if !subscribed && undelivered == 0 {
-        let message = format!("webhook {name:?} is not subscribed to pushes");
-        return Ok(unchanged(message));
+    let mut is_active = false;
+    let mut abandoned = Vec::new();
+    let mut undelivered = 0;
+    for kind in webhook_events::KINDS {
+        let status = webhook_events::status(&admin.db, name, kind).await?;
+        if !status.subscribed && status.undelivered == 0 {
+            continue;
+        }
+        if status.active {
+            is_active = true;
+        } else {
+            abandoned.push(kind);
+            undelivered += status.undelivered;
+        }
     }
-    if active {
-        return Err(AdminError::refused(format!("a controller still delivers pushes to {name}"))
+    if abandoned.is_empty() {
+        if !is_active {
+            return Ok(unchanged(format!("webhook {name:?} is not subscribed")));
+        }
+        return Err(AdminError::refused(format!("a controller still delivers events to {name}"))
             .hint("remove the webhook from every controller's configuration and restart them"));
     }
 
+    let kept = if is_active { "; it keeps the kind of event that is still configured" } else { "" };
     let describe =
-        |verb| format!("webhook {name} {verb} unsubscribed; events discarded: {undelivered}");
+        |verb| format!("webhook {name} {verb} unsubscribed; events discarded: {undelivered}{kept}");
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = describe("would be");
     let write = async {
         let detail = json!({ "undelivered": undelivered });
         let db = change.audited("webhook.unsubscribe", name, detail);
-        push_events::unsubscribe(&db, name).await?;
+        for &kind in &abandoned {
+            webhook_events::unsubscribe(&db, name, kind).await?;
+        }
         Ok(changed(describe("is")))
     };
     change.apply(preview, write).await

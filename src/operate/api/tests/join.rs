@@ -23,7 +23,8 @@ async fn create_token(fixture: &ApiFixture, name: &str, role: Role) -> String {
 }
 
 fn request(token: &str, name: &str, role: Role) -> JoinRequest {
-    let location = JoiningFileserver { rack: "r1".into(), url: "https://fs:7090".into() };
+    let location =
+        JoiningFileserver { rack: "r1".into(), zone: None, url: "https://fs:7090".into() };
     let fileserver = (role == Role::Agent).then_some(location);
     JoinRequest { token: token.to_owned(), name: name.to_owned(), role, fileserver, fleet: None }
 }
@@ -70,7 +71,7 @@ async fn refusals_name_their_cause_and_change_nothing() {
         .await;
     let valid = create_token(&fixture, "valid", Role::Agent).await;
     let at = |url: &str| JoinRequest {
-        fileserver: Some(JoiningFileserver { rack: "r1".into(), url: url.to_owned() }),
+        fileserver: Some(JoiningFileserver { rack: "r1".into(), zone: None, url: url.to_owned() }),
         ..request(&valid, "fs-1", Role::Agent)
     };
     let before = components::list(db).await.unwrap();
@@ -94,7 +95,7 @@ async fn refusals_name_their_cause_and_change_nothing() {
     assert_eq!(components::list(db).await.unwrap(), before);
     join_as(&fixture, 2, request(&valid, "fs-1", Role::Agent)).await.expect("no use was taken");
     for (rack, url) in [("r2", "https://fs:7090"), ("r1", "https://fs:7091")] {
-        let fileserver = Some(JoiningFileserver { rack: rack.into(), url: url.into() });
+        let fileserver = Some(JoiningFileserver { rack: rack.into(), zone: None, url: url.into() });
         let message = join_as(&fixture, 2, JoinRequest { fileserver, ..at("") }).await.unwrap_err();
         assert!(message.ends_with("joined in rack r1 with the URL https://fs:7090"), "{message}");
     }

@@ -163,7 +163,7 @@ async fn override_is_validated_and_shows_origin() {
         let invalid = json!({ "unset": ["mod"], "reason": "seen" });
         let (status, response) = fixture.send("PUT", path, Some(invalid)).await;
         let unknown = "goal copies-are-many has no key \"mod\"; did you mean \"mode\"? (keys: \
-             mode, schedule, breaker)";
+             mode, schedule, window, breaker)";
         assert_eq!(status, StatusCode::BAD_REQUEST, "{response}");
         assert_eq!(response["message"], json!(unknown), "{response}");
         let unset = json!({ "unset": ["mode"], "reason": "seen" });

@@ -1,4 +1,4 @@
-//! Pages that show fileservers by rack, as a tile map and as a table.
+//! Pages that show fileservers by zone and rack, as a tile map and as a table.
 
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
@@ -6,7 +6,7 @@ use crate::auth::UiUser;
 use askama::Template;
 use axum::extract::{Query, State};
 use serde::Deserialize;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use trued_admin::Admin;
 use trued_admin::fleet::fileservers;
 use trued_api_types::FileserverDetails;
@@ -66,6 +66,7 @@ struct FleetMapPage {
 
 /// One rack of the fleet map.
 struct RackTiles {
+    /// The rack's name, after its zone if it has one.
     name: String,
     /// Disk utilization, in percent.
     utilization: i64,
@@ -101,6 +102,7 @@ impl FileserversPage {
 
 /// The fileservers of a rack, sorted by name.
 struct RackGroup {
+    /// The rack's name, after its zone if it has one.
     name: String,
     servers: Vec<FileserverDetails>,
 }
@@ -143,20 +145,27 @@ pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
 }
 
 fn group_by_rack(all: &[FileserverDetails]) -> Vec<RackGroup> {
-    let mut racks: BTreeMap<&str, Vec<FileserverDetails>> = BTreeMap::new();
+    let mut racks: BTreeMap<String, Vec<FileserverDetails>> = BTreeMap::new();
     for server in all {
-        racks.entry(&server.row.rack).or_default().push(server.clone());
+        let name = match &server.row.zone {
+            Some(zone) => format!("{zone} / {}", server.row.rack),
+            None => server.row.rack.clone(),
+        };
+        racks.entry(name).or_default().push(server.clone());
     }
-    racks.into_iter().map(|(name, servers)| RackGroup { name: name.to_owned(), servers }).collect()
+    racks.into_iter().map(|(name, servers)| RackGroup { name, servers }).collect()
 }
 
 fn fleet_summary(all: &[FileserverDetails]) -> String {
     let online = all.iter().filter(|server| server.row.health == Health::Online).count();
-    let racks = group_by_rack(all).len();
+    let mut domains = format_count(group_by_rack(all).len(), "rack");
+    let zones: BTreeSet<_> = all.iter().filter_map(|server| server.row.zone.as_deref()).collect();
+    if !zones.is_empty() {
+        domains = format!("{domains} and {}", format_count(zones.len(), "zone"));
+    }
     format!(
-        "{online} of {} online, in {}, {} % full.",
+        "{online} of {} online, in {domains}, {} % full.",
         format_count(all.len(), "fileserver"),
-        format_count(racks, "rack"),
         utilization(all)
     )
 }

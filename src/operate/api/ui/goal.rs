@@ -17,7 +17,7 @@ use std::fmt::Write as _;
 use trued_admin::Admin;
 use trued_admin::reconciliation::{backlog, circuit_breakers, goal_tools, goals, overrides};
 use trued_api_types::{
-    ApproveRequest, ChangeResponse, EvaluateGoalsRequest, GoalDetails, GoalHistory, GoalList,
+    ApproveRequest, ChangeResponse, EvaluateGoalsRequest, GoalDetails, GoalGroup, GoalHistory,
     GoalPlan, HistoryQuery, PauseGoalRequest, ResumeGoalRequest, SetOverridesRequest,
 };
 use trued_model::goal::GoalState;
@@ -185,7 +185,7 @@ pub async fn set(
     let key = form.name.trim().to_owned();
     if key.is_empty() {
         return Err(ApiError::bad_request("the setting name is required")
-            .hint("mode, schedule, breaker, param.NAME"));
+            .hint("mode, schedule, window, breaker, param.NAME"));
     }
     let mut request = SetOverridesRequest { reason: form.reason, ..SetOverridesRequest::default() };
     match non_empty(form.value.trim()) {
@@ -237,7 +237,16 @@ fn chart(history: &GoalHistory) -> Option<Chart> {
 struct GoalsPage {
     layout: PageLayout,
     now: Timestamp,
-    list: GoalList,
+    sections: Vec<GoalSection>,
+}
+
+/// The goals of one group, the most urgent first.
+struct GoalSection {
+    /// Lets a section stay open or closed when the page refreshes itself.
+    id: usize,
+    title: &'static str,
+    is_open: bool,
+    goals: Vec<GoalDetails>,
 }
 
 /// `GET /goals`
@@ -245,7 +254,17 @@ pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
     let now = admin.db.now().await?;
     let mut list = goals::list(&admin).await?;
     list.goals.sort_by_key(|goal| (urgency(goal), goal.row.name.clone()));
-    page(&GoalsPage { layout: PageLayout::new("/goals", &user), now, list })
+    let mut sections = Vec::new();
+    for (id, group) in GoalGroup::ALL.into_iter().enumerate() {
+        let goals: Vec<_> =
+            list.goals.iter().filter(|goal| goal.row.group == group).cloned().collect();
+        let is_open =
+            group != GoalGroup::Internal || goals.iter().any(|goal| goal.row.is_notable());
+        if !goals.is_empty() {
+            sections.push(GoalSection { id, title: group.title(), is_open, goals });
+        }
+    }
+    page(&GoalsPage { layout: PageLayout::new("/goals", &user), now, sections })
 }
 
 /// Sort key of the goal list. Lower values are more urgent.

@@ -111,11 +111,9 @@ impl OverviewPage {
 
     /// Returns the goals that are not met or need attention, each with its time remaining.
     fn notable_goals(&self) -> Vec<(&GoalSummary, String)> {
-        let is_notable = |goal: &&GoalSummary| {
-            goal.state != GoalState::Met || goal.error.is_some() || goal.is_paused()
-        };
-        let goals = self.status.goals.iter().filter(is_notable);
-        goals.map(|goal| (goal, format_eta(goal, &self.status.forecasts))).collect()
+        let mut goals: Vec<_> = self.status.goals.iter().filter(|goal| goal.is_notable()).collect();
+        goals.sort_by_key(|goal| goal.group);
+        goals.into_iter().map(|goal| (goal, format_eta(goal, &self.status.forecasts))).collect()
     }
 
     /// Returns some fileservers, unresponsive ones first and then the fullest. Each has its used
@@ -278,6 +276,7 @@ mod tests {
     #[test]
     fn forecast_names_bottleneck() {
         let goal = GoalSummary {
+            group: trued_api_types::GoalGroup::Own,
             no_subjects: false,
             name: "replicas-suffice".into(),
             state: GoalState::Unmet,

@@ -89,6 +89,9 @@ pub struct AgentArgs {
     /// Rack to join with. Defaults to the host name. Ignored after joining.
     #[arg(long, value_name = "RACK")]
     pub rack: Option<String>,
+    /// Zone that the rack is in. Ignored after joining.
+    #[arg(long, value_name = "ZONE")]
+    pub zone: Option<String>,
     /// URL to join with, at which other components reach the agent. Defaults to the --listen
     /// address, with the host name in place of a wildcard. After joining, change it with
     /// `trued fileserver set`.
@@ -164,6 +167,7 @@ pub async fn agent(global: &GlobalArgs, args: AgentArgs) -> anyhow::Result<Exit>
         root: args.root.clone(),
         listen: args.listen,
         rack: args.rack,
+        zone: args.zone,
         url: args.agent_url,
     });
     let config =

@@ -13,11 +13,11 @@ use crate::output::{
 use crate::settings;
 use clap::{Args, Subcommand};
 use drain::{AcceptEmptyArgs, EvacuateArgs, LostArgs, OkToStopArgs, QuiesceArgs};
-use trued_admin::validate::{check_name, normalize_url};
+use trued_admin::validate::{check_name, check_rack, normalize_url};
 use trued_api_types::{
     AddFileserver, AddFileserverRequest, FileserverDetails, FileserverSummary, FleetMembership,
     GetFileserver, LabelFileservers, ListFileservers, MAX_WEIGHT, SetIntent, SetIntentRequest,
-    SetUrl, SetUrlRequest, SetWeight, SetWeightRequest,
+    SetUrl, SetUrlRequest, SetWeight, SetWeightRequest, SetZone, SetZoneRequest,
 };
 use trued_db::audit::AuditEvent;
 use trued_db::{components, fileservers};
@@ -58,6 +58,9 @@ pub enum FileserverSubcommand {
         /// Rack that the fileserver is in.
         #[arg(long)]
         rack: String,
+        /// Zone that the rack is in. A rack without a zone adopts it.
+        #[arg(long)]
+        zone: Option<String>,
         /// Agent URL, such as <https://10.0.0.7:7100>.
         #[arg(long, value_name = "URL")]
         agent_url: String,
@@ -77,6 +80,21 @@ pub enum FileserverSubcommand {
         /// Agent URL, such as <https://10.0.0.7:7100>.
         #[arg(long, value_name = "URL")]
         agent_url: String,
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Put racks in a zone, or take them out of theirs. Replicas then spread across the zones.
+    #[command(after_help = examples(&["trued fileserver set-zone r1 r2 --zone eu-1"]))]
+    SetZone {
+        /// Rack names.
+        #[arg(required = true, value_name = "RACK")]
+        racks: Vec<String>,
+        /// Zone that the racks are in.
+        #[arg(long, required_unless_present = "none")]
+        zone: Option<String>,
+        /// Take the racks out of their zones.
+        #[arg(long, conflicts_with = "zone")]
+        none: bool,
         #[command(flatten)]
         change: ChangeArgs,
     },
@@ -144,12 +162,16 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
     match args.subcommand {
         FileserverSubcommand::List => list(global).await,
         FileserverSubcommand::Show { name } => show(global, &name).await,
-        FileserverSubcommand::Add { name, rack, agent_url, database_url, change } => {
-            let new = NewFileserver { name, rack, url: agent_url.trim_end_matches('/').to_owned() };
+        FileserverSubcommand::Add { name, rack, zone, agent_url, database_url, change } => {
+            let new =
+                NewFileserver { name, rack, zone, url: agent_url.trim_end_matches('/').to_owned() };
             add(global, new, database_url, change).await
         }
         FileserverSubcommand::Set { name, agent_url, change } => {
             set_url(global, &name, agent_url, change).await
+        }
+        FileserverSubcommand::SetZone { racks, zone, change, .. } => {
+            set_zone(global, racks, zone, change).await
         }
         FileserverSubcommand::Label(args) => label::run(global, LabelFileservers, args).await,
         FileserverSubcommand::Weight { name, percent, change } => {
@@ -172,11 +194,22 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
 async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let list = ApiClient::new(global)?.call(ListFileservers).await?;
     output::print_value(global.output, &list, || {
-        let columns = [
+        let mut columns = vec![
             "NAME", "RACK", "INTENT", "HEALTH", "COUNTED", "REPLICAS", "USED", "FREE", "WEIGHT",
             "LABELS",
         ];
-        output::table(&columns, list.fileservers.iter().map(table_row))
+        let has_zones = list.fileservers.iter().any(|row| row.zone.is_some());
+        if has_zones {
+            columns.insert(1, "ZONE");
+        }
+        let rows = list.fileservers.iter().map(|row| {
+            let mut cells = table_row(row);
+            if has_zones {
+                cells.insert(1, row.zone.clone().unwrap_or_else(|| "-".to_owned()));
+            }
+            cells
+        });
+        output::table(&columns, rows)
     })?;
     Ok(Exit::Done)
 }
@@ -229,6 +262,9 @@ fn render(fileserver: &FileserverDetails, now: Timestamp) -> String {
             fileserver.git_version.as_deref().unwrap_or("-")
         ),
     ];
+    if let Some(zone) = &row.zone {
+        lines.insert(1, format!("zone     {zone}"));
+    }
     if let Some(since) = fileserver.empty_since {
         let since = format_timestamp(since, now);
         lines.push(format!(
@@ -242,6 +278,7 @@ fn render(fileserver: &FileserverDetails, now: Timestamp) -> String {
 struct NewFileserver {
     name: String,
     rack: String,
+    zone: Option<String>,
     url: String,
 }
 
@@ -260,6 +297,7 @@ async fn add(
         let request = AddFileserverRequest {
             name: new.name.clone(),
             rack: new.rack.clone(),
+            zone: new.zone.clone(),
             url: new.url.clone(),
             public_key: component.public_key,
             reason: change.reason,
@@ -288,7 +326,7 @@ async fn add(
     Ok(Exit::Done)
 }
 
-/// Adds the fileserver without the API. A dry run only validates its name and URL.
+/// Adds the fileserver without the API. A dry run only validates its names and URL.
 async fn add_to_database(
     database_url: &str,
     new: &NewFileserver,
@@ -296,6 +334,8 @@ async fn add_to_database(
     change: &ChangeArgs,
 ) -> anyhow::Result<FleetMembership> {
     check_name("a fileserver", &new.name)?;
+    let zone = new.zone.as_deref();
+    check_rack(&new.rack, zone)?;
     let agent_url = normalize_url(&new.url)?;
 
     let (db, fleet) = database::open_current(database_url).await?;
@@ -305,10 +345,10 @@ async fn add_to_database(
             action: "fileserver.add",
             subject: new.name.as_str(),
             reason: change.reason.as_deref(),
-            detail: serde_json::json!({ "rack": new.rack, "url": agent_url }),
+            detail: serde_json::json!({ "rack": new.rack, "zone": zone, "url": agent_url }),
         };
-        fileservers::enroll(&db.with_audit(&event), &new.name, &new.rack, agent_url, component)
-            .await?;
+        let location = fileservers::AgentLocation { rack: &new.rack, zone, url: agent_url };
+        fileservers::enroll(&db.with_audit(&event), &new.name, location, component).await?;
     }
 
     Ok(FleetMembership {
@@ -326,6 +366,17 @@ async fn set_url(
 ) -> anyhow::Result<Exit> {
     let request = SetUrlRequest { url, reason: change.reason, dry_run: change.dry_run };
     let changed = ApiClient::new(global)?.call_with(SetUrl::new(name), &request).await?;
+    output::print_change(global.output, &changed)
+}
+
+async fn set_zone(
+    global: &GlobalArgs,
+    racks: Vec<String>,
+    zone: Option<String>,
+    change: ChangeArgs,
+) -> anyhow::Result<Exit> {
+    let request = SetZoneRequest { racks, zone, reason: change.reason, dry_run: change.dry_run };
+    let changed = ApiClient::new(global)?.call_with(SetZone, &request).await?;
     output::print_change(global.output, &changed)
 }
 

@@ -32,9 +32,13 @@ pub struct GoalCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum GoalSubcommand {
-    /// List goals.
-    #[command(after_help = examples(&["trued goal list"]))]
-    List,
+    /// List goals: your own, then the built-in ones with parameters, then engine internals.
+    #[command(after_help = examples(&["trued goal list", "trued goal list --all"]))]
+    List {
+        /// Also list the engine internals that are met.
+        #[arg(long)]
+        all: bool,
+    },
     /// Show a goal and its active query.
     #[command(after_help = examples(&["trued goal show replicas-match"]))]
     Show {
@@ -233,7 +237,7 @@ pub enum GoalSubcommand {
 pub async fn run(global: &GlobalArgs, args: GoalCommand) -> anyhow::Result<Exit> {
     files::validate_goal_names(&args.subcommand)?;
     match args.subcommand {
-        GoalSubcommand::List => show::list(global).await,
+        GoalSubcommand::List { all } => show::list(global, all).await,
         GoalSubcommand::Show { name } => show::show(global, &name).await,
         GoalSubcommand::Check { lint_rules: true, .. } => check::list_rules(global),
         GoalSubcommand::Check { files, database_url, .. } => {

@@ -68,8 +68,8 @@ pub struct InventoryArgs {
     /// Database URL. Defaults to the configured database, or the one in the --data directory.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
-    /// Scan only this fileserver, or, as NAME=RACK@URL, register one that the database lacks. May
-    /// be repeated. By default, all are scanned except retired and lost ones.
+    /// Scan only this fileserver, or, as NAME=RACK@URL or NAME=ZONE/RACK@URL, register one that the
+    /// database lacks. May be repeated. By default, all are scanned except retired and lost ones.
     #[arg(long = "fileserver", value_name = "NAME")]
     pub fileservers: Vec<String>,
 }
@@ -99,6 +99,7 @@ pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Resu
         let options = LocalFleetOptions {
             data: global.data.clone(),
             fileservers: 0,
+            zones: 0,
             respawn: false,
             log_flags: up::log_flags(global),
         };

@@ -22,6 +22,7 @@ use trued_git::Git;
 use trued_model::Millis;
 use trued_model::fleet::ObjectFormat;
 use trued_model::humanize::{format_duration, truncate};
+use trued_model::labels::Labels;
 use trued_model::mirror::MirrorCredentials;
 use trued_model::settings::value;
 use trued_runtime::clock;
@@ -189,7 +190,8 @@ async fn add(
             Some(format) => format,
             None => query_format(global, &request).await.context("cannot query the upstream")?,
         };
-        import::create_empty(global, &request.name, format, None, &change).await?;
+        import::create_empty(global, &request.name, format, None, Labels::default(), &change)
+            .await?;
     } else if preview.has_refs == Some(true) {
         let consequence = "pulls will overwrite and delete refs, and pushes will fail";
         confirm_by_name(&request.name, consequence, yes)?;

@@ -31,14 +31,14 @@ pub struct PlanArgs {
     #[arg(long, value_name = "N", conflicts_with = "path")]
     #[arg(value_parser = clap::value_parser!(i64).range(1..))]
     pub rollback: Option<i64>,
-    /// Suppose that this fileserver or rack is lost; may be repeated.
-    #[arg(long, value_name = "FILESERVER|RACK")]
+    /// Suppose that this fileserver, rack or zone is lost; may be repeated.
+    #[arg(long, value_name = "FILESERVER|RACK|ZONE")]
     pub lose: Vec<String>,
-    /// Suppose that this fileserver or rack is evacuated; may be repeated.
-    #[arg(long, value_name = "FILESERVER|RACK")]
+    /// Suppose that this fileserver, rack or zone is evacuated; may be repeated.
+    #[arg(long, value_name = "FILESERVER|RACK|ZONE")]
     pub evacuate: Vec<String>,
-    /// Suppose that a fileserver is added: its rack, optionally followed by `,capacity=SIZE` and
-    /// labels as `,KEY=VALUE`; may be repeated.
+    /// Suppose that a fileserver is added: its rack, optionally followed by `,zone=ZONE`,
+    /// `,capacity=SIZE` and labels as `,KEY=VALUE`; may be repeated.
     #[arg(long, value_name = "SPEC")]
     pub add: Vec<NewFileserver>,
 }

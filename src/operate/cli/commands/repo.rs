@@ -61,6 +61,9 @@ pub enum RepoSubcommand {
         /// Object hash algorithm: sha1 or sha256.
         #[arg(long, default_value = "sha1", value_name = "FORMAT")]
         object_format: ObjectFormat,
+        /// Label to create the repository with, so that placement rules see it. Can be repeated.
+        #[arg(long = "label", value_name = "KEY[=VALUE]")]
+        labels: Vec<String>,
         #[command(flatten)]
         change: ChangeArgs,
     },
@@ -225,8 +228,9 @@ pub struct ListArgs {
 pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit> {
     match args.subcommand {
         RepoSubcommand::Import(args) => import::run(global, args).await,
-        RepoSubcommand::Create { name, replicas, object_format, change } => {
-            import::create(global, &name, object_format, replicas, &change).await
+        RepoSubcommand::Create { name, replicas, object_format, labels, change } => {
+            let labels = import::parse_labels(&labels)?;
+            import::create(global, &name, object_format, replicas, labels, &change).await
         }
         RepoSubcommand::List(args) if args.behind => behind::list(global, args.limit).await,
         RepoSubcommand::List(args) => list(global, args).await,
@@ -327,6 +331,13 @@ pub fn render(repository: &RepositoryDetails) -> String {
         quorum(repository.voter_count),
         repository.version,
         repository.checksum.as_deref().unwrap_or("-")
+    );
+    let _ = writeln!(
+        text,
+        "created {}; pushed {}; read {}",
+        format_optional_timestamp(repository.created_at, now),
+        format_optional_timestamp(repository.last_pushed_at, now),
+        format_optional_timestamp(repository.last_read_at, now)
     );
     text.extend(repository.backup.as_ref().map(|backup| format_backup(backup, now)));
     if let Some(reason) = &repository.push_wait_reason {

@@ -11,6 +11,7 @@ use crate::output::{
 };
 use crate::watch::{WatchArgs, watch};
 use clap::Args;
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::time::Duration;
 use trued_api_types::{
@@ -223,7 +224,7 @@ fn detail_lists(
     };
     let mut goals: Vec<_> = status.goals.iter().filter(is_listed).collect();
     // Lists are trimmed from the end, so errors come first.
-    goals.sort_by_key(|goal| (goal.error.is_none(), goal.state == GoalState::Met));
+    goals.sort_by_key(|goal| (goal.error.is_none(), goal.state == GoalState::Met, goal.group));
 
     let mut breakers: Vec<_> = status.breakers.iter().collect();
     breakers.sort_by_key(|breaker| !breaker.tripped);
@@ -231,6 +232,7 @@ fn detail_lists(
     throttles.extend(breakers.into_iter().map(format_breaker));
 
     let unreachable = status.fileservers.iter().filter_map(format_unreachable);
+    let unreachable = format_zones(&status.fileservers).into_iter().chain(unreachable);
     vec![
         goals.into_iter().map(|goal| format_goal(status, goal, now)).collect(),
         suggested_commands(status, format_command),
@@ -468,6 +470,22 @@ fn format_forecast(item: &GoalForecast) -> String {
     let bottleneck =
         item.bottleneck.as_ref().map_or_else(String::new, |limit| format!("; limited by {limit}"));
     format!("{end}{bottleneck}")
+}
+
+/// Formats how many of each zone's fileservers are online. Returns `None` without zones.
+fn format_zones(fileservers: &[FileserverSummary]) -> Option<String> {
+    let mut zones: BTreeMap<Option<&str>, Vec<Health>> = BTreeMap::new();
+    for server in fileservers {
+        zones.entry(server.zone.as_deref()).or_default().push(server.health);
+    }
+    if zones.keys().all(Option::is_none) {
+        return None;
+    }
+    let counts = zones.iter().map(|(zone, members)| {
+        let online = members.iter().filter(|health| **health == Health::Online).count();
+        format!("{online}/{} {}", members.len(), zone.unwrap_or("in no zone"))
+    });
+    Some(format!("ZONES       {}", counts.collect::<Vec<_>>().join("   ")))
 }
 
 /// Formats a fileserver that is not online. Returns `None` if it is online.

@@ -11,7 +11,7 @@ use trued_model::settings::value;
 use trued_server::local::{self, LocalFleetOptions, LocalFleetSummary};
 
 #[derive(Debug, Args)]
-#[command(after_help = examples(&["trued up --data ./trued-data --fileservers 4"]))]
+#[command(after_help = examples(&["trued up --data ./trued-data --fileservers 4", "trued up --zones 3"]))]
 pub struct UpArgs {
     /// API listen address, IP:PORT. Defaults to http.listen (127.0.0.1:7080 unless configured).
     /// Port 0 selects a free port.
@@ -19,9 +19,12 @@ pub struct UpArgs {
     pub listen: Option<SocketAddr>,
     /// Number of fileservers, each in its own rack. The default replication factor is 3, so fewer
     /// than 3 fileservers leave repositories under-replicated; see `trued repo default-replicas`.
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
-    #[arg(value_name = "N")]
-    pub fileservers: u16,
+    /// Defaults to 4, or to two for each zone if that is more.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64), value_name = "N")]
+    pub fileservers: Option<u16>,
+    /// Number of zones, named zone-1, zone-2 and so on. Racks without a zone join them in turn.
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=32), value_name = "N")]
+    pub zones: Option<u16>,
     /// Default evaluation schedule for goals, as a cron expression with seconds, in UTC.
     #[arg(long, value_parser = validate_schedule, value_name = "CRON")]
     pub schedule: Option<String>,
@@ -56,9 +59,11 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> anyhow::Result<Exit> {
     ];
     let config = settings::for_process(global, &flags)?;
 
+    let zones = args.zones.unwrap_or(0);
     let options = LocalFleetOptions {
         data: global.data.clone(),
-        fileservers: args.fileservers,
+        fileservers: args.fileservers.unwrap_or((2 * zones).max(4)),
+        zones,
         respawn: !args.no_respawn,
         log_flags: log_flags(global),
     };

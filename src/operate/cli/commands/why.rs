@@ -243,7 +243,7 @@ fn format_finding(finding: &BacklogRow, report: &SubjectReport) -> String {
         finding.id,
         finding.subject_name(),
         format_timestamp(finding.opened_at, report.now),
-        if finding.repair.is_some() { finding.state.as_str() } else { "report only" }
+        if finding.repair.is_some() { finding.state.as_str() } else { finding.reported_as() }
     );
     if let Some(reason) = &finding.reason {
         let _ = write!(line, "; {reason}");

@@ -42,7 +42,7 @@ impl LocalAgents {
         let identity = FleetIdentity { fleet_id: first.fleet, checksum_key };
         let identity = trued_db::fleet::ensure(db, &identity).await?;
 
-        let agents = fleet::prepare(db, &identity, &data, options.fileservers, None).await?.agents;
+        let agents = fleet::prepare(db, &identity, &data, options.size(), None).await?.agents;
         // Otherwise their restored replicas would not count until a controller has compared them.
         for fileserver in fileservers::active(db).await? {
             if fileserver.seen_at.is_none() {

@@ -35,6 +35,14 @@ pub struct LocalFileserver {
     pub port: u16,
 }
 
+/// What `trued up` was asked to start.
+#[derive(Debug, Clone, Copy)]
+pub struct FleetSize {
+    pub fileservers: u16,
+    /// 0 for a fleet without zones.
+    pub zones: u16,
+}
+
 /// All components of the local fleet.
 #[derive(Debug)]
 pub struct LocalFleet {
@@ -49,20 +57,20 @@ pub struct LocalFleet {
     pub agents: Vec<LocalFileserver>,
 }
 
-/// Creates missing components and loads existing ones. Existing fileservers beyond `count` are
+/// Creates missing components and loads existing ones. Existing fileservers beyond `size` are
 /// kept. `bound_port` is the router port from a flag or the configuration.
 /// Rejects keys that belong to another fleet.
 pub async fn prepare(
     db: &Database,
     fleet: &FleetIdentity,
     data: &DataDirectory,
-    count: u16,
+    size: FleetSize,
     bound_port: Option<u16>,
 ) -> anyhow::Result<LocalFleet> {
     let mut agents: Vec<Credentials> = Vec::new();
     for number in 1.. {
         let name = format!("fs-{number}");
-        if number > u32::from(count) && !data.credentials_path(&name).exists() {
+        if number > u32::from(size.fileservers) && !data.credentials_path(&name).exists() {
             break;
         }
         let mut agent = load_or_create_credentials(data, fleet, &name, Role::Agent)?;
@@ -82,6 +90,7 @@ pub async fn prepare(
     components::add(db, &router.component).await?;
     let AssignedPorts { mut members, router_port, ssh_port } =
         assign_ports(db, data, &agents, bound_port).await?;
+    assign_zones(db, size.zones).await?;
     let active = fileservers::active(db).await?;
     members.retain(|member| active.iter().any(|fileserver| fileserver.name == member.name));
 
@@ -91,6 +100,19 @@ pub async fn prepare(
         update_trusted_keys(data, component, &known)?;
     }
     Ok(LocalFleet { controller, worker, router, router_port, ssh_port, agents: members })
+}
+
+/// Deals the racks into zones in turn: `rack-1` into `zone-1`, and so on. A rack keeps a zone that
+/// an operator or an earlier start gave it.
+async fn assign_zones(db: &Database, zones: u16) -> anyhow::Result<()> {
+    let all = fileservers::all(db).await?;
+    for (number, zone) in (1..=all.len()).zip((1..=zones).cycle()) {
+        let rack = format!("rack-{number}");
+        if all.iter().any(|fileserver| fileserver.rack == rack && fileserver.zone.is_none()) {
+            fileservers::set_zone(db, &[rack], Some(&format!("zone-{zone}"))).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the credentials of the first of `ROLE`, `ROLE-2`, … that is not revoked. Revoked names

@@ -12,7 +12,6 @@ use trued_controller::simulate::Simulator;
 use trued_controller::webhooks::WebhookDispatcher;
 use trued_controller::{Controller, ControllerSettings};
 use trued_model::grant::Credentials;
-use trued_planner::placement::WeightedPlacement;
 use trued_runtime::mtls::Identity;
 use trued_runtime::shutdown::Shutdown;
 
@@ -147,7 +146,7 @@ impl ProcessContext {
             ssh_base: self.config.ssh.url.clone(),
             lfs: self.lfs_store(),
             max_utilization,
-            placement: Arc::new(WeightedPlacement { max_utilization }),
+            placement: Arc::clone(&self.placement),
             outbox: self.outbox(),
             rate_percent: Arc::clone(&self.rate),
             snapshot: Arc::default(),
@@ -168,6 +167,7 @@ impl ProcessContext {
     fn start_webhooks(&self, shutdown: &Shutdown, component: &str) -> Result<(), ServerError> {
         let dispatcher = WebhookDispatcher {
             database: self.db.clone(),
+            definitions: self.definitions.clone(),
             webhooks: self.config.webhooks.clone(),
             fleet: self.fleet.fleet_id.clone(),
             // The suffix distinguishes this run from an earlier one that may still hold the lease.

@@ -9,11 +9,11 @@ use trued_db::Database;
 use trued_db::fleet::FleetIdentity;
 use trued_db::secrets::{self, Secret};
 use trued_model::grant::Credentials;
+use trued_model::placement::Placement;
 use trued_model::rng::Rng;
 use trued_notify::{Outbox, ReconcileTrigger, RedisCache};
 use trued_object_store::Store;
 use trued_object_store::lfs::LfsStore;
-use trued_planner::placement::WeightedPlacement;
 use trued_replication::push::{PreReceiveHook, PushCoordinator, PushQueues, PushSettings};
 use trued_router::Router;
 use trued_router::authorize::Authorizer;
@@ -44,7 +44,7 @@ pub(crate) struct RouterListeners {
     pub(crate) metrics: Option<TcpListener>,
 }
 
-/// What a router takes from its process. On its own it needs no goals, and so has no
+/// What a router takes from its process. On its own it repairs nothing, and so has no
 /// [`ProcessContext`].
 pub(crate) struct RouterInputs<'a> {
     pub(crate) config: &'a Config,
@@ -60,6 +60,8 @@ pub(crate) struct RouterInputs<'a> {
     pub(crate) clock: &'a DatabaseClock,
     /// From [`lfs_context`].
     pub(crate) lfs: Option<Arc<LfsContext>>,
+    /// Places the repositories that first pushes create.
+    pub(crate) placement: Arc<dyn Placement>,
 }
 
 impl ProcessContext {
@@ -86,6 +88,7 @@ impl ProcessContext {
             registry: self.registry.clone(),
             clock: &self.clock,
             lfs,
+            placement: Arc::clone(&self.placement),
         };
         inputs.start(shutdown, listeners, authorizer(&self.config)?)?;
         self.start_heartbeat(shutdown, credentials, None);
@@ -105,7 +108,6 @@ impl RouterInputs<'_> {
         let rng = Arc::new(Rng::new(random::seed()?));
         MemoryBudget::process().set_capacity(config.router.client_memory.as_usize());
         let push_coordinator = self.push_coordinator(shutdown, &agents, &rng)?;
-        let placement = WeightedPlacement { max_utilization: config.fleet.max_utilization };
         let router = Router {
             name: self.credentials.component.name.clone(),
             settings: config.router.clone(),
@@ -114,7 +116,7 @@ impl RouterInputs<'_> {
             agents,
             authorizer,
             push_coordinator: Arc::new(push_coordinator),
-            placement: Arc::new(placement),
+            placement: Arc::clone(&self.placement),
             registry: self.registry.clone(),
             lease_store: lease_store(config, self.db, &self.fleet.fleet_id, &rng)?,
             rng,

@@ -65,6 +65,40 @@ fn global_breaker(reachability: &Reachability, now: Timestamp) -> Option<&'stati
     is_starting(reachability, now).then_some(START)
 }
 
+/// Returns the heartbeat results without the zone that has the most unreachable fileservers, if two
+/// other zones respond. The controller is then on the majority's side, however large that zone is,
+/// and must keep recovering pushes and saving last replicas.
+fn without_failed_zone(
+    reachability: &Reachability,
+    fileservers: &[Fileserver],
+) -> Option<Reachability> {
+    let mut failures: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut responding = BTreeSet::new();
+    for server in fileservers {
+        let zone = server.zone.as_deref();
+        if reachability.unreachable.contains_key(&server.id) {
+            if let Some(zone) = zone {
+                *failures.entry(zone).or_default() += 1;
+            }
+        } else if reachability.responded.contains(&server.id) {
+            responding.insert(zone);
+        }
+    }
+    let (failed, _) = failures.into_iter().max_by_key(|(_, count)| *count)?;
+    responding.remove(&Some(failed));
+    if responding.len() < 2 {
+        return None;
+    }
+
+    let mut rest = reachability.clone();
+    for server in fileservers.iter().filter(|server| server.zone.as_deref() == Some(failed)) {
+        rest.expected.remove(&server.id);
+        rest.responded.remove(&server.id);
+        rest.unreachable.remove(&server.id);
+    }
+    Some(rest)
+}
+
 /// Whether the startup breaker applies. A new controller waits up to five minutes for responses
 /// from all but max(1, 10 %) of the fileservers recorded as online. While none has responded, it
 /// also waits for any fileserver not yet known to be unreachable.
@@ -122,7 +156,7 @@ pub struct BreakerInput<'a> {
     pub fileservers: &'a [Fileserver],
     /// Whether the database was rebuilt and no operator has applied goals since.
     pub awaits_goals: bool,
-    /// Time to wait for a rack that is completely down.
+    /// Time to wait for a rack or zone that is completely down.
     pub rack_grace_period: Duration,
     /// For each breaker that is waiting to reset and holds findings: the start time of their goal's
     /// last completed evaluation.
@@ -162,7 +196,7 @@ pub fn checks(
 
 /// Returns the reason for each breaker whose cause is present, by breaker name.
 fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
-    let mut causes = rack_outage_causes(input);
+    let mut causes = outage_causes(input);
     if input.awaits_goals {
         causes.insert(REBUILT.to_owned(), REBUILT_CAUSE.to_owned());
     }
@@ -176,9 +210,13 @@ fn active_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
     }
 
     // Nothing is known before the first heartbeat, which also counts as startup.
-    let global = input
-        .reachability
-        .map_or(Some(START), |reachability| global_breaker(reachability, input.observed_at));
+    let global = input.reachability.map_or(Some(START), |reachability| {
+        let name = global_breaker(reachability, input.observed_at)?;
+        match without_failed_zone(reachability, input.fileservers) {
+            Some(rest) => global_breaker(&rest, input.observed_at),
+            None => Some(name),
+        }
+    });
     if let Some(name) = global {
         let reason = if name == START {
             "waiting for the first agent heartbeats"
@@ -212,26 +250,42 @@ fn reported(fileservers: &[Fileserver]) -> impl Iterator<Item = &Fileserver> {
     fileservers.iter().filter(|server| server.seen_at.is_some())
 }
 
-/// Returns a cause for each rack of at least two fileservers that is completely offline and still
-/// within the rack grace period.
-fn rack_outage_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
+/// Returns a cause for each zone or rack that is down. A zone's breaker stands in for those of its
+/// racks, so that an operator approves only one.
+fn outage_causes(input: &BreakerInput<'_>) -> BTreeMap<String, String> {
+    let mut zones: BTreeMap<&str, Vec<&Fileserver>> = BTreeMap::new();
     let mut racks: BTreeMap<&str, Vec<&Fileserver>> = BTreeMap::new();
     for server in reported(input.fileservers).filter(|server| server.intent != Intent::Retire) {
         racks.entry(&server.rack).or_default().push(server);
-    }
-
-    let mut causes = BTreeMap::new();
-    for (rack, servers) in racks {
-        let Some(since) = servers.iter().map(|server| server.health_since).max() else { continue };
-        let all_offline =
-            servers.len() >= 2 && servers.iter().all(|server| server.health == Health::Offline);
-        let in_grace_period = input.now < since + input.rack_grace_period;
-        if all_offline && in_grace_period {
-            let cause = format!("all {} fileservers in rack {rack} are down", servers.len());
-            causes.insert(circuit_breaker::name_for_rack(rack), cause);
+        if let Some(zone) = &server.zone {
+            zones.entry(zone).or_default().push(server);
         }
     }
+    zones.retain(|_, servers| is_awaited_outage(servers, input));
+    let in_failed_zone =
+        |server: &Fileserver| server.zone.as_deref().is_some_and(|zone| zones.contains_key(zone));
+    racks.retain(|_, servers| {
+        is_awaited_outage(servers, input) && !servers.iter().any(|server| in_failed_zone(server))
+    });
+
+    let mut causes = BTreeMap::new();
+    for (zone, servers) in zones {
+        let cause = format!("all {} fileservers in zone {zone} are down", servers.len());
+        causes.insert(circuit_breaker::name_for_zone(zone), cause);
+    }
+    for (rack, servers) in racks {
+        let cause = format!("all {} fileservers in rack {rack} are down", servers.len());
+        causes.insert(circuit_breaker::name_for_rack(rack), cause);
+    }
     causes
+}
+
+/// Whether these are at least two fileservers, all offline and within the rack grace period.
+fn is_awaited_outage(servers: &[&Fileserver], input: &BreakerInput<'_>) -> bool {
+    let since = servers.iter().map(|server| server.health_since).max();
+    servers.len() >= 2
+        && servers.iter().all(|server| server.health == Health::Offline)
+        && since.is_some_and(|since| input.now < since + input.rack_grace_period)
 }
 
 /// Returns a cause if unusually many fileservers are past their grace period or empty.
@@ -287,7 +341,7 @@ pub fn blocking_breaker(
     let applies = |breaker: &&CircuitBreaker| {
         breaker.tripped && live_replica_hosts(finding, view).any(|server| covers(breaker, server))
     };
-    // Prefer a rack's breaker, which is more specific than the fleet-wide one.
+    // Prefer a rack's or zone's breaker, which is more specific than the fleet-wide one.
     let breaker = breakers.iter().filter(applies).min_by_key(|breaker| breaker.name == OFFLINE)?;
     replicated_if_hosts_return(finding, view).then(|| breaker.name.clone())
 }
@@ -309,8 +363,13 @@ fn covers(breaker: &CircuitBreaker, server: &Fileserver) -> bool {
     let returned = breaker.is_resetting()
         && server.health == Health::Online
         && server.health_since > breaker.since;
-    (is_past_grace_period(server) || returned)
-        && (breaker.name == OFFLINE || breaker.name == circuit_breaker::name_for_rack(&server.rack))
+    let is_member = breaker.name == OFFLINE
+        || breaker.name == circuit_breaker::name_for_rack(&server.rack)
+        || server
+            .zone
+            .as_deref()
+            .is_some_and(|zone| breaker.name == circuit_breaker::name_for_zone(zone));
+    (is_past_grace_period(server) || returned) && is_member
 }
 
 /// Fileservers that store a live replica of the finding's repository.

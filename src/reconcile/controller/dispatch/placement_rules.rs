@@ -3,8 +3,8 @@
 //! A rule is operator-written SQL and may be slow, so a round never waits for one. Queries run in
 //! the background, for one batch of repositories at a time. Findings without results stay ready,
 //! and later rounds read that batch's findings again, wherever they are in their queues. No finding
-//! waits for a rule whose last query failed; the planner receives the error instead. The same goes
-//! for a rule that this version cannot parse.
+//! waits for a rule whose last query failed; the planner receives the error and the rule's last
+//! recorded verdicts instead. The same goes for a rule that this version cannot parse.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,20 +12,21 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use trued_db::findings;
+use trued_db::{Database, findings, restrictions};
 use trued_goals::Goal;
 use trued_goals::file::GoalKind;
 use trued_model::finding::Finding;
 use trued_model::fleet::Fileserver;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::placement::RuleResult;
 use trued_model::step::Step;
-use trued_planner::view::RuleResult;
 use trued_planner::{Repair, RepairSet};
 use trued_revisions::Definitions;
 
 use crate::ControllerContext;
 
-/// Time for which a result is reused. A changed label takes this long to affect placement.
+/// Time for which a result is reused. A changed label takes this long to affect placement, except
+/// under a strict rule, which the worker queries again.
 const RESULT_TTL: Duration = Duration::from_secs(10);
 /// Delay before a failed rule is queried again.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -42,6 +43,22 @@ type QueryResult = Result<BTreeMap<RepositoryId, Arc<BTreeSet<FileserverId>>>, S
 pub(crate) struct CheckedFindings {
     pub(crate) findings: Vec<Finding>,
     pub(crate) rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
+}
+
+impl CheckedFindings {
+    /// Records the results, and fills in those of failed rules from earlier records.
+    pub(crate) async fn record(
+        mut self,
+        db: &Database,
+        fileservers: &[Fileserver],
+    ) -> trued_db::Result<Self> {
+        if self.rule_results.values().any(|results| !results.is_empty()) {
+            let ids: Vec<_> = fileservers.iter().map(|server| server.id).collect();
+            restrictions::record(db, &self.rule_results, &ids).await?;
+            restrictions::fall_back(db, &mut self.rule_results, &ids).await?;
+        }
+        Ok(self)
+    }
 }
 
 /// Caches the results of the enforced placement rules between rounds.
@@ -81,7 +98,7 @@ impl PlacementRules {
         let known: BTreeSet<_> = selected.iter().map(|finding| finding.id).collect();
         let repairs = shared.repairs();
         selected.extend(waiting.into_iter().filter(|finding| {
-            !known.contains(&finding.id) && placing_repair(&repairs, finding).is_some()
+            !known.contains(&finding.id) && restricted_repair(&repairs, finding).is_some()
         }));
         Ok(())
     }
@@ -100,7 +117,7 @@ impl PlacementRules {
         let mut checked = CheckedFindings::default();
         let mut waiting = BTreeSet::new();
         for finding in selected {
-            if let Some(repair) = placing_repair(&active.repairs, &finding)
+            if let Some(repair) = restricted_repair(&active.repairs, &finding)
                 && let Some(id) = finding.subject.repository()
             {
                 let cached: Option<Vec<_>> =
@@ -109,7 +126,7 @@ impl PlacementRules {
                     waiting.insert(id);
                     continue;
                 };
-                cached.extend(invalid_rules(&active));
+                cached.extend(active.invalid_rules.iter().cloned());
                 let results = checked.rule_results.entry(id).or_insert(cached);
                 if repair.is_relocation() {
                     results.extend(unknown_rule(&active, &finding.goal));
@@ -156,12 +173,10 @@ pub(crate) fn placing_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> O
     places.then_some(repair)
 }
 
-/// Returns an error for each rule that this version cannot parse.
-fn invalid_rules(active: &Definitions) -> impl Iterator<Item = RuleResult> + '_ {
-    active
-        .invalid_rules
-        .iter()
-        .map(|(goal, error)| RuleResult { goal: goal.clone(), forbidden: Err(Arc::clone(error)) })
+/// Returns the finding's repair if its plan depends on the rules.
+fn restricted_repair<'a>(repairs: &'a RepairSet, finding: &Finding) -> Option<&'a Repair> {
+    let repair = repairs.get(finding.repair.as_deref()?)?;
+    if repair.step == Step::Remove { Some(repair) } else { placing_repair(repairs, finding) }
 }
 
 /// Returns an error if a finding's goal may be a rule that this controller does not enforce yet.
@@ -172,7 +187,12 @@ fn unknown_rule(active: &Definitions, name: &str) -> Option<RuleResult> {
         .get(name)
         .is_some_and(|goal| goal.kind != GoalKind::Placement || goal.is_enforced_placement_rule());
     let error = "the dispatching controller has not loaded it yet";
-    (!is_known).then(|| RuleResult { goal: name.to_owned(), forbidden: Err(error.into()) })
+    (!is_known).then(|| RuleResult {
+        goal: name.to_owned(),
+        is_strict: false,
+        forbidden: Arc::default(),
+        error: Some(error.into()),
+    })
 }
 
 /// The state of one version of a rule. Dropping it cancels its query.
@@ -209,7 +229,7 @@ impl RuleCache {
             Some(cached) => Ok(Arc::clone(&cached.forbidden)),
             None => Err(Arc::clone(&self.failure.as_ref()?.message)),
         };
-        Some(RuleResult { goal: self.goal.name.clone(), forbidden })
+        Some(self.goal.rule_result(forbidden))
     }
 
     /// Expires results and collects the finished query. The batch's results do not expire, because
@@ -238,7 +258,8 @@ impl RuleCache {
                 tracing::warn!(
                     goal = self.goal.name,
                     error,
-                    "placement rule failed; moves are deferred and missing replicas ignore it"
+                    "placement rule failed; moves are deferred and missing replicas follow its \
+                     last known result"
                 );
                 self.failure = Some(Failure { message: error.into(), retry_at: now + RETRY_DELAY });
             }
@@ -274,7 +295,7 @@ impl RuleCache {
 }
 
 /// Returns a set for each repository. Equal sets share memory; most rules produce only a few.
-fn share_sets(
+pub(crate) fn share_sets(
     ids: &[RepositoryId],
     mut found: BTreeMap<RepositoryId, BTreeSet<FileserverId>>,
 ) -> BTreeMap<RepositoryId, Arc<BTreeSet<FileserverId>>> {

@@ -89,25 +89,34 @@ pub fn assess(
 /// Maximum age of a peer report that [`consensus`] takes into account.
 pub(crate) const MAX_REPORT_AGE: Duration = Duration::from_secs(30);
 
+/// An observer's zone, or its rack if it has none.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum FailureDomain<'a> {
+    Zone(&'a str),
+    Rack(i64),
+}
+
 /// Returns this controller's own outcome, unless a majority of all votes contradicts it.
 ///
-/// Each rack of observers has one vote, so a partitioned rack cannot outvote the fleet. A rack
-/// abstains if its observers disagree or report nothing. The controller has one vote and wins ties,
-/// so a single partitioned router has no effect.
+/// Each failure domain of observers has one vote, so a partitioned zone or rack cannot outvote the
+/// fleet. A domain abstains if its observers disagree or report nothing. The controller has one
+/// vote and wins ties, so a single partitioned router has no effect.
 pub(crate) fn consensus(
     own: HeartbeatOutcome,
     fileserver: FileserverId,
     reports: &[PeerReport],
 ) -> HeartbeatOutcome {
-    let mut racks: BTreeMap<i64, Option<bool>> = BTreeMap::new();
+    let mut domains: BTreeMap<FailureDomain<'_>, Option<bool>> = BTreeMap::new();
     for report in reports.iter().filter(|report| report.fileserver == fileserver) {
-        let vote = racks.entry(report.rack).or_insert(Some(report.online));
+        let domain =
+            report.zone.as_deref().map_or(FailureDomain::Rack(report.rack), FailureDomain::Zone);
+        let vote = domains.entry(domain).or_insert(Some(report.online));
         if *vote != Some(report.online) {
             *vote = None;
         }
     }
 
-    let votes = |online: bool| racks.values().filter(|vote| **vote == Some(online)).count();
+    let votes = |online: bool| domains.values().filter(|vote| **vote == Some(online)).count();
     let own_online = own == HeartbeatOutcome::Healthy;
     let agreeing = votes(own_online) + 1;
     let against = votes(!own_online);
@@ -245,7 +254,7 @@ mod tests {
     const ID: FileserverId = FileserverId(1);
 
     fn report(observer: &str, rack: i64, online: bool) -> PeerReport {
-        PeerReport { observer: observer.into(), rack, fileserver: ID, online }
+        PeerReport { observer: observer.into(), rack, zone: None, fileserver: ID, online }
     }
 
     #[test]
@@ -272,6 +281,20 @@ mod tests {
         let others = [report("a", 1, false), report("b", 2, false)]
             .map(|entry| PeerReport { fileserver: FileserverId(2), ..entry });
         assert_eq!(consensus(HeartbeatOutcome::Healthy, ID, &others), HeartbeatOutcome::Healthy);
+    }
+
+    #[test]
+    fn zone_has_one_vote_for_all_its_racks() {
+        let failing = |zones: [&str; 3]| {
+            let in_zone = |(rack, zone): (i64, &str)| PeerReport {
+                zone: Some(zone.to_owned()),
+                ..report("a", rack, false)
+            };
+            let reports: Vec<_> = (1..).zip(zones).map(in_zone).collect();
+            consensus(HeartbeatOutcome::Healthy, ID, &reports)
+        };
+        assert_eq!(failing(["x", "x", "x"]), HeartbeatOutcome::Healthy);
+        assert_eq!(failing(["x", "x", "y"]), HeartbeatOutcome::Unhealthy);
     }
 
     #[test]

@@ -84,6 +84,7 @@ impl Change {
             return Err(SimulationError::Invalid(message));
         }
         scenario.add.iter().try_for_each(NewFileserver::check).map_err(SimulationError::Invalid)?;
+        check_zones(&scenario.add, fileservers)?;
         let mut capacities: Vec<_> =
             fileservers.iter().filter_map(|server| server.capacity.nonzero()).collect();
         capacities.sort_unstable();
@@ -130,7 +131,9 @@ impl Change {
         goal.is_enforced_placement_rule()
             || definitions.repair_of(goal).is_some_and(|repair| {
                 let properties = repair.step.properties();
-                let is_counted = properties.is_destructive || properties.runs_program;
+                let is_counted = properties.is_destructive
+                    || properties.runs_program
+                    || repair.step == Step::Notify;
                 steps::changes_placement(repair.step) || (is_counted && self.is_changed(&goal.name))
             })
     }
@@ -260,7 +263,24 @@ impl Change {
     }
 }
 
-/// Resolves names of fileservers and racks. A fileserver's name takes precedence.
+/// Rejects new fileservers that would put a rack in two zones.
+fn check_zones(added: &[NewFileserver], fileservers: &[Fileserver]) -> Result<(), SimulationError> {
+    let mut zones: BTreeMap<&str, &str> = fileservers
+        .iter()
+        .filter_map(|server| Some((server.rack.as_str(), server.zone.as_deref()?)))
+        .collect();
+    for new in added {
+        let Some(zone) = new.zone.as_deref() else { continue };
+        let actual = *zones.entry(&new.rack).or_insert(zone);
+        if actual != zone {
+            let message = format!("rack {} is in zone {actual}, not {zone}", new.rack);
+            return Err(SimulationError::Invalid(message));
+        }
+    }
+    Ok(())
+}
+
+/// Resolves names of fileservers, racks and zones, in that order of precedence.
 fn resolve(
     names: &[String],
     fileservers: &[Fileserver],
@@ -273,7 +293,11 @@ fn resolve(
             matching = active().filter(|server| server.rack == *name).collect();
         }
         if matching.is_empty() {
-            return Err(SimulationError::Invalid(format!("no fileserver or rack is named {name}")));
+            matching = active().filter(|server| server.zone.as_ref() == Some(name)).collect();
+        }
+        if matching.is_empty() {
+            let message = format!("no fileserver, rack or zone is named {name}");
+            return Err(SimulationError::Invalid(message));
         }
         ids.extend(matching.iter().map(|server| server.id));
     }

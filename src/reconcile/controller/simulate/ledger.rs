@@ -21,6 +21,8 @@ pub(super) enum Kind {
     Purged,
     Raised,
     Lowered,
+    RepositoryRemoved,
+    Notified,
     HarmlessProgram,
     Program,
     /// A destructive step that changes no placement, such as expiring backups.

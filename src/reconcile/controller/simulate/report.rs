@@ -11,10 +11,11 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::simulation::{
     DiskChange, GoalConflict, MAX_LISTED_SUBJECTS, SimulationReport, SubjectGroup,
 };
-use trued_model::{ByteSize, Millis};
+use trued_model::{ByteSize, Millis, Timestamp};
 use trued_planner::limits::FLEET_IN_FLIGHT;
 use trued_revisions::Definitions;
 
+use super::change::Change;
 use super::ledger::{Action, Kind};
 use super::sample::scale;
 use super::world::{Blocked, Outcome, scale_signed};
@@ -59,6 +60,7 @@ pub(super) fn difference(
         raised: count(&[Kind::Raised]),
         lowered: count(&[Kind::Lowered]),
         programs: count(&[Kind::Program, Kind::HarmlessProgram]),
+        notifications: count(&[Kind::Notified]),
         duration_ms: Millis::from(duration),
         binding_limit: bound.filter(|bound| bound.time * 3 >= duration).map(|bound| bound.limit),
         disks: disks(&actions, after),
@@ -71,6 +73,7 @@ pub(super) fn difference(
             .filter(|(name, _)| !before.approvals.contains_key(*name))
             .map(|(name, reason)| format!("circuit breaker {name} trips: {reason}"))
             .collect(),
+        windows: Vec::new(),
         pending_anyway: scale(1, pending),
         sample: None,
         incomplete: Vec::new(),
@@ -81,6 +84,32 @@ pub(super) fn difference(
 pub(super) fn rebalances(before: &Outcome, after: &Outcome, definitions: &Definitions) -> bool {
     let goals = additional(before, after).into_iter().map(|action| &action.attempt.goal);
     goals.filter_map(|name| definitions.goals.get(name)).any(|goal| goal.kind == GoalKind::Balance)
+}
+
+/// Describes the windows of the goals that the change edits or gives more work.
+pub(super) fn windows(
+    before: &Outcome,
+    after: &Outcome,
+    change: &Change,
+    now: Timestamp,
+) -> Vec<String> {
+    let mut names: BTreeSet<String> =
+        additional(before, after).into_iter().map(|action| action.attempt.goal.clone()).collect();
+    for (name, goal) in &change.proposed.goals {
+        if change.current.goals.get(name).is_none_or(|old| old.digest != goal.digest) {
+            names.insert(name.clone());
+        }
+    }
+    let describe = |name: &String| {
+        let goal = change.proposed.goals.get(name)?;
+        change.proposed.repair_of(goal)?;
+        let window = goal.window.as_ref()?;
+        Some(match window.deferral(now) {
+            Some(deferral) => format!("goal {name} is {deferral}"),
+            None => format!("goal {name} repairs only in the window {window}, which is open now"),
+        })
+    };
+    names.iter().filter_map(describe).collect()
 }
 
 /// Returns the actions that happen only with the change.
@@ -191,6 +220,7 @@ fn deleted(actions: &[&Action], outcome: &Outcome, names: &Names) -> Vec<Subject
     let mut rows = Vec::new();
     for Action { attempt, effect, .. } in actions.iter().copied() {
         let reason = match effect.kind {
+            Kind::RepositoryRemoved => "the repository is removed".to_owned(),
             Kind::Trimmed => "surplus replicas are quarantined".to_owned(),
             Kind::Purged => "purged from the disk".to_owned(),
             Kind::Program => format!("repair {} runs a program that may delete", attempt.repair),

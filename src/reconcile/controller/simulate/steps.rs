@@ -25,6 +25,7 @@ pub(super) const fn changes_placement(step: Step) -> bool {
             | Step::Purge
             | Step::Resync
             | Step::SetReplication
+            | Step::RemoveRepository
     )
 }
 
@@ -37,6 +38,10 @@ pub(super) async fn perform(db: &Database, attempt: &Attempt) -> trued_db::Resul
         }
         repositories::apply_factor_change(db, attempt).await?;
         return Ok(Effect::new(if change.lowers() { Kind::Lowered } else { Kind::Raised }));
+    }
+    if let (Step::RemoveRepository, Some(id)) = (plan.step, plan.repository_id) {
+        repositories::remove(db, id).await?;
+        return Ok(Effect::new(Kind::RepositoryRemoved));
     }
     let (Some(id), Some(target)) = (plan.repository_id, plan.destination_id) else {
         return Err(refusal("the plan has no replica"));

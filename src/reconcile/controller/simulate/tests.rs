@@ -108,6 +108,23 @@ const fn counts(report: &SimulationReport) -> [u64; 3] {
     [report.created, report.moved, report.removed]
 }
 
+#[tokio::test]
+async fn work_that_waits_for_a_weekly_window_is_planned_and_reported() {
+    let fleet = fleet(4, 2).await;
+    let now = fleet.fixture.db().now().await.unwrap();
+    let window = ["MON 01:00-02:00 UTC", "THU 01:00-02:00 UTC"]
+        .map(|text| text.parse::<trued_model::window::Window>().unwrap())
+        .into_iter()
+        .max_by_key(|window| window.closed_until(now))
+        .unwrap();
+    let (path, text) = rule("not-first", "fileserver = 'fs-1'");
+    let text = text.replace("-- repair:", &format!("-- window: {window}\n-- repair:"));
+    let report = fleet.plan(&[(path, text)]).await;
+    assert_eq!(counts(&report), [0, 2, 0], "{report:#?}");
+    assert!(report.blocked.is_empty(), "{report:#?}");
+    assert_eq!(report.windows, [format!("goal not-first is {}", window.deferral(now).unwrap())]);
+}
+
 on_each_engine! {
     async fn copy_has_the_same_rows(scratch) {
         let Fleet { fixture, .. } = fleet_in(scratch, 4, 0).await;

@@ -31,6 +31,7 @@ use super::{Simulator, steps};
 use crate::dispatch::{self, DispatchState};
 use crate::evaluate::candidate_set::CandidateRefresher;
 use crate::evaluate::one_goal::{self, EvaluationRequest, EvaluationResult};
+use crate::housekeeping::rule_sweep;
 use crate::{Controller, ControllerContext};
 
 /// Rate of a transfer that no bandwidth limit applies to.
@@ -127,6 +128,11 @@ impl World {
             .map(|goal| goal.name.clone())
             .partition(|name| definitions.goals.contains_key(name));
         definitions.goals.retain(|name, _| goals.contains(name));
+        // The wait for a window is skipped and reported. Moving the clock by up to a week instead
+        // would renew budgets, and blame the change for whatever else falls due by then.
+        for goal in definitions.goals.values_mut().filter(|goal| goal.window.is_some()) {
+            Arc::make_mut(goal).window = None;
+        }
         let digests =
             definitions.goals.iter().map(|(name, goal)| (name.clone(), goal.digest.clone()));
         let digests = digests.collect();
@@ -192,6 +198,7 @@ impl World {
         let fileservers = fileservers::all(self.database()).await?;
         let horizon = self.now + HORIZON;
         let mut jumps = JUMPS.iter();
+        Box::pin(rule_sweep::sweep_all(&self.context)).await?;
         self.evaluate_all().await?;
         loop {
             let actions = self.ledger.actions.len();
@@ -212,6 +219,8 @@ impl World {
             self.has_skipped_grace |= jump > JUMPS[0];
             self.scratch.set_clock(self.now).await?;
             self.scratch.shift_traffic(jump).await?;
+            // A rule can depend on the time.
+            Box::pin(rule_sweep::sweep_all(&self.context)).await?;
             self.evaluate_all().await?;
         }
         self.into_outcome(fileservers).await
@@ -399,11 +408,12 @@ impl World {
             Effect::new(match repair.and_then(|repair| repair.program.as_ref()) {
                 Some(program) if self.harmless.contains(program) => Kind::HarmlessProgram,
                 Some(_) => Kind::Program,
+                None if attempt.plan.step == Step::Notify => Kind::Notified,
                 None => Kind::Deleted,
             })
         };
 
-        let weight = self.weights.of(repository);
+        let weight = self.weights.of(attempt.subject.repository());
         if let Some(fileserver) = attempt.plan.destination_id {
             let [stored, quarantined] =
                 [effect.stored, effect.quarantined].map(|bytes| scale_signed(bytes, weight));
@@ -456,6 +466,7 @@ impl World {
             }
             let reason = match (self.finished.get(&finding.id), &finding.deferral) {
                 (Some(refusal), _) => refusal.clone(),
+                (None, Some(Deferral::Notified)) => None,
                 (None, Some(deferral)) if !deferral.is_transient() => Some(deferral.to_string()),
                 (None, _) if finding.ineffective > 0 => {
                     Some("the repair does not satisfy the goal".to_owned())

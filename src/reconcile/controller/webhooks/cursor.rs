@@ -118,7 +118,7 @@ impl EventCursor {
             }
             let text = format!(
                 "{} is stuck and needs an operator: the repair for {goal} is ineffective",
-                display_name(finding)
+                finding.display_name()
             );
             events.push(FleetEvent {
                 goal: Some(goal.clone()),
@@ -182,7 +182,7 @@ fn finding_event(
     let count_text = format_count(count.unsigned_abs(), "finding");
     let first = findings
         .first()
-        .map_or_else(String::new, |finding| format!(", including {}", display_name(finding)));
+        .map_or_else(String::new, |finding| format!(", including {}", finding.display_name()));
     let text = match kind {
         FleetEventKind::FindingOpened => format!("goal {goal}: {count_text} opened{first}"),
         _ => format!("goal {goal}: {count_text} closed{first}"),
@@ -190,13 +190,4 @@ fn finding_event(
     let goal = Some(goal.clone());
     let count = Some(count);
     FleetEvent { goal, count, findings, ..FleetEvent::new(kind, change.started_at, &text) }
-}
-
-/// Describes a finding by repository and fileserver name, where available.
-fn display_name(finding: &EventFinding) -> String {
-    match (&finding.repository, &finding.fileserver) {
-        (Some(repository), Some(fileserver)) => format!("{repository} on {fileserver}"),
-        (Some(name), None) | (None, Some(name)) => name.clone(),
-        (None, None) => finding.subject.clone(),
-    }
 }

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_model::backoff::Backoff;
-use trued_model::event::{FleetEvent, FleetEventKind};
+use trued_model::event::{FleetEvent, FleetEventKind, GoalFilter};
 use trued_model::rng::Rng;
 
 use super::{WebhookClient, WebhookSettingsError};
@@ -46,6 +46,7 @@ struct QueueState {
 pub(super) struct WebhookQueue {
     pub(super) client: WebhookClient,
     subscribed: Vec<FleetEventKind>,
+    filter: GoalFilter,
     fleet: String,
     rng: Arc<Rng>,
     backoff: Backoff,
@@ -62,6 +63,7 @@ impl WebhookQueue {
         Ok(Self {
             client: WebhookClient::new(webhook)?,
             subscribed: webhook.events.clone(),
+            filter: webhook.goal_filter(),
             fleet: fleet.to_owned(),
             rng,
             backoff: BACKOFF,
@@ -77,10 +79,11 @@ impl WebhookQueue {
         self
     }
 
-    /// Queues an event if the webhook subscribes to its kind. Counts it as dropped if the queue is
-    /// full.
+    /// Queues an event if the webhook subscribes to its kind and goal. Counts it as dropped if the
+    /// queue is full.
     pub fn enqueue(&self, event: &FleetEvent) {
-        if !self.subscribed.contains(&event.event) {
+        let accepts = |goal: &str| self.filter.accepts(goal, event.severity);
+        if !self.subscribed.contains(&event.event) || !event.goal.as_deref().is_none_or(accepts) {
             return;
         }
         let mut state = self.state.lock();

@@ -15,7 +15,7 @@ use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::backlog::SyntheticBacklog;
 use trued_model::event::{FleetEvent, FleetEventKind};
 use trued_model::finding::{PlanHints, Subject, Violation};
-use trued_model::goal::SubjectKind;
+use trued_model::goal::{Severity, SubjectKind};
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
 use trued_runtime::http::TrustedRoots;
@@ -70,7 +70,7 @@ async fn setup(
     (server, Arc::new(queue_for(directory, url, TrustedRoots::default())), stop)
 }
 
-/// Creates a queue that subscribes only to circuit breaker events.
+/// Creates a queue that subscribes only to circuit breaker events, and only to some goals.
 fn queue_for(directory: &std::path::Path, url: String, roots: TrustedRoots) -> WebhookQueue {
     let secret_file = directory.join("key");
     std::fs::write(&secret_file, "s3cret\n").unwrap();
@@ -80,6 +80,8 @@ fn queue_for(directory: &std::path::Path, url: String, roots: TrustedRoots) -> W
         secret_file,
         events: vec![FleetEventKind::CircuitBreaker],
         roots,
+        goals: vec!["team-*".parse().unwrap()],
+        min_severity: Severity::High,
     };
     WebhookQueue::new(&setting, "fleet", Arc::new(Rng::new(1))).unwrap().with_fast_retries()
 }
@@ -116,6 +118,27 @@ async fn delivers_signed_events_in_order_despite_failures() {
         assert_eq!(*signed, signature(b"s3cret", seconds, body.as_bytes()));
         assert_ne!(*signed, signature(b"s3cret", seconds, b"{}"));
     }
+}
+
+#[tokio::test]
+async fn goal_filter_applies_only_to_events_about_a_goal() {
+    let directory = tempfile::tempdir().unwrap();
+    let (server, queue, stop) = setup(directory.path(), 0).await;
+    for (goal, severity) in
+        [("other", Severity::High), ("team-a", Severity::Normal), ("team-b", Severity::High)]
+    {
+        let goal = Some(goal.to_owned());
+        queue.enqueue(&FleetEvent { goal, severity: Some(severity), ..breaker_event(1) });
+    }
+    queue.enqueue(&breaker_event(2));
+    let collect = async {
+        let received = wait_for_events(&server, 2).await;
+        stop.cancel();
+        received
+    };
+    let (received, ()) = tokio::join!(collect, queue.run(stop.clone()));
+    assert!(received[0].1.contains(r#""goal":"team-b","severity":"high""#), "{received:?}");
+    assert!(received[1].1.contains("breaker 2"), "{received:?}");
 }
 
 #[tokio::test]

@@ -51,9 +51,10 @@ impl BreakerSetting {
     }
 
     /// Returns the limit for a goal whose repair performs `step`. The default does not apply to
-    /// `set-replication`: raising a factor risks no data, and lowering has a budget.
+    /// `set-replication`: raising a factor risks no data, and lowering has a budget. Nor does it
+    /// apply to `notify`, which changes nothing and must not hide a large problem.
     pub fn limit_for(self, step: Option<Step>) -> Option<BreakerThreshold> {
-        if step == Some(Step::SetReplication) && self == Self::DEFAULT {
+        if matches!(step, Some(Step::SetReplication | Step::Notify)) && self == Self::DEFAULT {
             return None;
         }
         self.limit()

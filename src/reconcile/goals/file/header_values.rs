@@ -7,6 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use trued_model::goal::GoalEvent;
+use trued_model::window::{self, Window};
 
 use super::{BUILTIN_PARAMS, COUNTERS, Population, SUBJECT_PARAMS, is_valid_name, stem};
 use crate::diagnostic::{Diagnostic, did_you_mean};
@@ -154,6 +155,12 @@ impl<'a> HeaderValues<'a> {
         let expected = "cron with seconds, UTC, such as `0 */2 * * * *`";
         let schedule = trued_model::cron::parse(line.value);
         schedule.map(Some).map_err(|reason| invalid_value(line, expected, &format!("; {reason}")))
+    }
+
+    pub(super) fn window(&self) -> Result<Option<Window>, Diagnostic> {
+        let Some(line) = self.find("window") else { return Ok(None) };
+        Window::parse_optional(line.value)
+            .map_err(|reason| invalid_value(line, window::SYNTAX, &format!("; {reason}")))
     }
 
     pub(super) fn triggers(&self) -> Result<Vec<GoalEvent>, Diagnostic> {

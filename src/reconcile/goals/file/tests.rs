@@ -313,6 +313,7 @@ fn summary_shows_effective_values() {
 fn contradictory_header_keys_are_rejected() {
     for (header, expected) in [
         ("subject: repository\n-- kind: balance", "requires `subject: replica`"),
+        ("subject: replica\n-- kind: strict-placement", "requires a repair"),
         ("subject: replica\n-- kind: placement", "reads the view `placements`"),
         ("subject: replica\n-- kind: balance\n-- batch: 1 order by a", "not available"),
         ("subject: key\n-- batch: 1 shared by fileserver_id order by a", "`subject: replica`"),

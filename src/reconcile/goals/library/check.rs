@@ -74,11 +74,13 @@ pub fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalErr
             let without = "without this line, findings are only listed";
             reject(format!("unknown repair \"{repair}\"{near} (repairs: {known}); {without}"))
         }
-        Some(RepairSignature { subject, .. }) if *subject != goal.subject => reject(format!(
-            "repair {repair} applies to a {subject}, but this goal's subject is a {}{}",
-            goal.subject,
-            repairs::repair_hint(repairs, goal.subject)
-        )),
+        Some(RepairSignature { subject: Some(subject), .. }) if *subject != goal.subject => {
+            reject(format!(
+                "repair {repair} applies to a {subject}, but this goal's subject is a {}{}",
+                goal.subject,
+                repairs::repair_hint(repairs, goal.subject)
+            ))
+        }
         Some(RepairSignature { step: Step::Move, .. })
             if goal.kind == GoalKind::Plain && goal.reads("placements") =>
         {
@@ -88,7 +90,8 @@ pub fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalErr
             ))
         }
         Some(RepairSignature { step, .. })
-            if goal.kind != GoalKind::Plain && !matches!(step, Step::Move | Step::Exec) =>
+            if goal.kind != GoalKind::Plain
+                && !matches!(step, Step::Move | Step::Notify | Step::Exec) =>
         {
             reject(format!("this kind of goal moves replicas, but repair {repair} does not"))
         }

@@ -31,7 +31,7 @@ pub(super) fn check_required_column(
 pub(super) fn repair_hint(repairs: &RepairSubjects, subject: SubjectKind) -> String {
     let applicable = repairs
         .iter()
-        .filter(|(_, signature)| signature.subject == subject)
+        .filter(|(_, signature)| signature.subject.is_none_or(|required| required == subject))
         .map(|(name, _)| name.as_str());
     let applicable = applicable.collect::<Vec<_>>().join(", ");
     if applicable.is_empty() {
@@ -51,7 +51,9 @@ mod tests {
     fn hint_lists_repairs_for_subject() {
         let repairs = [("trim", SubjectKind::Replica), ("copy", SubjectKind::Repository)];
         let repairs: RepairSubjects = repairs
-            .map(|(name, subject)| (name.to_owned(), RepairSignature { subject, step: Step::Exec }))
+            .map(|(name, subject)| {
+                (name.to_owned(), RepairSignature { subject: Some(subject), step: Step::Exec })
+            })
             .into();
         assert_eq!(
             repair_hint(&repairs, SubjectKind::Repository),

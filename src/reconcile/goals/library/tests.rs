@@ -40,7 +40,7 @@ async fn env() -> TestDir {
 
 impl TestDir {
     async fn check(&self, text: &str) -> Result<CheckedGoal, GoalError> {
-        let signature = |step| RepairSignature { subject: SubjectKind::Repository, step };
+        let signature = |step| RepairSignature { subject: Some(SubjectKind::Repository), step };
         let repairs = [("copy", Step::Replicate), ("resize", Step::SetReplication)];
         let repairs = repairs.map(|(name, step)| (name.to_owned(), signature(step))).into();
         check(Path::new("one.sql"), text, &self.source, &repairs).await
@@ -109,7 +109,7 @@ fn kind_and_repair_must_agree_on_moves() {
              SELECT repository_id, fileserver_id FROM placements WHERE rack = 'a';"
         );
         let goal = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap();
-        let signature = RepairSignature { subject: SubjectKind::Replica, step };
+        let signature = RepairSignature { subject: Some(SubjectKind::Replica), step };
         check_repair(&goal, &[("r".to_owned(), signature)].into()).map_err(|error| error.message)
     };
     assert_eq!(check("placement", Step::Move), Ok(()));

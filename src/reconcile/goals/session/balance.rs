@@ -198,7 +198,7 @@ async fn load_pool<S: Snapshot>(
     members: &BTreeMap<FileserverId, Member>,
 ) -> Result<LoadedPool, S::Error> {
     let statement = Statement::internal(
-        r"SELECT u.fileserver_id, u.rack_id, u.capacity, u.utilization, u.accepts_replicas,
+        r"SELECT u.fileserver_id, u.rack_id, u.zone, u.capacity, u.utilization, u.accepts_replicas,
                  (SELECT min(id) FROM repositories) AS min_id,
                  (SELECT max(id) FROM repositories) AS max_id,
                  (SELECT value FROM counters WHERE name = 'repositories') AS repositories,
@@ -218,6 +218,9 @@ async fn load_pool<S: Snapshot>(
         let id = FileserverId(number("fileserver_id"));
         let rack_id = RackId(number("rack_id"));
         pool.racks.insert(id, rack_id);
+        if let Some(zone) = row.get("zone").as_str() {
+            pool.zones.insert(rack_id, zone.to_owned());
+        }
         // NULL before the first heartbeat.
         let Some(utilization) = row.get("utilization").as_f64() else { continue };
         let capacity = ByteSize::from_i64(number("capacity"));

@@ -8,18 +8,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::placement::NewRepository;
 
-use super::statement::{Snapshot, Statement, id_list, parse_id_list};
+use super::statement::{MAX_FLEET_ROWS, Snapshot, Statement, id_list, parse_id_list};
 use super::{
     GoalDatabase, GoalError, GoalEvaluator, RECHECK_TIMEOUT, postgres, sqlite, with_timeout,
 };
 use crate::Goal;
+
+mod new_repository;
 
 /// The fileservers that a rule forbids, for each repository that it restricts.
 pub type ForbiddenPlacements = BTreeMap<RepositoryId, BTreeSet<FileserverId>>;
 
 /// Repositories per statement.
 const CHUNK_SIZE: usize = 1_000;
+
+/// The repositories that a rule is evaluated for.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum RuleScope<'a> {
+    Existing(&'a [RepositoryId]),
+    New(&'a NewRepository),
+}
 
 impl GoalEvaluator {
     /// Returns the fileservers on which a replica of each repository would violate a placement
@@ -32,21 +42,59 @@ impl GoalEvaluator {
         rule: &Goal,
         repositories: &[RepositoryId],
     ) -> Result<ForbiddenPlacements, GoalError> {
+        self.evaluate_rule(rule, RuleScope::Existing(repositories)).await
+    }
+
+    /// Returns the fileservers that a rule forbids for a repository that does not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the rule's query fails or takes longer than five seconds.
+    pub async fn forbidden_for_new_repository(
+        &self,
+        rule: &Goal,
+        repository: &NewRepository,
+    ) -> Result<BTreeSet<FileserverId>, GoalError> {
+        let mut forbidden = self.evaluate_rule(rule, RuleScope::New(repository)).await?;
+        Ok(forbidden.remove(&new_repository::ID).unwrap_or_default())
+    }
+
+    async fn evaluate_rule(
+        &self,
+        rule: &Goal,
+        scope: RuleScope<'_>,
+    ) -> Result<ForbiddenPlacements, GoalError> {
         let database = &self.database;
         let timeout = rule.timeout.min(RECHECK_TIMEOUT);
         let backend = postgres::BackendHandle::default();
         let query = async {
             match database {
                 GoalDatabase::Sqlite(connector) => {
-                    sqlite::forbidden_placements(connector, rule, repositories, timeout).await
+                    sqlite::forbidden_placements(connector, rule, scope, timeout).await
                 }
                 GoalDatabase::Postgres(connector) => {
-                    postgres::forbidden_placements(connector, rule, repositories, timeout, &backend)
-                        .await
+                    postgres::forbidden_placements(connector, rule, scope, timeout, &backend).await
                 }
             }
         };
         with_timeout(rule, database, timeout, &backend, Box::pin(query)).await
+    }
+}
+
+/// Evaluates a rule in an open transaction.
+pub(super) async fn forbidden_in_scope<S: Snapshot>(
+    snapshot: &mut S,
+    rule: &Goal,
+    scope: RuleScope<'_>,
+    now: Timestamp,
+) -> Result<ForbiddenPlacements, S::Error> {
+    match scope {
+        RuleScope::Existing(repositories) => forbidden(snapshot, rule, repositories, now).await,
+        RuleScope::New(repository) => {
+            let statement = new_repository::statement(rule, repository, now, S::ENGINE)?;
+            let table = snapshot.read(rule, &statement, MAX_FLEET_ROWS).await?;
+            let ids = table.rows().filter_map(|row| row.integer("fileserver_id"));
+            Ok(BTreeMap::from([(new_repository::ID, ids.map(FileserverId).collect())]))
+        }
     }
 }
 

@@ -17,11 +17,11 @@ use sqlx::{
 };
 use trued_model::Timestamp;
 use trued_model::finding::Subject;
-use trued_model::id::RepositoryId;
 
 use super::bindings::WrappedQuery;
 use super::evaluator::{AddressProvider, LoginProvider};
 use super::explain::{self, EngineError, KnownColumn};
+use super::placement::RuleScope;
 use super::statement::{Snapshot, Statement, Table};
 use super::{
     CHECK_TIMEOUT, CONNECT_TIMEOUT, EvaluationSummary, ForbiddenPlacements, GoalError, RowBatcher,
@@ -416,7 +416,7 @@ impl Snapshot for PgConnection {
 pub async fn forbidden_placements(
     connector: &PgConnector,
     rule: &Goal,
-    repositories: &[RepositoryId],
+    scope: RuleScope<'_>,
     timeout: Duration,
     backend: &BackendHandle,
 ) -> Result<ForbiddenPlacements, GoalError> {
@@ -425,7 +425,7 @@ pub async fn forbidden_placements(
     let found = async {
         tune_planner(connection, rule).await?;
         let now = query_now(connection).await?;
-        placement::forbidden(connection, rule, repositories, now).await
+        placement::forbidden_in_scope(connection, rule, scope, now).await
     };
     match found.await {
         Ok(found) => {

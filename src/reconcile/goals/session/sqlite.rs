@@ -19,10 +19,10 @@ use sqlx::{
 };
 use trued_model::Timestamp;
 use trued_model::finding::Subject;
-use trued_model::id::RepositoryId;
 use trued_model::published::PUBLISHED;
 
 use super::explain::{self, EngineError, KnownColumn};
+use super::placement::RuleScope;
 use super::statement::{Snapshot, Statement, Table};
 use super::{
     CHECK_TIMEOUT, CONNECT_TIMEOUT, EvaluationSummary, ForbiddenPlacements, GoalError, RowBatcher,
@@ -330,14 +330,14 @@ impl Snapshot for Session {
 pub async fn forbidden_placements(
     connector: &SqliteConnector,
     rule: &Goal,
-    repositories: &[RepositoryId],
+    scope: RuleScope<'_>,
     timeout: Duration,
 ) -> Result<ForbiddenPlacements, GoalError> {
     let mut session = Session::open(connector, timeout).await?;
     let found = async {
         check_sandbox(&mut session, rule, &rule.query, &rule.query.text).await?;
         let now = session.now().await?;
-        placement::forbidden(&mut session, rule, repositories, now).await
+        placement::forbidden_in_scope(&mut session, rule, scope, now).await
     }
     .await;
     match found {

@@ -40,7 +40,7 @@ struct RawRepair {
     program: Option<Spanned<String>>,
     /// Accepted only to explain what replaces it.
     exec: Option<Spanned<Vec<String>>>,
-    distinct_rack: Option<Spanned<bool>>,
+    spread: Option<Spanned<bool>>,
     #[serde(default)]
     throttle: RawThrottle,
     #[serde(default)]
@@ -195,7 +195,7 @@ pub(super) fn parse(name: &str, file: &str, text: &str) -> Result<Repair, Repair
         summary: parse_summary(&source, &raw.summary)?,
         subject: parse_subject(&source, raw.subject.as_ref(), step)?,
         step,
-        distinct_rack: parse_distinct_rack(&source, raw.distinct_rack.as_ref(), step)?,
+        spread: parse_spread(&source, raw.spread.as_ref(), step)?,
         program,
         throttle: parse_throttle(&source, &raw.throttle)?,
         deadline: parse_deadline(&source, &raw.deadline)?,
@@ -204,26 +204,29 @@ pub(super) fn parse(name: &str, file: &str, text: &str) -> Result<Repair, Repair
     })
 }
 
-/// Returns the subject kind, which a built-in step implies.
+/// Returns the subject kind, which a built-in step implies. `None` means any.
 fn parse_subject(
     source: &SourceFile<'_>,
     value: Option<&Spanned<String>>,
     step: Step,
-) -> Result<SubjectKind, RepairFileError> {
+) -> Result<Option<SubjectKind>, RepairFileError> {
     let Some(value) = value else {
+        if !step.properties().runs_program {
+            return Ok(step.properties().subject);
+        }
         let message = "missing subject: set subject = \"repository\", \"replica\", \
                        \"fileserver\" or \"key\"";
-        return step.properties().subject.ok_or_else(|| source.error(None, message));
+        return Err(source.error(None, message));
     };
     let subject = source.keyword("subject", value)?;
     let Some(required) = step.properties().subject.filter(|required| *required != subject) else {
-        return Ok(subject);
+        return Ok(Some(subject));
     };
     let message = format!("subject: step {step} applies to a {required}, not to a {subject}");
     Err(source.error(Some(value.span()), message))
 }
 
-fn parse_distinct_rack(
+fn parse_spread(
     source: &SourceFile<'_>,
     value: Option<&Spanned<bool>>,
     step: Step,
@@ -232,7 +235,7 @@ fn parse_distinct_rack(
     if step == Step::Replicate {
         return Ok(*value.get_ref());
     }
-    let message = format!("distinct_rack: applies only to step replicate, not to {step}");
+    let message = format!("spread: applies only to step replicate, not to {step}");
     Err(source.error(Some(value.span()), message))
 }
 

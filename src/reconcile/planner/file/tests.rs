@@ -75,17 +75,17 @@ fn omitted_keys_have_the_documented_defaults() {
     assert_eq!(documented.len(), 11, "{documented:?}");
     let explicit = parse_keys(&format!("step = \"move\"\n{}", documented.join("\n"))).unwrap();
     let minimal = parse_keys("step = \"move\"").unwrap();
-    assert_eq!(minimal.subject, SubjectKind::Replica);
+    assert_eq!(minimal.subject, Some(SubjectKind::Replica));
     assert_eq!(Repair { text: minimal.text.clone(), ..explicit }, minimal);
 }
 
 #[test]
-fn distinct_rack_is_only_for_replicate() {
-    assert!(!parse_keys("step = \"replicate\"").unwrap().distinct_rack);
-    assert!(parse_keys("step = \"replicate\"\ndistinct_rack = true").unwrap().distinct_rack);
+fn spread_is_only_for_replicate() {
+    assert!(!parse_keys("step = \"replicate\"").unwrap().spread);
+    assert!(parse_keys("step = \"replicate\"\nspread = true").unwrap().spread);
     assert_eq!(
-        parse_keys("step = \"move\"\ndistinct_rack = true").unwrap_err().to_string(),
-        "f:3: distinct_rack: applies only to step replicate, not to move"
+        parse_keys("step = \"move\"\nspread = true").unwrap_err().to_string(),
+        "f:3: spread: applies only to step replicate, not to move"
     );
 }
 
@@ -136,7 +136,7 @@ fn errors_name_line_key_and_allowed_values() {
     repairs/re-replicate.toml:8: in_flight: 100001 must be between 1 and 100000
     repairs/re-replicate.toml:8: in_flight: invalid type: string "400", expected i64
     repairs/re-replicate.toml:8: unknown field `in_fligth`, expected one of `in_flight`, `per_fileserver`, `per_rack`, `starts_per_minute`, `bytes_per_second`; did you mean in_flight?
-    repairs/re-replicate.toml:5: step: step "replicat" is not one of: resync, replicate, move, move-removed, verify, scrub, repack, purge-unreachable, resume, remove, purge, recover-push, set-replication, back-up, verify-backup, expire-backups, reconcile-lfs, scrub-lfs, pull-mirror, exec; did you mean replicate?
+    repairs/re-replicate.toml:5: step: step "replicat" is not one of: resync, replicate, move, move-removed, verify, scrub, repack, purge-unreachable, resume, remove, purge, recover-push, set-replication, back-up, verify-backup, expire-backups, reconcile-lfs, scrub-lfs, pull-mirror, remove-repository, notify, exec; did you mean replicate?
     repairs/re-replicate.toml:4: subject: step replicate applies to a repository, not to a replica
     repairs/re-replicate.toml:12: bytes_per_second: "100mb" is not a size such as 0, 512MiB, 10GiB
     repairs/re-replicate.toml:12: bytes_per_second: "1B" is neither "0" (unlimited) nor within 64KiB to 1TiB
@@ -158,7 +158,7 @@ fn program_accepts_any_subject_and_excludes_step() {
         let repair = Repair::parse("tell", "f", &text).unwrap();
         assert_eq!(repair.step, Step::Exec);
         assert_eq!(repair.program.as_deref(), Some("tell"));
-        assert_eq!(repair.subject.as_str(), subject);
+        assert_eq!(repair.subject.unwrap().as_str(), subject);
     }
     let step = "step    = \"replicate\"";
     let errors = [

@@ -3,8 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::testing::{fleet, replica, repository};
+use crate::testing::{fleet, replica, repository, rule, strict_rule};
 use trued_model::Timestamp;
+use trued_model::id::RackId;
 
 /// Chooses the fileserver for an additional replica, without restrictions or work in flight.
 fn choose_destination(
@@ -128,6 +129,29 @@ fn spreads_new_replicas_by_capacity() {
     }
     assert_eq!(counts.len(), 4, "equally utilized fileservers must all be chosen");
     assert!(counts[&FileserverId(1)] > 2 * counts[&FileserverId(2)] * 7 / 10, "{counts:?}");
+}
+
+#[test]
+fn new_repository_breaks_an_ordinary_rule_only_for_the_factor_or_a_rack() {
+    let place = |fleet: &FleetView, forbidden: &[i64]| {
+        let rules = [rule("hdd", forbidden)];
+        let selection = complete_placement(fleet, Vec::new(), &rules, 3, ByteSize::ZERO, 1);
+        assert_eq!(selection.shortfall, None);
+        selection.fileservers.iter().filter(|id| forbidden.contains(&id.0)).count()
+    };
+    assert_eq!(place(&fleet(3, 6), &[1, 2, 3]), 0);
+    assert_eq!(place(&fleet(1, 6), &[1, 2, 3]), 0);
+    assert_eq!(place(&fleet(1, 6), &[1, 2, 3, 4]), 1);
+    assert_eq!(place(&fleet(3, 6), &[3, 6]), 1);
+}
+
+#[test]
+fn new_repository_neither_uses_nor_retains_what_a_strict_rule_forbids() {
+    let rules = [strict_rule("eu", &[2, 3])];
+    let retained = vec![FileserverId(1), FileserverId(2)];
+    let selection = complete_placement(&fleet(3, 4), retained, &rules, 3, ByteSize::ZERO, 1);
+    assert_eq!(selection.fileservers, [1, 4].map(FileserverId));
+    assert!(selection.shortfall.unwrap().to_string().contains("2 excluded by goal eu"));
 }
 
 fn any_size(range: std::ops::Range<u64>) -> impl Strategy<Value = ByteSize> {

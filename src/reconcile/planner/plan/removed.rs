@@ -56,17 +56,25 @@ fn as_if_live(repository: &RepositoryView) -> RepositoryView {
 }
 
 /// The replication factor of a removed repository cannot be lowered, so a fleet that shrinks below
-/// it needs only one replica on each remaining fileserver.
+/// it needs only one replica on each remaining fileserver that may store one.
 fn needed_replicas(planner: &Planner<'_>) -> usize {
     let stays = |server: &&Fileserver| matches!(server.intent, Intent::Serve | Intent::Quiesce);
-    let remaining = planner.fleet.fileservers.values().filter(stays).count();
+    let rules = planner.rule_results();
+    let may_store = |server: &&Fileserver| {
+        planner.repository.replica_on(server.id).is_some()
+            || !rules.iter().any(|rule| {
+                // A failure must not lower the number of replicas that are kept.
+                rule.is_strict && rule.error.is_none() && rule.forbids(server.id)
+            })
+    };
+    let remaining = planner.fleet.fileservers.values().filter(stays).filter(may_store).count();
     remaining.min(planner.repository.repository.replication_factor as usize).max(1)
 }
 
 #[cfg(test)]
 mod tests {
     use crate::plan::plan;
-    use crate::testing::{fleet, repair, replica_finding, repository};
+    use crate::testing::{fleet, repair, replica_finding, repository, strict_rule};
     use crate::view::FleetView;
     use trued_model::Timestamp;
     use trued_model::finding::Deferral;
@@ -108,6 +116,20 @@ mod tests {
     #[test]
     fn removed_repository_does_not_keep_the_fleet_from_shrinking() {
         assert_eq!(describe(&evacuating(3, &[1, 2, 3], &[])).unwrap(), "quarantine on 1");
+    }
+
+    #[test]
+    fn removed_repository_is_never_copied_against_a_strict_rule() {
+        let mut fleet = evacuating(5, &[1, 2, 3], &[]);
+        let mut describe_with = |rule| {
+            fleet.rule_results.insert(RepositoryId(1), vec![rule]);
+            describe(&fleet)
+        };
+        assert_eq!(describe_with(strict_rule("eu", &[4])).unwrap(), "copy to 5");
+        let mut rule = strict_rule("eu", &[4, 5]);
+        assert_eq!(describe_with(rule.clone()).unwrap(), "quarantine on 1");
+        rule.error = Some("timed out".into());
+        assert!(matches!(describe_with(rule), Err(Deferral::RuleUnavailable { .. })));
     }
 
     #[test]

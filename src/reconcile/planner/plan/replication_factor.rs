@@ -53,13 +53,13 @@ pub(super) fn plan(
 }
 
 /// Checks that enough fileservers can store the repository and are allowed to. A placement rule
-/// that cannot be evaluated excludes nothing here; it blocks the new replicas instead.
+/// that cannot be evaluated excludes what it would exclude for the new replicas.
 fn check_enough_fileservers(
     fleet: &FleetView,
     view: &RepositoryView,
     replication_factor: u32,
 ) -> Result<(), Deferral> {
-    let results = fleet.rule_results.get(&view.repository.id).map_or(&[][..], Vec::as_slice);
+    let results = fleet.rules_for(view);
     let usable = fleet.fileservers.values().filter(|server| can_store(view, server));
     let (excluded, allowed): (Vec<_>, Vec<_>) =
         usable.map(|server| server.id).partition(|id| results.iter().any(|rule| rule.forbids(*id)));
@@ -89,7 +89,7 @@ mod tests {
     use trued_model::id::{FileserverId, RepositoryId};
 
     use super::*;
-    use crate::testing::{finding, fleet, repair, repository};
+    use crate::testing::{finding, fleet, repair, repository, rule};
 
     /// Four fileservers, and a repository with replication factor 3 on the first three.
     fn four_fileservers() -> FleetView {
@@ -148,9 +148,7 @@ mod tests {
     #[test]
     fn deferral_names_placement_rule() {
         let mut fleet = four_fileservers();
-        let forbidden = Ok(std::sync::Arc::new([FileserverId(4)].into()));
-        let result = crate::view::RuleResult { goal: "on-hdd".to_owned(), forbidden };
-        fleet.rule_results.insert(RepositoryId(1), vec![result]);
+        fleet.rule_results.insert(RepositoryId(1), vec![rule("on-hdd", &[4])]);
         assert_eq!(
             plan_for(&fleet, json!(4)).unwrap_err().to_string(),
             "replication factor 4 exceeds the 3 fileservers that can store a replica; placement \

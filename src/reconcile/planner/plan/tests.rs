@@ -14,6 +14,7 @@ use crate::testing::{
 use crate::view::FleetView;
 
 mod rules;
+mod zones;
 
 fn spread() -> Repair {
     crate::library::shipped().unwrap().get("spread").unwrap().clone()
@@ -219,7 +220,7 @@ fn abandons_unfinished_copy_in_occupied_rack() {
 }
 
 #[test]
-fn distinct_rack_requires_new_rack() {
+fn spread_requires_better_diversity() {
     let fleet = fleet_with(2, 6, repository(1, &[1, 2, 3]));
     let finding = under_replicated(1, 1);
     assert!(plan(&finding, &repair(Step::Replicate), &fleet, 1).is_ok());

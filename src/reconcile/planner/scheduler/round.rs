@@ -105,18 +105,23 @@ const fn recheck_delay(deferral: &Deferral) -> Option<Duration> {
         }
         Deferral::FileserverDown { .. }
         | Deferral::QuorumAtRisk
+        | Deferral::LastInZone
+        | Deferral::AllowedReplicasNeeded { .. }
         | Deferral::ReplicaNeeded { .. } => Some(Duration::from_secs(10)),
         Deferral::NoSource
         | Deferral::NoDestination { .. }
         | Deferral::TooFewFileservers { .. }
         | Deferral::RuleUnavailable { .. }
+        | Deferral::NoWebhook
         | Deferral::CoolingDown { .. } => Some(Duration::from_secs(15)),
         Deferral::NotEnoughSpace { .. }
         | Deferral::Paused { .. }
+        | Deferral::OutsideWindow { .. }
         | Deferral::BreakerTripped { .. }
         | Deferral::OverBudget { .. }
         | Deferral::Stuck { .. }
         | Deferral::Undone { .. }
+        | Deferral::Notified
         | Deferral::AwaitingConfirmation { .. } => Some(Duration::from_mins(1)),
     }
 }
@@ -142,6 +147,15 @@ pub fn schedule(input: &SchedulerInput<'_>) -> Vec<Decision> {
         }
     }
     decisions
+}
+
+/// Returns the unit on which only one attempt may run at a time. A notification does not touch its
+/// repository, so it excludes only another notification about the same subject.
+fn exclusion_key(subject: &Subject, step: Step) -> Subject {
+    if step == Step::Notify && subject.repository().is_some() {
+        return Subject::Key(subject.to_string());
+    }
+    subject.exclusion_key()
 }
 
 fn step_of(finding: &Finding, repairs: &RepairSet) -> Option<Step> {
@@ -224,7 +238,7 @@ impl<'a> DispatchRound<'a> {
             attempts: input
                 .running
                 .iter()
-                .map(|attempt| (attempt.subject.exclusion_key(), attempt))
+                .map(|attempt| (exclusion_key(&attempt.subject, attempt.plan.step), attempt))
                 .collect(),
             reserved: BTreeSet::new(),
             competing: group_competing_findings(input.findings, input.repairs),
@@ -280,7 +294,7 @@ impl<'a> DispatchRound<'a> {
         // A preemption reserves its slot too. Otherwise one free slot would cancel maintenance in
         // many repositories.
         self.limits.reserve(finding, repair, &plan)?;
-        self.reserved.insert(finding.subject.exclusion_key());
+        self.reserved.insert(exclusion_key(&finding.subject, repair.step));
         Ok(match blocking_attempt {
             Some(attempt) => Decision::Preempt { finding: index, attempt },
             None => Decision::Start { finding: index, plan },
@@ -296,14 +310,13 @@ impl<'a> DispatchRound<'a> {
             .repairs
             .get(name)
             .ok_or_else(|| stuck(format!("repair {name} is not defined")))?;
-        if repair.applies_to(finding.subject.kind()) {
-            return Ok(repair);
+        let kind = finding.subject.kind();
+        match repair.subject {
+            Some(required) if required != kind => {
+                Err(stuck(format!("repair {name} applies to a {required}, not to a {kind}")))
+            }
+            _ => Ok(repair),
         }
-        Err(stuck(format!(
-            "repair {name} applies to a {}, not to a {}",
-            repair.subject,
-            finding.subject.kind()
-        )))
     }
 
     /// Returns the attempt that must be preempted first, if any.
@@ -315,7 +328,7 @@ impl<'a> DispatchRound<'a> {
         finding: &Finding,
         repair: &Repair,
     ) -> Result<Option<AttemptId>, Deferral> {
-        let subject = finding.subject.exclusion_key();
+        let subject = exclusion_key(&finding.subject, repair.step);
         let busy = || match subject {
             Subject::Repository(_) => Deferral::RepositoryBusy,
             _ => Deferral::SubjectBusy,

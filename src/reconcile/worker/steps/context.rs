@@ -6,6 +6,7 @@ use crate::Worker;
 use crate::barrier::WriteBarrier;
 use crate::outcome::StepOutcome;
 use crate::snapshot::{Precondition, RepositorySnapshot, StepEndpoints};
+use crate::strict_rules::StrictRules;
 use std::time::Duration;
 use trued_db::{prunes, repositories};
 use trued_model::attempt::Attempt;
@@ -30,6 +31,8 @@ pub(crate) struct StepContext<'a> {
     pub(crate) attempt: &'a Attempt,
     /// The definitions that validated the attempt. The worker's may be newer by now.
     pub(crate) definitions: &'a Definitions,
+    /// Empty for a step that neither adds nor deletes a copy.
+    pub(crate) rules: &'a StrictRules,
     /// Cancellation, idle timeout and progress for long-running calls.
     pub(crate) control: &'a CallControl,
     /// Delays pushes while a checksum is compared and recorded.
@@ -69,12 +72,13 @@ impl<'a> StepContext<'a> {
         repository: RepositoryId,
         endpoints: StepEndpoints,
     ) -> ReplicaContext<'a> {
-        let Self { worker, attempt, definitions, control, barrier } = self;
+        let Self { worker, attempt, definitions, rules, control, barrier } = self;
         let precondition: Precondition = |_, _| Ok(());
         ReplicaContext {
             worker,
             attempt,
             definitions,
+            rules,
             control,
             barrier,
             repository,
@@ -89,6 +93,7 @@ pub(super) struct ReplicaContext<'a> {
     pub(super) worker: &'a Worker,
     pub(super) attempt: &'a Attempt,
     definitions: &'a Definitions,
+    pub(super) rules: &'a StrictRules,
     pub(super) control: &'a CallControl,
     pub(super) barrier: &'a WriteBarrier,
     pub(super) repository: RepositoryId,
@@ -107,8 +112,8 @@ impl ReplicaContext<'_> {
 
     /// Returns the context for running another step as part of this one.
     pub(super) const fn step_context(&self) -> StepContext<'_> {
-        let Self { worker, attempt, definitions, control, barrier, .. } = *self;
-        StepContext { worker, attempt, definitions, control, barrier }
+        let Self { worker, attempt, definitions, rules, control, barrier, .. } = *self;
+        StepContext { worker, attempt, definitions, rules, control, barrier }
     }
 
     pub(super) fn agents(&self) -> &AgentClient {

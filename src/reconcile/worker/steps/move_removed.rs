@@ -76,6 +76,7 @@ async fn copy(
 ) -> StepResult {
     let db = &ctx.worker.database;
     let destination = ctx.destination_id();
+    ctx.rules.require_allowed(destination)?;
     let is_in_sync = |id| snapshot.replica(id).is_some_and(|replica| replica.in_sync);
     let serves =
         snapshot.fileservers.get(&destination).map(|row| row.intent) == Some(Intent::Serve);

@@ -121,6 +121,18 @@ async fn check_redundancy(ctx: &ReplicaContext<'_>) -> Result<Evidence, StepOutc
         Some(snapshot) if snapshot.repository.removed_at.is_some() => {
             return Ok(Evidence::default());
         }
+        Some(snapshot) if is_quarantined && !ctx.rules.allow(ctx.destination_id()) => {
+            let allowed = confirm_other_replicas(ctx, &snapshot, ctx.destination_id()).await?;
+            let required = snapshot.repository.replication_factor;
+            if allowed.len() < usize::try_from(required).unwrap_or(usize::MAX) {
+                return Err(StepOutcome::Unavailable(format!(
+                    "the copy may still be needed: {} of {required} required replicas are healthy \
+                     and allowed by the strict rules",
+                    allowed.len()
+                )));
+            }
+            allowed
+        }
         Some(snapshot) if is_quarantined => {
             confirm_replicas(ctx, &snapshot, readable_replicas(&snapshot)).await?
         }

@@ -14,13 +14,18 @@ use trued_model::id::FileserverId;
 use trued_rpc::CallError;
 
 /// Returns the other replicas that count towards the replication factor and whose agents currently
-/// report the authoritative checksum.
+/// report the authoritative checksum. Only allowed replicas can replace one that a strict rule
+/// forbids.
 pub(super) async fn confirm_other_replicas(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
     fileserver_id: FileserverId,
 ) -> Result<Vec<FileserverId>, StepOutcome> {
-    let others = snapshot.replicas.iter().filter(|replica| replica.fileserver_id != fileserver_id);
+    let is_allowed = ctx.rules.allow(fileserver_id);
+    let others = snapshot.replicas.iter().filter(|replica| {
+        replica.fileserver_id != fileserver_id
+            && (is_allowed || ctx.rules.allow(replica.fileserver_id))
+    });
     let endpoints = others.filter_map(|replica| {
         Some((replica.fileserver_id, endpoint_if_counted(snapshot, replica)?))
     });

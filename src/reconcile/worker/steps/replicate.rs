@@ -36,6 +36,7 @@ async fn retain_leaving(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot)
     let db = &ctx.worker.database;
     let id = ctx.repository;
     let destination = ctx.destination_id();
+    ctx.rules.require_allowed(destination)?;
     for round in 1..=ctx.worker.settings.max_rounds {
         match reinstate(db, id, destination, ctx.epoch()).await? {
             WriteOutcome::Written => {
@@ -62,8 +63,9 @@ pub(super) async fn create_replica(
     snapshot: &RepositorySnapshot,
     leaving: Option<FileserverId>,
 ) -> StepResult {
-    abandon_incomplete(ctx, snapshot).await?;
     let destination = ctx.destination_id();
+    ctx.rules.require_allowed(destination)?;
+    abandon_incomplete(ctx, snapshot).await?;
     let recorded =
         begin_copy(&ctx.worker.database, ctx.repository, destination, ctx.epoch()).await?;
     require_written(recorded)?;

@@ -24,7 +24,9 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
 }
 
 async fn resume_creation(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
-    if is_complete(ctx, snapshot).await? {
+    let fileserver_id = ctx.destination_id();
+    let is_allowed = ctx.rules.allow(fileserver_id);
+    if is_allowed && is_complete(ctx, snapshot).await? {
         let message = if replicate::publish(ctx, None, None).await? {
             "the replica was complete and is now live"
         } else {
@@ -32,11 +34,11 @@ async fn resume_creation(ctx: &ReplicaContext<'_>, snapshot: &RepositorySnapshot
         };
         return Ok(StepOutcome::succeeded(message));
     }
-    let fileserver_id = ctx.destination_id();
     require_written(
         abandon_copy(&ctx.worker.database, ctx.repository, fileserver_id, ctx.epoch()).await?,
     )?;
-    Ok(StepOutcome::succeeded("the replica was incomplete and has been abandoned"))
+    let problem = if is_allowed { "incomplete" } else { "forbidden by a strict rule" };
+    Ok(StepOutcome::succeeded(format!("the replica was {problem} and has been abandoned")))
 }
 
 async fn is_complete(

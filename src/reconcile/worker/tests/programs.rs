@@ -41,6 +41,7 @@ on_each_engine! {
             worker: &worker,
             attempt: &attempt,
             definitions: &validated,
+            rules: &crate::strict_rules::StrictRules::default(),
             control: &control,
             barrier: &barrier,
         };

@@ -3,7 +3,9 @@
 //!
 //! Concurrent first pushes create a single repository, because a name has only one import plan.
 
-use super::{Agreement, Creation, CreationQuota, NoQuorum, WrittenReplica, require_quorum};
+use super::{
+    Agreement, Creation, CreationQuota, NoQuorum, PlacementError, WrittenReplica, require_quorum,
+};
 use crate::push::CreationFailure;
 use futures::future::join_all;
 use std::sync::Arc;
@@ -13,6 +15,7 @@ use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings};
 use trued_model::ByteSize;
 use trued_model::fleet::{DiskState, Fileserver, ObjectFormat, is_repository_name};
 use trued_model::id::FileserverId;
+use trued_model::labels::Labels;
 use trued_model::placement::{NewRepository, Placement};
 use trued_rpc::AgentClient;
 
@@ -49,6 +52,9 @@ pub enum CreateError {
         "{available} of {replication_factor} replicas can be created, {needed} required: try again"
     )]
     TooFewReplicas { available: usize, replication_factor: u32, needed: u32 },
+    /// A strict placement rule prevents it, or might.
+    #[error("the repository cannot be created: {0}; tell an operator")]
+    PlacementRule(PlacementError),
     #[error("{0} is being imported: try again when the import has finished")]
     ImportInProgress(String),
     #[error("cannot create the repository: the database is down")]
@@ -65,6 +71,15 @@ impl From<NoQuorum> for CreateError {
     }
 }
 
+impl From<PlacementError> for CreateError {
+    fn from(error: PlacementError) -> Self {
+        match error {
+            PlacementError::NoQuorum(no_quorum) => no_quorum.into(),
+            error => Self::PlacementRule(error),
+        }
+    }
+}
+
 impl From<CreateError> for CreationFailure {
     fn from(error: CreateError) -> Self {
         match error {
@@ -73,6 +88,7 @@ impl From<CreateError> for CreationFailure {
             | CreateError::QuotaExceeded(_) => Self::Rejected(error.to_string()),
             CreateError::DiskFull
             | CreateError::TooFewReplicas { .. }
+            | CreateError::PlacementRule(_)
             | CreateError::ImportInProgress(_)
             | CreateError::Database(_) => Self::Unavailable(error.to_string()),
         }
@@ -103,13 +119,17 @@ impl RepositoryCreator {
             object_format,
             replication_factor: fleet_settings::default_replication_factor(db).await?,
             bytes: ByteSize::ZERO,
+            labels: Labels::default(),
         };
 
         let fleet = fileservers::all(db).await?;
-        let mut creation = Creation::new(repository, &*self.placement, &fleet);
-        let chosen = creation.place(Vec::new()).map_err(|no_quorum| {
+        let mut creation = Creation::new(repository, &*self.placement, &fleet).await?;
+        let chosen = creation.place(Vec::new()).map_err(|error| {
             let is_full = fleet.iter().any(|server| server.disk_state == DiskState::Full);
-            if is_full { CreateError::DiskFull } else { no_quorum.into() }
+            match error {
+                PlacementError::NoQuorum(_) if is_full => CreateError::DiskFull,
+                error => error.into(),
+            }
         })?;
 
         // A failure after this point counts too, because it can leave a plan and replicas behind.
@@ -122,6 +142,7 @@ impl RepositoryCreator {
             return Err(CreateError::ImportInProgress(name.to_owned()));
         }
 
+        creation.adopt(&import).await?;
         let replaced =
             creation.replace_unusable(&import, |server| self.placement.accepts_replicas(server))?;
         if let Some(fileservers) = replaced {
@@ -132,8 +153,8 @@ impl RepositoryCreator {
             import.fileservers = fileservers;
         }
 
-        match unless_exists(self.create_with_fallback(creation, &import, &fleet).await)? {
-            Some(created) => self.finish(&import, &created, user).await,
+        match unless_exists(self.create_with_fallback(&mut creation, &import, &fleet).await)? {
+            Some(created) => self.finish(&creation, &import, &created, user).await,
             None => Ok(()),
         }
     }
@@ -141,6 +162,7 @@ impl RepositoryCreator {
     /// Makes the repository visible and audits its creation, unless another push already has.
     async fn finish(
         &self,
+        creation: &Creation<'_>,
         import: &Import,
         created: &[WrittenReplica],
         user: &str,
@@ -161,6 +183,8 @@ impl RepositoryCreator {
         if unless_exists(finished)?.is_none() {
             return Ok(());
         }
+
+        creation.record_restriction(db, import.id).await;
 
         let event = audit::AuditEvent {
             actor: user,
@@ -187,7 +211,7 @@ impl RepositoryCreator {
     /// would reject the next push too.
     async fn create_with_fallback(
         &self,
-        mut creation: Creation<'_>,
+        creation: &mut Creation<'_>,
         import: &Import,
         fleet: &[Fileserver],
     ) -> trued_db::Result<Vec<WrittenReplica>> {

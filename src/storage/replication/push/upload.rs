@@ -685,6 +685,7 @@ mod tests {
                     keys: Vec::new(),
                 },
                 rack: RackId(id),
+                zone: None,
                 state: ReplicaState::Live,
                 in_sync: true,
                 intent: Intent::Serve,

@@ -11,6 +11,7 @@ use super::{GitCall, GitError, GitResponse, Rejection};
 use crate::RouterSettings;
 use crate::lfs::LfsContext;
 use crate::metrics::RouterMetrics;
+use crate::recent_reads::RecentReads;
 use crate::route_cache::{DatabaseDown, RouteCache};
 
 const LOOKUP_FAILED_MESSAGE: &str = "cannot look up the repository: the database is down";
@@ -22,6 +23,7 @@ pub(crate) struct Dispatcher {
     pub(crate) route_cache: Arc<RouteCache>,
     pub(crate) creator: RepositoryCreator,
     pub(crate) reads: Arc<ReadRouter>,
+    pub(crate) recent_reads: Arc<RecentReads>,
     pub(crate) push_coordinator: Arc<PushCoordinator>,
     pub(crate) metrics: Arc<RouterMetrics>,
     pub(crate) lfs: Option<Arc<LfsContext>>,

@@ -110,6 +110,7 @@ impl Dispatcher {
                 json!({ "transfer": "basic", "objects": objects })
             }
             LfsCall::Download(object, offset) => {
+                self.recent_reads.add(route.id);
                 let buffers =
                     memory.reserve(client, lfs.store.url().download_memory(object.size))?;
                 let body = stored.download(object, offset).await?;

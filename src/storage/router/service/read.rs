@@ -73,6 +73,8 @@ impl Dispatcher {
         options: &GitReadOptions,
         replay: Option<ReplayableBody>,
     ) -> Result<GitResponse, Rejection> {
+        // Even a read that fails shows that someone needs the repository.
+        self.recent_reads.add(route.id);
         let requested_at = Instant::now();
         let mut guard = ReadGuard::new(Arc::clone(&self.metrics));
         let is_advertisement = replay.is_none();

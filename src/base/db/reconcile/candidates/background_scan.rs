@@ -4,6 +4,9 @@
 //! counts are corrected when its batch starts. A violation that a goal finds in the batch but the
 //! view missed is counted as drift, and its repository remains a candidate while it has an open
 //! finding.
+//!
+//! The scan also applies a change of a rack's zone to `uneven_from`, and so paces the moves that
+//! follow.
 
 use std::time::Duration;
 
@@ -66,11 +69,11 @@ pub async fn advance(db: &Database, size: i64, period: Duration) -> Result<Optio
     let until = find_batch_end(db, after, size.max(1)).await?;
 
     let mut corrected = 0;
+    let mut checked_until = after;
     for _ in 0..MAX_CORRECTION_BATCHES {
-        let incorrect = find_miscounted(db, after, until).await?;
-        if incorrect.0.is_empty() {
-            break;
-        }
+        let incorrect = find_miscounted(db, checked_until, until).await?;
+        let Some(&last) = incorrect.0.last() else { break };
+        checked_until = last;
         corrected += retry_conflicts(|| correct_counts(db, &incorrect)).await?;
     }
 
@@ -121,22 +124,35 @@ async fn find_batch_end(db: &Database, after: i64, size: i64) -> Result<i64> {
 }
 
 /// Returns repositories in the range whose cached counts differ from their replicas. Takes no
-/// locks, so the result may be outdated.
+/// locks, so the result may be outdated. The view `zone_evenness` is too slow for a whole batch, so
+/// the query repeats its formula.
 async fn find_miscounted(db: &Database, after: i64, until: i64) -> Result<Ids> {
     db.read(
         r"/* candidates::miscounted */
-          SELECT p.id
-            FROM repositories p
-            LEFT JOIN replicas r
-              ON r.repository_id = p.id
-             AND r.repository_id > $1
-             AND r.repository_id <= $2
-            LEFT JOIN fileservers f ON f.id = r.fileserver_id
-           WHERE p.id > $1 AND p.id <= $2
-           GROUP BY p.id, p.replica_count, p.rack_count
-          HAVING count(r.fileserver_id) <> p.replica_count
-              OR count(DISTINCT f.rack_id) <> p.rack_count
-           ORDER BY p.id
+          SELECT id
+            FROM (SELECT p.id, p.replica_count, p.rack_count, p.uneven_from,
+                         count(r.fileserver_id) AS in_zone,
+                         count(DISTINCT f.rack_id) AS racks
+                    FROM repositories p
+                    LEFT JOIN replicas r
+                      ON r.repository_id = p.id
+                     AND r.repository_id > $1
+                     AND r.repository_id <= $2
+                    LEFT JOIN fileservers f ON f.id = r.fileserver_id
+                    LEFT JOIN racks k ON k.id = f.rack_id
+                   WHERE p.id > $1 AND p.id <= $2
+                   GROUP BY p.id, k.zone) AS z
+           GROUP BY id
+          HAVING sum(in_zone) <> max(replica_count)
+              OR sum(racks) <> max(rack_count)
+              OR COALESCE(max(uneven_from), 0)
+                   <> CASE
+                        WHEN max(in_zone) < 2 THEN 0
+                        WHEN NOT EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL) THEN 0
+                        WHEN max(in_zone) - min(in_zone) >= 2 THEN count(*)
+                        ELSE count(*) + 1
+                      END
+           ORDER BY id
            LIMIT $3",
     )
     .bind(after)
@@ -194,6 +210,23 @@ async fn correct_counts(db: &Database, incorrect: &Ids) -> Result<i64> {
            WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)",
     );
     let corrected = tx.query(sql).bind(incorrect).execute().await.sql_context(context)?;
+
+    // This is not drift: no trigger updates the column when a rack changes its zone.
+    let sql = tx.engine().sql(
+        r"/* candidates::correct_evenness, sqlite */
+          UPDATE repositories
+             SET uneven_from = (SELECT u.uneven_from
+                                  FROM zone_evenness u
+                                 WHERE u.repository_id = repositories.id)
+           WHERE id IN (SELECT value FROM json_each($1))",
+        r"/* candidates::correct_evenness, postgres */
+          UPDATE repositories
+             SET uneven_from = (SELECT u.uneven_from
+                                  FROM zone_evenness u
+                                 WHERE u.repository_id = repositories.id)
+           WHERE id = ANY($1)",
+    );
+    tx.query(sql).bind(incorrect).execute().await.sql_context(context)?;
     tx.commit().await?;
     Ok(i64::try_from(corrected).unwrap_or(i64::MAX))
 }

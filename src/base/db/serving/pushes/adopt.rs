@@ -9,7 +9,7 @@ use super::{ClosedState, MAX_EPOCH, advance_version, close_batched, next_epoch};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
 use crate::repositories::lock_live;
-use crate::{Database, Result, SqlContext, push_events};
+use crate::{Database, Result, SqlContext, webhook_events};
 
 /// Requests that the replica on `from` become authoritative, replacing any earlier request.
 pub async fn request_adoption(
@@ -217,7 +217,7 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
         return Ok(false);
     }
     make_authoritative(&mut tx, adoption).await?;
-    push_events::add_adoption(&mut tx, adoption.repository).await?;
+    webhook_events::add_adoption(&mut tx, adoption.repository).await?;
     tx.commit().await?;
     Ok(true)
 }
@@ -292,6 +292,14 @@ pub(crate) async fn make_authoritative(tx: &mut Tx, adoption: &Adoption<'_>) -> 
         .sql_context(context)?;
 
     // A size of zero keeps the recorded sizes.
-    advance_version(tx, *repository, *next_version_number, checksum, &matching, ByteSize::ZERO)
-        .await
+    advance_version(
+        tx,
+        *repository,
+        *next_version_number,
+        checksum,
+        &matching,
+        ByteSize::ZERO,
+        false,
+    )
+    .await
 }

@@ -175,7 +175,17 @@ async fn try_close(
     }
     let version = push.base_version + 1;
     let matching = Ids::of(matching);
-    advance_version(&mut tx, push.repository, version, checksum, &matching, ByteSize::ZERO).await?;
+    let is_push = matches!(state, ClosedState::Committed);
+    advance_version(
+        &mut tx,
+        push.repository,
+        version,
+        checksum,
+        &matching,
+        ByteSize::ZERO,
+        is_push,
+    )
+    .await?;
     tx.commit().await?;
     Ok(true)
 }

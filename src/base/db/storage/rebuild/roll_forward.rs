@@ -10,7 +10,7 @@ use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
 use crate::pushes::{Adoption, make_authoritative};
 use crate::repositories::lock_live;
-use crate::{Database, Result, SqlContext, push_events};
+use crate::{Database, Result, SqlContext, webhook_events};
 
 /// The state on disk of a repository that has a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,7 +79,7 @@ async fn apply(tx: &mut Tx, row: &Repository, change: &RollForward, actor: &str)
         };
         make_authoritative(tx, &adoption).await?;
         if version > row.version {
-            push_events::add_adoption(tx, found.id).await?;
+            webhook_events::add_adoption(tx, found.id).await?;
         }
     } else if tracked == 0 {
         return Ok(());
@@ -171,6 +171,7 @@ async fn catch_up(
         r"/* rebuild::catch_up */
           UPDATE repositories
              SET bytes = $2,
+                 last_used_at = (SELECT now FROM clock),
                  lfs_verified_at = 0,
                  push_epoch = CASE WHEN push_epoch < $3 THEN $3 ELSE push_epoch END,
                  repair_epoch = CASE WHEN repair_epoch < $4 THEN $4 ELSE repair_epoch END,

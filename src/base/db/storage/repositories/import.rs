@@ -11,6 +11,8 @@ use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::{ObjectFormat, Repository, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::labels::{LabelChange, Labels};
+use trued_model::placement::NewRepository;
 use trued_model::sql::EngineRow;
 
 use super::{check_replication_factor, lock};
@@ -29,11 +31,14 @@ pub struct Import {
     pub bytes: ByteSize,
     /// Fileservers chosen for the replicas.
     pub fileservers: Vec<FileserverId>,
+    /// The labels that the repository starts with.
+    pub labels: Labels,
 }
 
 impl<R: EngineRow> sqlx::FromRow<'_, R> for Import {
     fn from_row(row: &R) -> sqlx::Result<Self> {
         let Json(fileservers) = row.read("fileserver_ids")?;
+        let Json(labels) = row.read("labels")?;
         Ok(Self {
             id: row.read("id")?,
             name: row.read("name")?,
@@ -41,15 +46,13 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for Import {
             replication_factor: row.read_u32("replication_factor")?,
             bytes: row.read("bytes")?,
             fileservers,
+            labels,
         })
     }
 }
 
-/// Records and returns an import with a new ID. If an import of this name is in progress, returns
-/// it unchanged.
-///
-/// # Errors
-/// Fails if a repository has this name or the replication factor is out of range.
+/// Begins the import of a repository without labels.
+#[cfg(any(test, feature = "test-util"))]
 pub async fn plan_import(
     db: &Database,
     name: &str,
@@ -58,6 +61,28 @@ pub async fn plan_import(
     bytes: ByteSize,
     fileservers: &[FileserverId],
 ) -> Result<Import> {
+    let repository = NewRepository {
+        name: name.to_owned(),
+        object_format: format,
+        replication_factor,
+        bytes,
+        labels: Labels::default(),
+    };
+    begin_import(db, &repository, fileservers).await
+}
+
+/// Records and returns an import with a new ID. If an import of this name is in progress, returns
+/// that. It gains the labels if it has the same object format, and is otherwise unchanged.
+///
+/// # Errors
+/// Fails if a repository has this name or the replication factor is out of range.
+pub async fn begin_import(
+    db: &Database,
+    repository: &NewRepository,
+    fileservers: &[FileserverId],
+) -> Result<Import> {
+    let NewRepository { object_format, replication_factor, bytes, .. } = *repository;
+    let name = repository.name.as_str();
     check_replication_factor(replication_factor)?;
     let context = "planning an import";
     let mut tx = Tx::begin(db).await?;
@@ -67,7 +92,7 @@ pub async fn plan_import(
     let existing: Option<Import> = tx
         .query(
             r"/* repositories::import_of_name */
-              SELECT id, name, object_format, replication_factor, bytes, fileserver_ids
+              SELECT id, name, object_format, replication_factor, bytes, fileserver_ids, labels
                 FROM imports
                WHERE name = $1",
         )
@@ -76,6 +101,9 @@ pub async fn plan_import(
         .await
         .sql_context(context)?;
     if let Some(import) = existing {
+        if import.object_format == object_format {
+            return add_labels(tx, import, &repository.labels).await;
+        }
         return Ok(import);
     }
 
@@ -83,16 +111,18 @@ pub async fn plan_import(
     tx.query(
         r"/* repositories::plan_import */
           INSERT INTO imports
-                 (id, name, object_format, replication_factor, bytes, fileserver_ids, created_at)
-          SELECT $1, $2, $3, $4, $5, $6, now
+                 (id, name, object_format, replication_factor, bytes, fileserver_ids, labels,
+                  created_at)
+          SELECT $1, $2, $3, $4, $5, $6, $7, now
             FROM clock",
     )
     .bind(id)
     .bind(name)
-    .bind(format)
+    .bind(object_format)
     .bind(i64::from(replication_factor))
     .bind(bytes)
     .bind(Json(fileservers))
+    .bind(Json(&repository.labels))
     .execute()
     .await
     .sql_context(context)?;
@@ -101,11 +131,37 @@ pub async fn plan_import(
     Ok(Import {
         id,
         name: name.to_owned(),
-        object_format: format,
+        object_format,
         replication_factor,
         bytes,
         fileservers: fileservers.to_vec(),
+        labels: repository.labels.clone(),
     })
+}
+
+/// Keeps the import's other labels, because a placement rule may depend on one that the command
+/// which resumes it omits.
+async fn add_labels(mut tx: Tx, import: Import, added: &Labels) -> Result<Import> {
+    let change = LabelChange { set: added.clone(), ..LabelChange::default() };
+    let labels = change.apply(&import.labels).map_err(|error| {
+        DatabaseError::Rejected(format!("cannot label {}: {error}", import.name))
+    })?;
+    if labels == import.labels {
+        return Ok(import);
+    }
+    tx.query(
+        r"/* repositories::label_import */
+          UPDATE imports
+             SET labels = $2
+           WHERE id = $1",
+    )
+    .bind(import.id)
+    .bind(Json(&labels))
+    .execute()
+    .await
+    .sql_context("labelling an import")?;
+    tx.commit().await?;
+    Ok(Import { labels, ..import })
 }
 
 /// Allocates a repository ID: the milliseconds since `repository_id_origin`.
@@ -212,7 +268,7 @@ fn import_not_found(id: RepositoryId) -> DatabaseError {
 pub async fn find_import(db: &Database, id: RepositoryId) -> Result<Option<Import>> {
     db.read(
         r"/* repositories::import */
-          SELECT id, name, object_format, replication_factor, bytes, fileserver_ids
+          SELECT id, name, object_format, replication_factor, bytes, fileserver_ids, labels
             FROM imports
            WHERE id = $1",
     )
@@ -285,7 +341,7 @@ async fn try_finish(
             r"/* repositories::end_import */
               DELETE FROM imports
                WHERE id = $1
-              RETURNING id, name, object_format, replication_factor, bytes, fileserver_ids",
+              RETURNING id, name, object_format, replication_factor, bytes, fileserver_ids, labels",
         )
         .bind(id)
         .fetch_optional()
@@ -310,8 +366,8 @@ async fn try_finish(
         r"/* repositories::create */
           INSERT INTO repositories
                  (id, name, object_format, bytes, replication_factor, voter_count, version,
-                  checksum, checksum_key, created_at)
-          SELECT $1, $2, $3, $4, $5, $5, 1, $6, $7, now
+                  checksum, checksum_key, created_at, last_used_at)
+          SELECT $1, $2, $3, $4, $5, $5, 1, $6, $7, now, now
             FROM clock",
     )
     .bind(id)
@@ -325,10 +381,28 @@ async fn try_finish(
     .await
     .sql_context(context)?;
     insert_replicas(&mut tx, id, checksum, replica_sizes).await?;
+    insert_labels(&mut tx, id, &import.labels).await?;
 
     let created = lock(&mut tx, id).await?.ok_or_else(|| import_not_found(id))?;
     tx.commit().await?;
     Ok(created)
+}
+
+async fn insert_labels(tx: &mut Tx, id: RepositoryId, labels: &Labels) -> Result<()> {
+    for (key, value) in &labels.0 {
+        tx.query(
+            r"/* repositories::initial_label */
+              INSERT INTO repository_labels (repository_id, key, value)
+              VALUES ($1, $2, $3)",
+        )
+        .bind(id)
+        .bind(key)
+        .bind(value)
+        .execute()
+        .await
+        .sql_context("labelling a new repository")?;
+    }
+    Ok(())
 }
 
 /// Inserts the initial replicas and clears inventory flags raised before they were known.

@@ -11,6 +11,7 @@ fn replica(id: i64, rack: i64) -> PotentialVoter {
     PotentialVoter {
         fileserver: FileserverId(id),
         rack: RackId(rack),
+        zone: None,
         state: ReplicaState::Live,
         intent: Intent::Serve,
         counts: true,
@@ -39,6 +40,16 @@ fn prefers_countable_voters_in_distinct_racks() {
     let selection = select_voters(&replicas, 4).unwrap();
     assert_eq!(selection.voters, ids(&[3, 5, 4, 1]));
     assert_eq!(selection.followers, ids(&[2]));
+}
+
+#[test]
+fn prefers_distinct_zones_to_distinct_racks() {
+    let replicas: Vec<_> = (1..)
+        .zip(["a", "a", "a", "b", "b", "c"])
+        .map(|(id, zone)| PotentialVoter { zone: Some(zone.to_owned()), ..replica(id, id) })
+        .collect();
+    assert_eq!(select_voters(&replicas, 3).unwrap().voters, ids(&[1, 4, 6]));
+    assert_eq!(select_voters(&replicas, 5).unwrap().voters, ids(&[1, 4, 6, 2, 5]));
 }
 
 #[test]

@@ -76,7 +76,7 @@ pub(super) fn headroom_low(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let status = goal_raising(inputs, GoalHealthCode::HeadroomLow)?;
     let fileservers = format_count(status.findings, "fileserver");
     Some(Problem::new(
-        format!("not enough spare capacity to survive a rack failure (affects {fileservers})"),
-        format!("trued goal run {} shows the racks and the missing capacity", status.goal),
+        format!("not enough spare capacity to lose a zone or rack (affects {fileservers})"),
+        format!("trued goal run {} shows where capacity is missing", status.goal),
     ))
 }

@@ -108,6 +108,18 @@ pub(crate) async fn lost_lfs_examples(
     trued_db::lfs::reported_repositories(db, &status.goal, MAX_NAMES).await
 }
 
+/// Returns the strict rules that leave no destination for a copy of a last replica.
+pub(crate) async fn confining_rules(
+    db: &Database,
+    goals: &[GoalStatus],
+    codes: &BTreeMap<String, GoalHealthCode>,
+) -> Result<Vec<String>> {
+    let Some(status) = most_findings(goals, codes, GoalHealthCode::LastReplica) else {
+        return Ok(Vec::new());
+    };
+    report::availability::confining_rules(db, &status.goal).await
+}
+
 /// Returns the names of the repairs that add a missing replica or update a stale one.
 pub(crate) fn restoring_repairs(admin: &Admin) -> Vec<String> {
     let definitions = admin.definitions.current();

@@ -14,6 +14,12 @@ pub(super) fn no_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
 pub(super) fn last_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let status = goal_raising(inputs, GoalHealthCode::LastReplica)?;
     let message = repositories_having(status, "only one healthy replica left");
+    if let Some(rules) = summarize_names(inputs.confining_rules.iter().map(String::as_str)) {
+        return Some(Problem::new(
+            format!("{message}; strict placement allows no further copy ({rules})"),
+            "restore or add a fileserver that the rule allows, or relax the rule",
+        ));
+    }
     Some(Problem::new(message, format!("trued backlog --goal {}", status.goal)))
 }
 

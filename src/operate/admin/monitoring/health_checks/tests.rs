@@ -56,6 +56,7 @@ pub(crate) fn facts<'a>(
         unknown_replicas: &[],
         ahead_of_database: &[],
         lost_lfs: &[],
+        confining_rules: &[],
         recent_pushes: RecentPushCounts::default(),
         saturated: &[],
         stalled: &[],
@@ -346,6 +347,17 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
 }
 
 #[test]
+fn last_replica_names_the_rule_that_prevents_a_copy() {
+    let none = BacklogCounts::default();
+    let goals = [goal("last-replicas-safe", GoalState::Unmet, 1)];
+    let rules = ["eu-only".to_owned()];
+    let health = report(&HealthInputs { confining_rules: &rules, ..facts(&goals, &none, &[]) });
+    assert_eq!(health.level, HealthLevel::Error);
+    let message = &health.details[0].message;
+    assert!(message.ends_with("strict placement allows no further copy (eu-only)"), "{message}");
+}
+
+#[test]
 fn replica_codes_name_their_repositories() {
     let none = BacklogCounts::default();
     for name in ["last-replicas-safe", "replicas-exist"] {
@@ -486,7 +498,7 @@ fn low_headroom_is_a_mutable_warning() {
     let low = health(12);
     assert_eq!(low.level, HealthLevel::Warning);
     assert_eq!(low.codes, ["HEADROOM_LOW"]);
-    let message = "not enough spare capacity to survive a rack failure (affects 12 fileservers)";
+    let message = "not enough spare capacity to lose a zone or rack (affects 12 fileservers)";
     assert_eq!(low.details[0].message, message);
     assert!(health(0).codes.is_empty());
     assert!(!super::muted::UNMUTABLE_CODES.contains(&"HEADROOM_LOW"));

@@ -82,6 +82,8 @@ async fn change_fileservers(checker: &mut AuditChecker) {
     checker.change("PUT", "/fileservers/{name}/url", "fs-9", payload).await;
     let payload = json!({ "weight": 50, "reason": REASON });
     checker.change("PUT", "/fileservers/{name}/weight", "fs-9", payload).await;
+    let payload = json!({ "racks": ["r"], "zone": "z", "reason": REASON });
+    checker.change("POST", "/racks/zone", "", payload).await;
     let payload = json!({ "names": ["fs-9"], "set": { "disk": "hdd" }, "reason": REASON });
     checker.change("POST", "/labels/fileservers", "", payload).await;
     let payload = json!({ "intent": "quiesce", "reason": REASON });
@@ -342,7 +344,10 @@ async fn change_components_and_tokens(checker: &mut AuditChecker) {
     checker.change("POST", "/ssh-keys", "", payload).await;
     let payload = json!({ "fingerprint": super::SSH_FINGERPRINT, "reason": REASON });
     checker.change("POST", "/ssh-keys/remove", "", payload).await;
-    trued_db::push_events::subscribe(&checker.fixture.api.admin.db, "ci").await.unwrap();
+    let push = trued_model::event::FleetEventKind::Push;
+    trued_db::webhook_events::subscribe(&checker.fixture.api.admin.db, "ci", push, None)
+        .await
+        .unwrap();
     let payload = json!({ "name": "ci", "reason": REASON });
     checker.change("POST", "/webhooks/unsubscribe", "", payload).await;
 }

@@ -55,7 +55,7 @@ fn render_open(row: &BacklogRow, now: Timestamp) -> String {
     let _ = writeln!(text, "OPENED      {}", format_timestamp(row.opened_at, now));
     let repair = match &row.repair {
         Some(repair) => format!("{repair}, {}", row.state),
-        None => "none (report only)".to_owned(),
+        None => format!("none ({})", row.reported_as()),
     };
     let _ = writeln!(text, "REPAIR      {repair}, priority {}", row.priority);
     if let Some(wait_description) = wait_description(row, now) {

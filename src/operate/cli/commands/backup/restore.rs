@@ -1,5 +1,5 @@
-//! `trued backup restore`. Each repository is assembled and verified locally, imported, and then
-//! given its labels and LFS objects. Every step can be repeated, so a rerun resumes.
+//! `trued backup restore`. Each repository is assembled and verified locally, imported with its
+//! labels, and given its LFS objects. Every step can be repeated, so a rerun resumes.
 
 use super::{BackupSourceArgs, History, LIST_HINT, Source};
 use crate::args::{
@@ -436,6 +436,7 @@ impl Restorer<'_> {
                     path,
                     name,
                     Some(replicas),
+                    &manifest.info.labels,
                     &args.change,
                     self.git_memory,
                 ))
@@ -521,7 +522,7 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    /// Adds the LFS objects, and the labels that the repository lacks.
+    /// Adds the LFS objects, and the labels that an existing repository lacks.
     async fn complete(
         &self,
         backup: &RepositoryBackup,
@@ -531,7 +532,7 @@ impl Restorer<'_> {
         objects: &[(LfsObject, PointId)],
     ) -> anyhow::Result<()> {
         let mut set = manifest.info.labels;
-        set.0.retain(|key, _| existing.is_none_or(|found| !found.labels.0.contains_key(key)));
+        set.0.retain(|key, _| existing.is_some_and(|found| !found.labels.0.contains_key(key)));
         if !set.is_empty() {
             let request = LabelRequest {
                 names: vec![name.to_owned()],

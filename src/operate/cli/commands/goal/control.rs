@@ -22,6 +22,9 @@ pub struct GoalOverrideArgs {
     /// Evaluation schedule, as a cron expression with seconds, in UTC.
     #[arg(long, value_parser = validate_schedule, value_name = "CRON")]
     pub schedule: Option<String>,
+    /// Times at which repairs may start, such as 'SAT,SUN 22:00-06:00 Europe/Berlin', or none.
+    #[arg(long, value_name = "WINDOW")]
+    pub window: Option<String>,
     /// Circuit breaker threshold: a count or percentage of findings above which new repairs are
     /// blocked, or none.
     #[arg(long = "breaker-threshold", value_name = "THRESHOLD")]
@@ -29,7 +32,7 @@ pub struct GoalOverrideArgs {
     /// Override a parameter of the goal; may be repeated.
     #[arg(long = "param", value_name = "NAME=VALUE", value_parser = validate_param)]
     pub params: Vec<String>,
-    /// Remove an override: mode, schedule, breaker or param.NAME; may be repeated.
+    /// Remove an override: mode, schedule, window, breaker or param.NAME; may be repeated.
     #[arg(long, value_name = "KEY")]
     pub unset: Vec<String>,
 }
@@ -41,8 +44,12 @@ impl GoalOverrideArgs {
         reason: String,
         dry_run: bool,
     ) -> Result<SetOverridesRequest, CliError> {
-        let settings =
-            [("mode", self.mode), ("schedule", self.schedule), ("breaker", self.breaker)];
+        let settings = [
+            ("mode", self.mode),
+            ("schedule", self.schedule),
+            ("window", self.window),
+            ("breaker", self.breaker),
+        ];
         let mut set = Vec::new();
         for (key, value) in settings {
             if let Some(value) = value {

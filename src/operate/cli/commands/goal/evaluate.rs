@@ -171,6 +171,7 @@ mod tests {
 
     fn goal(state: GoalState) -> GoalSummary {
         GoalSummary {
+            group: trued_api_types::GoalGroup::Own,
             no_subjects: false,
             name: "a".into(),
             state,

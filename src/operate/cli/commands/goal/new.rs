@@ -44,7 +44,7 @@ struct NewFile<'a> {
 pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow::Result<Exit> {
     let template = GoalTemplate::new(name, args.subject).ok_or_else(|| {
         CliError::usage("there is no template for goals about keys; write the goal by hand")
-            .hint("see the `subject: key` recipes in docs/how-to/write-a-goal.md")
+            .hint("see the `subject: key` example in docs/how-to/write-a-goal.md")
     })?;
     let files::NewGoalPaths { file, fixture } =
         files::paths_for_new_goal(&files::editable_directory(global), name)?;

@@ -4,7 +4,9 @@ use crate::args::GlobalArgs;
 use crate::client::ApiClient;
 use crate::failure::Exit;
 use crate::output::{self, format_duration, format_optional_timestamp, truncate};
-use trued_api_types::{GetGoal, GoalDetails, GoalPause, GoalSummary, ListGoals, OverrideDetails};
+use trued_api_types::{
+    GetGoal, GoalDetails, GoalGroup, GoalPause, GoalSummary, ListGoals, OverrideDetails,
+};
 use trued_model::goal::Severity;
 use trued_model::humanize::pluralize;
 use trued_model::{Millis, Timestamp};
@@ -13,12 +15,34 @@ use trued_runtime::clock;
 /// Maximum width of an error in the goal table, in characters.
 const ERROR_WIDTH: usize = 72;
 
-pub(super) async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
+pub(super) async fn list(global: &GlobalArgs, all: bool) -> anyhow::Result<Exit> {
     let list = ApiClient::new(global)?.call(ListGoals).await?;
-    output::print_value(global.output, &list, || {
-        goals_table(list.goals.iter().map(|goal| &goal.row))
-    })?;
+    let goals: Vec<_> = list.goals.iter().map(|goal| &goal.row).collect();
+    output::print_value(global.output, &list, || render_groups(&goals, all))?;
     Ok(Exit::Done)
+}
+
+/// Renders one table per group. Without `all`, engine internals that are met are only counted.
+fn render_groups(goals: &[&GoalSummary], all: bool) -> String {
+    let is_shown =
+        |goal: &GoalSummary| all || goal.group != GoalGroup::Internal || goal.is_notable();
+    let mut sections = Vec::new();
+    for group in GoalGroup::ALL {
+        let shown: Vec<_> =
+            goals.iter().copied().filter(|goal| goal.group == group && is_shown(goal)).collect();
+        if !shown.is_empty() {
+            sections.push(format!("{}\n{}", group.title(), goals_table(shown.into_iter())));
+        }
+    }
+
+    let hidden = goals.iter().filter(|goal| !is_shown(goal)).count();
+    if hidden > 0 {
+        sections.push(format!("Engine internals that are met: {hidden} (trued goal list --all)"));
+    }
+    if sections.is_empty() {
+        return goals_table(std::iter::empty());
+    }
+    sections.join("\n\n")
 }
 
 pub(super) fn goals_table<'a>(goals: impl Iterator<Item = &'a GoalSummary>) -> String {
@@ -95,6 +119,7 @@ fn render(goal: &GoalDetails, now: Timestamp) -> String {
         format!("file      {}", goal.path.clone().unwrap_or_else(dash)),
     ];
 
+    lines.extend(goal.window.iter().map(|window| format!("window    {window}")));
     lines.extend(goal.population.iter().map(|population| format!("covers    {population}")));
     for param in &goal.params {
         lines.push(format!("param     {}", format_effective_param(param, &goal.settings)));
@@ -155,6 +180,7 @@ mod tests {
 
     fn goal(name: &str, error: Option<String>) -> GoalSummary {
         GoalSummary {
+            group: GoalGroup::Own,
             no_subjects: false,
             name: name.into(),
             state: GoalState::Unknown,
@@ -199,6 +225,25 @@ mod tests {
         assert_eq!(format_effective_param("mode = 1GiB", &settings), "mode = 1GiB");
         let lines = format_overrides(&settings[..2]);
         assert_eq!(lines, ["override: param.size = 2GiB (set by a)"]);
+    }
+
+    #[test]
+    fn list_puts_own_goals_first_and_counts_met_internals() {
+        let of = |name: &str, group, state| GoalSummary { group, state, ..goal(name, None) };
+        let goals = [
+            of("a-quiet", GoalGroup::Internal, GoalState::Met),
+            of("b-unmet", GoalGroup::Internal, GoalState::Unmet),
+            of("c-tunable", GoalGroup::Tunable, GoalState::Met),
+            of("d-mine", GoalGroup::Own, GoalState::Met),
+        ];
+        let goals: Vec<_> = goals.iter().collect();
+        let text = render_groups(&goals, false);
+        let positions = ["d-mine", "c-tunable", "b-unmet"].map(|name| text.find(name).unwrap());
+        assert!(positions.is_sorted() && !text.contains("a-quiet"), "{text}");
+        assert!(text.ends_with("that are met: 1 (trued goal list --all)"), "{text}");
+
+        let text = render_groups(&goals, true);
+        assert!(text.contains("a-quiet") && !text.contains("--all"), "{text}");
     }
 
     #[test]

@@ -35,6 +35,7 @@ use trued_api_types::{
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::humanize::format_count;
+use trued_model::labels::{LabelChange, Labels};
 use trued_rpc::{CallError, Importer};
 use trued_upstream::lfs::find_pointers;
 use trued_upstream::{Upstream, UpstreamUrl};
@@ -69,8 +70,26 @@ pub struct ImportArgs {
     /// Replication factor. Defaults to the value of `trued repo default-replicas`.
     #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
     pub replicas: Option<u32>,
+    /// Label to create each repository with, so that placement rules see it. Can be repeated.
+    #[arg(long = "label", value_name = "KEY[=VALUE]")]
+    pub labels: Vec<String>,
     #[command(flatten)]
     pub change: ChangeArgs,
+}
+
+/// Parses the values of `--label`.
+pub(super) fn parse_labels(arguments: &[String]) -> Result<Labels, CliError> {
+    if arguments.is_empty() {
+        return Ok(Labels::default());
+    }
+    let change =
+        LabelChange::parse(arguments).map_err(|error| CliError::usage(error.to_string()))?;
+    if let Some(key) = change.remove.first() {
+        return Err(CliError::usage(format!(
+            "--label {key}-: a new repository has no label to remove"
+        )));
+    }
+    Ok(change.set)
 }
 
 /// State shared by all imports of one command.
@@ -79,6 +98,7 @@ struct ImportSession<'a> {
     importer: Importer,
     git: &'a source::SourceGit,
     replicas: Option<u32>,
+    labels: &'a Labels,
     change: &'a ChangeArgs,
     skip_lfs: bool,
 }
@@ -89,13 +109,15 @@ pub(crate) async fn import_local(
     path: &Path,
     name: &str,
     replicas: Option<u32>,
+    labels: &Labels,
     change: &ChangeArgs,
     git_memory: Option<ByteSize>,
 ) -> anyhow::Result<()> {
     let client = client.clone();
     let importer = Importer::new()?;
     let git = source::SourceGit::new()?.with_memory_limit(git_memory);
-    let session = ImportSession { client, importer, git: &git, replicas, change, skip_lfs: true };
+    let session =
+        ImportSession { client, importer, git: &git, replicas, labels, change, skip_lfs: true };
     session.import_path(path, name, None).await?;
     Ok(())
 }
@@ -124,6 +146,7 @@ async fn import_all(
     paths: &[PathBuf],
     urls: &[UpstreamUrl],
 ) -> anyhow::Result<Exit> {
+    let labels = parse_labels(&args.labels)?;
     let find::FoundRepositories { repositories, skipped } = find::search(paths)?;
     let local_count = repositories.len();
     let named = name_sources(args, repositories, urls)?;
@@ -133,6 +156,7 @@ async fn import_all(
         importer: Importer::new()?,
         git,
         replicas: args.replicas,
+        labels: &labels,
         change: &args.change,
         skip_lfs: args.skip_lfs,
     };
@@ -233,9 +257,11 @@ pub async fn create(
     name: &str,
     format: ObjectFormat,
     replication_factor: Option<u32>,
+    labels: Labels,
     change: &ChangeArgs,
 ) -> anyhow::Result<Exit> {
-    if let Some(created) = create_empty(global, name, format, replication_factor, change).await? {
+    let created = create_empty(global, name, format, replication_factor, labels, change).await?;
+    if let Some(created) = created {
         output::print_value(global.output, &created, || super::render(&created))?;
     }
     Ok(Exit::Done)
@@ -247,6 +273,7 @@ pub(crate) async fn create_empty(
     name: &str,
     format: ObjectFormat,
     replication_factor: Option<u32>,
+    labels: Labels,
     change: &ChangeArgs,
 ) -> anyhow::Result<Option<RepositoryDetails>> {
     let client = ApiClient::new(global)?;
@@ -258,6 +285,7 @@ pub(crate) async fn create_empty(
         object_format: format,
         replication_factor,
         bytes: ByteSize::ZERO,
+        labels,
         client_key: importer.public_key(),
         full: Vec::new(),
         dry_run: change.dry_run,
@@ -361,6 +389,7 @@ impl ImportSession<'_> {
             object_format: content.format,
             replication_factor: self.replicas,
             bytes: source.bytes(),
+            labels: self.labels.clone(),
             client_key: self.importer.public_key(),
             full: Vec::new(),
             dry_run: self.change.dry_run,
@@ -484,6 +513,24 @@ impl ImportSession<'_> {
         self.client.upload(CompareRefs::new(name), &query, text.into()).await
     }
 
+    /// Fails if an existing repository lacks a requested label, because its replicas were placed
+    /// without it.
+    async fn require_labels(&self, name: &str) -> anyhow::Result<()> {
+        if self.labels.is_empty() {
+            return Ok(());
+        }
+        let existing = self.client.call(GetRepository::new(name)).await?.labels;
+        if self.labels.0.iter().all(|(key, value)| existing.0.get(key) == Some(value)) {
+            return Ok(());
+        }
+        let message = format!(
+            "repository {name:?} already exists without the labels {}; set them with `trued repo \
+             label`",
+            self.labels
+        );
+        Err(CliError::new(Exit::Failed, message).into())
+    }
+
     /// Compares the source with an existing repository of the same name.
     async fn compare_existing(
         &self,
@@ -494,6 +541,7 @@ impl ImportSession<'_> {
         if !compared.exists {
             return Ok(ExistingRepository::Absent);
         }
+        self.require_labels(name).await?;
         if compared.same {
             return Ok(ExistingRepository::Same);
         }

@@ -16,6 +16,7 @@ fn render(status: &FleetStatus, now: Timestamp) -> String {
 
 fn status() -> FleetStatus {
     let goal = |name: &str, state, findings, error: Option<&str>| GoalSummary {
+        group: trued_api_types::GoalGroup::Own,
         no_subjects: false,
         name: name.into(),
         state,
@@ -30,6 +31,7 @@ fn status() -> FleetStatus {
     let server = |name: &str, health, counts| FileserverSummary {
         name: name.into(),
         rack: "rack-1".into(),
+        zone: None,
         intent: Intent::Serve,
         health,
         counts_for_replication: counts,

@@ -147,6 +147,46 @@ fn down_rack_trips_breaker_until_grace_period_ends() {
     );
 }
 
+/// Like [`fleet`], with six fileservers in zone `a` and two each in `b` and `c`.
+fn unequal_zones(down: i64) -> Vec<Fileserver> {
+    let mut all = fleet(10, down);
+    for (server, zone) in all.iter_mut().zip("aaaaaabbcc".chars()) {
+        server.zone = Some(zone.to_string());
+    }
+    all
+}
+
+#[test]
+fn down_zone_trips_one_breaker_that_holds_re_replication() {
+    let reachability = all_responded(10);
+    let all = unequal_zones(6);
+    assert_eq!(names(&checks(&input(&reachability, &all, at(1)), &[])), [OFFLINE, "zone:a"]);
+    assert_eq!(names(&checks(&input(&reachability, &all, at(3_600_000)), &[])), [OFFLINE]);
+    let one_rack = checks(&input(&reachability, &unequal_zones(2), at(1)), &[]);
+    assert_eq!(names(&one_rack), ["rack:rack-1"]);
+
+    let view = view(all, &[1, 7, 9]);
+    let blocker = |name| {
+        blocking_breaker(&under_replicated(1, 1), Some(Step::Replicate), &view, &[tripped(name)])
+    };
+    assert_eq!(blocker("zone:a").as_deref(), Some("zone:a"));
+    assert_eq!(blocker("zone:b"), None);
+    assert!(CircuitBreaker { clear_since: Some(at(1)), ..tripped("zone:a") }.is_resetting());
+}
+
+#[test]
+fn losing_the_largest_of_three_zones_is_no_partition_and_does_not_delay_startup() {
+    let all = unequal_zones(0);
+    let losing = |count: i64| {
+        let since: Vec<_> = (1..=count).map(|id| (id, 0)).collect();
+        with_unreachable(all_responded(10), &since)
+    };
+    assert!(names(&checks(&input(&losing(6), &all, at(1)), &[])).is_empty());
+    let restarted = Reachability { responded: ids(7..=10), ..losing(6) };
+    assert!(names(&checks(&input(&restarted, &all, at(1)), &[])).is_empty());
+    assert_eq!(names(&checks(&input(&losing(8), &all, at(1)), &[])), [PARTITIONED]);
+}
+
 #[test]
 fn mass_outage_trips_offline_breaker() {
     let reachability = all_responded(300);

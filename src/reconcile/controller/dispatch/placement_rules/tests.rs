@@ -50,7 +50,7 @@ impl Fixture {
         let checked = self.check(vec![under_replicated(1, repository)]);
         assert_eq!(checked.findings.len(), checked.rule_results.len());
         let result = checked.rule_results.into_values().flatten().next()?;
-        Some(result.forbidden.map(|set| set.iter().map(|id| id.0).collect()))
+        Some(result.error.map_or_else(|| Ok(result.forbidden.iter().map(|id| id.0).collect()), Err))
     }
 
     /// Runs rounds until the finding no longer waits.
@@ -123,6 +123,35 @@ async fn unparsable_rule_counts_as_failed() {
 }
 
 #[tokio::test]
+async fn failed_rule_forbids_what_it_last_forbade_also_after_a_restart() {
+    let mut fixture = Fixture::new().await;
+    let mut forbidden = Vec::new();
+    for condition in ["fileserver = 'fs-2'", FAILING] {
+        fixture.activate("repair", condition).await;
+        fixture.rules = PlacementRules::default();
+        assert_eq!(fixture.result(1).await.is_err(), condition == FAILING);
+        let checked = fixture.check(vec![under_replicated(1, 1)]);
+        let checked = checked.record(fixture.fleet.db(), &fixture.fileservers).await.unwrap();
+        forbidden.extend(checked.rule_results[&RepositoryId(1)][0].forbidden.iter().map(|id| id.0));
+    }
+    assert_eq!(forbidden, [2, 2]);
+}
+
+#[tokio::test]
+async fn sweep_follows_a_rule_until_it_is_turned_off() {
+    let fixture = Fixture::new().await;
+    let forbidden = "SELECT count(*) FROM forbidden_placements";
+    for (mode, expected) in [("repair", 2), ("observe", 0)] {
+        fixture.activate(mode, "fileserver = 'fs-2'").await;
+        crate::housekeeping::rule_sweep::sweep_all(&fixture.shared).await.unwrap();
+        assert_eq!(fixture.fleet.query_i64(forbidden).await, expected);
+    }
+    assert!(!restrictions::any(fixture.fleet.db()).await.unwrap());
+    let restricted = "SELECT count(*) FROM repositories WHERE restriction_id <> 0";
+    assert_eq!(fixture.fleet.query_i64(restricted).await, 0);
+}
+
+#[tokio::test]
 async fn batch_is_read_again_when_the_round_selects_other_findings() {
     let mut fixture = Fixture::new().await;
     let insert = r"
@@ -147,7 +176,7 @@ async fn move_waits_until_this_controller_enforces_its_rule() {
     let mut fixture = Fixture::new().await;
     let finding = Finding { goal: "rule".into(), ..replica_finding(1, Step::Move, 1, 1) };
     let is_unavailable = |checked: CheckedFindings| {
-        checked.rule_results.values().flatten().any(|result| result.forbidden.is_err())
+        checked.rule_results.values().flatten().any(|result| result.error.is_some())
     };
     assert!(is_unavailable(fixture.check(vec![finding.clone()])));
     fixture.activate("observe", "fileserver = 'fs-1'").await;

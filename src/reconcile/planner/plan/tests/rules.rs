@@ -1,22 +1,22 @@
 //! Tests of plans under placement rules.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use super::*;
+use crate::testing::{rule, strict_rule};
 
 const ID: RepositoryId = RepositoryId(1);
 
 /// Adds the rule `hdd`, which allows only these fileservers.
-fn allow(mut fleet: FleetView, allowed: &[i64]) -> FleetView {
-    let forbidden = fleet.fileservers.keys().filter(|id| !allowed.contains(&id.0)).copied();
-    let rule = RuleResult { goal: "hdd".into(), forbidden: Ok(Arc::new(forbidden.collect())) };
-    fleet.rule_results.entry(ID).or_default().push(rule);
+pub(super) fn allow(mut fleet: FleetView, allowed: &[i64]) -> FleetView {
+    let ids = fleet.fileservers.keys().map(|id| id.0);
+    let forbidden: Vec<i64> = ids.filter(|id| !allowed.contains(id)).collect();
+    fleet.rule_results.entry(ID).or_default().push(rule("hdd", &forbidden));
     fleet
 }
 
 /// Returns the distinct destinations or deferrals over many seeds.
-fn outcomes(fleet: &FleetView, finding: &Finding, repair: &Repair) -> Vec<String> {
+pub(super) fn outcomes(fleet: &FleetView, finding: &Finding, repair: &Repair) -> Vec<String> {
     let outcome = |seed| match plan(finding, repair, fleet, seed) {
         Ok(plan) => plan.destination_id.unwrap().0.to_string(),
         Err(deferral) => {
@@ -26,11 +26,11 @@ fn outcomes(fleet: &FleetView, finding: &Finding, repair: &Repair) -> Vec<String
     (0..40).map(outcome).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-fn additions(fleet: &FleetView) -> Vec<String> {
+pub(super) fn additions(fleet: &FleetView) -> Vec<String> {
     outcomes(fleet, &under_replicated(1, 1), &repair(Step::Replicate))
 }
 
-fn moves(fleet: &FleetView) -> Vec<String> {
+pub(super) fn moves(fleet: &FleetView) -> Vec<String> {
     outcomes(fleet, &move_from_first(None), &repair(Step::Move))
 }
 
@@ -97,7 +97,7 @@ fn last_replica_ignores_rules_only_as_last_resort() {
 #[test]
 fn unavailable_rule_defers_relocations_but_not_missing_replicas() {
     let mut fleet = allow(eight_fileservers(), &[8]);
-    let failed = RuleResult { goal: "eu".into(), forbidden: Err("timed out".into()) };
+    let failed = RuleResult { error: Some("timed out".into()), ..rule("eu", &[]) };
     fleet.rule_results.get_mut(&ID).unwrap().push(failed);
     let expected = ["cannot check destinations against goal eu: timed out"];
     assert_eq!(moves(&fleet), expected);
@@ -107,7 +107,7 @@ fn unavailable_rule_defers_relocations_but_not_missing_replicas() {
 
 /// Applies the moves of misplaced replicas, in an order that depends on the seed, until none is
 /// possible. Returns the live replicas' fileservers and the number of moves.
-fn relocate(mut fleet: FleetView, seed: u64) -> (Vec<i64>, usize) {
+pub(super) fn relocate(mut fleet: FleetView, seed: u64) -> (Vec<i64>, usize) {
     for count in 0..10 {
         let view = &fleet.repositories[&ID];
         let live = view.replicas.iter().filter(|replica| replica.state == ReplicaState::Live);
@@ -157,4 +157,38 @@ fn rule_never_reduces_rack_diversity() {
         ["4 excluded by goal hdd, 3 already storing the repository, \
              1 in a rack that has a replica"]
     );
+}
+
+#[test]
+fn strict_rule_takes_precedence_over_rack_diversity() {
+    let mut fleet = eight_fileservers();
+    fleet.rule_results.insert(ID, vec![strict_rule("eu", &[1, 4, 5, 7, 8])]);
+    assert_eq!(moves(&fleet), ["6"]);
+}
+
+#[test]
+fn last_replica_never_ignores_a_strict_rule() {
+    let mut fleet = fleet_with(3, 3, repository(1, &[1]));
+    let finding = Finding { priority_class: PriorityClass::LastReplica, ..under_replicated(1, 1) };
+    let mut outcomes_with = |rules| {
+        fleet.rule_results.insert(ID, rules);
+        outcomes(&fleet, &finding, &repair(Step::Replicate))
+    };
+    assert_eq!(outcomes_with(vec![rule("hdd", &[2]), strict_rule("eu", &[3])]), ["2"]);
+    assert_eq!(
+        outcomes_with(vec![strict_rule("eu", &[2, 3])]),
+        ["2 excluded by goal eu, 1 already storing the repository"]
+    );
+}
+
+#[test]
+fn failing_strict_rule_permits_only_what_it_is_known_to_allow() {
+    let mut fleet = fleet_with(4, 4, repository(1, &[1, 2]));
+    let mut additions_with = |unknown: &[i64]| {
+        let failed = RuleResult { error: Some("timed out".into()), ..strict_rule("eu", unknown) };
+        fleet.rule_results.insert(ID, vec![failed]);
+        additions(&fleet)
+    };
+    assert_eq!(additions_with(&[3]), ["4"]);
+    assert_eq!(additions_with(&[3, 4]), ["cannot check destinations against goal eu: timed out"]);
 }

@@ -167,13 +167,32 @@ fn exec_finding(id: i64, subject: Subject) -> Finding {
 }
 
 #[test]
+fn notification_and_repair_of_one_repository_start_together() {
+    let mut fixture = SchedulerFixture::new(3, 3).with_repository(1, &[1, 2]);
+    let subject = Subject::Repository(RepositoryId(1));
+    fixture.findings.push(finding(1, Step::Notify, subject));
+    fixture.findings.push(under_replicated(2, 1));
+    let decisions = schedule(&SchedulerInput {
+        findings: &fixture.findings,
+        fleet: &fixture.fleet,
+        running: &[],
+        repairs: &fixture.repairs,
+        started: &BTreeMap::new(),
+        fleet_in_flight: 10,
+        now: Timestamp::EPOCH,
+        seed: 1,
+    });
+    assert!(matches!(decisions[..], [Decision::Start { .. }, Decision::Start { .. }]));
+}
+
+#[test]
 fn exec_repair_runs_once_per_subject() {
     let key = || Subject::Key("backup".to_owned());
     let mut fixture = SchedulerFixture::new(3, 3).with_repository(1, &[1, 2]);
     fixture.fleet.fileservers.get_mut(&FileserverId(2)).unwrap().health = Health::Offline;
     let mut add_finding = |finding: Finding| {
         let mut repair = repair(Step::Exec);
-        repair.subject = finding.subject.kind();
+        repair.subject = Some(finding.subject.kind());
         repair.name = format!("tell-{}", finding.subject.kind());
         let finding = Finding { repair: Some(repair.name.clone()), ..finding };
         fixture.repairs.by_name.insert(repair.name.clone(), Arc::new(repair));

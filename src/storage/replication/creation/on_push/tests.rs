@@ -7,9 +7,13 @@ use axum::http::StatusCode;
 use axum::routing::{MethodRouter, post};
 use std::collections::BTreeMap;
 use tokio::task::JoinSet;
+use trued_db::labels::{self, LabelOwner};
+use trued_db::restrictions;
 use trued_db::scratch::ScratchDatabase;
 use trued_model::checksum::RefTarget;
 use trued_model::grant::SignedReceipt;
+use trued_model::labels::LabelChange;
+use trued_model::placement::{RuleResult, RuleResultsFuture, Selection};
 use trued_model::push::RefListing;
 use trued_model::wire::{ImportResponse, RpcError, RpcErrorCode};
 use trued_testkit::agent::push::checksum_key;
@@ -140,4 +144,109 @@ async fn replaces_fileservers_with_full_disks() {
     execute(db, "UPDATE fileservers SET health = 'online'").await;
     creator(db).create("a/c", "p").await.unwrap();
     assert_eq!(holders(db, "a/c").await, ids[2..]);
+}
+
+/// One rule, which applies to `eu/*` and to repositories with any label.
+#[derive(Debug)]
+struct OneRule(RuleResult);
+
+impl Placement for OneRule {
+    fn evaluate_rules<'a>(
+        &'a self,
+        repository: &'a NewRepository,
+        _: &'a [Fileserver],
+    ) -> RuleResultsFuture<'a> {
+        let mut result = self.0.clone();
+        if !repository.name.starts_with("eu/") && repository.labels.is_empty() {
+            result.forbidden = Arc::default();
+        }
+        Box::pin(std::future::ready(Ok(vec![result])))
+    }
+
+    fn choose(
+        &self,
+        repository: &NewRepository,
+        eligible: &[&Fileserver],
+        retained: Vec<FileserverId>,
+        rules: &[RuleResult],
+        seed: u64,
+    ) -> Selection {
+        FirstAvailable.choose(repository, eligible, retained, rules, seed)
+    }
+
+    fn accepts_replicas(&self, fileserver: &Fileserver) -> bool {
+        FirstAvailable.accepts_replicas(fileserver)
+    }
+}
+
+fn rule(is_strict: bool, forbidden: &[FileserverId]) -> RuleResult {
+    let forbidden = Arc::new(forbidden.iter().copied().collect());
+    RuleResult { goal: "eu-only".to_owned(), is_strict, forbidden, error: None }
+}
+
+fn ruled_creator(db: &Database, rule: RuleResult) -> RepositoryCreator {
+    RepositoryCreator { placement: Arc::new(OneRule(rule)), ..creator(db) }
+}
+
+async fn five_agents(db: &Database, running: &mut JoinSet<()>) -> Vec<FileserverId> {
+    let mut ids = Vec::new();
+    for number in 1..=5 {
+        ids.push(add_agent(db, running, number, accept()).await);
+    }
+    execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
+    ids
+}
+
+#[tokio::test]
+async fn strict_rule_confines_a_new_repository_and_is_recorded() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let mut running = JoinSet::new();
+    let ids = five_agents(db, &mut running).await;
+
+    ruled_creator(db, rule(true, &ids[..3])).create("eu/a", "p").await.unwrap();
+    assert_eq!(holders(db, "eu/a").await, ids[3..]);
+    let id = repositories::by_name(db, "eu/a").await.unwrap().unwrap().id;
+    let known = restrictions::last_known(db, "eu-only", &[id]).await.unwrap();
+    let allowed: Vec<_> = known[&id].values().copied().collect();
+    assert_eq!(allowed, [false, false, false, true, true]);
+
+    let error = ruled_creator(db, rule(true, &ids[..4])).create("eu/b", "p").await.unwrap_err();
+    assert!(error.to_string().contains("(eu-only) leave room for 1 of the 2"), "{error}");
+}
+
+#[tokio::test]
+async fn failing_rule_prevents_creation_only_if_it_is_strict() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let mut running = JoinSet::new();
+    five_agents(db, &mut running).await;
+    let failing = |is_strict| RuleResult { error: Some("secret".into()), ..rule(is_strict, &[]) };
+
+    let error = ruled_creator(db, failing(true)).create("a", "p").await.unwrap_err().to_string();
+    assert!(error.contains("eu-only") && !error.contains("secret"), "{error}");
+    ruled_creator(db, failing(false)).create("a", "p").await.unwrap();
+}
+
+#[tokio::test]
+async fn resumed_import_keeps_its_labels_and_leaves_forbidden_fileservers() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let mut running = JoinSet::new();
+    let ids = five_agents(db, &mut running).await;
+
+    for (name, is_strict) in [("a", true), ("b", false)] {
+        let repository = NewRepository {
+            name: name.to_owned(),
+            object_format: ObjectFormat::Sha1,
+            replication_factor: 3,
+            bytes: ByteSize::ZERO,
+            labels: LabelChange::parse(&["home=eu"]).unwrap().set,
+        };
+        let id = repositories::begin_import(db, &repository, &ids[..3]).await.unwrap().id.0;
+        ruled_creator(db, rule(is_strict, &ids[..2])).create(name, "p").await.unwrap();
+        assert_eq!(holders(db, name).await, ids[2..]);
+        let stored = labels::of(db, LabelOwner::Repository, vec![id]).await.unwrap();
+        assert_eq!(stored[&id], repository.labels);
+    }
 }

@@ -223,7 +223,8 @@ async fn close(tx: &mut Tx, params: &MergeParams, count: RowCounts, now: Timesta
 }
 
 /// Updates findings whose values changed. If the goal's repair changed, resets the finding, because
-/// earlier attempts say nothing about the new repair.
+/// earlier attempts say nothing about the new repair. A finding never gets back the repair that
+/// notified it.
 async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
     let changed = tx
         .query(
@@ -234,32 +235,35 @@ async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
                      hints = i.hints,
                      evidence = i.evidence,
                      priority_class = i.priority_class,
-                     repair = CAST($2 AS TEXT),
+                     repair = NULLIF($2, f.notified_by),
                      state = CASE
-                               WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT)
+                               WHEN f.repair IS NOT DISTINCT FROM NULLIF($2, f.notified_by)
                                     OR f.state = 'running'
                                THEN f.state
-                               WHEN CAST($2 AS TEXT) IS NULL OR f.eligible_evaluation IS NOT NULL
+                               WHEN NULLIF($2, f.notified_by) IS NULL
+                                    OR f.eligible_evaluation IS NOT NULL
                                THEN 'waiting'
                                ELSE 'ready'
                              END,
                      held_by = CASE
-                                 WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT) THEN f.held_by
+                                 WHEN f.repair IS NOT DISTINCT FROM NULLIF($2, f.notified_by)
+                                 THEN f.held_by
                                END,
                      deferral = CASE
-                                  WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT)
+                                  WHEN f.repair IS NOT DISTINCT FROM NULLIF($2, f.notified_by)
                                   THEN f.deferral
                                 END,
                      repaired_at = CASE
-                                     WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT)
+                                     WHEN f.repair IS NOT DISTINCT FROM NULLIF($2, f.notified_by)
                                      THEN f.repaired_at
                                    END,
                      tries = CASE
-                               WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT) THEN f.tries
+                               WHEN f.repair IS NOT DISTINCT FROM NULLIF($2, f.notified_by)
+                               THEN f.tries
                                ELSE 0
                              END,
                      ineffective = CASE
-                                     WHEN f.repair IS NOT DISTINCT FROM CAST($2 AS TEXT)
+                                     WHEN f.repair IS NOT DISTINCT FROM NULLIF($2, f.notified_by)
                                      THEN f.ineffective
                                      ELSE 0
                                    END
@@ -271,7 +275,7 @@ async fn update_changed(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
                       OR f.hints <> i.hints
                       OR f.evidence <> i.evidence
                       OR f.priority_class <> i.priority_class
-                      OR f.repair IS DISTINCT FROM CAST($2 AS TEXT))",
+                      OR f.repair IS DISTINCT FROM NULLIF($2, f.notified_by))",
         )
         .bind(&params.goal)
         .bind(&params.repair)

@@ -1,22 +1,22 @@
-//! Delivers push events from the outbox in the database, at least once.
+//! Delivers pushes and notifications from the outbox in the database, at least once.
 //!
-//! Each webhook has its own task and lease. An event is deleted only after the receiver accepts it,
-//! and the next event of its repository is not due before then.
+//! Each webhook has a task and a lease for each kind, so a flood of one never delays the other. An
+//! event is deleted only after the receiver accepts it, and the next push to its repository is not
+//! due before then.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::{Map, Value, json};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use trued_db::push_events::{self, PushEvent};
 use trued_db::route_leases;
+use trued_db::webhook_events::{self, WebhookEvent};
 use trued_model::backoff::Backoff;
 use trued_model::checksum::RefTarget;
-use trued_model::event::FleetEventKind;
-use trued_model::id::RepositoryId;
+use trued_model::event::{FleetEventKind, GoalFilter};
 use trued_model::wire::push::RefCommand;
 use trued_runtime::periodic::Ticker;
 
@@ -31,25 +31,31 @@ const LEASE_TTL: Duration = Duration::from_secs(10);
 const MAX_IN_FLIGHT: u8 = 16;
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_mins(1));
 
-/// Delivers the push events of one webhook.
+/// Delivers one kind of event to one webhook.
 #[derive(Clone)]
-pub(super) struct PushSender {
+pub(super) struct OutboxSender {
     pub(super) dispatcher: Arc<WebhookDispatcher>,
     pub(super) client: WebhookClient,
+    pub(super) kind: FleetEventKind,
+    /// `None` for pushes, which have no goal.
+    pub(super) filter: Option<GoalFilter>,
 }
 
-impl PushSender {
+impl OutboxSender {
     /// Subscribes the webhook, and delivers its events whenever this controller holds the lease.
     pub(super) async fn run(self, stop: CancellationToken) {
         let db = &self.dispatcher.database;
         let name = &self.client.name;
         let holder = &self.dispatcher.holder;
-        let mut lease = LeaderLease::new(db, &push_events::lease_name(name), holder, LEASE_TTL);
+        let mut lease =
+            LeaderLease::new(db, &webhook_events::lease_name(name, self.kind), holder, LEASE_TTL);
         // Repeated, so that the subscription returns after a database restore.
         let subscribe = async {
             let mut ticker = Ticker::immediate(&stop);
             while ticker.tick(LEASE_TTL / 2).await {
-                if let Err(error) = push_events::subscribe(db, name).await {
+                if let Err(error) =
+                    webhook_events::subscribe(db, name, self.kind, self.filter.as_ref()).await
+                {
                     self.log_database_error(&error);
                 }
             }
@@ -69,20 +75,20 @@ impl PushSender {
     /// Starts deliveries as they become due. Dropping the future aborts them.
     async fn deliver_due(&self) {
         let mut tasks = JoinSet::new();
-        let mut in_flight: HashMap<RepositoryId, AbortHandle> = HashMap::new();
+        let mut in_flight: HashMap<i64, AbortHandle> = HashMap::new();
         loop {
             // Before the query, which may otherwise return an event that was just delivered.
             in_flight.retain(|_, task| !task.is_finished());
             let db = &self.dispatcher.database;
             let name = &self.client.name;
-            let due = push_events::due(db, name, MAX_IN_FLIGHT)
+            let due = webhook_events::due(db, name, self.kind, MAX_IN_FLIGHT)
                 .await
                 .inspect_err(|error| self.log_database_error(error))
                 .unwrap_or_default();
             for event in due {
                 if in_flight.len() < usize::from(MAX_IN_FLIGHT) {
                     in_flight
-                        .entry(event.repository_id)
+                        .entry(event.id)
                         .or_insert_with(|| tasks.spawn(self.clone().deliver(event)));
                 }
             }
@@ -94,12 +100,14 @@ impl PushSender {
     }
 
     /// Makes one attempt and records its outcome.
-    async fn deliver(self, event: PushEvent) {
+    async fn deliver(self, event: WebhookEvent) {
         let db = &self.dispatcher.database;
         // A cached route may still list a replica that missed the push.
-        route_leases::wait_for_outdated(db, event.repository_id).await;
+        if let Some(repository) = event.repository_id {
+            route_leases::wait_for_outdated(db, repository).await;
+        }
         let recorded = match self.post(&event).await {
-            Ok(()) => match push_events::acknowledge(db, &event).await {
+            Ok(()) => match webhook_events::acknowledge(db, &event).await {
                 Ok(()) => return,
                 failed => failed,
             },
@@ -110,7 +118,7 @@ impl PushSender {
                     tracing::warn!(webhook, repository, error, "webhook delivery failed; retrying");
                 }
                 let delay = self.dispatcher.rng.jitter(backoff(event.failures));
-                push_events::defer(db, &event, &error, delay).await
+                webhook_events::defer(db, &event, &error, delay).await
             }
         };
         if let Err(error) = recorded {
@@ -120,7 +128,25 @@ impl PushSender {
         sleep(BACKOFF.first).await;
     }
 
-    async fn post(&self, event: &PushEvent) -> Result<(), String> {
+    async fn post(&self, event: &WebhookEvent) -> Result<(), String> {
+        // Row IDs can repeat after a database restore, but not with the same time.
+        let id = format!("{}-{}-{}", self.kind, event.created_at.as_millis(), event.id);
+        let body = match &event.notification {
+            Some(payload) => self.notification_body(&id, payload)?,
+            None => self.push_body(&id, event)?,
+        };
+        self.client.post(&id, body.as_bytes()).await
+    }
+
+    fn notification_body(&self, id: &str, payload: &str) -> Result<String, String> {
+        let mut body: Map<String, Value> = serde_json::from_str(payload)
+            .map_err(|error| format!("invalid notification in the event: {error}"))?;
+        body.insert("id".to_owned(), json!(id));
+        body.insert("fleet".to_owned(), json!(self.dispatcher.fleet));
+        Ok(Value::Object(body).to_string())
+    }
+
+    fn push_body(&self, id: &str, event: &WebhookEvent) -> Result<String, String> {
         let commands: Vec<RefCommand> = serde_json::from_str(&event.commands)
             .map_err(|error| format!("invalid ref updates in the event: {error}"))?;
         let describe = |target| match target {
@@ -133,8 +159,6 @@ impl PushSender {
             json!({ "name": name, "old": old, "new": new })
         };
 
-        // Row IDs can repeat after a database restore, but not with the same time.
-        let id = format!("push-{}-{}", event.created_at.as_millis(), event.id);
         let body = json!({
             "id": id,
             "fleet": self.dispatcher.fleet,
@@ -147,15 +171,14 @@ impl PushSender {
             "pusher": event.pusher,
             "refs": commands.into_iter().map(to_json).collect::<Vec<_>>(),
             "truncated": event.truncated,
-        })
-        .to_string();
-        self.client.post(&id, body.as_bytes()).await
+        });
+        Ok(body.to_string())
     }
 
     fn log_database_error(&self, error: &trued_db::DatabaseError) {
         // The pool monitor reports an outage, and a goal reports the delayed events.
         let error = error as &dyn std::error::Error;
-        tracing::debug!(webhook = self.client.name, error, "failed to access push events");
+        tracing::debug!(webhook = self.client.name, error, "failed to access the outbox");
     }
 }
 

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use trued_model::ByteSize;
+use trued_model::event::FleetEventKind::Push;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::push::{RefCommand, RefName};
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::Database;
-use crate::push_events::{self, PushEvent, SubscriptionStatus};
 use crate::pushes::{
     self, Adoption, ClosedState, OpenOutcome, OpenPushRequest, PushEntry, PushHandle,
 };
+use crate::webhook_events::{self, SubscriptionStatus, WebhookEvent};
 
 /// Opens a batch with one push per entry, which gives its user and number of ref updates.
 async fn open(
@@ -50,16 +51,16 @@ async fn commit(db: &Database, id: RepositoryId, on: &[FileserverId], batch: &[(
 }
 
 /// Acknowledges events until none is due, and returns them.
-async fn drain(db: &Database, webhook: &str) -> Vec<PushEvent> {
+async fn drain(db: &Database, webhook: &str) -> Vec<WebhookEvent> {
     let mut all = Vec::new();
-    while let Some(event) = push_events::due(db, webhook, 1).await.unwrap().pop() {
-        push_events::acknowledge(db, &event).await.unwrap();
+    while let Some(event) = webhook_events::due(db, webhook, Push, 1).await.unwrap().pop() {
+        webhook_events::acknowledge(db, &event).await.unwrap();
         all.push(event);
     }
     all
 }
 
-fn pushers(events: &[PushEvent]) -> Vec<&str> {
+fn pushers(events: &[WebhookEvent]) -> Vec<&str> {
     events.iter().map(|event| event.pusher.as_str()).collect()
 }
 
@@ -69,7 +70,7 @@ on_each_engine! {
         let new = test_checksum(2);
         let id = repository(db, "r", 3, &on).await.id;
         commit(db, id, &on, &[("unsubscribed", 1)]).await;
-        push_events::subscribe(db, "ci").await.unwrap();
+        webhook_events::subscribe(db, "ci", Push, None).await.unwrap();
         commit(db, id, &on, &[("ann", 1), ("bob", 1_001), ("cy", 1_000)]).await;
         let push = open(db, id, &on, &[("aborted", 1), ("aborted", 1)]).await;
         assert!(pushes::abort(db, push, &[]).await.unwrap());
@@ -99,9 +100,9 @@ let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
 
         let events = drain(db, "ci").await;
         assert_eq!(pushers(&events), ["ann", "bob", "cy", "recovered", "recovered", ""]);
-        let summary = |event: &PushEvent| {
+        let summary = |event: &WebhookEvent| {
             assert_eq!(event.repository.as_str(), "r");
-            assert_eq!(event.repository_id, id);
+            assert_eq!(event.repository_id, Some(id));
             let commands: Vec<RefCommand> = serde_json::from_str(&event.commands).unwrap();
             (event.version, commands.len(), event.truncated, event.push_id.is_some())
         };
@@ -114,7 +115,7 @@ let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
             (9, 0, true, false),
         ];
         assert_eq!(events.iter().map(summary).collect::<Vec<_>>(), expected);
-        assert_eq!(query_i64(db, "SELECT count(*) FROM push_events").await, 0);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM webhook_events").await, 0);
     }
 
     async fn failed_event_blocks_only_its_own_queue(db) {
@@ -122,23 +123,23 @@ let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
         let one = repository(db, "one", 3, &on).await.id;
         let two = repository(db, "two", 3, &on).await.id;
         for webhook in ["ci", "other", "gone", "ci"] {
-            push_events::subscribe(db, webhook).await.unwrap();
+            webhook_events::subscribe(db, webhook, Push, None).await.unwrap();
         }
         commit(db, one, &on, &[("a", 1), ("b", 1)]).await;
         commit(db, two, &on, &[("c", 1)]).await;
-        let due = push_events::due(db, "ci", 9).await.unwrap();
+        let due = webhook_events::due(db, "ci", Push, 9).await.unwrap();
         assert_eq!(pushers(&due), ["a", "c"]);
-        push_events::defer(db, &due[0], "rejected", Duration::from_mins(10)).await.unwrap();
+        webhook_events::defer(db, &due[0], "rejected", Duration::from_mins(10)).await.unwrap();
         commit(db, one, &on, &[("d", 1)]).await;
-        push_events::unsubscribe(db, "gone").await.unwrap();
+        webhook_events::unsubscribe(db, "gone", Push).await.unwrap();
         commit(db, two, &on, &[("e", 1)]).await;
         assert_eq!(pushers(&drain(db, "other").await), ["a", "b", "c", "d", "e"]);
         assert_eq!(pushers(&drain(db, "ci").await), ["c", "e"]);
         for (webhook, subscribed, undelivered) in [("ci", true, 3), ("gone", false, 0)] {
             let expected = SubscriptionStatus { subscribed, active: false, undelivered };
-            assert_eq!(push_events::status(db, webhook).await.unwrap(), expected);
+            assert_eq!(webhook_events::status(db, webhook, Push).await.unwrap(), expected);
         }
-        push_events::defer(db, &due[0], "rejected", Duration::ZERO).await.unwrap();
+        webhook_events::defer(db, &due[0], "rejected", Duration::ZERO).await.unwrap();
         let events = drain(db, "ci").await;
         assert_eq!(pushers(&events), vec!["a", "b", "d"]);
         assert_eq!(events[0].failures, 2);
@@ -147,16 +148,16 @@ let closed = pushes::close_recovered(db, push, state, &new, &on, "w").await;
     async fn acknowledgement_racing_a_push_strands_no_event(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;
-        push_events::subscribe(db, "ci").await.unwrap();
+        webhook_events::subscribe(db, "ci", Push, None).await.unwrap();
         commit(db, id, &on, &[("ann", 1)]).await;
         for round in 0..20 {
-            let due = push_events::due(db, "ci", 9).await.unwrap();
+            let due = webhook_events::due(db, "ci", Push, 9).await.unwrap();
             assert_eq!(due.len(), 1, "round {round}");
             let push = open(db, id, &on, &[("ann", 1)]).await;
             let new = test_checksum(2);
             let (committed, acknowledged) = tokio::join!(
                 Box::pin(pushes::commit(db, push, &new, &on, ByteSize::ZERO)),
-                Box::pin(push_events::acknowledge(db, &due[0])),
+                Box::pin(webhook_events::acknowledge(db, &due[0])),
             );
             assert!(committed.unwrap() && acknowledged.is_ok());
         }

@@ -1,0 +1,18 @@
+-- goal:       forbidden-copies-purged
+-- summary:    No quarantined replica stays on a fileserver that a strict placement rule forbids.
+-- subject:    replica
+-- repair:     purge
+-- triggers:   repair-finished
+-- population: replicas
+-- breaker:    none
+-- health:     routine
+-- reason:     quarantined on a fileserver that {rule} forbids
+--
+-- The copy is kept until the allowed replicas meet the replication factor, also if the repository
+-- was removed. Only the oldest entry for each replica is returned.
+SELECT q.repository_id, q.fileserver_id, 140 AS priority, q.path, q.bytes, q.since, q.rule
+  FROM forbidden_copies q
+ WHERE q.fileserver_id IN (SELECT id FROM fileservers WHERE health = 'online')
+   AND q.allowed_replicas >= q.replication_factor
+   AND q.path = (SELECT min(o.path) FROM quarantine o
+                  WHERE o.repository_id = q.repository_id AND o.fileserver_id = q.fileserver_id);

@@ -1,0 +1,110 @@
+//! Handles goals that are paused or outside their window. They are still evaluated but start no
+//! attempts.
+//!
+//! Ready findings of such a goal are held in batches so that they do not occupy the head of a
+//! queue. They are released in batches when the hold ends, and updated when its reason changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use trued_db::{Database, Result, findings, pauses};
+use trued_model::finding::{Deferral, Finding};
+use trued_revisions::Definitions;
+
+/// Findings held or released per statement and round.
+const BATCH_SIZE: i64 = 10_000;
+
+/// The goals whose findings are held, as of the last round.
+#[derive(Debug)]
+pub(crate) struct GoalHolds {
+    /// The reason, by goal.
+    current: BTreeMap<String, Deferral>,
+    /// Whether findings may still be held for a reason that has ended.
+    releasing: bool,
+    /// Goals whose findings still need to be held or given a new deferral reason.
+    holding: BTreeSet<String>,
+}
+
+impl Default for GoalHolds {
+    /// Starts by releasing, because another controller may have exited before it released its held
+    /// findings.
+    fn default() -> Self {
+        Self { current: BTreeMap::new(), releasing: true, holding: BTreeSet::new() }
+    }
+}
+
+impl GoalHolds {
+    /// Releases the findings of goals that may repair again, and holds those of goals that may not.
+    pub(crate) async fn refresh(&mut self, db: &Database, definitions: &Definitions) -> Result<()> {
+        let current = read_holds(db, definitions).await?;
+        self.releasing |= self.current.keys().any(|goal| !current.contains_key(goal));
+        let changed =
+            current.iter().filter(|(goal, reason)| self.current.get(*goal) != Some(*reason));
+        self.holding.extend(changed.map(|(goal, _)| goal.clone()));
+        self.current = current;
+
+        if self.releasing {
+            let goals: Vec<_> = self.current.keys().cloned().collect();
+            let released = findings::release_except(db, &goals, BATCH_SIZE).await?;
+            self.releasing = released > 0;
+            if released > 0 {
+                tracing::info!(
+                    findings = released,
+                    "released findings after a pause ended or a window opened"
+                );
+            }
+        }
+        self.hold_more(db).await
+    }
+
+    /// Holds the findings in `ready` whose goal may not repair, and returns the others.
+    pub(crate) async fn hold(
+        &mut self,
+        db: &Database,
+        mut ready: Vec<Finding>,
+    ) -> Result<Vec<Finding>> {
+        let blocked = ready.iter().filter(|finding| self.current.contains_key(&finding.goal));
+        self.holding.extend(blocked.map(|finding| finding.goal.clone()));
+        self.hold_more(db).await?;
+        ready.retain(|finding| !self.current.contains_key(&finding.goal));
+        Ok(ready)
+    }
+
+    /// Holds one batch of findings for each goal in `holding`. A goal stays there until none are
+    /// left.
+    async fn hold_more(&mut self, db: &Database) -> Result<()> {
+        for goal in std::mem::take(&mut self.holding) {
+            let Some(reason) = self.current.get(&goal) else { continue };
+            let held = findings::hold_goal(db, &goal, reason, BATCH_SIZE).await?;
+            if held > 0 {
+                tracing::info!(goal.name = goal, findings = held, "held findings: {reason}");
+                self.holding.insert(goal);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns why goals may not repair now. A pause takes precedence, because it may need an operator.
+async fn read_holds(
+    db: &Database,
+    definitions: &Definitions,
+) -> Result<BTreeMap<String, Deferral>> {
+    let mut holds = BTreeMap::new();
+    if definitions.goals.values().any(|goal| goal.window.is_some()) {
+        // Workers check windows against the same clock.
+        let now = db.now().await?;
+        for goal in definitions.goals.values() {
+            if let Some(deferral) = goal.window_deferral(now) {
+                holds.insert(goal.name.clone(), deferral);
+            }
+        }
+    }
+    for pause in pauses::all(db).await? {
+        if let Some(goal) = pause.goal().map(str::to_owned) {
+            let deferral =
+                Deferral::Paused { by: pause.actor, until: pause.until, reason: pause.reason };
+            holds.insert(goal, deferral);
+        }
+    }
+    Ok(holds)
+}

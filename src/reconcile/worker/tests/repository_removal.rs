@@ -1,0 +1,54 @@
+//! Tests of the `remove-repository` step.
+
+use super::*;
+use crate::testing::{FailingRecheck, WorkerTestFleet};
+use trued_model::attempt::Plan;
+
+async fn enqueue_removal(fleet: &WorkerTestFleet) {
+    let plan = Plan { destination_id: None, ..fleet.plan(Step::RemoveRepository, None, 1) };
+    fleet.enqueue_plan("a-goal", Subject::Repository(fleet.repository.id), plan).await;
+}
+
+async fn count_removed(fleet: &WorkerTestFleet) -> i64 {
+    fleet.query_i64("SELECT count(removed_at) FROM repositories").await
+}
+
+on_each_engine! {
+    async fn removal_is_audited_and_reversible(scratch) {
+        let mut fleet = fleet(scratch, 3, 3).await;
+        enqueue_removal(&fleet).await;
+        assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
+        assert_eq!(count_removed(&fleet).await, 1);
+        let audited = r"
+            SELECT count(*)
+              FROM audit_log
+             WHERE actor = 'goal:a-goal' AND action = 'repo.remove' AND subject = 'a/b'";
+        assert_eq!(fleet.query_i64(audited).await, 1);
+        repositories::undelete(fleet.db(), fleet.repository.id, "a/b").await.unwrap();
+    }
+
+    async fn removal_waits_for_recheck(scratch) {
+        let mut fleet = fleet(scratch, 3, 3).await;
+        let mut worker = fleet.worker(fast_settings());
+        worker.recheck = Arc::new(FailingRecheck);
+        let stop = fleet.start(worker);
+        enqueue_removal(&fleet).await;
+        fleet.wait_until_idle().await;
+        assert_eq!(fleet.last_result().await.outcome, "cancelled");
+        assert_eq!(count_removed(&fleet).await, 0);
+        stop.cancel();
+    }
+
+    async fn push_after_the_recheck_prevents_removal(scratch) {
+        let fleet = fleet(scratch, 3, 3).await;
+        let db = fleet.db();
+        enqueue_removal(&fleet).await;
+        let claimed = attempts::claim(db, "w", 1, secs(60), &["remove-repository"]).await.unwrap();
+        let checked = repositories::by_id(db, fleet.repository.id).await.unwrap().unwrap();
+        let push = "UPDATE repositories SET version = version + 1";
+        trued_db::testing::query(db, push).execute().await.unwrap();
+        let error = repositories::remove_if_unchanged(db, &checked, &claimed[0]).await.unwrap_err();
+        assert!(error.to_string().contains("pushed to or renamed"), "{error}");
+        assert_eq!(count_removed(&fleet).await, 0);
+    }
+}
