@@ -386,7 +386,8 @@ CREATE VIEW surplus_replicas AS
      AND f.id = r.fileserver_id AND p.removed_at IS NULL AND f.health = 'online';
 
 -- Quarantined replicas on fileservers that a strict rule forbids. allowed_replicas counts those that
--- are countable, verified, in sync and online. Without strict rules, the quarantine is not read.
+-- are countable, verified, in sync and online; all replicas of a removed repository are `removing`.
+-- Without strict rules, the quarantine is not read.
 CREATE VIEW forbidden_copies AS
   SELECT *
     FROM (SELECT q.repository_id, q.fileserver_id, q.path, q.bytes, q.since,
@@ -396,8 +397,9 @@ CREATE VIEW forbidden_copies AS
                  (SELECT p.replication_factor FROM repositories p
                    WHERE p.id = q.repository_id) AS replication_factor,
                  (SELECT count(*) FROM replicas r
-                   WHERE r.repository_id = q.repository_id AND r.state = 'live' AND r.in_sync
-                     AND r.verified_at IS NOT NULL
+                   WHERE r.repository_id = q.repository_id AND r.in_sync AND r.verified_at IS NOT NULL
+                     AND (r.state = 'live' OR (SELECT p.removed_at FROM repositories p
+                                                WHERE p.id = q.repository_id) IS NOT NULL)
                      AND r.fileserver_id NOT IN (SELECT id FROM fileservers
                                                   WHERE NOT counts_for_replication OR health <> 'online')
                      AND (SELECT count(*) FROM forbidden_placements x

@@ -234,6 +234,7 @@ name = "tmp-expires"
 repositories = [
   { name = "tmp/old", age = "25h" },
   { name = "tmp/new", age = "23h" },
+  { name = "tmp/undeleted", age = "25h", columns = { last_used_at = "1h ago" } },
   { name = "tmp/removed", age = "25h", removed = true },
   { name = "tmpl", age = "25h" },
 ]

@@ -77,6 +77,15 @@ async fn violations(source: &GoalEvaluator, goals: &[Goal]) -> Vec<BTreeSet<Stri
 
 #[tokio::test]
 async fn builtin_goals_miss_no_violation_outside_candidates() {
+    assert_candidates_suffice(0).await;
+}
+
+#[tokio::test]
+async fn builtin_goals_miss_no_violation_outside_candidates_in_three_zones() {
+    assert_candidates_suffice(3).await;
+}
+
+async fn assert_candidates_suffice(zones: i64) {
     for scratch in scratch_databases().await {
         let db = scratch.database();
         let source = GoalEvaluator::new(scratch.url()).unwrap();
@@ -84,7 +93,7 @@ async fn builtin_goals_miss_no_violation_outside_candidates() {
             repositories: 900,
             fileservers: 24,
             racks: 12,
-            zones: 0,
+            zones,
             replication_factor: 3,
             stale_per_million: 100_000,
             seed: 1,
@@ -114,7 +123,10 @@ async fn builtin_goals_miss_no_violation_outside_candidates() {
         let mut goals = builtin::builtin_goals(source.engine()).unwrap();
         goals.retain(|goal| goal.candidates_only);
         let among_candidates = violations(&source, &goals).await;
-        assert!(among_candidates.iter().all(|rows| !rows.is_empty()), "every goal has violations");
+        for (goal, rows) in goals.iter().zip(&among_candidates) {
+            let is_met = zones == 0 && goal.name == "zones-differ";
+            assert_eq!(rows.is_empty(), is_met, "{}", goal.name);
+        }
         write(db, "DELETE FROM candidates").await;
         write(db, "INSERT INTO candidates (repository_id) SELECT id FROM repositories").await;
         assert_eq!(among_candidates, violations(&source, &goals).await);

@@ -217,6 +217,19 @@ impl SimulationDatabase {
         run(query.bind(name).bind(Json(&new.labels))).await
     }
 
+    /// Does what the background scan does after racks have changed their zones.
+    pub async fn apply_zones(&self) -> Result<()> {
+        let query = self.database.write(
+            r"/* simulation::apply_zones, simulation */
+              UPDATE repositories
+                 SET uneven_from = (SELECT u.uneven_from
+                                      FROM zone_evenness u
+                                     WHERE u.repository_id = repositories.id)
+               WHERE EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL)",
+        );
+        run(query).await
+    }
+
     /// Registers these goals with their file digests, and drops the findings of all others.
     /// As after an apply, the past repairs of changed and dropped goals cause no conflicts.
     pub async fn keep_goals(&self, digests: &BTreeMap<String, String>) -> Result<()> {

@@ -92,7 +92,7 @@ impl Window {
         Some(timestamp(start)..timestamp(end))
     }
 
-    /// Returns when clocks first show `local`. For a time that they skip, that is the end of the gap.
+    /// Returns when clocks first show `local`, or the end of the gap if they skip that time.
     fn resolve(&self, local: NaiveDateTime) -> Option<DateTime<Tz>> {
         (0..=i64::from(MINUTES_PER_DAY))
             .filter_map(|minutes| local.checked_add_signed(TimeDelta::minutes(minutes)))

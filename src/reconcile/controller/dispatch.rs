@@ -226,7 +226,7 @@ async fn decide(
     let goals = shared.definitions.current();
     let selected = Box::pin(notifications::defer_unheard(db, &goals, selected)).await?;
     let checked = state.rules.check(shared, &fileservers, selected, Instant::now());
-    let CheckedFindings { findings: selected, rule_results } =
+    let CheckedFindings { findings: selected, rule_results, .. } =
         Box::pin(checked.record(db, &fileservers)).await?;
     if selected.is_empty() {
         return Ok(RoundStats::default());

@@ -37,6 +37,7 @@ mod budgets;
 mod edits;
 mod escalation;
 mod floods;
+mod notifications;
 mod placement_rules;
 mod replication_factor;
 mod traffic;

@@ -176,8 +176,10 @@ fn check_zones(
     let replication_factor = demand.replication_factor as usize;
     let zones: BTreeSet<_> = remaining.iter().map(|server| server.zone.as_deref()).collect();
     let mut before = zones.clone();
+    // A zone that is already lost or retired must not prevent every later evacuation.
     let evacuated = leaving.iter().filter_map(|id| fleet.fileservers.get(id));
-    before.extend(evacuated.map(|server| server.zone.as_deref()));
+    let counting = evacuated.filter(|server| server.counts_for_replication);
+    before.extend(counting.map(|server| server.zone.as_deref()));
     let needed = replication_factor.min(before.len());
     if zones.len() < needed {
         return Err(InfeasibleEvacuation::Zones { needed, has: zones.len() });
@@ -388,6 +390,17 @@ mod tests {
         );
         assert_eq!(outcome(&with_zones(3), &[3, 6], &demand), "needs 3 zones, has 2 others");
         assert_eq!(outcome(&with_zones(4), &[3, 7], &demand), "feasible");
+    }
+
+    #[test]
+    fn lost_zone_does_not_prevent_evacuations_in_the_others() {
+        let mut fleet = large(6, 6);
+        for (id, server) in zoned_fleet(3, 6, 6).fileservers {
+            let own = fleet.fileservers.get_mut(&id).unwrap();
+            own.zone = server.zone;
+            own.counts_for_replication = id.0 % 3 != 0;
+        }
+        assert_eq!(outcome(&fleet, &[1, 3, 6], &need(3, 1)), "feasible");
     }
 
     #[test]

@@ -12,8 +12,8 @@ mod files;
 mod goal_budget;
 mod preview;
 mod review;
-mod zone_loss;
 mod windows;
+mod zone_loss;
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

@@ -2,10 +2,15 @@
 
 use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::{query, scratch_databases};
-use trued_db::{Database, fleet_settings, goal_overrides, goals, revisions};
+use trued_db::{
+    Database, fileservers, fleet_settings, goal_overrides, goals, repositories, revisions,
+};
 use trued_goals::SqlEngine;
 use trued_goals::overrides::GoalOverride;
 use trued_goals::session::GoalEvaluator;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::ObjectFormat;
 use trued_model::goal::{GoalMode, GoalState};
 use trued_model::revision::{DefinitionFiles, Revision, RevisionFiles};
 
@@ -302,5 +307,40 @@ async fn only_an_operator_confirms_the_goals_after_a_rebuild() {
         assert_eq!(fleet.apply(&[]).await.number, 3);
         assert!(!fleet_settings::awaits_goals(fleet.db()).await.unwrap());
         fleet.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn review_warns_of_a_rule_that_leaves_fewer_zones() {
+    let setup = [
+        "INSERT INTO racks (name, zone) VALUES ('r1', 'a'), ('r2', 'b'), ('r3', 'c'), ('r4', 'c')",
+        "INSERT INTO fileservers (name, rack_id, url, health, health_since, counts_for_replication)
+         SELECT 'on-' || name, id, 'https://' || name, 'online', 1, TRUE FROM racks",
+    ];
+    for fleet in fleets().await {
+        let db = fleet.db();
+        for sql in setup {
+            query(db, sql).execute().await.unwrap();
+        }
+        let servers = fileservers::all(db).await.unwrap();
+        let on: Vec<_> = servers.iter().filter(|row| row.rack != "r4").map(|row| row.id).collect();
+        let size = ByteSize::new(10);
+        let import = repositories::plan_import(db, "app", ObjectFormat::Sha1, 3, size, &on);
+        let id = import.await.unwrap().id;
+        let sizes: Vec<_> = on.iter().map(|id| (*id, size)).collect();
+        let checksum = Checksum { key: 1, sum: [1; 32] };
+        repositories::finish_import(db, id, &checksum, &sizes).await.unwrap();
+
+        for (forbidden, warns) in [("zone = 'c'", true), ("rack = 'r3'", false)] {
+            let text = format!(
+                "-- goal: mine\n-- summary: Mine.\n-- kind: placement\n-- subject: replica\n\
+                 -- repair: relocate\n--\n\
+                 SELECT repository_id, fileserver_id FROM placements WHERE {forbidden};\n"
+            );
+            let proposal = fleet.review(&[("goals/mine.sql", &text)]).await;
+            let warnings = proposal.review.warnings.join("\n");
+            let expected = "1 of 1 examined repositories in fewer zones than now (as few as 2)";
+            assert_eq!(warnings.contains(expected), warns, "{forbidden}: {warnings}");
+        }
     }
 }

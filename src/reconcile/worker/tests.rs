@@ -29,6 +29,7 @@ mod replication_factor;
 mod repository_removal;
 mod retention;
 mod strict_rules;
+mod windows;
 
 on_each_engine! {
     async fn resynced_replica_is_in_sync_after_comparison(scratch) {

@@ -266,7 +266,7 @@ fn six_recipes_converge_together_in_three_zones() {
     test.age_old_repositories();
     test.query(
         r"UPDATE repositories
-             SET created_at = created_at - 2 * 86400000
+             SET created_at = created_at - 2 * 86400000, last_used_at = created_at - 2 * 86400000
            WHERE name = 'tmp/young'",
     );
     test.run_commands(RESIDENCY);

@@ -192,8 +192,10 @@ fn strictly_placed_objects_never_reach_a_forbidden_disk() {
     test.kill_fileservers([2, 5]);
     test.wait_until("the last replicas wait for the rule", || {
         test.evaluate(&["last-replicas-safe".to_owned()]);
+        let health = test.fleet.json(&["status"])["health"].clone();
         test.fleet.run_ok(&["why", "eu/a"]).contains("excluded by goal eu-stays-in-eu")
-            && test.fleet.json(&["status"])["health"]["level"] == "HEALTH_ERR"
+            && health["level"] == "HEALTH_ERR"
+            && health.to_string().contains("allows no further copy (eu-stays-in-eu)")
     });
     test.fleet.run_ok(&["fileserver", "serve", "fs-4"]);
     test.wait_until("the last replicas are copied within the EU", || {
@@ -209,4 +211,42 @@ fn strictly_placed_objects_never_reach_a_forbidden_disk() {
            WHERE f.name IN ('fs-3', 'fs-6')",
     );
     assert_eq!(forbidden_attempts, [""; 0]);
+}
+
+const CONFINED: &str = "\
+-- goal: confined
+-- summary: Repositories with the prefix or label eu avoid fs-3.
+-- kind: strict-placement
+-- subject: replica
+-- repair: relocate
+--
+SELECT p.repository_id, p.fileserver_id
+  FROM placements p
+  LEFT JOIN repository_labels l ON l.repository_id = p.repository_id AND l.key = 'region'
+ WHERE p.fileserver = 'fs-3' AND (l.value = 'eu' OR p.repository LIKE 'eu/%');
+";
+
+#[test]
+fn initial_labels_obey_a_strict_rule_and_later_changes_announce_a_move() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = TestDatabase::sqlite(directory.path());
+    let test = PolicyFleet::start(directory.path(), &database.url, &[1, 2, 3], "100GiB");
+    test.install(CONFINED);
+    let source = heavy(directory.path(), "source", 100);
+    let source = source.to_str().unwrap();
+    test.fleet.run_ok(&["repo", "create", "created", "--label", "region=eu"]);
+    test.fleet.run_ok(&["repo", "import", source, "--name", "imported", "--label", "region=eu"]);
+    assert_eq!(["created", "imported"].map(|name| test.holders(name)), [[1, 2]; 2]);
+    assert_eq!(test.query("SELECT value FROM repository_labels"), ["eu"; 2]);
+
+    test.import(100, &["one", "two"]);
+    for (arguments, moves) in [
+        (["repo", "label", "one", "region=us"], false),
+        (["repo", "label", "one", "region=eu"], true),
+        (["repo", "rename", "two", "us/two"], false),
+        (["repo", "rename", "us/two", "eu/two"], true),
+    ] {
+        let output = test.fleet.run_ok(&arguments);
+        assert_eq!(output.contains("the strict rule confined will move"), moves, "{output}");
+    }
 }

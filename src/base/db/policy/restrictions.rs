@@ -257,6 +257,29 @@ async fn assign(db: &Database, ids: &Ids, verdicts: &Verdicts) -> Result<()> {
     tx.commit().await
 }
 
+/// Makes the verdicts of these repositories unknown, because something that rules read has changed.
+/// Locks only those that have any, in the order of [`repositories::lock_all`].
+pub(crate) async fn forget(tx: &mut Tx, ids: &Ids) -> Result<()> {
+    let sql = tx.engine().sql(
+        r"/* restrictions::forget, sqlite */
+          UPDATE repositories
+             SET restriction_id = 0
+           WHERE id IN (SELECT value FROM json_each($1))
+             AND restriction_id <> 0",
+        r"/* restrictions::forget, postgres */
+          UPDATE repositories
+             SET restriction_id = 0
+           WHERE id = ANY(ARRAY(SELECT id
+                                  FROM repositories
+                                 WHERE id = ANY($1::bigint[])
+                                   AND restriction_id <> 0
+                                 ORDER BY id
+                                   FOR NO KEY UPDATE))",
+    );
+    tx.query(sql).bind(ids).execute().await.sql_context("forgetting restrictions")?;
+    Ok(())
+}
+
 const RENEW: &str = r"/* restrictions::renew */
     UPDATE restrictions
        SET used_at = (SELECT now FROM clock)

@@ -8,10 +8,14 @@ use trued_model::{Millis, Timestamp};
 use crate::engine::values::Ids;
 use crate::{Database, Engine, Result, SqlContext};
 
-/// A read is not recorded while the previous one is younger than this.
-const READ_RESOLUTION: Duration = Duration::from_hours(1);
+/// How long a router may ignore the reads of a repository after it has reported one.
+pub const READ_MEMORY: Duration = Duration::from_mins(5);
+/// A read is not recorded while the previous one is younger than this. Together with
+/// [`READ_MEMORY`], it makes the time accurate to an hour.
+const READ_RESOLUTION: Duration = Duration::from_mins(55);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
+#[allow(clippy::struct_field_names, reason = "the names of the columns")]
 pub struct UseTimes {
     pub created_at: Timestamp,
     pub last_pushed_at: Option<Timestamp>,

@@ -547,6 +547,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
           UPDATE repositories
              SET removed_at = NULL,
                  removed_name = NULL,
+                 restriction_id = CASE WHEN removed_name = $2 THEN restriction_id ELSE 0 END,
                  last_used_at = (SELECT now FROM clock),
                  name = $2
            WHERE id = $1",
@@ -657,10 +658,12 @@ async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
     let context = "renaming a repository";
     let mut tx = begin_rename(db, id, name).await?;
     record_former_name(&mut tx, id).await?;
+    // What the placement rules allowed under the old name says nothing about the new one.
     tx.query(
         r"/* repositories::rename */
           UPDATE repositories
-             SET name = $2
+             SET name = $2,
+                 restriction_id = 0
            WHERE id = $1",
     )
     .bind(id)

@@ -62,6 +62,14 @@ on_each_engine! {
         assert!(moved.is_some(), "a clock rollback ends the period");
     }
 
+    async fn change_of_zones_makes_the_next_batch_due(db) {
+        healthy_repositories(db, 1).await;
+        next_batch(db, 2).await;
+        crate::fileservers::set_zone(db, &["rack1".to_owned()], Some("a")).await.unwrap();
+        let batch = background_scan::advance(db, 2, Duration::from_hours(1)).await.unwrap();
+        assert!(batch.is_some());
+    }
+
     async fn scan_applies_new_zones_without_drift(db) {
         healthy_repositories(db, 2).await;
         let uneven = "SELECT count(*) FROM repositories WHERE uneven_from = 3";

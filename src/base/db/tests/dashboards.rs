@@ -221,6 +221,34 @@ async fn dashboard_role_reads_only_views() {
     }
 }
 
+#[tokio::test]
+async fn dashboard_role_reads_the_rows_of_a_report_only_goal() {
+    let Some(scratch) = postgres().await else { return };
+    let db = scratch.database();
+    let on = fileservers(db, 3).await;
+    let id = repository(db, "big", 3, &on).await.id;
+    execute(db, "INSERT INTO repository_labels SELECT id, 'team', 'web' FROM repositories").await;
+    let target = merge_target("a", next_tick(db).await);
+    let report = crate::findings::MergeParams { repair: None, ..target };
+    merge(db, report, &repository_rows([id.0])).await;
+
+    let RoleStatus::Ready { role, .. } = dashboards_role::ensure(db).await.unwrap() else {
+        panic!("creating the role was rejected")
+    };
+    set_password(db, &role).await;
+    let options = PgConnectOptions::from_str(scratch.url()).unwrap().username(&role).password("p");
+    let mut session = options.connect().await.unwrap();
+    let rows: Vec<String> = sqlx::query_scalar(
+        r"SELECT concat_ws(' ', n.goal, n.repository, l.value, n.bytes, n.evidence ->> 'countable')
+            FROM open_findings n
+            JOIN labelled_repositories l ON l.repository_id = n.repository_id",
+    )
+    .fetch_all(&mut session)
+    .await
+    .unwrap();
+    assert_eq!(rows, ["a big web 100 2"]);
+}
+
 /// Sets the role's password, as an operator would.
 #[allow(clippy::disallowed_types, reason = "ALTER ROLE takes no parameters")]
 async fn set_password(db: &Database, role: &str) {

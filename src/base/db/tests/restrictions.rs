@@ -3,9 +3,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
+use trued_model::labels::{LabelChange, Labels};
 use trued_model::placement::RuleResult;
 
 use super::{Database, Duration, FileserverId, fileservers, on_each_engine, repository};
+use super::{evaluate, execute, violation};
+use crate::labels::{self, LabelOwner, LabelUpdate};
+use crate::report::availability::confining_rules;
+use crate::repositories;
 use crate::restrictions::{self, RuleResults};
 
 fn rule(goal: &str, is_strict: bool, forbidden: &[FileserverId]) -> RuleResult {
@@ -19,6 +26,10 @@ fn failed(goal: &str, is_strict: bool) -> RuleResult {
 
 async fn count(db: &Database) -> i64 {
     crate::testing::query(db, "SELECT count(*) FROM restrictions").scalar().await.unwrap()
+}
+
+async fn is_known(db: &Database, id: RepositoryId) -> bool {
+    !restrictions::last_known(db, "eu", &[id]).await.unwrap().is_empty()
 }
 
 on_each_engine! {
@@ -66,5 +77,51 @@ on_each_engine! {
         restrictions::record(db, &results, &servers).await.unwrap();
         let known = restrictions::last_known(db, "eu", &[id]).await.unwrap();
         assert_eq!(known[&id], BTreeMap::from([(servers[0], true), (servers[1], false)]));
+    }
+
+    async fn new_name_or_label_makes_the_verdicts_unknown(db) {
+        let servers = fileservers(db, 1).await;
+        let id = repository(db, "a", 1, &servers).await.id;
+        let results: RuleResults = [(id, vec![rule("eu", true, &[])])].into();
+        restrictions::record(db, &results, &servers).await.unwrap();
+        repositories::rename(db, id, "b").await.unwrap();
+        assert!(!is_known(db, id).await);
+
+        let objects = BTreeMap::from([(id.0, "b".to_owned())]);
+        let set = Labels([("region".to_owned(), "eu".to_owned())].into());
+        let change = LabelChange { set, ..LabelChange::default() };
+        let owner = LabelOwner::Repository;
+        let update =
+            LabelUpdate { owner, objects: &objects, change: &change, actor: "a", reason: None };
+        for is_repeated in [false, true] {
+            restrictions::record(db, &results, &servers).await.unwrap();
+            labels::update(db, &update).await.unwrap();
+            assert_eq!(is_known(db, id).await, is_repeated);
+        }
+
+        for name in ["b", "c"] {
+            repositories::remove(db, id).await.unwrap();
+            repositories::undelete(db, id, name).await.unwrap();
+            assert_eq!(is_known(db, id).await, name == "b");
+        }
+    }
+
+    async fn only_strict_rules_that_leave_no_destination_confine_a_repository(db) {
+        let servers = fileservers(db, 3).await;
+        let id = repository(db, "a", 1, &servers[..1]).await.id;
+        execute(db, "UPDATE fileservers SET capacity = 1000").await;
+        evaluate(db, "last", &[violation(Subject::Repository(id), 900)]).await;
+        let [second, third] = [&servers[1..2], &servers[2..]];
+        let cases = [
+            (vec![], ""),
+            (vec![rule("eu", true, second), rule("hdd", false, third)], ""),
+            (vec![rule("eu", true, &servers[1..]), rule("tier", true, &[])], "eu"),
+            (vec![rule("eu", true, second), rule("tier", true, third)], "eu tier"),
+        ];
+        for (rules, expected) in cases {
+            restrictions::record(db, &[(id, rules)].into(), &servers).await.unwrap();
+            assert_eq!(confining_rules(db, "last").await.unwrap().join(" "), expected);
+        }
+        assert!(confining_rules(db, "another").await.unwrap().is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Tests that reads are recorded at most once an hour, and that no repository has a false age.
+//! Tests that reads are recorded about once an hour, and that no repository has a false age.
 
 use trued_model::id::RepositoryId;
 

@@ -263,6 +263,16 @@ pub async fn set_zone(db: &Database, racks: &[String], zone: Option<&str>) -> Re
             return Err(DatabaseError::Rejected(format!("no rack is named {rack}")));
         }
     }
+    // Goals see the change once the background scan has passed, so its next batch is due now.
+    tx.query(
+        r"/* fileservers::hasten_scan */
+          UPDATE counters
+             SET value = 0
+           WHERE name = 'scan_at'",
+    )
+    .execute()
+    .await
+    .sql_context("ending the background scan's batch")?;
     tx.commit().await
 }
 

@@ -1,13 +1,13 @@
 //! Labels on fileservers and repositories. Foreign keys delete them with their object.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trued_model::labels::{LabelChange, Labels};
 
 use crate::audit::{AuditEvent, PendingAuditEntry};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::{Database, DatabaseError, Engine, Result, SqlContext, fleet_settings};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext, fleet_settings, restrictions};
 
 /// The kind of object that carries labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +98,13 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
             )));
         }
         result.sql_context(context)?;
+    }
+
+    if owner == LabelOwner::Repository {
+        let names: BTreeSet<_> = changed.iter().map(|object| &object.name).collect();
+        let relabelled = update.objects.iter().filter(|(_, name)| names.contains(name));
+        let relabelled = Ids(relabelled.map(|(id, _)| *id).collect());
+        restrictions::forget(&mut tx, &relabelled).await?;
     }
 
     for object in &changed {

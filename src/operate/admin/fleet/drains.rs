@@ -70,8 +70,13 @@ pub async fn evacuate(
     })
     .await?;
     let feasible = decided.map_err(|cause| {
-        AdminError::unsafe_now(format!("{names} cannot be evacuated: {cause}"))
-            .hint("add fileservers or disks, or return others to service; nothing was changed")
+        let hint = if matches!(cause, InfeasibleEvacuation::Zones { .. }) {
+            "add a zone first, or give this one up as \"Retire a zone\" in \
+             docs/how-to/manage-fileservers.md describes; nothing was changed"
+        } else {
+            "add fileservers or disks, or return others to service; nothing was changed"
+        };
+        AdminError::unsafe_now(format!("{names} cannot be evacuated: {cause}")).hint(hint)
     })?;
 
     // Omit the placeable total: it assumes one replica per rack and would suggest that the disks

@@ -43,10 +43,12 @@ type QueryResult = Result<BTreeMap<RepositoryId, Arc<BTreeSet<FileserverId>>>, S
 pub(crate) struct CheckedFindings {
     pub(crate) findings: Vec<Finding>,
     pub(crate) rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
+    /// The rules whose results no earlier round has used, by repository.
+    fresh: BTreeMap<RepositoryId, BTreeSet<String>>,
 }
 
 impl CheckedFindings {
-    /// Records the results, and fills in those of failed rules from earlier records.
+    /// Records the fresh results, and fills in those of failed rules from earlier records.
     pub(crate) async fn record(
         mut self,
         db: &Database,
@@ -54,10 +56,25 @@ impl CheckedFindings {
     ) -> trued_db::Result<Self> {
         if self.rule_results.values().any(|results| !results.is_empty()) {
             let ids: Vec<_> = fileservers.iter().map(|server| server.id).collect();
-            restrictions::record(db, &self.rule_results, &ids).await?;
+            let fresh = self.fresh_results();
+            restrictions::record(db, &fresh, &ids).await?;
             restrictions::fall_back(db, &mut self.rule_results, &ids).await?;
         }
         Ok(self)
+    }
+
+    /// Marks reused results as failed, which keeps the stored verdicts. Recording them again would
+    /// bring back what a rule allowed before the repository was renamed or labelled.
+    fn fresh_results(&self) -> restrictions::RuleResults {
+        let mut results = restrictions::RuleResults::new();
+        for (id, fresh) in &self.fresh {
+            let mut rules = self.rule_results.get(id).cloned().unwrap_or_default();
+            for rule in rules.iter_mut().filter(|rule| !fresh.contains(&rule.goal)) {
+                rule.error = Some("not queried".into());
+            }
+            results.insert(*id, rules);
+        }
+        results
     }
 }
 
@@ -126,6 +143,11 @@ impl PlacementRules {
                     waiting.insert(id);
                     continue;
                 };
+                for rule in &mut self.rules {
+                    if rule.mark_used(id) {
+                        checked.fresh.entry(id).or_default().insert(rule.goal.name.clone());
+                    }
+                }
                 cached.extend(active.invalid_rules.iter().cloned());
                 let results = checked.rule_results.entry(id).or_insert(cached);
                 if repair.is_relocation() {
@@ -210,6 +232,7 @@ struct RuleCache {
 struct CachedResult {
     forbidden: Arc<BTreeSet<FileserverId>>,
     expires_at: Instant,
+    is_fresh: bool,
 }
 
 #[derive(Debug)]
@@ -232,6 +255,11 @@ impl RuleCache {
         Some(self.goal.rule_result(forbidden))
     }
 
+    /// Returns whether the repository has a result that is being used for the first time.
+    fn mark_used(&mut self, id: RepositoryId) -> bool {
+        self.results.get_mut(&id).is_some_and(|cached| std::mem::take(&mut cached.is_fresh))
+    }
+
     /// Expires results and collects the finished query. The batch's results do not expire, because
     /// its findings need the results of all rules in the same round.
     fn refresh(&mut self, batch: &BTreeSet<RepositoryId>, now: Instant) {
@@ -250,7 +278,7 @@ impl RuleCache {
             Ok(results) => {
                 let expires_at = now + RESULT_TTL;
                 for (id, forbidden) in results {
-                    self.results.insert(id, CachedResult { forbidden, expires_at });
+                    self.results.insert(id, CachedResult { forbidden, expires_at, is_fresh: true });
                 }
                 self.failure = None;
             }

@@ -8,6 +8,8 @@ use trued_db::simulation::{SimulationDatabase, Snapshot};
 use trued_db::{circuit_breakers, fileservers, fleet_settings, repositories};
 use trued_goals::session::GoalEvaluator;
 use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
+use trued_model::event::{FleetEventKind, GoalFilter};
+use trued_model::goal::Severity;
 use trued_model::grant::Role;
 use trued_model::revision::DefinitionFiles;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
@@ -19,6 +21,8 @@ use trued_testkit::on_each_engine;
 use super::Simulator;
 use crate::ControllerSettings;
 use crate::testing::{CONTROLLER_SEED, ControllerFixture, setup};
+
+mod zones;
 
 const ON_FS_1: &str = "fileserver = 'fs-1'";
 
@@ -175,6 +179,41 @@ async fn impossible_rule_lists_the_blocked_replicas() {
     assert_eq!(counts(&report), [0, 0, 0]);
     assert_eq!(report.blocked.len(), 1, "{report:#?}");
     assert_eq!(report.blocked[0].subjects, ["r00 on fs-1", "r01 on fs-1"]);
+}
+
+#[tokio::test]
+async fn removed_repositories_are_listed_as_deleted() {
+    let fleet = fleet(3, 2).await;
+    let expiry = goal(
+        "expiry",
+        "-- subject: repository\n-- repair: remove-repository",
+        "SELECT id AS repository_id FROM repositories WHERE name = 'r00' AND removed_at IS NULL",
+    );
+    let report = fleet.plan(&[expiry]).await;
+    let removed = report.deleted.iter().find(|group| group.goal == "expiry").unwrap();
+    assert_eq!((removed.reason.as_str(), removed.count), ("the repository is removed", 1));
+    assert!(report.blocked.is_empty(), "{report:#?}");
+    assert_eq!(fleet.fixture.query_i64("SELECT count(removed_at) FROM repositories").await, 0);
+}
+
+#[tokio::test]
+async fn notifications_are_counted_if_a_webhook_matches_and_otherwise_blocked() {
+    let fleet = fleet(3, 2).await;
+    let header = "-- subject: repository\n-- repair: notify";
+    let goals = [goal("sizes", header, "SELECT id AS repository_id FROM repositories")];
+    let unheard = fleet.plan(&goals).await;
+    let [blocked] = unheard.blocked.as_slice() else { panic!("{unheard:#?}") };
+    assert!(blocked.reason.starts_with("no webhook"), "{unheard:#?}");
+    assert_eq!((unheard.notifications, blocked.count), (0, 2));
+
+    let filter = GoalFilter { goals: Vec::new(), min_severity: Severity::Low };
+    let kind = FleetEventKind::Notification;
+    let db = fleet.fixture.db();
+    trued_db::webhook_events::subscribe(db, "chat", kind, Some(&filter)).await.unwrap();
+    let report = fleet.plan(&goals).await;
+    assert_eq!(report.notifications, 2, "{report:#?}");
+    assert!(report.blocked.is_empty() && report.deleted.is_empty(), "{report:#?}");
+    assert_eq!(fleet.fixture.query_i64("SELECT count(*) FROM webhook_events").await, 0);
 }
 
 #[tokio::test]

@@ -198,6 +198,7 @@ impl World {
         let fileservers = fileservers::all(self.database()).await?;
         let horizon = self.now + HORIZON;
         let mut jumps = JUMPS.iter();
+        self.scratch.apply_zones().await?;
         Box::pin(rule_sweep::sweep_all(&self.context)).await?;
         self.evaluate_all().await?;
         loop {

@@ -1,8 +1,8 @@
 //! Tests of event detection and of delivery to an unreliable receiver.
 
 use super::cursor::EventCursor;
+use super::{OutboxSender, WebhookDispatcher, WebhookQueue, WebhookSettings};
 use super::{SIGNATURE_HEADER, signature};
-use super::{WebhookQueue, WebhookSettings};
 use crate::testing::at;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -18,6 +18,7 @@ use trued_model::finding::{PlanHints, Subject, Violation};
 use trued_model::goal::{Severity, SubjectKind};
 use trued_model::id::RepositoryId;
 use trued_model::rng::Rng;
+use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_runtime::http::TrustedRoots;
 use trued_testkit::http::serve_https;
 use trued_testkit::{log_to_file, secs, wait_for, wait_until_async};
@@ -139,6 +140,50 @@ async fn goal_filter_applies_only_to_events_about_a_goal() {
     let (received, ()) = tokio::join!(collect, queue.run(stop.clone()));
     assert!(received[0].1.contains(r#""goal":"team-b","severity":"high""#), "{received:?}");
     assert!(received[1].1.contains("breaker 2"), "{received:?}");
+}
+
+#[tokio::test]
+async fn stored_notification_is_retried_until_it_is_delivered() {
+    let directory = tempfile::tempdir().unwrap();
+    let (server, queue, stop) = setup(directory.path(), 1).await;
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let store = r#"
+        INSERT INTO webhook_events (webhook, event, repository, notification, created_at, due_at)
+        VALUES ('t', 'notification', 'a', '{"event":"notification","text":"too large"}', 7, 0)"#;
+    trued_db::testing::query(db, store).execute().await.unwrap();
+    let definitions = Definitions::builtin(trued_goals::SqlEngine::Sqlite);
+    let dispatcher = Arc::new(WebhookDispatcher {
+        database: db.clone(),
+        definitions: ActiveDefinitions::fixed(definitions),
+        webhooks: Vec::new(),
+        fleet: "fleet".into(),
+        holder: "c".into(),
+        rng: Arc::new(Rng::new(1)),
+    });
+    let kind = FleetEventKind::Notification;
+    let filter = trued_model::event::GoalFilter { goals: Vec::new(), min_severity: Severity::Low };
+    let sender =
+        OutboxSender { dispatcher, client: queue.client.clone(), kind, filter: Some(filter) };
+    let collect = async {
+        let is_empty = async || {
+            trued_db::webhook_events::status(db, "t", kind).await.unwrap().undelivered == 0
+        };
+        wait_until_async("the outbox is empty", secs(20), is_empty).await;
+        stop.cancel();
+    };
+    tokio::join!(collect, Box::pin(sender.run(stop.clone())));
+
+    let received = wait_for_events(&server, 1).await;
+    let [(_, body)] = received.as_slice() else { panic!("{received:?}") };
+    let expected = serde_json::json!({
+        "event": "notification",
+        "text": "too large",
+        "id": "notification-7-1",
+        "fleet": "fleet",
+    });
+    assert_eq!(serde_json::from_str::<serde_json::Value>(body).unwrap(), expected);
+    scratch.close().await;
 }
 
 #[tokio::test]

@@ -81,6 +81,12 @@ pub fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalErr
                 repairs::repair_hint(repairs, goal.subject)
             ))
         }
+        Some(RepairSignature { step: Step::Notify, .. }) if goal.batch.is_some() => {
+            reject(format!(
+                "repair {repair} leaves findings open, so rows beyond the first batch would never \
+                 be notified; remove `-- batch:`"
+            ))
+        }
         Some(RepairSignature { step: Step::Move, .. })
             if goal.kind == GoalKind::Plain && goal.reads("placements") =>
         {

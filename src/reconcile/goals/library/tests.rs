@@ -117,3 +117,15 @@ fn kind_and_repair_must_agree_on_moves() {
     assert!(check("plain", Step::Move).unwrap_err().contains("add `-- kind: placement`"));
     assert!(check("placement", Step::Remove).unwrap_err().contains("repair r does not"));
 }
+
+#[test]
+fn goal_that_notifies_cannot_have_a_batch() {
+    let text = VALID.replace("-- repair:", "-- batch: 10 order by repository_id\n-- repair:");
+    let goal = Goal::parse(Path::new("one.sql"), &text, SqlEngine::Sqlite).unwrap();
+    let check = |step| {
+        let signature = RepairSignature { subject: None, step };
+        check_repair(&goal, &[("copy".to_owned(), signature)].into()).map_err(|error| error.message)
+    };
+    assert_eq!(check(Step::Replicate), Ok(()));
+    assert!(check(Step::Notify).unwrap_err().contains("remove `-- batch:`"));
+}

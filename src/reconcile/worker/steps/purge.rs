@@ -9,7 +9,9 @@
 //! before the result is recorded, so an interrupted deletion is repeated.
 
 use super::progress::report_phase;
-use super::redundancy::{confirm_other_replicas, confirm_replicas, readable_replicas};
+use super::redundancy::{
+    confirm_allowed_replicas, confirm_other_replicas, confirm_replicas, readable_replicas,
+};
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::StepOutcome;
 use crate::snapshot::{StepEndpoints, reachable_endpoint};
@@ -118,11 +120,8 @@ struct Evidence {
 async fn check_redundancy(ctx: &ReplicaContext<'_>) -> Result<Evidence, StepOutcome> {
     let is_quarantined = ctx.attempt.plan.path.is_some();
     let confirmed = match ctx.load_snapshot().await? {
-        Some(snapshot) if snapshot.repository.removed_at.is_some() => {
-            return Ok(Evidence::default());
-        }
         Some(snapshot) if is_quarantined && !ctx.rules.allow(ctx.destination_id()) => {
-            let allowed = confirm_other_replicas(ctx, &snapshot, ctx.destination_id()).await?;
+            let allowed = confirm_allowed_replicas(ctx, &snapshot).await?;
             let required = snapshot.repository.replication_factor;
             if allowed.len() < usize::try_from(required).unwrap_or(usize::MAX) {
                 return Err(StepOutcome::Unavailable(format!(
@@ -132,6 +131,9 @@ async fn check_redundancy(ctx: &ReplicaContext<'_>) -> Result<Evidence, StepOutc
                 )));
             }
             allowed
+        }
+        Some(snapshot) if snapshot.repository.removed_at.is_some() => {
+            return Ok(Evidence::default());
         }
         Some(snapshot) if is_quarantined => {
             confirm_replicas(ctx, &snapshot, readable_replicas(&snapshot)).await?

@@ -24,9 +24,27 @@ pub(super) async fn confirm_other_replicas(
     let is_allowed = ctx.rules.allow(fileserver_id);
     let others = snapshot.replicas.iter().filter(|replica| {
         replica.fileserver_id != fileserver_id
+            && replica.state == ReplicaState::Live
             && (is_allowed || ctx.rules.allow(replica.fileserver_id))
     });
     let endpoints = others.filter_map(|replica| {
+        Some((replica.fileserver_id, endpoint_if_counted(snapshot, replica)?))
+    });
+    confirm_replicas(ctx, snapshot, endpoints.collect()).await
+}
+
+/// Returns the confirmed replicas that the strict rules allow and that count towards the
+/// replication factor. For a removed repository, those are the ones that an undelete would restore.
+pub(super) async fn confirm_allowed_replicas(
+    ctx: &ReplicaContext<'_>,
+    snapshot: &RepositorySnapshot,
+) -> Result<Vec<FileserverId>, StepOutcome> {
+    let is_removed = snapshot.repository.removed_at.is_some();
+    let allowed = snapshot.replicas.iter().filter(|replica| {
+        (is_removed || replica.state == ReplicaState::Live)
+            && ctx.rules.allow(replica.fileserver_id)
+    });
+    let endpoints = allowed.filter_map(|replica| {
         Some((replica.fileserver_id, endpoint_if_counted(snapshot, replica)?))
     });
     confirm_replicas(ctx, snapshot, endpoints.collect()).await
@@ -75,15 +93,14 @@ pub(super) fn is_trusted(replica: &Replica) -> bool {
     replica.in_sync && replica.verified_at.is_some()
 }
 
-/// Returns the agent's endpoint if the replica is healthy, reachable and counts towards the
-/// replication factor.
+/// Returns the agent's endpoint if the replica is trusted, and its fileserver is reachable and
+/// counts towards the replication factor.
 fn endpoint_if_counted(snapshot: &RepositorySnapshot, replica: &Replica) -> Option<Endpoint> {
     let fileserver = snapshot.fileservers.get(&replica.fileserver_id)?;
-    let is_healthy = replica.state == ReplicaState::Live && is_trusted(replica);
     let is_available = fileserver.counts_for_replication
         && fileserver.health != Health::Offline
         && fileserver.empty_since.is_none();
-    (is_healthy && is_available).then(|| fileserver.endpoint())
+    (is_trusted(replica) && is_available).then(|| fileserver.endpoint())
 }
 
 /// Returns the reachable replicas that the database records as healthy, including one that

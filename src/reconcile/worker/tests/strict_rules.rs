@@ -5,7 +5,10 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use trued_db::replicas::begin_copy;
+use trued_db::repositories;
 use trued_goals::{Goal, SqlEngine};
+use trued_model::attempt::Plan;
 use trued_model::finding::Subject;
 use trued_model::id::FileserverId;
 use trued_model::step::Step;
@@ -13,7 +16,7 @@ use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_testkit::on_each_engine;
 
 use crate::Recheck;
-use crate::testing::{WorkerTestFleet, fast_settings, fleet};
+use crate::testing::{WorkerTestFleet, fast_settings, fleet, same_engine_as, sum};
 
 const RULE: &str = "\
 -- goal: eu
@@ -51,6 +54,18 @@ async fn run(fleet: &mut WorkerTestFleet, forbidden: &[FileserverId]) -> String 
     fleet.last_result().await.message
 }
 
+/// Queues the purge of a quarantined copy on the fourth fileserver.
+async fn enqueue_purge(fleet: &WorkerTestFleet) {
+    let quarantine = r"
+        INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
+        SELECT id, 4, 'quarantine/old', 1, 'moved', 100
+          FROM repositories
+        RETURNING fileserver_id";
+    fleet.query_i64(quarantine).await;
+    let plan = Plan { path: Some("quarantine/old".into()), ..fleet.plan(Step::Purge, None, 4) };
+    fleet.enqueue_plan("a-goal", fleet.replica_subject(4), plan).await;
+}
+
 on_each_engine! {
     async fn nothing_is_copied_to_a_forbidden_fileserver(scratch) {
         let mut fleet = fleet(scratch, 3, 2).await;
@@ -74,5 +89,43 @@ on_each_engine! {
         let forbidden = [fleet.ids[2], fleet.ids[3]];
         let message = run(&mut fleet, &forbidden).await;
         assert!(message.starts_with("the replica is needed: 2 others"), "{message}");
+    }
+
+    async fn interrupted_copy_goes_live_only_on_an_allowed_fileserver(scratch) {
+        for is_allowed in [false, true] {
+            let mut fleet = fleet(same_engine_as(&scratch).await, 3, 2).await;
+            begin_copy(fleet.db(), fleet.repository.id, fleet.ids[2], 0).await.unwrap();
+            fleet.set_checksum(3, Some(sum(1)));
+            fleet.enqueue(Step::Resume, None, 3).await;
+            let forbidden = if is_allowed { vec![] } else { vec![fleet.ids[2]] };
+            let message = run(&mut fleet, &forbidden).await;
+            let expected = if is_allowed { "is now live" } else { "forbidden by a strict rule" };
+            assert!(message.contains(expected), "{message}");
+            assert_eq!(fleet.replica(3).await.is_some(), is_allowed);
+        }
+    }
+
+    async fn forbidden_copy_is_purged_only_once_allowed_replicas_are_confirmed(scratch) {
+        for is_removed in [false, true] {
+            for third in ["healthy", "forbidden", "corrupt"] {
+                let mut fleet = fleet(same_engine_as(&scratch).await, 4, 3).await;
+                if is_removed {
+                    repositories::remove(fleet.db(), fleet.repository.id).await.unwrap();
+                }
+                let mut forbidden = vec![fleet.ids[3]];
+                match third {
+                    "forbidden" => forbidden.push(fleet.ids[2]),
+                    "corrupt" => fleet.set_checksum(3, None),
+                    _ => {}
+                }
+                enqueue_purge(&fleet).await;
+                let message = run(&mut fleet, &forbidden).await;
+                let case = format!("{third}, removed: {is_removed}: {message}");
+                let is_kept = third != "healthy";
+                assert_eq!(message.contains("2 of 3 required replicas"), is_kept, "{case}");
+                let copies = fleet.query_i64("SELECT count(*) FROM quarantine").await;
+                assert_eq!(copies, i64::from(is_kept), "{case}");
+            }
+        }
     }
 }

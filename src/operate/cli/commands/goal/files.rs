@@ -271,7 +271,7 @@ pub fn validate_goal_names(subcommand: &GoalSubcommand) -> Result<(), CliError> 
         GoalSubcommand::Evaluate { names, .. } => {
             names.iter().try_for_each(|name| reject_path(name))
         }
-        GoalSubcommand::List
+        GoalSubcommand::List { .. }
         | GoalSubcommand::Check { .. }
         | GoalSubcommand::Approve { .. }
         | GoalSubcommand::Apply { .. }

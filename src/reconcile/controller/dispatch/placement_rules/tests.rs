@@ -31,8 +31,12 @@ impl Fixture {
 
     /// Activates the goal `rule`, which forbids the placements that match a condition.
     async fn activate(&self, mode: &str, condition: &str) {
+        self.activate_kind("placement", mode, condition).await;
+    }
+
+    async fn activate_kind(&self, kind: &str, mode: &str, condition: &str) {
         let text = format!(
-            "-- goal: rule\n-- summary: A rule.\n-- kind: placement\n-- subject: replica\n\
+            "-- goal: rule\n-- summary: A rule.\n-- kind: {kind}\n-- subject: replica\n\
              -- repair: relocate\n-- mode: {mode}\n\n\
              SELECT repository_id, fileserver_id FROM placements WHERE {condition}\n"
         );
@@ -60,6 +64,18 @@ impl Fixture {
                 return result;
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    /// Runs rounds until the first repository's finding no longer waits, and records the results.
+    async fn recorded(&mut self) -> RuleResult {
+        loop {
+            let checked = self.check(vec![under_replicated(1, 1)]);
+            let checked = checked.record(self.fleet.db(), &self.fileservers).await.unwrap();
+            if let Some(result) = checked.rule_results.into_values().flatten().next() {
+                return result;
+            }
+            self.rules.finish_queries().await;
         }
     }
 
@@ -129,12 +145,36 @@ async fn failed_rule_forbids_what_it_last_forbade_also_after_a_restart() {
     for condition in ["fileserver = 'fs-2'", FAILING] {
         fixture.activate("repair", condition).await;
         fixture.rules = PlacementRules::default();
-        assert_eq!(fixture.result(1).await.is_err(), condition == FAILING);
-        let checked = fixture.check(vec![under_replicated(1, 1)]);
-        let checked = checked.record(fixture.fleet.db(), &fixture.fileservers).await.unwrap();
-        forbidden.extend(checked.rule_results[&RepositoryId(1)][0].forbidden.iter().map(|id| id.0));
+        let result = fixture.recorded().await;
+        assert_eq!(result.error.is_some(), condition == FAILING);
+        forbidden.extend(result.forbidden.iter().map(|id| id.0));
     }
     assert_eq!(forbidden, [2, 2]);
+}
+
+#[tokio::test]
+async fn failed_strict_rule_allows_what_it_last_allowed_until_a_rename() {
+    let mut fixture = Fixture::new().await;
+    for condition in ["fileserver = 'fs-2'", FAILING] {
+        fixture.activate_kind("strict-placement", "repair", condition).await;
+        fixture.rules = PlacementRules::default();
+        let result = fixture.recorded().await;
+        assert_eq!(result.error.is_some(), condition == FAILING);
+        assert_eq!(*result.forbidden, BTreeSet::from([FileserverId(2)]));
+    }
+    trued_db::repositories::rename(fixture.fleet.db(), RepositoryId(1), "eu/one").await.unwrap();
+    assert_eq!(fixture.recorded().await.forbidden.len(), 3);
+}
+
+#[tokio::test]
+async fn cached_result_is_not_recorded_again_after_a_rename() {
+    let mut fixture = Fixture::new().await;
+    let id = RepositoryId(1);
+    fixture.activate("repair", "repository = 'eu/one'").await;
+    fixture.recorded().await;
+    trued_db::repositories::rename(fixture.fleet.db(), id, "eu/one").await.unwrap();
+    assert!(fixture.recorded().await.forbidden.is_empty(), "the result should be cached");
+    assert!(restrictions::last_known(fixture.fleet.db(), "rule", &[id]).await.unwrap().is_empty());
 }
 
 #[tokio::test]
