@@ -2,7 +2,7 @@
 -- summary:    No quarantined replica stays on a fileserver that a strict placement rule forbids.
 -- subject:    replica
 -- repair:     purge
--- triggers:   repair-finished
+-- triggers:   replica-quarantined, replica-added, fileserver-changed, repair-finished
 -- population: replicas
 -- breaker:    none
 -- health:     routine

@@ -963,6 +963,7 @@ CREATE TABLE destructive_actions (
     repository_id   BIGINT,              -- the subject's repository, if any
     step            TEXT NOT NULL,       -- the repair's step
     previous_factor BIGINT,              -- replication factor before it was lowered
+    removed_at      BIGINT,              -- when its remove-repository step removed the repository
     confirmed       BOOLEAN NOT NULL,    -- charged to a confirmation, not to the daily budget
     at              BIGINT NOT NULL      -- time of the charge, just before the first attempt
 );

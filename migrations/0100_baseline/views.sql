@@ -288,6 +288,8 @@ CREATE VIEW candidate_redundancy AS
 --
 -- utilization is that of the best eligible fileserver with the new replica, 0 if the replica is being
 -- created, and NULL if there is no such fileserver.
+--
+-- Forbidden replicas are counted, because PostgreSQL may answer NOT EXISTS by hashing all replicas.
 CREATE VIEW spread_options AS
   SELECT p.id AS repository_id, a.improves, NULLIF(z.zone, '') AS zone,
          (SELECT min(CASE COALESCE((SELECT r.state FROM replicas r
@@ -312,10 +314,10 @@ CREATE VIEW spread_options AS
    CROSS JOIN (SELECT DISTINCT COALESCE(zone, '') AS zone FROM racks
                 WHERE id IN (SELECT rack_id FROM fileservers WHERE accepts_replicas)) AS z
    WHERE (p.restriction_id = 0
-          OR NOT EXISTS (SELECT 1 FROM countable_replicas c
-                          CROSS JOIN restriction_verdicts v
-                          WHERE c.repository_id = p.id AND v.restriction_id = p.restriction_id
-                            AND v.fileserver_id = c.fileserver_id AND NOT v.allowed))
+          OR (SELECT count(*) FROM countable_replicas c
+               CROSS JOIN restriction_verdicts v
+               WHERE c.repository_id = p.id AND v.restriction_id = p.restriction_id
+                 AND v.fileserver_id = c.fileserver_id AND NOT v.allowed) = 0)
      AND (SELECT sum(CASE WHEN t.replicas < l.level THEN t.replicas ELSE l.level END) < p.replication_factor
                  AND (a.improves = 'zones'
                       OR count(*) FILTER (WHERE t.replicas > t.racks AND t.replicas > l.level) > 0)
@@ -451,7 +453,8 @@ CREATE VIEW goal_backlogs AS
 -- the version in dashboard_views for any other change.
 
 CREATE VIEW repair_backlog AS
-  SELECT n.id AS finding_id, n.goal, n.repair, n.state, n.priority, n.subject, n.repository_id, p.name AS repository,
+  SELECT n.id AS finding_id, n.goal, n.repair, n.state, n.priority, n.subject, n.repository_id,
+         COALESCE(p.removed_name, p.name) AS repository,
          n.fileserver_id, f.name AS fileserver, k.name AS rack, n.reason, n.deferral ->> 'why' AS wait_reason,
          COALESCE(n.deferral ->> 'fileserver', n.deferral ->> 'rack', n.deferral ->> 'name') AS waiting_on,
          n.opened_at, n.next_at, n.tries, n.ineffective, k.zone
@@ -463,7 +466,9 @@ CREATE VIEW repair_backlog AS
 
 -- Unlike repair_backlog, includes the findings of goals that have no repair.
 CREATE VIEW open_findings AS
-  SELECT n.id AS finding_id, n.goal, g.severity, n.repair, n.state, n.priority, n.subject,
+  SELECT n.id AS finding_id, n.goal, g.severity, n.repair,
+         CASE WHEN n.repair IS NULL AND n.notified_by IS NOT NULL THEN 'notified' ELSE n.state END AS state,
+         n.priority, n.subject,
          n.repository_id, COALESCE(p.removed_name, p.name) AS repository,
          n.fileserver_id, f.name AS fileserver, k.name AS rack, k.zone, n.reason, n.evidence,
          COALESCE(CAST(n.hints ->> 'bytes' AS BIGINT), p.bytes) AS bytes, n.opened_at

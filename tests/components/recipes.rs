@@ -289,3 +289,12 @@ async fn policies_return_exactly_their_violations() {
         tables.close().await;
     }
 }
+
+#[test]
+fn expiry_recipe_neither_warns_nor_waits_for_its_schedule() {
+    let page = include_str!("../../docs/how-to/set-a-policy.md");
+    let recipe = page.split("```").find(|block| block.contains("-- goal:       tmp-expires"));
+    let recipe = recipe.unwrap();
+    assert!(recipe.contains("-- triggers:   repair-finished"), "{recipe}");
+    assert!(recipe.contains("-- health:     routine"), "{recipe}");
+}

@@ -63,6 +63,8 @@ keyword_enum!(
         ReplicaStale = "replica-stale",
         /// A repair created a replica, either an additional one or as part of a move.
         ReplicaAdded = "replica-added",
+        /// A copy was moved to quarantine, or was first seen there.
+        ReplicaQuarantined = "replica-quarantined",
         /// A replica is missing from its disk, was changed outside trued, or appears corrupt.
         InventoryDrift = "inventory-drift",
         /// An LFS object turned out to be missing, corrupt or lost, or an operator purged one.

@@ -1,14 +1,16 @@
 //! What a plan asks, and what its simulation found.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::fleet::{Fileserver, Intent};
 use crate::humanize::{
     format_count, format_duration, format_list, format_number, format_size, percent,
 };
+use crate::id::FileserverId;
 use crate::labels::Labels;
 use crate::{ByteSize, Millis};
 
@@ -332,6 +334,33 @@ impl DiskChange {
         }
         format!("{} {before}% -> {after}%", self.fileserver)
     }
+}
+
+/// Resolves names of fileservers, racks and zones, in that order of precedence.
+///
+/// # Errors
+/// Fails if a name matches nothing.
+pub fn resolve_places(
+    names: &[String],
+    fileservers: &[Fileserver],
+) -> Result<BTreeSet<FileserverId>, SimulationError> {
+    let mut ids = BTreeSet::new();
+    for name in names {
+        let active = || fileservers.iter().filter(|server| server.intent != Intent::Retire);
+        let mut matching: Vec<_> = active().filter(|server| server.name == *name).collect();
+        if matching.is_empty() {
+            matching = active().filter(|server| server.rack == *name).collect();
+        }
+        if matching.is_empty() {
+            matching = active().filter(|server| server.zone.as_ref() == Some(name)).collect();
+        }
+        if matching.is_empty() {
+            let message = format!("no fileserver, rack or zone is named {name}");
+            return Err(SimulationError::Invalid(message));
+        }
+        ids.extend(matching.iter().map(|server| server.id));
+    }
+    Ok(ids)
 }
 
 #[cfg(test)]

@@ -20,8 +20,7 @@ pub async fn resolve<'a>(
     let ids: Vec<RepositoryId> = ids.into_iter().collect();
     let mut repositories = BTreeMap::new();
     for batch in ids.chunks(LOOKUP_BATCH_SIZE) {
-        let rows = repositories::by_ids(&admin.db, batch).await?;
-        repositories.extend(rows.into_iter().map(|row| (row.id, row.name)));
+        repositories.extend(repositories::display_names(&admin.db, batch).await?);
     }
 
     let servers = if subjects.clone().any(|subject| subject.fileserver().is_some()) {

@@ -67,7 +67,7 @@ operations! {
         path: "/undo",
         role: Admin,
         request: Json<UndoRevisionRequest>,
-        response: ChangeResponse,
+        response: UndoRevisionResponse,
     }
 }
 
@@ -190,6 +190,17 @@ pub struct UndoRevisionRequest {
     /// Report what would be reversed without changing anything.
     #[serde(default)]
     pub dry_run: bool,
+}
+
+/// Result of undoing a revision's repairs, or the prediction of a dry run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UndoRevisionResponse {
+    /// Human-readable description of the result.
+    pub message: String,
+    /// Whether anything was changed.
+    pub changed: bool,
+    /// Number of repairs that stay in effect: irreversible, refused or left for another request.
+    pub unreversed: u64,
 }
 
 /// A goal setting with its origin, as listed by `show`.

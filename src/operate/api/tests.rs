@@ -462,6 +462,9 @@ async fn evacuation_checks_feasibility_first() {
     assert_eq!(status, StatusCode::CONFLICT);
     assert_eq!(rejected["code"], json!("unsafe"));
     assert_eq!(rejected["message"], "fs-1 cannot be evacuated: needs 3 other fileservers, has 2");
+    let scenario = json!({ "scenario": { "lose": [], "evacuate": ["fs-1"], "add": [] } });
+    let (_, planned) = fixture.send("POST", "/api/v1/plan", Some(scenario)).await;
+    assert_eq!(planned["message"], rejected["message"], "a plan makes the same check");
     let retire = Some(json!({ "intent": "retire" }));
     let (_, rejected) = fixture.send("PUT", "/api/v1/fileservers/fs-1/intent", retire).await;
     assert_eq!(rejected["code"], json!("unsafe"));

@@ -62,6 +62,8 @@ pub async fn review(
         ..ChangeReview::default()
     };
 
+    review.warnings.extend(lifted_rules(&current, &proposed));
+
     let deadline = Instant::now() + REVIEW_TIMEOUT;
     for goal in proposed.changed_goals(&current) {
         let time_left = deadline.saturating_duration_since(Instant::now());
@@ -121,6 +123,23 @@ async fn validate(
     Ok(true)
 }
 
+/// Warns of each strict rule that the change removes, turns off or makes ordinary.
+pub(crate) fn lifted_rules(current: &Definitions, proposed: &Definitions) -> Vec<String> {
+    let binds = |definitions: &Definitions, name: &str| {
+        let goal = definitions.goals.get(name);
+        goal.is_some_and(|goal| goal.is_strict && goal.mode == GoalMode::Repair)
+    };
+    let mut warnings = Vec::new();
+    for name in current.goals.keys() {
+        if binds(current, name) && !binds(proposed, name) {
+            warnings.push(format!(
+                "{name} stops being enforced strictly, so new copies may go where it forbids them"
+            ));
+        }
+    }
+    warnings
+}
+
 /// Warns of each built-in definition that this change overrides with a new text.
 fn overridden_builtins(current: &Definitions, proposed: &Definitions) -> Vec<String> {
     let builtin = by_name(&proposed.files.builtin);
@@ -155,6 +174,7 @@ pub async fn review_overrides(
     let mut review = ChangeReview {
         base: current.revision,
         summary: format!("changes the overrides of {goal}"),
+        warnings: lifted_rules(&current, &proposed),
         errors: invalid_override_errors(&added, |name| current.written.get(name).map(Arc::as_ref)),
         ..ChangeReview::default()
     };

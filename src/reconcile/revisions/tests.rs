@@ -344,3 +344,15 @@ async fn review_warns_of_a_rule_that_leaves_fewer_zones() {
         }
     }
 }
+
+#[tokio::test]
+async fn review_warns_when_a_strict_rule_is_lifted() {
+    let text = "-- goal: mine\n-- summary: Mine.\n-- kind: strict-placement\n-- subject: replica\n\
+                -- repair: relocate\n--\n\
+                SELECT repository_id, fileserver_id FROM placements WHERE zone = 'c';\n";
+    for fleet in fleets().await {
+        let added = fleet.review(&[("goals/mine.sql", text)]).await;
+        assert!(crate::review::lifted_rules(&added.current, &added.proposed).is_empty());
+        assert_eq!(crate::review::lifted_rules(&added.proposed, &added.current).len(), 1);
+    }
+}

@@ -360,7 +360,9 @@ pub struct DestructiveAction {
     /// The replication factor before it was lowered.
     pub previous_factor: Option<i64>,
     pub at: Timestamp,
-    /// The repository's name, or `None` if there is none or it was purged.
+    /// When the `remove-repository` step took effect, if it did.
+    pub removed_by_step_at: Option<Timestamp>,
+    /// The repository's last name, or `None` if there is none or it was purged.
     pub name: Option<String>,
     pub replication_factor: Option<i64>,
     pub removed_at: Option<Timestamp>,
@@ -378,7 +380,8 @@ pub async fn actions(
     db.read(
         r"/* budgets::actions */
           SELECT a.finding_id, a.goal, a.digest, a.revision, a.subject, a.repository_id, a.step,
-                 a.previous_factor, a.at, p.name,
+                 a.previous_factor, a.at, a.removed_at AS removed_by_step_at,
+                 COALESCE(p.removed_name, p.name) AS name,
                  CAST(p.replication_factor AS BIGINT) AS replication_factor, p.removed_at
             FROM destructive_actions a
             LEFT JOIN repositories p ON p.id = a.repository_id

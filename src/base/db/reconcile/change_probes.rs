@@ -12,7 +12,7 @@ use trued_model::goal::GoalEvent;
 use crate::{Database, Result, SqlContext};
 
 /// Statements that return whether their event occurred after `$1`.
-const PROBES: [(GoalEvent, &str); 8] = [
+const PROBES: [(GoalEvent, &str); 9] = [
     (
         GoalEvent::ReplicaStale,
         r"/* change_probes::replica_stale */
@@ -57,6 +57,12 @@ const PROBES: [(GoalEvent, &str); 8] = [
                                   WHERE h.destination_id = f.id
                                     AND h.outcome = 'succeeded'
                                     AND h.step IN ('replicate', 'move')) > $1)",
+    ),
+    (
+        GoalEvent::ReplicaQuarantined,
+        r"/* change_probes::replica_quarantined */
+          SELECT COALESCE(max(since), 0) > $1
+            FROM quarantine",
     ),
     (
         GoalEvent::InventoryDrift,

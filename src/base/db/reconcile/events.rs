@@ -72,7 +72,9 @@ pub async fn opened(
     let rows: Vec<FindingEventRow> = db
         .read(
             r"/* events::opened */
-              SELECT n.id, n.subject, r.name AS repository, f.name AS fileserver, n.reason
+              SELECT n.id, n.subject,
+                     COALESCE(r.removed_name, r.name) AS repository,
+                     f.name AS fileserver, n.reason
                 FROM (SELECT id, goal, subject, repository_id, fileserver_id, reason,
                              opened_evaluation
                         FROM findings
@@ -104,7 +106,9 @@ pub async fn closed(
     let rows: Vec<FindingEventRow> = db
         .read(
             r"/* events::closed */
-              SELECT h.id, h.subject, r.name AS repository, f.name AS fileserver, h.reason
+              SELECT h.id, h.subject,
+                     COALESCE(r.removed_name, r.name) AS repository,
+                     f.name AS fileserver, h.reason
                 FROM finding_history h
                 LEFT JOIN repositories r ON r.id = h.repository_id
                 LEFT JOIN fileservers f ON f.id = h.fileserver_id
@@ -127,7 +131,9 @@ pub async fn stuck(db: &Database, limit: i64) -> Result<Vec<(String, EventFindin
     let rows: Vec<StuckFindingRow> = db
         .read(
             r"/* events::stuck */
-              SELECT n.goal, n.id, n.subject, r.name AS repository, f.name AS fileserver, n.reason
+              SELECT n.goal, n.id, n.subject,
+                     COALESCE(r.removed_name, r.name) AS repository,
+                     f.name AS fileserver, n.reason
                 FROM findings n
                 LEFT JOIN repositories r ON r.id = n.repository_id
                 LEFT JOIN fileservers f ON f.id = n.fileserver_id

@@ -10,7 +10,7 @@ pub async fn live(db: &Database, after: i64, limit: i64) -> Result<Vec<LiveAttem
     db.read(
         r"/* report::activity::live */
           SELECT a.id, a.finding_id, a.goal, a.subject,
-                 p.name AS repository,
+                 COALESCE(p.removed_name, p.name) AS repository,
                  a.repair, a.step, a.number, a.state, a.priority,
                  s.name AS source,
                  d.name AS destination,
@@ -97,7 +97,7 @@ async fn open_finding(db: &Database, id: i64) -> Result<Option<RawBacklogRow>> {
     db.read(
         r"/* report::activity::open */
           SELECT n.id, n.goal, n.subject,
-                 r.name AS repository,
+                 COALESCE(r.removed_name, r.name) AS repository,
                  f.name AS fileserver,
                  n.repair, n.state, n.priority,
                  CAST(n.evidence AS TEXT) AS evidence,

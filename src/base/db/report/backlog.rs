@@ -280,7 +280,7 @@ pub async fn list(
         .read(
             r"/* report::backlog::list */
               SELECT n.id, n.goal, n.subject,
-                     r.name AS repository,
+                     COALESCE(r.removed_name, r.name) AS repository,
                      f.name AS fileserver,
                      n.repair, n.state, n.priority,
                      CAST(n.evidence AS TEXT) AS evidence,
@@ -323,7 +323,9 @@ pub async fn of_goal(
         .read(
             r"/* report::backlog::of_goal */
               SELECT n.id, n.goal, n.subject, n.repair, n.state, n.priority, n.reason,
-                     (SELECT r.name FROM repositories r WHERE r.id = n.repository_id) AS repository,
+                     (SELECT COALESCE(r.removed_name, r.name)
+                        FROM repositories r
+                       WHERE r.id = n.repository_id) AS repository,
                      (SELECT f.name FROM fileservers f WHERE f.id = n.fileserver_id) AS fileserver,
                      (SELECT a.progress FROM attempts a WHERE a.finding_id = n.id) AS progress,
                      CAST(n.evidence AS TEXT) AS evidence,

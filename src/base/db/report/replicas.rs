@@ -32,7 +32,9 @@ pub async fn page(
     db.read(
         r"/* report::replicas::page */
           SELECT r.repository_id,
-                 (SELECT p.name FROM repositories p WHERE p.id = r.repository_id) AS repository,
+                 (SELECT COALESCE(p.removed_name, p.name)
+                    FROM repositories p
+                   WHERE p.id = r.repository_id) AS repository,
                  r.state, r.in_sync, r.bytes, r.verified_at
             FROM replicas r
            WHERE r.fileserver_id = $1 AND r.repository_id > $2

@@ -185,7 +185,7 @@ pub(super) async fn list(
     let sql = db.engine().sql(
         r"/* report::selective::list, sqlite */
           SELECT n.id, n.goal, n.subject,
-                 r.name AS repository,
+                 COALESCE(r.removed_name, r.name) AS repository,
                  f.name AS fileserver,
                  n.repair, n.state, n.priority,
                  CAST(n.evidence AS TEXT) AS evidence,
@@ -210,7 +210,7 @@ pub(super) async fn list(
            ORDER BY -n.priority, n.id",
         r"/* report::selective::list, postgres */
           SELECT n.id, n.goal, n.subject,
-                 r.name AS repository,
+                 COALESCE(r.removed_name, r.name) AS repository,
                  f.name AS fileserver,
                  n.repair, n.state, n.priority,
                  CAST(n.evidence AS TEXT) AS evidence,

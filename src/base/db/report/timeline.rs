@@ -33,7 +33,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
         db.read(
             r"/* report::timeline::open, of a repository */
               SELECT n.id, n.goal, n.subject,
-                     r.name AS repository,
+                     COALESCE(r.removed_name, r.name) AS repository,
                      f.name AS fileserver,
                      n.repair, n.state, n.priority,
                      CAST(n.evidence AS TEXT) AS evidence,
@@ -58,7 +58,7 @@ pub async fn open(db: &Database, subject: TimelineSubject, limit: i64) -> Result
         db.read(
             r"/* report::timeline::open, of a fileserver */
               SELECT n.id, n.goal, n.subject,
-                     r.name AS repository,
+                     COALESCE(r.removed_name, r.name) AS repository,
                      f.name AS fileserver,
                      n.repair, n.state, n.priority,
                      CAST(n.evidence AS TEXT) AS evidence,

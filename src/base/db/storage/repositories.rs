@@ -4,6 +4,7 @@
 //! replicas out of service. The repository can be restored until a goal purges it at the end of its
 //! retention period.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use trued_model::attempt::{Attempt, FactorChange};
@@ -79,6 +80,31 @@ pub async fn by_ids(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repositor
            WHERE id = ANY($1)",
     );
     db.read(sql).bind(&ids).fetch_all().await.sql_context("looking up repositories")
+}
+
+/// Returns the names to show for these IDs, omitting unknown ones. A removed repository has its
+/// last name, which another repository may have taken since.
+///
+/// # Errors
+/// Fails if there are more than 10,000 IDs.
+pub async fn display_names(
+    db: &Database,
+    ids: &[RepositoryId],
+) -> Result<BTreeMap<RepositoryId, String>> {
+    let ids = checked_ids(ids)?;
+    let sql = db.engine().sql(
+        r"/* repositories::display_names, sqlite */
+          SELECT id, COALESCE(removed_name, name)
+            FROM repositories
+           WHERE id IN (SELECT value FROM json_each($1))",
+        r"/* repositories::display_names, postgres */
+          SELECT id, COALESCE(removed_name, name)
+            FROM repositories
+           WHERE id = ANY($1)",
+    );
+    let rows: Vec<(RepositoryId, String)> =
+        db.read(sql).bind(&ids).fetch_all().await.sql_context("looking up repository names")?;
+    Ok(rows.into_iter().collect())
 }
 
 /// Records that an operator chose the default branch, so that the first push does not move HEAD.
@@ -498,6 +524,20 @@ async fn try_remove(
         tx.query(sql).bind(id).execute().await.sql_context(context)?;
     }
 
+    if let Some((_, attempt)) = planned {
+        // Lets an undo tell this removal from one by an operator.
+        tx.query(
+            r"/* repositories::attribute_removal */
+              UPDATE destructive_actions
+                 SET removed_at = (SELECT p.removed_at FROM repositories p WHERE p.id = $1)
+               WHERE finding_id = $2",
+        )
+        .bind(id)
+        .bind(attempt.finding_id)
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
     removal_markers::enqueue(&mut tx, id, MarkerKind::Removed).await?;
     backups::request_in_tx(&mut tx, id, BackupKind::Incremental).await?;
     tombstone_if_empty(&mut tx, id).await?;

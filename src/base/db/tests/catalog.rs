@@ -336,6 +336,20 @@ on_each_engine! {
         rejection(replan_import(db, next.id, &on).await);
     }
 
+    async fn quarantined_copy_raises_an_event(db) {
+        fileservers(db, 1).await;
+        let insert = r"
+            INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
+            SELECT 1, id, 'quarantine/old', 5, 'moved', 100
+              FROM fileservers";
+        execute(db, insert).await;
+        let event = trued_model::goal::GoalEvent::ReplicaQuarantined;
+        for (since, is_raised) in [(4, true), (5, false)] {
+            let events = crate::change_probes::events_since(db, Timestamp::from_millis(since));
+            assert_eq!(events.await.unwrap().contains(&event), is_raised);
+        }
+    }
+
     async fn catalog_changes_raise_events(db) {
         use trued_model::goal::GoalEvent::{
             FileserverChanged, ReplicaAdded, ReplicationChanged, RepositoryChanged,

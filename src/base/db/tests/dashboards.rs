@@ -163,6 +163,11 @@ on_each_engine! {
                AND CAST(n.evidence ->> 'countable' AS BIGINT) = 2";
         assert_eq!(query_i64(db, open).await, 100);
 
+        let notified = "SELECT count(*) FROM open_findings WHERE state = 'notified'";
+        assert_eq!(query_i64(db, notified).await, 0);
+        execute(db, "UPDATE findings SET notified_by = 'notify'").await;
+        assert_eq!(query_i64(db, notified).await, 1);
+
         merge(db, report(next_tick(db).await), &[]).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM open_findings").await, 0);
         let closed = "SELECT count(*) FROM closed_findings WHERE repository = 'big'";

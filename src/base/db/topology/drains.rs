@@ -525,7 +525,9 @@ pub async fn blockers(
     let ignored = Strings(ignored_repairs.iter().map(|&name| name.to_owned()).collect());
     let sql = db.engine().sql(
         r"/* drains::blockers, sqlite */
-          SELECT (SELECT p.name FROM repositories p WHERE p.id = f.repository_id) AS repository,
+          SELECT (SELECT COALESCE(p.removed_name, p.name)
+                    FROM repositories p
+                   WHERE p.id = f.repository_id) AS repository,
                  f.goal, f.state, f.deferral,
                  CASE
                    WHEN f.tries > 0 AND f.repaired_at IS NULL
@@ -568,7 +570,9 @@ pub async fn blockers(
                     f.id
            LIMIT $2",
         r"/* drains::blockers, postgres */
-          SELECT (SELECT p.name FROM repositories p WHERE p.id = f.repository_id) AS repository,
+          SELECT (SELECT COALESCE(p.removed_name, p.name)
+                    FROM repositories p
+                   WHERE p.id = f.repository_id) AS repository,
                  f.goal, f.state, f.deferral,
                  CASE
                    WHEN f.tries > 0 AND f.repaired_at IS NULL

@@ -214,8 +214,7 @@ async fn repository_names(
     pushes: &[PushRecord],
 ) -> Result<BTreeMap<RepositoryId, String>, AdminError> {
     let ids: BTreeSet<_> = pushes.iter().map(|push| push.repository_id).collect();
-    let rows = repositories::by_ids(&admin.db, &Vec::from_iter(ids)).await?;
-    Ok(rows.into_iter().map(|row| (row.id, row.name)).collect())
+    Ok(repositories::display_names(&admin.db, &Vec::from_iter(ids)).await?)
 }
 
 fn push_details(row: PushRecord, names: &BTreeMap<RepositoryId, String>) -> PushDetails {

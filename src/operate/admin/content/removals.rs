@@ -119,7 +119,8 @@ async fn find_removed(admin: &Admin, name: &str) -> Result<Repository, AdminErro
     if let Some(repository) = found.pop() {
         return Ok(repository);
     }
-    if let Some(id) = name.parse().ok().map(RepositoryId)
+    // The `repositories` table names a removed repository `@ID`.
+    if let Some(id) = name.strip_prefix('@').unwrap_or(name).parse().ok().map(RepositoryId)
         && let Some(repository) = removed_repository(admin, id).await?
     {
         return Ok(repository);

@@ -29,6 +29,31 @@ use trued_model::id::FileserverId;
 use trued_model::operator::Operator;
 use trued_planner::feasibility::InfeasibleEvacuation;
 
+fn refusal(names: &str, cause: &InfeasibleEvacuation) -> AdminError {
+    let hint = if matches!(cause, InfeasibleEvacuation::Zones { .. }) {
+        "add a zone first, or give this one up as \"Retire a zone\" in \
+             docs/how-to/manage-fileservers.md describes; nothing was changed"
+    } else {
+        "add fileservers or disks, or return others to service; nothing was changed"
+    };
+    AdminError::unsafe_now(format!("{names} cannot be evacuated: {cause}")).hint(hint)
+}
+
+/// Fails as [`evacuate`] would if the fileservers cannot be evacuated. Changes nothing.
+pub(crate) async fn check_evacuation(
+    admin: &Admin,
+    names: &str,
+    ids: &[FileserverId],
+) -> Result<(), AdminError> {
+    let view = load_fleet_view(admin).await?;
+    let evacuation = Evacuation { fileservers: ids, lost: false, dry_run: true };
+    let decided = drains::evacuate(&admin.db, evacuation, |leaving, totals| {
+        check_feasibility(&view, leaving, totals)
+    })
+    .await?;
+    decided.map(drop).map_err(|cause| refusal(names, &cause))
+}
+
 /// Starts evacuating all of the given fileservers, or none.
 pub async fn evacuate(
     admin: &Admin,
@@ -69,15 +94,7 @@ pub async fn evacuate(
         check_feasibility(&view, leaving, totals)
     })
     .await?;
-    let feasible = decided.map_err(|cause| {
-        let hint = if matches!(cause, InfeasibleEvacuation::Zones { .. }) {
-            "add a zone first, or give this one up as \"Retire a zone\" in \
-             docs/how-to/manage-fileservers.md describes; nothing was changed"
-        } else {
-            "add fileservers or disks, or return others to service; nothing was changed"
-        };
-        AdminError::unsafe_now(format!("{names} cannot be evacuated: {cause}")).hint(hint)
-    })?;
+    let feasible = decided.map_err(|cause| refusal(&names, &cause))?;
 
     // Omit the placeable total: it assumes one replica per rack and would suggest that the disks
     // are full.

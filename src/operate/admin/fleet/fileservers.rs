@@ -215,6 +215,15 @@ pub async fn set_weight(
     change.apply(preview, write).await
 }
 
+/// Rejects a zone that commands could not address, because a fileserver's name takes precedence.
+fn check_zone_name(zone: Option<&str>, all: &[Fileserver]) -> Result<(), AdminError> {
+    match zone.filter(|zone| all.iter().any(|fileserver| fileserver.name == *zone)) {
+        Some(zone) => Err(AdminError::bad_request(format!("{zone} is the name of a fileserver"))
+            .hint("choose another name for the zone")),
+        None => Ok(()),
+    }
+}
+
 /// Moves racks into a zone, or out of theirs. Goals then spread the replicas.
 pub async fn set_zone(
     admin: &Admin,
@@ -226,6 +235,7 @@ pub async fn set_zone(
     }
     let zone = request.zone.as_deref();
     let all = fileservers::all(&admin.db).await?;
+    check_zone_name(zone, &all)?;
     let mut old_zones = BTreeMap::new();
     for rack in &request.racks {
         check_rack(rack, zone)?;
@@ -327,5 +337,17 @@ fn fileserver_summary(fileserver: &Fileserver, replicas: i64, labels: Labels) ->
         disk_free: fileserver.disk_free,
         weight: fileserver.weight,
         labels,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zone_cannot_be_named_after_a_fileserver() {
+        let all = [trued_planner::testing::fileserver(1, 1)];
+        assert!(check_zone_name(Some(&all[0].name), &all).is_err());
+        assert!(check_zone_name(Some("eu-1"), &all).is_ok());
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use trued_api_types::{ChangeResponse, LabelRequest};
 use trued_db::fileservers;
 use trued_db::labels::{self, LabelOwner, LabelUpdate, Relabelled};
-use trued_model::goal::GoalEvent;
+use trued_model::goal::{GoalEvent, GoalMode};
 use trued_model::humanize::{format_count, truncate};
 use trued_model::labels::LabelChange;
 use trued_model::operator::Operator;
@@ -56,11 +56,20 @@ async fn change(
         reason: reason.as_deref(),
     };
 
+    let mut caution = String::new();
+    if matches!(owner, LabelOwner::Fileserver) {
+        for goal in admin.definitions.current().goals.values() {
+            if goal.is_strict && goal.mode == GoalMode::Repair {
+                caution.extend(rule_caution(&goal.name, &goal.text, &edit));
+            }
+        }
+    }
+
     let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
     let preview = async {
         let relabelled = labels::preview(&admin.db, &update).await?;
         let notice = first_move_notice(admin, owner, &relabelled).await;
-        Ok(unchanged(describe(&relabelled, "would have") + &notice))
+        Ok(unchanged(describe(&relabelled, "would have") + &notice + &caution))
     };
     let write = async {
         let relabelled = labels::update(&admin.db, &update).await?;
@@ -73,9 +82,18 @@ async fn change(
             LabelOwner::Repository => GoalEvent::RepositoryChanged,
         });
         let notice = first_move_notice(admin, owner, &relabelled).await;
-        Ok(changed(message + &notice))
+        Ok(changed(message + &notice + &caution))
     };
     change.preview_or_apply(preview, write).await
+}
+
+/// Cautions that a strict rule's `text` names a label that `edit` removes from fileservers.
+fn rule_caution(rule: &str, text: &str, edit: &LabelChange) -> Option<String> {
+    let key = edit.remove.iter().find(|key| text.contains(&format!("'{key}'")))?;
+    Some(format!(
+        "; the strict rule {rule} reads the label {key}: replicas may move, and creation fails if \
+         it allows too few fileservers"
+    ))
 }
 
 /// Returns the notice for the first repository whose replicas a strict rule will move.
@@ -144,5 +162,21 @@ fn describe(relabelled: &[Relabelled], verb: &str) -> String {
                 format_count(others.len(), "other")
             )
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_a_label_that_a_strict_rule_reads_is_flagged() {
+        let caution = |key: &str| {
+            let set = trued_model::labels::Labels::default();
+            let edit = LabelChange { set, remove: [key.to_owned()].into() };
+            rule_caution("eu", "WHERE key = 'region'", &edit)
+        };
+        assert!(caution("region").is_some());
+        assert!(caution("disk").is_none());
     }
 }

@@ -162,13 +162,21 @@ fn blocker(goal: &str, findings: &[FindingSample], breakers: &[CircuitBreaker]) 
     };
     let mut deferrals = findings.iter().filter_map(|finding| finding.deferral.as_ref());
     if let Some(deferral) = deferrals.find(blocks) {
-        Some(deferral.to_string())
+        Some(describe_blocker(deferral))
     } else if findings.iter().any(|finding| finding.is_failing) {
         Some("attempts keep failing".to_owned())
     } else if !findings.is_empty() && findings.iter().all(|finding| finding.is_ineffective) {
         Some("attempts have had no effect".to_owned())
     } else {
         None
+    }
+}
+
+/// Words a deferral so that it can follow "blocked:".
+fn describe_blocker(deferral: &Deferral) -> String {
+    match deferral {
+        Deferral::BreakerTripped { name } => format!("circuit breaker {name} is tripped"),
+        other => other.to_string(),
     }
 }
 
@@ -234,5 +242,11 @@ mod tests {
         assert_eq!(limit_name(&Deferral::NoSource), None);
         let all = [at_limit.clone(), at(true), Deferral::NoSource, at_limit];
         assert_eq!(bottleneck_limit(all.iter()).as_deref(), Some("per_fileserver on fs-07"));
+    }
+
+    #[test]
+    fn blocker_does_not_repeat_that_it_blocks() {
+        let deferral = Deferral::BreakerTripped { name: "zone:a".into() };
+        assert_eq!(describe_blocker(&deferral), "circuit breaker zone:a is tripped");
     }
 }

@@ -2,6 +2,7 @@
 //! passes.
 
 use crate::error::{AdminError, check_role};
+use crate::fleet::drains;
 use crate::names;
 use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::reconciliation::revisions::find_revision;
@@ -10,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use trued_api_types::{ChangeSource, PlanRequest, PlanResponse};
-use trued_db::revisions;
+use trued_db::{fileservers, revisions};
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::revision::DefinitionFiles;
-use trued_model::simulation::SimulationError;
+use trued_model::simulation::{Scenario, SimulationError, resolve_places};
 use trued_revisions::{Definitions, Proposal};
 
 const MAX_CONCURRENT_REVIEWS: usize = 2;
@@ -79,6 +80,7 @@ pub async fn plan(
 
     let slots = &admin.review_slots;
     let slot = if before_apply { slots.for_change().await? } else { slots.for_plan().await? };
+    Box::pin(check_evacuation(admin, &request.scenario)).await?;
     let current = fresh_definitions(admin).await?;
     let is_apply = request.source.is_some();
     let mut proposal = review(admin, current, request.source).await?;
@@ -108,6 +110,19 @@ pub async fn plan(
         None
     };
     Ok(PlanResponse { review: proposal.review, names, simulation })
+}
+
+/// Refuses an evacuation that `trued fileserver evacuate` would refuse. That check sees only the
+/// real fleet, so it does not apply to a scenario that adds fileservers.
+async fn check_evacuation(admin: &Admin, scenario: &Scenario) -> Result<(), AdminError> {
+    if scenario.evacuate.is_empty() || !scenario.add.is_empty() {
+        return Ok(());
+    }
+    let all = fileservers::all(&admin.db).await?;
+    let ids = resolve_places(&scenario.evacuate, &all).map_err(simulation_error)?;
+    let ids: Vec<_> = ids.into_iter().collect();
+    let names = scenario.evacuate.join(", ");
+    drains::check_evacuation(admin, &names, &ids).await
 }
 
 fn simulation_error(error: SimulationError) -> AdminError {

@@ -1,12 +1,12 @@
 //! Operation that reverses a revision's destructive repairs. A rollback restores files, not data.
 
-use crate::change::{Change, unchanged};
+use crate::change::Change;
 use crate::error::AdminError;
 use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::state::Admin;
 use serde_json::json;
 use std::collections::BTreeSet;
-use trued_api_types::{ChangeResponse, UndoRevisionRequest};
+use trued_api_types::{UndoRevisionRequest, UndoRevisionResponse};
 use trued_db::budgets::{self, DestructiveAction};
 use trued_db::{DatabaseError, repositories, revisions, route_leases};
 use trued_goals::overrides::effective_digest;
@@ -89,13 +89,7 @@ impl Reversible {
     fn add(&mut self, action: &DestructiveAction) {
         match assess(action) {
             Assessment::Intact => {}
-            Assessment::Lost(why) => {
-                self.irreversible += 1;
-                if self.losses.len() < MAX_LISTED {
-                    let subject = action.name.clone().unwrap_or_else(|| action.subject.clone());
-                    self.losses.push(format!("{subject} (goal {}): {why}", action.goal));
-                }
-            }
+            Assessment::Lost(why) => self.add_loss(action, why),
             Assessment::Reversible(reversal) => {
                 match reversal.kind {
                     ReversalKind::RestoreFactor { .. } => self.factors += 1,
@@ -108,6 +102,30 @@ impl Reversible {
                 }
             }
         }
+    }
+
+    fn add_loss(&mut self, action: &DestructiveAction, why: &str) {
+        self.irreversible += 1;
+        if self.losses.len() < MAX_LISTED {
+            let subject = action.name.as_ref().unwrap_or(&action.subject);
+            self.losses.push(format!("{subject} (goal {}): {why}", action.goal));
+        }
+    }
+
+    /// Counts the reversals that do not fit in one request.
+    fn postponed(&self) -> u64 {
+        self.factors + self.repositories - self.reversals.len() as u64
+    }
+
+    /// Builds a response from `lines` and the losses.
+    fn response(&self, mut lines: Vec<String>) -> UndoRevisionResponse {
+        let postponed = self.postponed();
+        if postponed > 0 {
+            lines.push(format!("{postponed} more can be restored by running the command again"));
+        }
+        lines.extend(self.loss_lines());
+        let unreversed = self.irreversible + postponed;
+        UndoRevisionResponse { message: lines.join("\n"), changed: false, unreversed }
     }
 
     fn reversal_lines(&self) -> Vec<String> {
@@ -168,6 +186,9 @@ fn assess(action: &DestructiveAction) -> Assessment {
     const PROGRAM_RAN: &str = "its program may have had other effects";
     let ran_program = action.step == Step::Exec.as_str();
     let removed_repository = action.step == Step::RemoveRepository.as_str();
+    if removed_repository && action.removed_by_step_at.is_none() {
+        return Assessment::Intact;
+    }
     if !ran_program && !removed_repository && action.previous_factor.is_none() {
         return Assessment::Lost("the repair deletes data");
     }
@@ -178,8 +199,11 @@ fn assess(action: &DestructiveAction) -> Assessment {
 
     let previous = action.previous_factor.and_then(|factor| u32::try_from(factor).ok());
     let kind = match (previous, action.removed_at) {
-        (None, Some(removed_at)) if removed_at >= action.at => ReversalKind::Undelete,
+        (None, Some(at)) if action.removed_by_step_at == Some(at) => ReversalKind::Undelete,
+        // It was undeleted, and any later removal is not this repair's.
         (None, _) if removed_repository => return Assessment::Intact,
+        // A program does not report what it did, so only the time is known.
+        (None, Some(at)) if at >= action.at => ReversalKind::Undelete,
         (None, _) => return Assessment::Lost(PROGRAM_RAN),
         (Some(previous), _) if current >= i64::from(previous) => return Assessment::Intact,
         (Some(_), Some(_)) => return Assessment::Lost("the repository is removed"),
@@ -211,9 +235,37 @@ async fn assess_revision(admin: &Admin, revision: i64) -> Result<Reversible, Adm
         let Some(last) = page.last() else { return Ok(found) };
         after = last.finding_id;
         for action in &page {
-            found.add(action);
+            let obstacle = undelete_obstacle(admin, action, &found.reversals).await?;
+            match obstacle {
+                Some(why) => found.add_loss(action, &why),
+                None => found.add(action),
+            }
         }
     }
+}
+
+/// Returns why the action's undelete would be refused after the `earlier` reversals, so that a dry
+/// run predicts the result and refused undeletes do not fill every request.
+async fn undelete_obstacle(
+    admin: &Admin,
+    action: &DestructiveAction,
+    earlier: &[Reversal],
+) -> Result<Option<String>, AdminError> {
+    let Assessment::Reversible(reversal) = assess(action) else { return Ok(None) };
+    let Reversal { repository, name, kind } = reversal;
+    if kind != ReversalKind::Undelete || earlier.len() >= MAX_REVERSALS {
+        return Ok(None);
+    }
+    let why = if earlier.iter().any(|other| other.name == name && other.repository != repository) {
+        "another repository gets its name".to_owned()
+    } else {
+        match repositories::check_undelete(&admin.db, repository, &name).await {
+            Ok(()) => return Ok(None),
+            Err(DatabaseError::Rejected(why)) => why,
+            Err(error) => return Err(error.into()),
+        }
+    };
+    Ok(Some(format!("{why}; see `trued repo undelete {repository}`")))
 }
 
 /// Restores the replication factors that a revision lowered and undeletes the repositories that its
@@ -222,7 +274,7 @@ pub async fn undo(
     admin: &Admin,
     operator: Operator,
     request: UndoRevisionRequest,
-) -> Result<ChangeResponse, AdminError> {
+) -> Result<UndoRevisionResponse, AdminError> {
     let number = request.revision;
     if revisions::get(&admin.db, number).await?.is_none() {
         return Err(AdminError::not_found(format!("revision {number} not found"))
@@ -230,10 +282,9 @@ pub async fn undo(
     }
     let found = assess_revision(admin, number).await?;
     let definitions = fresh_definitions(admin).await?;
-    let with_losses = |lines: Vec<String>| [lines, found.loss_lines()].concat().join("\n");
     if found.reversals.is_empty() {
         let nothing = format!("revision {number} left nothing to restore");
-        return Ok(unchanged(with_losses(vec![nothing])));
+        return Ok(found.response(vec![nothing]));
     }
 
     let mut lines = vec![format!("{} would be restored", found.counts())];
@@ -249,8 +300,8 @@ pub async fn undo(
     }
     lines.extend(found.reversal_lines());
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = with_losses(lines);
-    change.apply(preview, reverse_all(admin, &change, number, &found)).await
+    let preview = std::future::ready(Ok(found.response(lines)));
+    change.preview_or_apply(preview, reverse_all(admin, &change, number, &found)).await
 }
 
 /// Returns a goal that is in force as it was. A goal that changed since then needed a new
@@ -270,7 +321,7 @@ async fn reverse_all(
     change: &Change,
     revision: i64,
     found: &Reversible,
-) -> Result<ChangeResponse, AdminError> {
+) -> Result<UndoRevisionResponse, AdminError> {
     let mut factors = 0;
     let mut undeleted = Vec::new();
     let mut failures = Vec::new();
@@ -296,13 +347,12 @@ async fn reverse_all(
     }
 
     let mut lines = vec![format!("restored {}", describe_counts(factors, undeleted.len() as u64))];
-    let remaining = found.factors + found.repositories - found.reversals.len() as u64;
-    if remaining > 0 {
-        lines.push(format!("{remaining} more can be restored: run the command again"));
-    }
+    let refused = failures.len() as u64;
     lines.extend(failures);
-    lines.extend(found.loss_lines());
-    Ok(ChangeResponse { message: lines.join("\n"), changed: factors > 0 || !undeleted.is_empty() })
+    let mut response = found.response(lines);
+    response.changed = factors > 0 || !undeleted.is_empty();
+    response.unreversed += refused;
+    Ok(response)
 }
 
 async fn reverse(
@@ -353,6 +403,7 @@ mod tests {
             step: step.as_str().into(),
             previous_factor: None,
             at: Timestamp::from_secs(10),
+            removed_by_step_at: None,
             name: Some("a".into()),
             replication_factor: Some(2),
             removed_at: None,
@@ -377,9 +428,23 @@ mod tests {
         };
         assert!(matches!(removed(Step::Exec, 11), Assessment::Reversible(_)));
         assert!(matches!(removed(Step::Exec, 9), Assessment::Lost(_)));
-        assert!(matches!(removed(Step::RemoveRepository, 11), Assessment::Reversible(_)));
         assert_eq!(assess(&action(Step::RemoveRepository)), Assessment::Intact);
         assert!(matches!(removed(Step::Remove, 11), Assessment::Lost(_)));
+    }
+
+    #[test]
+    fn undeletes_only_what_the_step_itself_removed() {
+        let removed_at = Some(Timestamp::from_secs(12));
+        let removed_by_step = |seconds: Option<_>| {
+            assess(&DestructiveAction {
+                removed_at,
+                removed_by_step_at: seconds.map(Timestamp::from_secs),
+                ..action(Step::RemoveRepository)
+            })
+        };
+        assert!(matches!(removed_by_step(Some(12)), Assessment::Reversible(_)));
+        assert_eq!(removed_by_step(None), Assessment::Intact, "only charged");
+        assert_eq!(removed_by_step(Some(11)), Assessment::Intact, "removed again by hand");
     }
 
     #[test]

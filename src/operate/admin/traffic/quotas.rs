@@ -28,9 +28,9 @@ pub async fn list(admin: &Admin) -> Result<QuotaList, AdminError> {
         Account::User(_) | Account::Address(_) => None,
     };
     let ids: Vec<_> = rows.iter().filter_map(repository_id).collect();
-    let found = trued_db::repositories::by_ids(&admin.db, &ids).await?;
+    let found = trued_db::repositories::display_names(&admin.db, &ids).await?;
     let mut names: BTreeMap<_, _> =
-        found.into_iter().map(|row| (Account::Repository(row.id), row.name)).collect();
+        found.into_iter().map(|(id, name)| (Account::Repository(id), name)).collect();
 
     let details = |QuotaOverrideRow { quota, set_by, reason }| QuotaOverrideDetails {
         dimension: quota.account.dimension(),

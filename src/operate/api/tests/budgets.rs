@@ -167,3 +167,47 @@ async fn undo_restores_factors_once_the_goal_has_stopped() {
     assert_eq!(factor().await, 3);
     assert_eq!(undo(false).await["changed"], false);
 }
+
+#[tokio::test]
+async fn undo_undeletes_under_the_last_name_and_counts_what_it_cannot() {
+    let mut fixture = fixture().await;
+    let id = seed(&mut fixture).await;
+    let db = &fixture.api.admin.db;
+    repositories::remove(db, id).await.unwrap();
+    let charge = r"
+        INSERT INTO destructive_actions
+               (finding_id, goal, digest, revision, subject, repository_id, step, removed_at,
+                confirmed, at)
+        SELECT 1, 'gone', 'd', (SELECT max(number) FROM revisions), 'repository:' || id, id,
+               'remove-repository', removed_at, TRUE, 1
+          FROM repositories";
+    query(db, charge).execute().await.unwrap();
+    let revision = revisions::latest_number(db).await.unwrap();
+    let undo = async |dry_run: bool| {
+        let request = json!({ "revision": revision, "dry_run": dry_run });
+        fixture.send("POST", "/api/v1/undo", Some(request)).await.1
+    };
+
+    query(db, "UPDATE replicas SET in_sync = FALSE").execute().await.unwrap();
+    for dry_run in [true, false] {
+        let response = undo(dry_run).await;
+        assert_eq!(response["unreversed"], 1, "{response}");
+        assert!(response.to_string().contains("cannot reverse a (goal gone)"), "{response}");
+    }
+
+    query(db, "UPDATE replicas SET in_sync = TRUE").execute().await.unwrap();
+    let preview = undo(true).await;
+    assert!(preview.to_string().contains("would undelete a"), "{preview}");
+    assert_eq!(undo(false).await["unreversed"], 0);
+    assert_eq!(repositories::by_name(db, "a").await.unwrap().unwrap().id, id);
+}
+
+#[tokio::test]
+async fn undelete_accepts_the_placeholder_name() {
+    let mut fixture = fixture().await;
+    let id = seed(&mut fixture).await;
+    repositories::remove(&fixture.api.admin.db, id).await.unwrap();
+    let path = format!("/api/v1/repositories/@{id}/undelete");
+    let (status, response) = fixture.send("POST", &path, Some(json!({}))).await;
+    assert_eq!(status, StatusCode::OK, "{response}");
+}

@@ -129,7 +129,9 @@ fn render(
         // The last line reports what was omitted.
         let room = room.saturating_sub(1);
         let reserved = height(&details).min(MIN_DETAIL_LINES);
-        omitted += trim_to_height(&mut causes, room.saturating_sub(reserved));
+        let for_causes = room.saturating_sub(reserved);
+        omitted += shorten_errors(&mut causes[0], &status.health.details, for_causes);
+        omitted += trim_to_height(&mut causes, for_causes);
         omitted += trim_to_height(&mut details, room.saturating_sub(height(&causes)));
     }
 
@@ -178,6 +180,29 @@ fn format_causes(codes: &[HealthCode]) -> DetailList {
     causes
 }
 
+/// Reduces errors to their message, the last one first, until all fit in `lines`, so that one error
+/// does not hide another. Returns the number shortened.
+fn shorten_errors(causes: &mut [String], codes: &[HealthCode], lines: usize) -> usize {
+    let errors = codes.iter().rposition(|item| item.is_error).map_or(0, |last| last + 1);
+    let Some(causes) = causes.get_mut(..errors) else { return 0 };
+    let mut shortened = 0;
+    for (index, item) in codes.iter().enumerate().take(errors).rev() {
+        if causes.iter().map(|cause| cause.lines().count()).sum::<usize>() <= lines {
+            break;
+        }
+        let message = format!("  {}: {}", item.code, item.message);
+        causes[index] = wrap_text(&message, WIDTH, "      ") + "\n";
+        shortened += 1;
+    }
+    shortened
+}
+
+/// Orders goals for lists that are trimmed from the end: errors, then those with a health code.
+fn display_order(goal: &GoalSummary) -> impl Ord + use<> {
+    let has_no_code = goal.health.is_none() || goal.is_routine();
+    (goal.error.is_none(), goal.state == GoalState::Met, has_no_code, goal.group)
+}
+
 /// Formats the causes of a warning that raises no health code.
 fn format_causes_without_code(status: &FleetStatus) -> DetailList {
     let goals = |label: &str, predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
@@ -223,8 +248,7 @@ fn detail_lists(
         !is_quiet || goal.error.is_some() || goal.is_paused()
     };
     let mut goals: Vec<_> = status.goals.iter().filter(is_listed).collect();
-    // Lists are trimmed from the end, so errors come first.
-    goals.sort_by_key(|goal| (goal.error.is_none(), goal.state == GoalState::Met, goal.group));
+    goals.sort_by_key(|goal| display_order(goal));
 
     let mut breakers: Vec<_> = status.breakers.iter().collect();
     breakers.sort_by_key(|breaker| !breaker.tripped);
@@ -267,7 +291,8 @@ fn format_goal(status: &FleetStatus, goal: &GoalSummary, now: Timestamp) -> Stri
 /// pasted.
 fn suggested_commands(status: &FleetStatus, format_command: &dyn Fn(&str) -> String) -> DetailList {
     let first = |predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
-        status.goals.iter().find(|goal| predicate(status, goal)).map(|goal| goal.name.as_str())
+        let matching = status.goals.iter().filter(|goal| predicate(status, goal));
+        matching.min_by_key(|goal| display_order(goal)).map(|goal| goal.name.as_str())
     };
     let mut suggestions = Vec::new();
     let mut suggest = |arguments: &str, description: &str| {

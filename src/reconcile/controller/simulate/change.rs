@@ -13,7 +13,7 @@ use trued_model::finding::{Subject, Violation, desired_replicas};
 use trued_model::fleet::{Fileserver, Intent};
 use trued_model::humanize::format_count;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::simulation::{NewFileserver, Scenario, SimulationError};
+use trued_model::simulation::{NewFileserver, Scenario, SimulationError, resolve_places};
 use trued_model::step::Step;
 use trued_planner::Repair;
 use trued_revisions::Definitions;
@@ -92,8 +92,8 @@ impl Change {
         let is_apply = proposed.is_some();
         let proposed = proposed.unwrap_or_else(|| Arc::clone(&current));
         Ok(Self {
-            lose: resolve(&scenario.lose, fileservers)?,
-            evacuate: resolve(&scenario.evacuate, fileservers)?,
+            lose: resolve_places(&scenario.lose, fileservers)?,
+            evacuate: resolve_places(&scenario.evacuate, fileservers)?,
             add: scenario.add.clone(),
             median_capacity: capacities.get(capacities.len() / 2).copied().unwrap_or_default(),
             is_apply,
@@ -278,28 +278,4 @@ fn check_zones(added: &[NewFileserver], fileservers: &[Fileserver]) -> Result<()
         }
     }
     Ok(())
-}
-
-/// Resolves names of fileservers, racks and zones, in that order of precedence.
-fn resolve(
-    names: &[String],
-    fileservers: &[Fileserver],
-) -> Result<BTreeSet<FileserverId>, SimulationError> {
-    let mut ids = BTreeSet::new();
-    for name in names {
-        let active = || fileservers.iter().filter(|server| server.intent != Intent::Retire);
-        let mut matching: Vec<_> = active().filter(|server| server.name == *name).collect();
-        if matching.is_empty() {
-            matching = active().filter(|server| server.rack == *name).collect();
-        }
-        if matching.is_empty() {
-            matching = active().filter(|server| server.zone.as_ref() == Some(name)).collect();
-        }
-        if matching.is_empty() {
-            let message = format!("no fileserver, rack or zone is named {name}");
-            return Err(SimulationError::Invalid(message));
-        }
-        ids.extend(matching.iter().map(|server| server.id));
-    }
-    Ok(ids)
 }

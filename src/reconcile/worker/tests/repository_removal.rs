@@ -27,6 +27,31 @@ on_each_engine! {
         repositories::undelete(fleet.db(), fleet.repository.id, "a/b").await.unwrap();
     }
 
+    async fn removal_is_attributed_to_its_charge_and_keeps_its_name(scratch) {
+        let fleet = fleet(scratch, 3, 3).await;
+        let db = fleet.db();
+        let id = fleet.repository.id;
+        enqueue_removal(&fleet).await;
+        let charge = r"
+            INSERT INTO destructive_actions
+                   (finding_id, goal, digest, revision, subject, repository_id, step, confirmed, at)
+            SELECT finding_id, goal, 'd', 1, subject, repository_id, step, TRUE, 1
+              FROM attempts";
+        trued_db::testing::query(db, charge).execute().await.unwrap();
+        let claimed = attempts::claim(db, "w", 1, secs(60), &["remove-repository"]).await.unwrap();
+        let checked = repositories::by_id(db, id).await.unwrap().unwrap();
+        repositories::remove_if_unchanged(db, &checked, &claimed[0]).await.unwrap();
+
+        let start = trued_model::id::FindingId::default();
+        let actions = trued_db::budgets::actions(db, 1, 1, start, 1).await.unwrap();
+        assert!(actions[0].removed_at.is_some());
+        assert_eq!(actions[0].removed_by_step_at, actions[0].removed_at);
+        assert_eq!(actions[0].name.as_deref(), Some("a/b"));
+        assert_eq!(repositories::display_names(db, &[id]).await.unwrap()[&id], "a/b");
+        let listed = "SELECT count(*) FROM repair_backlog WHERE repository = 'a/b'";
+        assert_eq!(fleet.query_i64(listed).await, 1);
+    }
+
     async fn removal_waits_for_recheck(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         let mut worker = fleet.worker(fast_settings());

@@ -3,7 +3,7 @@
 use super::{HealthInputs, Problem, summarize_names};
 use std::collections::BTreeMap;
 use trued_db::report::backlog::FAILING_AFTER;
-use trued_model::circuit_breaker::{PARTITIONED, REBUILT, START};
+use trued_model::circuit_breaker::{PARTITIONED, REBUILT, START, name_for_zone};
 use trued_model::finding::FindingState;
 use trued_model::humanize::format_count;
 
@@ -54,6 +54,14 @@ pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Probl
     };
     let names = summarize_names(tripped().map(|breaker| breaker.name.as_str()))?;
     let first = tripped().next()?;
+    // A zone's breaker trips at once, but has nothing to hold during the grace period.
+    let only_zones = tripped().all(|breaker| breaker.name.starts_with(&name_for_zone("")));
+    if only_zones && inputs.backlog.of(FindingState::Held) == 0 {
+        return Some(Problem::new(
+            format!("circuit breaker {names} is tripped but blocks nothing yet: {}", first.reason),
+            "restore the zone; no repair awaits approval",
+        ));
+    }
     let command = match first.goal() {
         Some(goal) => format!("trued goal approve {goal} --reason …"),
         None => format!("trued goal approve --breaker {} --reason …", first.name),

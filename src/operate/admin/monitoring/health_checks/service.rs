@@ -186,7 +186,12 @@ fn restoration(inputs: &HealthInputs<'_>) -> Option<String> {
         .iter()
         .map(|entry| inputs.forecasts.iter().find(|forecast| forecast.goal == entry.goal))
         .collect();
-    let blocked = forecasts.iter().flatten().find_map(|forecast| forecast.blocked.as_deref());
+    // A strict rule comes first, because lifting any other obstacle would not help against it.
+    let confined = summarize_names(inputs.confining_rules.iter().map(String::as_str))
+        .map(|rules| format!("strict placement leaves some no destination ({rules})"));
+    let blocked = confined
+        .as_deref()
+        .or_else(|| forecasts.iter().flatten().find_map(|forecast| forecast.blocked.as_deref()));
     // There is an overall estimate only if every goal has one.
     let times: Option<Vec<i64>> = forecasts.iter().map(|forecast| (*forecast)?.seconds).collect();
     let outlook = match (blocked, times.and_then(|all| all.into_iter().max())) {
@@ -345,5 +350,11 @@ mod tests {
         assert_eq!(moving.action.unwrap(), format!("{progress}, done in ~1m30s"));
         let full = GoalForecast { blocked: Some("no space".into()), ..GoalForecast::default() };
         assert_eq!(cause(full).action.unwrap(), format!("{progress}; blocked: no space"));
+        let confined = restoration(&HealthInputs {
+            restoring_repairs: &["copy".to_owned()],
+            confining_rules: &["eu-only".to_owned()],
+            ..facts(&[], &backlog, &[])
+        });
+        assert!(confined.unwrap().ends_with("no destination (eu-only)"));
     }
 }

@@ -563,3 +563,11 @@ fn saturation_warns_and_groups_components_by_limit() {
     assert_eq!(health.codes, ["SATURATED"]);
     assert_eq!(health.details[0].message, "fs-1, fs-2: a is reached; rt-1: b is reached");
 }
+
+#[test]
+fn zone_breaker_that_holds_nothing_asks_for_no_approval() {
+    let none = BacklogCounts::default();
+    let health = report(&facts(&[], &none, &[breaker("zone:a")])).details.remove(0);
+    assert!(health.message.contains("blocks nothing yet"), "{}", health.message);
+    assert!(!health.hint.contains("goal approve"), "{}", health.hint);
+}

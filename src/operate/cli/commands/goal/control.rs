@@ -139,13 +139,24 @@ pub(super) async fn undo(
 ) -> anyhow::Result<Exit> {
     let request = UndoRevisionRequest { revision, reason: change.reason, dry_run: change.dry_run };
     let client = ApiClient::new(global)?.with_long_timeout();
-    let changed = client.call_with(UndoRevision, &request).await?;
-    output::print_change(global.output, &changed)
+    let response = client.call_with(UndoRevision, &request).await?;
+    output::print_value(global.output, &response, || response.message.clone())?;
+    Ok(undo_exit(response.unreversed))
+}
+
+fn undo_exit(unreversed: u64) -> Exit {
+    if unreversed == 0 { Exit::Done } else { Exit::Failed }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn undo_fails_unless_everything_was_reversed() {
+        assert!(matches!(undo_exit(0), Exit::Done));
+        assert!(matches!(undo_exit(1), Exit::Failed));
+    }
 
     #[test]
     fn params_accept_prefix_and_require_one_value() {

@@ -472,3 +472,30 @@ fn drain_shows_eta() {
     assert_eq!(format_drain(&stalled), "  fs-07 is evacuating: 61 %");
     assert_eq!(format_drain(&DrainSummary { left: 0, ..drain }), "  fs-07 is evacuating: empty");
 }
+
+#[test]
+fn long_error_does_not_hide_the_next() {
+    let error = |code: &str| HealthCode {
+        code: code.into(),
+        is_error: true,
+        message: "some message".into(),
+        impact: Some("many words ".repeat(35)),
+        action: None,
+        hint: "some hint".into(),
+    };
+    let mut report = status();
+    report.health.details = vec![error("REPOSITORY_READ_ONLY"), error("LAST_REPLICA")];
+    let text = render(&report, Timestamp::from_secs(39));
+    assert!(text.lines().count() <= HEIGHT, "{text}");
+    assert!(text.contains("  LAST_REPLICA: some message\n"), "{text}");
+}
+
+#[test]
+fn goal_with_a_health_code_is_listed_and_suggested_first() {
+    let mut report = status();
+    let health = Some(GoalHealthCode::LastReplica);
+    report.goals[2] = GoalSummary { name: "urgent".into(), health, ..report.goals[1].clone() };
+    let text = render(&report, Timestamp::from_secs(39));
+    assert!(text.find("urgent is").unwrap() < text.find("replicas-match is").unwrap(), "{text}");
+    assert!(text.contains("goal run urgent"), "{text}");
+}

@@ -93,13 +93,8 @@ async fn select(client: &ApiClient, args: &UndoArgs) -> anyhow::Result<Selection
 
 /// Explains why `--forced` skips a push for which the API could not check the ref updates.
 fn unchecked_push_result(push: PushDetails) -> PushUndoResult {
-    // The log names a removed repository `@ID`.
-    let is_removed = push.repository == format!("@{}", push.repository_id);
-    let message = if is_removed {
-        "the repository was removed; run `trued repo undelete` first"
-    } else {
-        "no replica could tell whether it was forced; try again, or omit --forced"
-    };
+    let message = "no replica could tell whether it was forced; try again, or omit --forced; if \
+                   the repository was removed, run `trued repo undelete` first";
     PushUndoResult {
         push: push.id,
         repository: Some(push.repository),
