@@ -122,7 +122,7 @@ impl PolicyFleet {
 
     /// Imports a repository of about `bytes` under each name.
     fn import(&self, bytes: usize, names: &[&str]) {
-        let source = heavy(&self.fleet.directory, &format!("source-{bytes}"), bytes);
+        let source = heavy(&self.fleet.directory, &format!("source/{}", names[0]), bytes);
         for name in names {
             self.fleet.run_ok(&["repo", "import", source.to_str().unwrap(), "--name", name]);
         }

@@ -407,8 +407,8 @@ async fn responses_have_exactly_the_documented_fields() {
         |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
     assert_eq!(
         keys(&details),
-        "availability checksum clone_url id labels name replicas replication_factor ssh_url \
-         version voter_count"
+        "availability checksum clone_url created_at id labels last_pushed_at last_read_at \
+         last_used_at name replicas replication_factor ssh_url version voter_count"
     );
     assert!(details["ssh_url"].as_str().unwrap().starts_with("ssh://git@git.example/"));
     assert_eq!(

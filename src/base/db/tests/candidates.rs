@@ -386,8 +386,11 @@ async fn view_uses_fileserver_index_on_sqlite() {
             .fetch_all(&pools.read)
             .await
             .unwrap();
-    let steps: Vec<_> =
-        plan.iter().map(|row| &row.3).filter(|step| step.contains("by_fileserver")).collect();
+    let steps: Vec<_> = plan
+        .iter()
+        .map(|row| &row.3)
+        .filter(|step| step.contains("replicas_by_fileserver"))
+        .collect();
     assert!(steps.len() == 1 && steps[0].starts_with("SEARCH"), "{plan:#?}");
     scratch.close().await;
 }

@@ -48,7 +48,7 @@ const INSERT_THREE_MOVES: &str = r"
            (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan,
             bytes, epoch, queued_at, finished_at, message)
     SELECT 1000 + f.id, 0, 'archive-on-hdd', '', p.id, 'relocate', 'move', 1, 'succeeded', '{}',
-           0, 0, now, now, ''
+           0, 0, now + 1, now + 1, ''
       FROM repositories p, fileservers f, clock
      WHERE f.id <= 3";
 
@@ -73,8 +73,10 @@ on_each_engine! {
     async fn goal_that_keeps_moving_a_repository_gets_stuck(scratch) {
         let mut fixture = setup(scratch, 4).await;
         fixture.repository("archive/a", 1, 1).await;
-        fixture.execute(INSERT_THREE_MOVES).await;
         write_rule(&fixture, "fileserver = 'fs-1'");
+        // Only the moves since the goal last changed count.
+        fixture.apply().await;
+        fixture.execute(INSERT_THREE_MOVES).await;
         let stop = fixture.run(fast_settings()).await;
         let stuck = "SELECT count(*) FROM findings WHERE state = 'stuck'";
         fixture.wait_until("the hold", async |fixture| fixture.query_i64(stuck).await == 1).await;

@@ -7,9 +7,9 @@ use trued_testkit::on_each_engine;
 
 fn goal_with_window(window: &str) -> String {
     format!(
-        "-- goal: nightly\n-- summary: Repositories have two replicas.\n-- subject: repository\n\
+        "-- goal: nightly\n-- summary: Repositories have three replicas.\n-- subject: repository\n\
          -- repair: re-replicate\n-- schedule: * * * * * *\n-- window: {window}\n--\n\
-         SELECT id AS repository_id FROM repositories WHERE replica_count < 2\n"
+         SELECT id AS repository_id FROM repositories WHERE replica_count < 3\n"
     )
 }
 
@@ -29,7 +29,7 @@ on_each_engine! {
         let now = fixture.db().now().await.unwrap();
         let hour = (now.as_secs() / 3_600 + 12) % 24;
         fixture.write_goal("nightly", &goal_with_window(&format!("{hour:02}:00-{hour:02}:30 UTC")));
-        let repository = fixture.repository("a", 3, 1).await;
+        let repository = fixture.repository("a", 3, 2).await;
         let stop = fixture.run(fast_settings()).await;
         wait_until_held(&fixture, OUTSIDE_WINDOW).await;
         let finding = findings::for_repository(fixture.db(), repository).await.unwrap().remove(0);

@@ -56,7 +56,7 @@ pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Probl
     let first = tripped().next()?;
     // A zone's breaker trips at once, but has nothing to hold during the grace period.
     let only_zones = tripped().all(|breaker| breaker.name.starts_with(&name_for_zone("")));
-    if only_zones && inputs.backlog.of(FindingState::Held) == 0 {
+    if only_zones && inputs.backlog.of(FindingState::Blocked) == 0 {
         return Some(Problem::new(
             format!("circuit breaker {names} is tripped but blocks nothing yet: {}", first.reason),
             "restore the zone; no repair awaits approval",

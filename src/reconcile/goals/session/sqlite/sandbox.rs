@@ -232,7 +232,9 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_query_is_inspected_again_after_schema_change() {
-        let mut connection = SqliteConnection::connect("sqlite::memory:").await.unwrap();
+        // Like every session whose schema can change, this one keeps no prepared statements.
+        let options = sqlx::sqlite::SqliteConnectOptions::new().statement_cache_capacity(0);
+        let mut connection = SqliteConnection::connect_with(&options).await.unwrap();
         let accepted = AcceptedQueries::default();
         let mut is_rejected_after = async |change: &'static str| {
             sqlx::raw_sql(change).execute(&mut connection).await.unwrap();
