@@ -232,8 +232,8 @@ fn expiry_notification_and_window_recipes_converge() {
 
     let window = format!("-- window: {} Europe/Berlin\n-- repair:", closed_hours());
     let draft = directory.path().join("replicas-packed.sql");
-    let text = builtin("goals/replicas-packed.sql").replace("-- repair:", &window);
-    std::fs::write(&draft, text).unwrap();
+    let windowed = builtin("goals/replicas-packed.sql").replace("-- repair:", &window);
+    std::fs::write(&draft, windowed).unwrap();
     let plan = test.fleet.json(&["plan", draft.to_str().unwrap()]);
     let windows = plan["simulation"]["windows"].to_string();
     assert!(windows.contains("waiting for the window"), "{plan:#}");
