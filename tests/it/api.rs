@@ -46,6 +46,8 @@ fn responses_conform_to_openapi_schema() {
             "20",
             "--no-shrink",
         ])
+        // A plan may take two minutes, and the default is ten seconds.
+        .args(["--request-timeout", "150"])
         // The fuzzer would revoke its own token, and /healthz correctly returns 503 after fuzzing.
         .args([
             "--exclude-path-regex",
