@@ -130,12 +130,23 @@ pub struct Plan {
     pub program: Option<String>,
 }
 
+/// The size up to which the fixed costs of a repair exceed the cost of its data.
+pub const SMALL_REPOSITORY: ByteSize = ByteSize::mib(1);
+
 impl Plan {
     /// Returns whether the plan removes data or leads to its removal. Such a plan requires positive
     /// confirmation that its finding still applies.
     pub fn is_destructive(&self) -> bool {
         self.step.properties().is_destructive
             || self.factor_change.is_some_and(FactorChange::lowers)
+    }
+
+    /// Returns whether the attempt is so small that it shares statements, requests and syncs with
+    /// the attempts that run beside it, and needs only a fraction of a worker's slot.
+    pub fn is_batched(&self) -> bool {
+        matches!(self.step, Step::Replicate | Step::Move | Step::Remove)
+            && self.bytes <= SMALL_REPOSITORY
+            && !self.write_lock
     }
 }
 

@@ -1,6 +1,7 @@
 //! Process infrastructure shared by all components: shutdown, telemetry, TLS, listeners, HTTP
 //! clients and subprocesses.
 
+pub mod batcher;
 pub mod body;
 pub mod clock;
 pub mod fair_share;
