@@ -1,5 +1,5 @@
 -- goal:       replicas-packed
--- summary:    Replicas have few packs and loose objects, and large replicas are indexed.
+-- summary:    Replicas have most objects in one pack, and large replicas are indexed.
 -- subject:    replica
 -- repair:     repack
 -- triggers:   push-burst, repair-finished
@@ -7,20 +7,27 @@
 -- breaker:    none
 -- batch:      20000 order by repository_id, fileserver_id
 -- health:     routine
--- param:      packs = 20
+-- param:      packs = 50
 -- param:      loose = 2000
+-- param:      unpacked = 1MiB
+-- param:      share = 10%
+-- param:      age = 7d
 -- param:      size = 64MiB
 -- param:      interval = 10m
 --
--- A busy repository exceeds :packs again within minutes, so it is repacked at most once per
--- :interval. Its agent merges small packs meanwhile. Values of :packs, :loose and :size below the
--- defaults make the query scan all replicas.
-SELECT repository_id, fileserver_id, 30 AS priority, bytes, packs, loose,
+-- A repack rewrites the whole replica, so more than :unpacked bytes beside the main pack cause one
+-- only if they exceed :share of the replica, or if the last repack is :age old. A busy repository
+-- is repacked at most once per :interval. Its agent merges small packs meanwhile. Values of :packs,
+-- :loose, :unpacked and :size below the defaults make the query scan all replicas.
+SELECT repository_id, fileserver_id, 30 AS priority, bytes, packs, loose, unpacked_bytes,
        CASE WHEN packs > :packs THEN 'in ' || packs || ' packs'
             WHEN loose > :loose THEN 'with ' || loose || ' loose objects'
-            ELSE 'without a bitmap or a commit-graph' END AS reason
+            WHEN bytes > :size AND NOT indexed THEN 'without a bitmap or a commit-graph'
+            ELSE 'with ' || (unpacked_bytes / 1024) || ' KiB outside its main pack' END AS reason
   FROM replica_details
- WHERE (packs > :packs OR loose > :loose OR (bytes > :size AND NOT indexed))
+ WHERE (packs > :packs OR loose > :loose OR unpacked_bytes > :unpacked
+        OR (bytes > :size AND NOT indexed))
    AND in_sync AND state = 'live' AND online
-   AND (loose > :loose OR (bytes > :size AND NOT indexed)
-        OR COALESCE(repacked_at, 0) <= :now - :interval);
+   AND (loose > :loose OR (bytes > :size AND NOT indexed) OR last_repacked <= :now - :age
+        OR ((packs > :packs OR unpacked_bytes > bytes * :share)
+            AND COALESCE(repacked_at, 0) <= :now - :interval));

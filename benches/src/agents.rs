@@ -30,9 +30,9 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::key::PublicKey;
 use trued_model::rng::Rng;
 use trued_model::wire::{
-    AgentStatus, ChecksumResponse, CopyResponse, InventoryPage, OperationProgress, QuarantinePage,
-    QuarantineResponse, RepackResponse, RpcError, RpcErrorCode, SignedKeyList, StreamMessage,
-    TrustedComponents, VerifyResponse,
+    AgentStatus, ChecksumResponse, CopyResponse, InventoryPage, OperationProgress, PackStats,
+    QuarantinePage, QuarantineResponse, RepackResponse, RpcError, RpcErrorCode, SignedKeyList,
+    StreamMessage, TrustedComponents, VerifyResponse,
 };
 use trued_runtime::listener::{self, ListenerSettings, Transport};
 use trued_runtime::mtls::Identity;
@@ -129,7 +129,7 @@ impl SimulatedAgents {
 
     fn routes(self: Arc<Self>) -> axum::Router {
         let prefix = "/{name}/v1/repositories/{id}";
-        axum::Router::new()
+        let calls = axum::Router::new()
             .route("/{name}/v1/status", get(status))
             .route("/{name}/v1/inventory", get(inventory))
             .route(
@@ -146,7 +146,8 @@ impl SimulatedAgents {
             .route(&format!("{prefix}/quarantine"), post(quarantine))
             .route(&format!("{prefix}/identity"), put(async || StatusCode::NO_CONTENT))
             .layer(middleware::from_fn_with_state(Arc::clone(&self), simulate_latency))
-            .with_state(self)
+            .with_state(self);
+        calls.clone().route("/{name}/v1/batch", trued_rpc::batch::route(calls))
     }
 
     /// Streams one progress line per second for the simulated transfer time, then the result.
@@ -278,6 +279,12 @@ async fn transfer(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Res
             checksum: fixed_checksum(),
             moved: bytes,
             bytes,
+            pack_stats: PackStats {
+                packs: 1,
+                loose: 0,
+                indexed: true,
+                unpacked_bytes: ByteSize::ZERO,
+            },
             refs_changed: 1,
             rebuilt: false,
             generation: 0,
@@ -294,9 +301,12 @@ async fn verify(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Respo
             problem: None,
             journal_version: 0,
             bytes: synthetic_fleet::bytes(id),
-            packs: 1,
-            loose: 0,
-            indexed: true,
+            pack_stats: PackStats {
+                packs: 1,
+                loose: 0,
+                indexed: true,
+                unpacked_bytes: ByteSize::ZERO,
+            },
             generation: 0,
             deep: false,
         },
@@ -308,6 +318,15 @@ async fn repack(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Respo
     let message = "simulated repack".to_owned();
     agents.long_operation(
         ByteSize::ZERO,
-        RepackResponse { bytes, packs: 1, loose: 0, indexed: true, message },
+        RepackResponse {
+            bytes,
+            pack_stats: PackStats {
+                packs: 1,
+                loose: 0,
+                indexed: true,
+                unpacked_bytes: ByteSize::ZERO,
+            },
+            message,
+        },
     )
 }

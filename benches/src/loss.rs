@@ -184,8 +184,10 @@ async fn start_components(
     let repairs = if scenario.unlimited { unlimited_repairs()? } else { library::shipped()? };
     let runs = |goal: &str| scenario.maintenance || !MAINTENANCE_GOALS.contains(&goal);
     let definitions = super::definitions(db, runs, repairs)?;
-    // More attempts would only wait in the queue, where every dispatch round reads them.
-    let max_in_flight = u32::try_from(2 * scenario.concurrency).unwrap_or(u32::MAX).max(1);
+    // A slot runs 16 batched attempts. More than twice that would only wait in the queue, where
+    // every dispatch round reads them.
+    let max_in_flight =
+        u32::try_from(32 * scenario.concurrency).unwrap_or(u32::MAX).clamp(1, 2_000);
     let mut settings = ControllerSettings::default();
     settings.fleet.grace = scenario.grace_period;
     if scenario.schedule.is_some() {
@@ -241,6 +243,7 @@ fn unlimited_repairs() -> anyhow::Result<RepairSet> {
         let throttle = &mut Arc::make_mut(repair).throttle;
         throttle.in_flight = 10_000;
         throttle.per_fileserver = 10_000;
+        throttle.bytes_per_fileserver = ByteSize::ZERO;
         throttle.per_rack = 10_000;
         throttle.starts_per_minute = u32::MAX;
     }

@@ -5,7 +5,7 @@
 
 mod delay;
 mod stock;
-mod writers;
+pub(crate) mod writers;
 
 use crate::herd::fleet::{LocalFleet, NAME, stdout_of};
 use crate::herd::percentile;
@@ -94,11 +94,11 @@ enum Bound {
 }
 
 impl Figure {
-    fn new(name: &str, [trued, stock]: [f64; 2]) -> Self {
+    pub(crate) fn new(name: &str, [trued, stock]: [f64; 2]) -> Self {
         Self { stock: Some(stock), ..Self::without_stock(name, trued) }
     }
 
-    fn without_stock(name: &str, trued: f64) -> Self {
+    pub(crate) fn without_stock(name: &str, trued: f64) -> Self {
         Self { name: name.to_owned(), trued, stock: None, target: None, met: None }
     }
 
@@ -168,7 +168,7 @@ impl Servers {
     }
 }
 
-fn per_second(count: u32, time: Duration) -> f64 {
+pub(crate) fn per_second(count: u32, time: Duration) -> f64 {
     f64::from(count) / time.as_secs_f64()
 }
 

@@ -239,7 +239,7 @@ impl SyntheticFleet {
                      bytes,
                      $8 - x % 604800000,
                      $8 - y * 2592000000 / 2147483647,
-                     CASE WHEN x % 1000000 >= 1000000 - $6 THEN 21 ELSE 1 + x % 19 END,
+                     CASE WHEN x % 1000000 >= 1000000 - $6 THEN 51 ELSE 1 + x % 19 END,
                      y % 2000,
                      $8 - 3456000000,
                      TRUE

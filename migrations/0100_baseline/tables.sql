@@ -529,6 +529,9 @@ CREATE TABLE replicas (
     -- object error reported by git. While set, the checksum stays NULL
     corruption        TEXT,
     indexed           BOOLEAN NOT NULL DEFAULT FALSE,   -- has a bitmap and a commit-graph
+    -- size of the packs and loose objects beside the main pack, which a repack would merge into it
+    unpacked_bytes    BIGINT NOT NULL DEFAULT 0,
+    repacked_at       BIGINT,                           -- last repack
     copied_from       BIGINT,                           -- source fileserver while creating, so a retry can resume
     CHECK ((checksum IS NULL) = (checksum_key IS NULL)),
     PRIMARY KEY (repository_id, fileserver_id)
@@ -539,7 +542,8 @@ CREATE INDEX replicas_not_live ON replicas (repository_id, fileserver_id) WHERE 
 CREATE INDEX replicas_leaving ON replicas (fileserver_id, bytes) WHERE state IN ('leaving', 'removing');
 -- Repack candidates. A goal with lower thresholds scans the table instead.
 CREATE INDEX replicas_unpacked ON replicas (repository_id, fileserver_id)
-    WHERE packs > 20 OR loose > 2000 OR (bytes > 67108864 AND NOT indexed);
+    WHERE packs > 50 OR loose > 2000 OR unpacked_bytes > 1048576
+       OR (bytes > 67108864 AND NOT indexed);
 
 -- Differences between fileserver disks and the replicas table.
 CREATE TABLE inventory_drift (
@@ -823,6 +827,7 @@ CREATE TABLE attempts (
     priority_class BIGINT NOT NULL,                  -- the finding's priority class
     priority       INTEGER NOT NULL,                 -- the finding's priority at admission
     optional       BOOLEAN NOT NULL DEFAULT FALSE,   -- optional work is claimed after all other work
+    batched        BOOLEAN NOT NULL DEFAULT FALSE,   -- small attempts are claimed separately, many at a time
     plan           JSONB NOT NULL,                   -- complete repair plan
     source_id      BIGINT,                           -- source fileserver, copied from the plan
     destination_id BIGINT,                           -- destination fileserver, copied from the plan

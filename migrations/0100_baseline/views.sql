@@ -189,17 +189,14 @@ CREATE VIEW healthy_replicas AS
 -- replicas_verify_order and replicas_scrub_order.
 CREATE VIEW replica_details AS
   SELECT r.repository_id, r.fileserver_id, p.name AS repository, r.state, r.in_sync,
-         r.bytes, r.packs, r.loose, r.indexed, r.verified_at, r.scrubbed_at,
+         r.bytes, r.packs, r.loose, r.unpacked_bytes, r.indexed, r.verified_at, r.scrubbed_at,
          r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online') AS online,
          COALESCE(r.verified_at, r.repository_id) AS last_verified,
          COALESCE(r.scrubbed_at, r.state_since - r.repository_id % 3600000) AS last_scrubbed,
          (SELECT i.found FROM inventory_drift i
            WHERE i.repository_id = r.repository_id AND i.fileserver_id = r.fileserver_id
              AND i.found <> 'untracked') AS drift,
-         (SELECT h.finished_at FROM attempt_history h
-           WHERE h.repository_id = r.repository_id AND h.destination_id = r.fileserver_id
-             AND h.step = 'repack' AND h.outcome = 'succeeded'
-           ORDER BY h.finished_at + 0 DESC LIMIT 1) AS repacked_at,
+         r.repacked_at, COALESCE(r.repacked_at, r.state_since) AS last_repacked,
          p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
     FROM replicas r
     LEFT JOIN repositories p ON p.id = r.repository_id AND p.removed_at IS NULL;

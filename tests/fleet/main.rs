@@ -42,9 +42,10 @@ const DEFAULT_CLIENTS: u64 = 6;
 type ParamOverride = (&'static str, &'static str, &'static str, &'static str);
 /// Makes scrubs, repacks and excess replica removal frequent enough to overlap with faults.
 /// Reverted afterwards so that the fleet can become idle.
-const MAINTENANCE_OVERRIDES: [ParamOverride; 3] = [
+const MAINTENANCE_OVERRIDES: [ParamOverride; 4] = [
     ("replicas-scrubbed", "age", "30d", "30s"),
     ("replicas-packed", "interval", "10m", "90s"),
+    ("replicas-packed", "packs", "50", "2"),
     ("replicas-not-excess", "grace", "1h", "30s"),
 ];
 /// Cleans up, within the run, partial replicas that became unnecessary when an older replica

@@ -304,7 +304,7 @@ fn at_most_one_conflicting_push_wins() {
     let directory = tempfile::tempdir().expect("create directory");
     let engine = TestDatabase::sqlite(directory.path());
     let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
-    fleet.set_goal("replicas-packed", &["--param", "interval=15s"]);
+    fleet.set_goal("replicas-packed", &["--param", "interval=15s", "--param", "packs=1"]);
     fleet.schedule_goals(&["replicas-packed"], 5);
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
@@ -365,15 +365,18 @@ fn at_most_one_conflicting_push_wins() {
     }
     println!("{rounds} rounds, {neither} without a winner");
     assert!(neither * 2 < rounds, "too many rounds had no winner");
+    // Replicas report their packs at every 20th version.
+    wait_until("a replica is repacked", crate::takeover::CONVERGENCE_TIMEOUT, || {
+        let history = fleet.json(&["why", "thing"]);
+        let attempts = history["attempts"].as_array().expect("attempts");
+        let is_repacked = attempts.iter().any(|item| item["repair"] == "repack");
+        if is_repacked || rounds - neither < 21 { Ok(()) } else { Err(history.to_string()) }
+    });
+    // The losers' commits stay in a cruft pack, so no repack could reach a single pack.
+    fleet.set_goal("replicas-packed", &["--unset", "param.packs"]);
     fleet.wait_until_goals_met(crate::takeover::CONVERGENCE_TIMEOUT);
     let all: Vec<String> =
         fleet.replicas("thing").iter().map(|replica| references(&replica.path)).collect();
     assert!(all.windows(2).all(|two| two[0] == two[1]), "{all:#?}");
     assert!(all[0].contains(&format!("{tip} refs/heads/shared")), "{}", all[0]);
-    let history = fleet.json(&["why", "thing"]);
-    let attempts = history["attempts"].as_array().expect("attempts");
-    assert!(
-        rounds - neither < 21 || attempts.iter().any(|item| item["repair"] == "repack"),
-        "{history}"
-    );
 }

@@ -129,11 +129,6 @@ fn removal_target(fleet: &TestFleet, name: &str) -> Option<usize> {
     ours["destination"].as_str()?.strip_prefix("fs-")?.parse().ok()
 }
 
-fn is_stopped(process: &Process) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.pid()));
-    stat.is_ok_and(|stat| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')))
-}
-
 fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
     let label = format!("{victim:?} killed at {point}");
     std::fs::write(fleet.failpoints_file(), format!("{point} stop")).expect("written");
@@ -147,10 +142,10 @@ fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
     });
     // A process deletes the file before it stops itself, and would miss a `CONT` in between.
     wait_until(&format!("the process has stopped, {label}"), secs(30), || {
-        let has_stopped = fleet.agents.iter().chain(&fleet.workers).any(is_stopped);
+        let has_stopped = fleet.agents.iter().chain(&fleet.workers).any(Process::is_stopped);
         if has_stopped { Ok(()) } else { Err(fleet.logs()) }
     });
-    let mut agent_number = fleet.agents.iter().position(is_stopped).map(|index| index + 1);
+    let mut agent_number = fleet.agents.iter().position(Process::is_stopped).map(|index| index + 1);
     // The stopped worker's lease may expire first. A replica that is already marked then has no
     // attempt until the next evaluation, but its state identifies it.
     let marked = || {

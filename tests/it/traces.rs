@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
-use trued_testkit::source::small;
+use trued_testkit::source::heavy;
 use trued_testkit::up::LocalFleet;
 use trued_testkit::{secs, wait_until};
 
@@ -82,7 +82,8 @@ fn trace_links_finding_to_git_processes() {
     let file = directory.path().join("trued.toml");
     std::fs::write(&file, format!("[telemetry]\notlp = \"{address}\"\n")).expect("written");
     let up = LocalFleet::quiet(&["--fileservers", "4", "--config", file.to_str().expect("text")]);
-    let source = small(&up.sources(), "traced", 5);
+    // A small replica is copied without git.
+    let source = heavy(&up.sources(), "traced", 2 << 20);
     up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     up.run_ok(&["repo", "set-replicas", "traced", "4"]);
     up.wait_until_goals_met(secs(90));

@@ -93,7 +93,8 @@ fn replicas_catch_up_and_maintenance_completes_without_a_failed_push() {
         load.await_pushes(4);
         stays_in_sync(&fleet, 3);
 
-        // The database counts packs by versions, and concurrent pushes may share one.
+        // Replicas report their packs at every 20th version, and concurrent pushes may share one.
+        fleet.set_goal("replicas-packed", &["--param", "packs=1"]);
         let version = || fleet.json(&["repo", "show", "thing"])["version"].as_i64().unwrap();
         let target = version() + 22;
         await_fleet(&fleet, "enough packs are added", || version() >= target);

@@ -18,13 +18,15 @@ use trued_model::checksum::Checksum;
 use trued_model::fleet::{Health, ObjectFormat, Repository};
 use trued_model::grant::Role;
 use trued_model::id::FileserverId;
-use trued_model::wire::{RpcError, RpcErrorCode, StreamMessage};
+use trued_model::wire::{RpcError, RpcErrorCode, StreamMessage, calls};
 use trued_model::{ByteSize, Millis, Timestamp};
 
-/// Serves `routes` with the key of [`identity`] until `tasks` is dropped. Returns the agent's URL.
+/// Serves `routes`, singly and in batches, with the key of [`identity`] until `tasks` is dropped.
+/// Returns the agent's URL.
 pub async fn serve_agent(tasks: &mut JoinSet<()>, seed: u8, routes: Router) -> String {
     let socket = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let url = format!("https://{}", socket.local_addr().expect("local address"));
+    let routes = routes.clone().route(calls::Batch::PATH, trued_rpc::batch::route(routes));
     tasks.spawn(serve_mtls(socket, identity(seed), routes));
     url
 }

@@ -214,7 +214,7 @@ async fn forward(
         let Ok(count @ 1..) = read else { return };
         let is_slow = *mode_rx.borrow() == ProxyMode::DelayChecksums;
         if let Some(pushes) = pushes.as_ref().filter(|_| is_slow)
-            && buffer[..count].windows(10).any(|window| window == b"/checksum ")
+            && buffer[..count].windows(9).any(|window| window == b"/checksum")
         {
             wait_for_pushes(&mut pushes.subscribe(), &mut mode_rx).await;
         }

@@ -22,8 +22,10 @@ pub struct TestFleet {
     pub workers: Vec<Process>,
     pub agents: Vec<Process>,
     pub routers: Vec<Process>,
-    /// Extra environment variables for components started from now on.
+    /// Extra environment variables for components started from now on, other than agents.
     pub environment: Vec<(String, String)>,
+    /// Extra environment variables for agents started from now on.
+    pub agent_environment: Vec<(String, String)>,
     addresses: Vec<String>,
     listen: String,
     settings: PathBuf,
@@ -66,6 +68,7 @@ impl TestFleet {
             agents: Vec::new(),
             routers: Vec::new(),
             environment: no_hedging.into_iter().collect(),
+            agent_environment: Vec::new(),
             addresses: Vec::new(),
             flags: Vec::new(),
             listen,
@@ -288,6 +291,11 @@ impl TestFleet {
         self.directory.join("points")
     }
 
+    /// Returns the agent, worker or router that a failpoint has suspended.
+    pub fn stopped_process(&self) -> Option<&Process> {
+        self.agents.iter().chain(&self.workers).chain(&self.routers).find(|one| one.is_stopped())
+    }
+
     /// Restarts agents that have exited, and starts a worker if none is running.
     pub fn restart_exited(&mut self) {
         for number in 1..=self.agents.len() {
@@ -306,6 +314,7 @@ impl TestFleet {
         let address = &self.addresses[number - 1];
         let mut command = trued();
         command.env("TRUED_TEST_POINTS", self.failpoints_file());
+        command.envs(self.agent_environment.iter().map(|(name, value)| (name, value)));
         command.arg("agent").arg("--credentials").arg(self.directory.join(format!("{name}.json")));
         command
             .arg("--root")

@@ -122,6 +122,12 @@ impl Process {
         self.child.try_wait().is_ok_and(|status| status.is_some())
     }
 
+    /// Whether a `SIGSTOP` has suspended the process.
+    pub fn is_stopped(&self) -> bool {
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.pid()));
+        stat.is_ok_and(|stat| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')))
+    }
+
     /// Returns all output so far.
     pub fn logs(&self) -> String {
         self.logs.lock().expect("mutex poisoned").clone()

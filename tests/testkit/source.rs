@@ -22,6 +22,20 @@ pub fn small(parent: &Path, name: &str, commits: usize) -> PathBuf {
     path
 }
 
+/// Creates a bare repository with one commit that depends on `name`. Cheaper than [`small`].
+pub fn tiny(parent: &Path, name: &str) -> PathBuf {
+    let path = parent.join(name);
+    std::fs::create_dir_all(&path).expect("create directory");
+    git(&path, &["init", "-q", "--bare", "--template=", "-b", "main"]);
+    let commit = format!(
+        "commit refs/heads/main\ncommitter Someone <someone@example.org> 1700000000 +0000\n\
+         data 0\nM 100644 inline file\ndata {}\n{name}\n",
+        name.len()
+    );
+    git_with_input(&path, &["fast-import", "--quiet"], commit.as_bytes());
+    path
+}
+
 /// Creates a repository with one commit containing `bytes` incompressible bytes.
 pub fn heavy(parent: &Path, name: &str, bytes: usize) -> PathBuf {
     let path = parent.join(name);

@@ -86,6 +86,23 @@ pub enum Benchmark {
     /// Measure push rate and latency beside stock git, on real processes. Set TMPDIR to choose the
     /// disk.
     Pushes(PushBenchArgs),
+    /// Measure the import, evacuation and creation of tiny repositories, on real processes. Set
+    /// TMPDIR to choose the disk.
+    Evacuate(EvacuateBenchArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct EvacuateBenchArgs {
+    /// Repositories to import. Each has one replica on the evacuated fileserver.
+    #[arg(long, default_value_t = 3_000)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=1_000_000), value_name = "N")]
+    pub repositories: u32,
+    /// Also measure a client's push latency, idle and during a second evacuation.
+    #[arg(long)]
+    pub push_latency: bool,
+    /// The `trued` binary to measure. Default: the one next to `trued-bench`.
+    #[arg(long, visible_alias = "binary", value_name = "FILE")]
+    pub trued: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

@@ -1,15 +1,15 @@
 //! Generates synthetic fleets, runs benchmarks and prints their results.
 
 use super::args::{
-    BenchDatabaseArgs, Benchmark, GrowthBenchArgs, LossBenchArgs, PushBenchArgs, RoutingBenchArgs,
-    SyntheticFleetArgs,
+    BenchDatabaseArgs, Benchmark, EvacuateBenchArgs, GrowthBenchArgs, LossBenchArgs, PushBenchArgs,
+    RoutingBenchArgs, SyntheticFleetArgs,
 };
 use super::tables::{
     dispatch_table, figure_table, goals_table, growth_table, loss_table, measurement_table,
 };
 use crate::agents::AgentBehaviour;
 use crate::synthetic_fleet::{self, SyntheticFleet};
-use crate::{dispatch, goals, growth, herd, loss, pushes, routing};
+use crate::{dispatch, evacuate, goals, growth, herd, loss, pushes, routing};
 use anyhow::Context as _;
 use serde_json::json;
 use std::path::PathBuf;
@@ -69,6 +69,7 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
         }
         Benchmark::Routing(args) => measure_routing(global, args).await?,
         Benchmark::Pushes(args) => measure_pushes(global, args).await?,
+        Benchmark::Evacuate(args) => measure_evacuation(global, args).await?,
     }
     Ok(Exit::Done)
 }
@@ -95,12 +96,7 @@ async fn measure_routing(global: &GlobalArgs, args: RoutingBenchArgs) -> anyhow:
 async fn measure_pushes(global: &GlobalArgs, args: PushBenchArgs) -> anyhow::Result<()> {
     let program = trued_binary(args.trued)?;
     let mut figures = Vec::new();
-    if pushes::data_is_in_memory() {
-        eprintln!(
-            "warning: the temporary directory is on tmpfs, where fsync costs nothing; set TMPDIR \
-             to a directory on a disk"
-        );
-    }
+    warn_if_data_is_in_memory();
     for scenario in args.scenarios {
         eprintln!("running scenario {scenario:?}");
         figures.extend(Box::pin(pushes::measure(scenario, &program, args.sizes)).await?);
@@ -108,6 +104,25 @@ async fn measure_pushes(global: &GlobalArgs, args: PushBenchArgs) -> anyhow::Res
     output::print_value(global.output, &json!({ "measurements": figures }), || {
         figure_table(&figures)
     })
+}
+
+async fn measure_evacuation(global: &GlobalArgs, args: EvacuateBenchArgs) -> anyhow::Result<()> {
+    let program = trued_binary(args.trued)?;
+    warn_if_data_is_in_memory();
+    let figures =
+        Box::pin(evacuate::measure(&program, args.repositories, args.push_latency)).await?;
+    output::print_value(global.output, &json!({ "measurements": figures }), || {
+        figure_table(&figures)
+    })
+}
+
+fn warn_if_data_is_in_memory() {
+    if pushes::data_is_in_memory() {
+        eprintln!(
+            "warning: the temporary directory is on tmpfs, where fsync costs nothing; set TMPDIR \
+             to a directory on a disk"
+        );
+    }
 }
 
 /// Returns the path given with `--trued`, or that of the `trued` next to this executable.

@@ -1,4 +1,4 @@
-//! Runs `trued up` with one repository, and measures its processes.
+//! Runs `trued up`, usually with one repository, and measures its processes.
 
 use super::client::FetchClient;
 use crate::cpu;
@@ -78,6 +78,23 @@ impl LocalFleet {
     ) -> anyhow::Result<Self> {
         let head =
             stdout_of(Command::new("git").arg("-C").arg(repository).args(["rev-parse", "HEAD"]))?;
+        let mut fleet = Self::start_empty(program, fileservers, settings).await?;
+        fleet.head = head;
+        fleet.cli(["repo", "default-replicas", "3", "--minimum", "1"])?;
+        let count = fileservers.to_string();
+        let import = ["repo", "import", "--name", NAME, "--replicas", &count].map(OsStr::new);
+        fleet.cli(import.into_iter().chain([repository.canonicalize()?.as_os_str()]))?;
+        fleet.clone_url = fleet.repository_field(NAME, "/clone_url")?;
+        fleet.wait_until_idle().await?;
+        Ok(fleet)
+    }
+
+    /// Starts a fleet without a repository, with `settings` as environment variables.
+    pub(crate) async fn start_empty(
+        program: &Path,
+        fileservers: u8,
+        settings: &[(&str, &str)],
+    ) -> anyhow::Result<Self> {
         let directory = tempfile::tempdir()?;
         let count = fileservers.to_string();
         let [log, summary] = ["log", "summary"].map(|name| directory.path().join(name));
@@ -90,7 +107,7 @@ impl LocalFleet {
             program: program.to_owned(),
             directory,
             clone_url: String::new(),
-            head,
+            head: String::new(),
         };
         let started = Instant::now();
         // `trued up` prints its summary once the fileservers are online.
@@ -102,11 +119,6 @@ impl LocalFleet {
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        fleet.cli(["repo", "default-replicas", "3", "--minimum", "1"])?;
-        let import = ["repo", "import", "--name", NAME, "--replicas", &count].map(OsStr::new);
-        fleet.cli(import.into_iter().chain([repository.canonicalize()?.as_os_str()]))?;
-        fleet.clone_url = fleet.repository_field(NAME, "/clone_url")?;
-        fleet.wait_until_idle().await?;
         Ok(fleet)
     }
 
@@ -130,10 +142,24 @@ impl LocalFleet {
         Ok(field.with_context(|| format!("`repo show {name}` has no {pointer}"))?.to_owned())
     }
 
+    /// Returns the output of `fileserver show`.
+    pub(crate) fn fileserver(&self, name: &str) -> anyhow::Result<Value> {
+        Ok(serde_json::from_str(&self.cli(["fileserver", "show", name, "-o", "json"])?)?)
+    }
+
+    /// Lists the Git directories of the replicas on a fileserver's disk.
+    pub(crate) fn replicas_on_disk(&self, name: &str) -> Vec<PathBuf> {
+        let list = |directory: PathBuf| {
+            std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+        };
+        let root = self.directory.path().join("data/fileservers").join(name);
+        let entries = list(root.join("repositories")).flat_map(list).flat_map(list);
+        entries.filter(|path| path.extension() == Some(OsStr::new("git"))).collect()
+    }
+
     /// Returns the address in a fileserver's agent URL.
     pub(crate) fn agent_address(&self, name: &str) -> anyhow::Result<SocketAddr> {
-        let shown = self.cli(["fileserver", "show", name, "-o", "json"])?;
-        let shown: Value = serde_json::from_str(&shown)?;
+        let shown = self.fileserver(name)?;
         let address = shown["url"].as_str().and_then(|url| url.strip_prefix("https://"));
         Ok(address.with_context(|| format!("fileserver {name} has no HTTPS URL"))?.parse()?)
     }

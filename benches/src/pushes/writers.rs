@@ -17,7 +17,7 @@ const PUSH_TIMEOUT: Duration = Duration::from_mins(10);
 const FIRST_COMMIT_TIME: u32 = 1_700_000_000;
 
 /// Builds a git command that runs in `directory` and ignores the machine's configuration.
-pub(super) fn git(directory: &Path) -> Command {
+pub(crate) fn git(directory: &Path) -> Command {
     let mut command = Command::new("git");
     command.current_dir(directory).stdin(Stdio::null()).env_clear();
     command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
@@ -55,7 +55,7 @@ fn fast_import(repository: &Path, commands: &str) -> anyhow::Result<()> {
 
 /// Creates a bare repository with one commit on `main`, and `pull_refs` packed refs named
 /// `refs/pull/N/head` that point to that commit.
-pub(super) fn create_repository(path: &Path, pull_refs: u32) -> anyhow::Result<()> {
+pub(crate) fn create_repository(path: &Path, pull_refs: u32) -> anyhow::Result<()> {
     std::fs::create_dir(path)?;
     stdout_of(git(path).args(["init", "-q", "--bare", "-b", "main"]))?;
     fast_import(path, &commit("main", 0, ""))?;
@@ -69,6 +69,13 @@ pub(super) fn create_repository(path: &Path, pull_refs: u32) -> anyhow::Result<(
     Ok(std::fs::write(path.join("packed-refs"), packed)?)
 }
 
+/// Creates a bare repository with one commit on `main`, which differs for each `number`.
+pub(crate) fn create_distinct_repository(path: &Path, number: u32) -> anyhow::Result<()> {
+    std::fs::create_dir(path)?;
+    stdout_of(git(path).args(["init", "-q", "--bare", "--template=", "-b", "main"]))?;
+    fast_import(path, &commit("main", number, ""))
+}
+
 /// A client with its own repository and branch.
 struct Writer {
     repository: PathBuf,
@@ -79,7 +86,7 @@ struct Writer {
 }
 
 /// A group of clients. Dropping it deletes their repositories.
-pub(super) struct Writers {
+pub(crate) struct Writers {
     members: Vec<Writer>,
     _directory: TempDir,
 }
@@ -87,7 +94,7 @@ pub(super) struct Writers {
 impl Writers {
     /// Creates `count` writers on the branches `PREFIX-N`, with enough commits for `pushes` pushes
     /// in total to each remote.
-    pub(super) fn create(prefix: &str, count: u32, pushes: u32) -> anyhow::Result<Self> {
+    pub(crate) fn create(prefix: &str, count: u32, pushes: u32) -> anyhow::Result<Self> {
         let directory = TempDir::new()?;
         let mut members = Vec::new();
         // Some writers are served faster than others, and must not run out of commits.
@@ -106,13 +113,13 @@ impl Writers {
     }
 
     /// Returns a handle for pushing to `url`, which must not have the writers' branches yet.
-    pub(super) fn remote(&self, url: &str) -> Remote<'_> {
+    pub(crate) fn remote(&self, url: &str) -> Remote<'_> {
         Remote { writers: &self.members, url: url.to_owned(), pushed: vec![0; self.members.len()] }
     }
 }
 
 /// The progress of a group of writers on one server.
-pub(super) struct Remote<'a> {
+pub(crate) struct Remote<'a> {
     writers: &'a [Writer],
     url: String,
     /// Number of commits that each writer has pushed.
@@ -122,7 +129,7 @@ pub(super) struct Remote<'a> {
 impl Remote<'_> {
     /// Runs all writers concurrently for `count` pushes in total, and returns the duration. Fails
     /// if any push fails.
-    pub(super) async fn time_pushes(&mut self, count: u32) -> anyhow::Result<Duration> {
+    pub(crate) async fn time_pushes(&mut self, count: u32) -> anyhow::Result<Duration> {
         let started = Instant::now();
         let url = &self.url;
         let claimed = &AtomicU32::new(0);
@@ -143,7 +150,7 @@ impl Remote<'_> {
     }
 
     /// Fails unless every branch is at its last pushed commit and the pull refs are hidden.
-    pub(super) async fn verify(&self) -> anyhow::Result<()> {
+    pub(crate) async fn verify(&self) -> anyhow::Result<()> {
         let mut list = git(&std::env::temp_dir());
         list.args(["ls-remote", &self.url]);
         let refs = run(list).await?;

@@ -1,5 +1,5 @@
-//! Tests that pushes alone trigger a repack, since nothing else may inspect the replicas for a
-//! week.
+//! Tests that the reports of pushes alone trigger a repack, since nothing else may inspect the
+//! replicas for a week.
 
 use crate::synthetic_fleet::SyntheticFleet;
 use anyhow::Context as _;
@@ -14,9 +14,10 @@ use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::ReplicaState;
 use trued_model::id::RepositoryId;
+use trued_model::wire::PackStats;
 
 #[tokio::test]
-async fn repack_is_due_after_more_than_twenty_pushes() {
+async fn repack_is_due_when_pushes_report_enough_unpacked_bytes() {
     for scratch in scratch_databases().await {
         let fleet = SyntheticFleet {
             repositories: 2,
@@ -28,23 +29,26 @@ async fn repack_is_due_after_more_than_twenty_pushes() {
             seed: 1,
         };
         fleet.create(scratch.database(), |_| {}).await.unwrap();
+        // After a week without a repack, fewer bytes would suffice.
+        let repacked = "UPDATE replicas SET repacked_at = (SELECT now FROM clock) - 3600000";
+        trued_db::testing::query(scratch.database(), repacked).execute().await.unwrap();
         let source = GoalEvaluator::new(scratch.url()).unwrap();
         let goals = builtin::builtin_goals(source.engine()).unwrap();
         let goal = goals.iter().find(|goal| goal.name == "replicas-packed").unwrap();
-        for (pushes, found) in [(1, 0), (20, 3)] {
+        for (pushes, unpacked_mib, found) in [(22, 2, 0), (1, 11, 3)] {
             for _ in 0..pushes {
-                push(&scratch, RepositoryId(1), ByteSize::new(1_000)).await.unwrap();
+                push(&scratch, RepositoryId(1), ByteSize::mib(unpacked_mib)).await.unwrap();
             }
             assert_eq!(source.collect(goal, 10).await.unwrap().0.len(), found);
         }
     }
 }
 
-/// Opens and commits a push as a router does, with all replicas voting and the size updated.
+/// Opens and commits a push as a router does, with all replicas voting and reporting 100 MiB.
 async fn push(
     scratch: &ScratchDatabase,
     repository: RepositoryId,
-    added_bytes: ByteSize,
+    unpacked_bytes: ByteSize,
 ) -> anyhow::Result<()> {
     let db = scratch.database();
     let row = repositories::by_id(db, repository)
@@ -72,6 +76,9 @@ async fn push(
     };
     let closing =
         PushHandle { repository, id: open.id, epoch: open.epoch, base_version: open.base_version };
-    pushes::commit(db, closing, &new, &ready, row.bytes + added_bytes).await?;
+    let stats = PackStats { packs: 3, loose: 0, indexed: true, unpacked_bytes };
+    let pack_stats = ready.iter().map(|id| (*id, stats)).collect();
+    let sizes = pushes::ReplicaSizes { largest: ByteSize::mib(100), pack_stats };
+    pushes::commit(db, closing, &new, &ready, sizes).await?;
     Ok(())
 }

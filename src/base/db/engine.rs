@@ -4,7 +4,7 @@
 //! one is in use except to choose between variants of a statement.
 
 pub mod address;
-pub(crate) mod batcher;
+pub(crate) mod batches;
 pub mod health;
 pub(crate) mod pool_monitor;
 pub(crate) mod postgres;

@@ -6,7 +6,8 @@
 //! one engine, and `, simulation` a statement for a plan's private copy; other statements run
 //! unchanged on both engines. A test prepares every statement where it runs, except the format
 //! strings, whose labels end in `, template`. Transactions are short and never span an agent call.
-//! The lock order is the repository row, then its replicas.
+//! The lock order is the repository row, then its replicas. The frequent statements of repairs are
+//! set-based, and concurrent calls share them; see `engine::batches`.
 //!
 //! SQLite uses one write connection and a read-only pool, and other processes may share the file.
 //! PostgreSQL uses one pool, which is replaced when the server hangs, becomes read-only or fails
@@ -24,6 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use trued_model::Timestamp;
 
+use engine::batches::Batches;
 use engine::{pool_monitor, postgres, schema, sqlite};
 
 pub use access::{
@@ -114,6 +116,7 @@ pub struct Database {
     url: String,
     pools: Pools,
     merge_permits: Arc<Semaphore>,
+    batches: Arc<Batches>,
     audit_entries: Vec<Arc<audit::PendingAuditEntry>>,
 }
 
@@ -260,6 +263,7 @@ impl Database {
             url: url.to_owned(),
             pools,
             merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)),
+            batches: Arc::default(),
             audit_entries: Vec::new(),
         })
     }
@@ -369,6 +373,10 @@ impl Database {
     /// Waits for one of the [`MAX_CONCURRENT_MERGES`] permits to collect evaluation rows.
     pub(crate) async fn merge_permit(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.merge_permits).acquire_owned().await.ok()
+    }
+
+    pub(crate) fn batches(&self) -> &Batches {
+        &self.batches
     }
 
     pub(crate) const fn pools(&self) -> &Pools {

@@ -87,6 +87,7 @@ impl SimulationDatabase {
             url: format!("sqlite:{path}"),
             pools: Pools::Sqlite(SqliteBackend::open_disposable(&path).await?),
             merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)),
+            batches: Arc::default(),
             audit_entries: Vec::new(),
         };
         database.migrate().await?;

@@ -1,5 +1,6 @@
 //! Database tests. Each runs on SQLite, and on PostgreSQL if `TRUED_TEST_POSTGRES_URL` is set.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use trued_model::checksum::Checksum;
@@ -17,6 +18,7 @@ use crate::{Database, fileservers, repositories};
 mod attempts;
 mod availability;
 mod backups;
+mod batches;
 mod budgets;
 mod candidates;
 mod catalog;
@@ -77,6 +79,15 @@ macro_rules! on_each_engine {
     )+ };
 }
 pub(super) use on_each_engine;
+
+thread_local! {
+    /// The statements that this thread has started, without `BEGIN` and `COMMIT`.
+    static STATEMENTS: Cell<usize> = const { Cell::new(0) };
+}
+
+pub(crate) fn count_statement() {
+    STATEMENTS.set(STATEMENTS.get() + 1);
+}
 
 fn component(name: &str, byte: u8) -> Component {
     let id = name.to_owned();

@@ -15,6 +15,7 @@
 //!
 //! **Errors** are an [`RpcError`] with a 4xx or 5xx status.
 
+pub mod batch;
 pub mod calls;
 pub mod push;
 pub mod query;
@@ -40,7 +41,8 @@ pub use error::{RpcError, RpcErrorCode};
 pub use import::{ImportRequest, ImportResponse, PackResponse};
 pub use inventory::{InventoryEntry, InventoryPage, QuarantineEntry, QuarantinePage};
 pub use maintenance::{
-    ChecksumRequest, ChecksumResponse, PruneRequest, PruneResponse, RepackResponse, VerifyResponse,
+    ChecksumRequest, ChecksumResponse, PackStats, PruneRequest, PruneResponse, RepackResponse,
+    VerifyResponse,
 };
 pub use progress::{OperationProgress, StreamMessage};
 pub use removal::{

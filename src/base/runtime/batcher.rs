@@ -139,13 +139,13 @@ mod tests {
 
     /// Returns a function that doubles each number, once `gate` lets its batch pass.
     fn doubler(
-        batches: &Batches,
+        started: &Batches,
         gate: &Arc<Semaphore>,
     ) -> impl Fn(Vec<usize>) -> BoxFuture<'static, Vec<usize>> + Send + use<> {
-        let batches = Arc::clone(batches);
+        let started = Arc::clone(started);
         let gate = Arc::clone(gate);
         move |batch| {
-            batches.lock().push(batch.clone());
+            started.lock().push(batch.clone());
             let gate = Arc::clone(&gate);
             async move {
                 drop(gate.acquire().await);
@@ -158,27 +158,27 @@ mod tests {
     #[tokio::test]
     async fn concurrent_items_share_batches_of_bounded_size() {
         let batcher = Batcher::new(100);
-        let batches = Batches::default();
+        let started = Batches::default();
         let gate = Arc::new(Semaphore::new(1));
-        let submitted = (0..250).map(|item| batcher.submit(item, doubler(&batches, &gate)));
+        let submitted = (0..250).map(|item| batcher.submit(item, doubler(&started, &gate)));
         let results = join_all(submitted).await;
         assert_eq!(results, (0..250).map(|item| Some(2 * item)).collect::<Vec<_>>());
-        assert_eq!(batches.lock().iter().map(Vec::len).collect::<Vec<_>>(), [100, 100, 50]);
+        assert_eq!(started.lock().iter().map(Vec::len).collect::<Vec<_>>(), [100, 100, 50]);
     }
 
     #[tokio::test]
     async fn cancelled_callers_do_not_affect_the_others() {
         let batcher = Batcher::new(100);
-        let batches = Batches::default();
+        let started = Batches::default();
         let gate = Arc::new(Semaphore::new(0));
         let submit = |item| {
-            let mut submitted = batcher.submit(item, doubler(&batches, &gate)).boxed();
+            let mut submitted = batcher.submit(item, doubler(&started, &gate)).boxed();
             assert!((&mut submitted).now_or_never().is_none());
             submitted
         };
         let first = submit(1);
         let second = submit(2);
-        while batches.lock().is_empty() {
+        while started.lock().is_empty() {
             tokio::task::yield_now().await;
         }
         let third = submit(3);
@@ -187,7 +187,7 @@ mod tests {
 
         gate.add_permits(1);
         assert_eq!(tokio::join!(second, fourth), (Some(4), Some(8)));
-        assert_eq!(*batches.lock(), [vec![1, 2], vec![4]]);
+        assert_eq!(*started.lock(), [vec![1, 2], vec![4]]);
     }
 
     #[tokio::test]

@@ -76,6 +76,8 @@ pub(super) struct RoundStats {
     pub(super) started: usize,
     /// Findings whose deferral reason changed.
     pub(super) deferred: u64,
+    /// [Batched](Plan::is_batched) attempts that were live when the round began.
+    batched: usize,
 }
 
 impl RoundStats {
@@ -83,8 +85,13 @@ impl RoundStats {
     /// the database idle half of the time. The threshold is low: with eight verifications, scrubs
     /// and repacks each waiting on a fileserver, only two verifications start if the other slots
     /// are taken.
-    const fn started_many(&self) -> bool {
-        self.started > 0 && self.started >= self.considered / 16
+    ///
+    /// Workers that still have more batched attempts than the round added are not about to run out.
+    /// Waiting then saves rounds and fills the batches, unless the round's size was the limit.
+    fn started_many(&self) -> bool {
+        self.started > 0
+            && self.started >= self.considered / 16
+            && self.started >= self.batched.min(self.considered / 2)
     }
 }
 
@@ -185,7 +192,8 @@ pub(super) async fn round(
     let running = attempts::live(db).await?;
     let summary = decide(shared, state, fileservers, &breakers, &running).await?;
     state.batch_size = state.batch_size.after(summary.considered, summary.started, start.elapsed());
-    Ok(summary)
+    let batched = running.iter().filter(|attempt| attempt.plan.is_batched()).count();
+    Ok(RoundStats { batched, ..summary })
 }
 
 /// Selects ready findings, schedules them, and stores the decisions.
@@ -241,7 +249,7 @@ async fn decide(
     let Screened { unblocked: ready, held } =
         hold_blocked(shared, selected, &fleet, breakers).await?;
     if ready.is_empty() {
-        return Ok(RoundStats { considered, started: 0, deferred: held });
+        return Ok(RoundStats { considered, deferred: held, ..RoundStats::default() });
     }
 
     let repairs = limits.repairs();
@@ -257,7 +265,7 @@ async fn decide(
     };
     let decisions = group_decisions(schedule(&input), &ready);
     let stored = store_decisions(shared, state, &budgets, decisions, &fleet, now).await?;
-    Ok(RoundStats { considered, started: stored.started, deferred: stored.deferred + held })
+    Ok(RoundStats { considered, deferred: stored.deferred + held, ..stored })
 }
 
 /// Cancels the attempts that must yield, creates the new ones and records the deferrals.
@@ -346,8 +354,8 @@ async fn reap_attempts(shared: &ControllerContext) -> trued_db::Result<()> {
     Ok(())
 }
 
-/// Builds the fleet view, including the repositories of the findings and live attempts. Independent
-/// queries run concurrently.
+/// Builds the fleet view, including the repositories of the findings. Independent queries run
+/// concurrently.
 async fn load_fleet_view(
     shared: &ControllerContext,
     fileservers: Vec<Fileserver>,
@@ -356,11 +364,8 @@ async fn load_fleet_view(
     outflow: &mut OutflowCache,
 ) -> trued_db::Result<FleetView> {
     let db = &shared.database;
-    let ids: BTreeSet<RepositoryId> = ready
-        .iter()
-        .filter_map(|finding| finding.subject.repository())
-        .chain(running.iter().filter_map(|attempt| attempt.plan.repository_id))
-        .collect();
+    let ids: BTreeSet<RepositoryId> =
+        ready.iter().filter_map(|finding| finding.subject.repository()).collect();
     let ids: Vec<_> = ids.into_iter().collect();
 
     // Only repairs that place a new replica need the data on transfers.
@@ -441,6 +446,9 @@ fn group_decisions(decisions: Vec<Decision>, ready: &[Finding]) -> RoundDecision
         let Some(finding) = ready.get(decision.finding()) else { continue };
         match decision {
             Decision::Start { plan, .. } => decided.planned.push((finding.clone(), plan)),
+            // Most findings that wait for a limit already say so.
+            Decision::Defer { deferral, until: None, .. }
+                if finding.deferral.as_ref() == Some(&deferral) => {}
             Decision::Defer { deferral, until, .. } => {
                 decided.deferred.push(findings::DeferredFinding {
                     id: finding.id,
@@ -466,10 +474,21 @@ mod tests {
 
     #[test]
     fn filling_maintenance_slots_counts_as_many_starts() {
-        let many =
-            |considered, started| RoundStats { considered, started, deferred: 0 }.started_many();
+        let many = |considered, started| {
+            RoundStats { considered, started, ..RoundStats::default() }.started_many()
+        };
         assert!(many(3 * 8, 2) && many(30 * 8, 10 * 2));
         assert!(!many(30 * 8, 5) && !many(3, 0));
+    }
+
+    #[test]
+    fn round_is_not_early_while_workers_have_batched_attempts_left() {
+        let many = |started, batched| {
+            RoundStats { considered: 300, started, deferred: 0, batched }.started_many()
+        };
+        assert!(!many(40, 200));
+        assert!(many(40, 10), "the workers are running out");
+        assert!(many(300, 700), "more findings could have started");
     }
 
     /// Inserts a held finding as left by a dispatcher that exited before the pause ended.

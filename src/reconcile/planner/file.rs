@@ -43,6 +43,17 @@ pub struct Throttle {
     pub starts_per_minute: u32,
     /// Bandwidth limit of one copy. 0 means unlimited.
     pub bytes_per_second: i64,
+    /// Maximum planned bytes of the concurrent attempts involving one fileserver. 0 means
+    /// unlimited. It also determines the [limits](Self::byte_limit) of a rack and the fleet.
+    pub bytes_per_fileserver: ByteSize,
+}
+
+/// Where a repair's limit applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LimitScope {
+    Fileserver,
+    Rack,
+    Fleet,
 }
 
 /// Maximum time that an attempt may go without progress: `base + per_gib × size`.
@@ -71,6 +82,7 @@ impl Default for Throttle {
             per_rack: 20,
             starts_per_minute: 600,
             bytes_per_second: 0,
+            bytes_per_fileserver: ByteSize::ZERO,
         }
     }
 }
@@ -125,6 +137,46 @@ impl Repair {
 
     pub fn applies_to(&self, subject: SubjectKind) -> bool {
         self.subject.is_none_or(|required| required == subject)
+    }
+}
+
+impl Throttle {
+    /// Returns the bytes that may be in flight. Limits on attempts that suit small repositories
+    /// would let large ones flood a rack's uplink and the workers' queue, so those have one too.
+    pub const fn byte_limit(&self, scope: LimitScope) -> ByteSize {
+        let fileservers = match scope {
+            LimitScope::Fileserver => 1,
+            LimitScope::Rack => 10,
+            LimitScope::Fleet => 100,
+        };
+        ByteSize::new(self.bytes_per_fileserver.as_u64().saturating_mul(fileservers))
+    }
+
+    /// Returns how much an attempt of this size counts against the byte limits.
+    pub fn charge(&self, bytes: ByteSize) -> ByteSize {
+        bytes.min(self.max_charge())
+    }
+
+    /// Returns whether `charged` bytes in flight keep another attempt from starting. Its own size
+    /// does not matter: small attempts would otherwise take all the room that a large one needs.
+    pub fn is_out_of_bytes(&self, scope: LimitScope, charged: ByteSize) -> bool {
+        charged > self.max_charged_at_start(scope)
+    }
+
+    /// Returns how many attempts of this size the byte limit admits, or `None` for any number.
+    pub fn byte_slots(&self, scope: LimitScope, bytes: ByteSize) -> Option<u32> {
+        let charge = self.charge(bytes).as_u64();
+        let others = self.max_charged_at_start(scope).as_u64().checked_div(charge)?;
+        u32::try_from(others).ok()?.checked_add(1)
+    }
+
+    /// A quarter of the limit, so that four repositories of any size can be repaired at once.
+    const fn max_charge(&self) -> ByteSize {
+        ByteSize::new(self.bytes_per_fileserver.as_u64() / 4)
+    }
+
+    const fn max_charged_at_start(&self, scope: LimitScope) -> ByteSize {
+        self.byte_limit(scope).saturating_sub(self.max_charge())
     }
 }
 

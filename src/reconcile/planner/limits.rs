@@ -25,16 +25,16 @@ pub struct LimitKey {
     set: fn(&mut Throttle, i64),
 }
 
-/// Allowed non-zero values of `bytes_per_second`. Below 64 KiB, copying an average repository would
-/// take weeks and appear stalled.
-pub const BANDWIDTH_RANGE: RangeInclusive<i64> = (64 << 10)..=(1 << 40);
+/// Allowed non-zero values of the limits in bytes. Below 64 KiB a second, copying an average
+/// repository would take weeks and appear stalled.
+pub const SIZE_RANGE: RangeInclusive<i64> = (64 << 10)..=(1 << 40);
 
 fn saturating_u32(value: i64) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
 }
 
 /// All limit keys, in file order.
-static LIMIT_KEYS: [LimitKey; 5] = [
+static LIMIT_KEYS: [LimitKey; 6] = [
     LimitKey {
         name: "in_flight",
         bounds: 1..=100_000,
@@ -61,9 +61,15 @@ static LIMIT_KEYS: [LimitKey; 5] = [
     },
     LimitKey {
         name: "bytes_per_second",
-        bounds: BANDWIDTH_RANGE,
+        bounds: SIZE_RANGE,
         get: |throttle| throttle.bytes_per_second,
         set: |throttle, value| throttle.bytes_per_second = value,
+    },
+    LimitKey {
+        name: "bytes_per_fileserver",
+        bounds: SIZE_RANGE,
+        get: |throttle| throttle.bytes_per_fileserver.as_i64(),
+        set: |throttle, value| throttle.bytes_per_fileserver = ByteSize::from_i64(value),
     },
 ];
 
@@ -76,16 +82,16 @@ impl LimitKey {
             .map_or(0..=i64::MAX, |key| key.bounds.clone())
     }
 
-    fn is_rate(&self) -> bool {
-        self.name == "bytes_per_second"
+    fn is_size(&self) -> bool {
+        self.name.starts_with("bytes_")
     }
 
     fn allows(&self, value: i64) -> bool {
-        self.bounds.contains(&value) || (self.is_rate() && value == 0)
+        self.bounds.contains(&value) || (self.is_size() && value == 0)
     }
 
     fn describe_range(&self) -> String {
-        if self.is_rate() {
+        if self.is_size() {
             "\"0\" (unlimited), or 64KiB to 1TiB".to_owned()
         } else {
             format!("{} to {}", self.bounds.start(), self.bounds.end())
@@ -195,7 +201,7 @@ impl<'a> LimitOverrides<'a> {
             .ok_or_else(|| LimitError::Unknown { name: name.to_owned() })?;
         let text = text.trim();
         let value = match &limit {
-            LimitRef::Repair(_, key) if key.is_rate() => text.parse().ok().map(ByteSize::as_i64),
+            LimitRef::Repair(_, key) if key.is_size() => text.parse().ok().map(ByteSize::as_i64),
             _ => text.parse().ok(),
         };
         value.filter(|value| limit.allows(*value)).ok_or_else(|| LimitError::OutOfRange {
@@ -293,6 +299,7 @@ mod tests {
         assert_eq!(error_for("re-replicat.in_flight", "1"), "unknown limit re-replicat.in_flight");
         assert_eq!(limits.parse_value("re-replicate.bytes_per_second", "20MiB"), Ok(20 << 20));
         assert_eq!(limits.parse_value("re-replicate.bytes_per_second", "0"), Ok(0));
+        assert_eq!(limits.parse_value("re-replicate.bytes_per_fileserver", "1GiB"), Ok(1 << 30));
         assert_eq!(limits.parse_value("fleet.in_flight", " 7 "), Ok(7));
     }
 

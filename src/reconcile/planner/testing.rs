@@ -153,6 +153,7 @@ pub fn repair(step: Step) -> Repair {
             per_rack: 40,
             starts_per_minute: 6_000,
             bytes_per_second: 0,
+            bytes_per_fileserver: ByteSize::ZERO,
         },
         deadline: ProgressDeadline {
             base: Duration::from_mins(1),

@@ -1,7 +1,7 @@
 //! The point-in-time snapshot from which plans are made.
 //!
 //! A snapshot is small. It has all fileservers, of which there are hundreds, but only the
-//! repositories involved in the round's findings and live attempts.
+//! repositories involved in the round's findings.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use trued_model::placement::RuleResult;
 #[derive(Debug, Clone, Default)]
 pub struct FleetView {
     pub fileservers: BTreeMap<FileserverId, Fileserver>,
-    /// Repositories involved in findings or live attempts.
+    /// Repositories involved in findings.
     pub repositories: BTreeMap<RepositoryId, RepositoryView>,
     /// Bytes that live attempts are transferring to each fileserver.
     pub arriving: PerId<FileserverId, ByteSize>,

@@ -5,6 +5,9 @@
 //! claimed attempts can always start immediately. Background steps never get all slots, because
 //! they take hours and must not delay the repair of a last replica. Maintenance gets only some of
 //! the background slots, because it pauses under load and must not delay a backup.
+//!
+//! Batched attempts have their own feeder and many more permits. Neither kind of attempt can
+//! therefore keep the other from starting.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -28,11 +31,18 @@ use trued_runtime::telemetry::traces::{self, TraceParent};
 /// its size.
 const MAX_BATCH: usize = 256;
 
+/// Batched attempts that may run for each of a worker's slots.
+const BATCHED_PER_SLOT: usize = 16;
+
+/// How long a busy worker waits for more permits before it claims only a few batched attempts.
+/// Attempts that hang must not keep the free permits unused.
+const REFILL_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// Delay after consecutive failed claims. Kept short so that work resumes soon after the database
 /// recovers.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(4));
 
-/// The attempts that a claim may return.
+/// The attempts that a claim may return. Only [`Self::Batched`] returns batched ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClaimFilter {
     Any,
@@ -40,12 +50,13 @@ pub(super) enum ClaimFilter {
     NoMaintenance,
     /// Only attempts whose step does not run in the background.
     UrgentOnly,
+    Batched,
 }
 
 impl ClaimFilter {
     pub(super) const fn allows(self, step: Step) -> bool {
         match self {
-            Self::Any => true,
+            Self::Any | Self::Batched => true,
             Self::NoMaintenance => !step.properties().scheduling.is_maintenance(),
             Self::UrgentOnly => !step.properties().scheduling.is_background(),
         }
@@ -58,9 +69,80 @@ struct ClaimBounds {
     filter: ClaimFilter,
 }
 
+/// The capacity for one kind of attempt. Clones share it.
+#[derive(Clone)]
+pub(super) struct Lane {
+    /// One permit per running attempt.
+    permits: Arc<Semaphore>,
+    /// The number of permits that a claim waits for, so that its attempts run as one batch.
+    refill: u32,
+    /// Limits the slots of long-running steps. `None` in the lane of batched attempts.
+    step_permits: Option<StepPermits>,
+}
+
+impl Lane {
+    /// Creates the lane of the attempts that need a whole slot.
+    pub(super) fn unbatched(concurrency: usize) -> Self {
+        Self {
+            permits: Arc::new(Semaphore::new(concurrency)),
+            refill: 1,
+            step_permits: Some(StepPermits::new(concurrency)),
+        }
+    }
+
+    /// Creates the lane of batched attempts. It is refilled by quarters.
+    pub(super) fn batched(concurrency: usize) -> Self {
+        let capacity = concurrency * BATCHED_PER_SLOT;
+        Self {
+            permits: Arc::new(Semaphore::new(capacity)),
+            refill: u32::try_from((capacity / 4).min(MAX_BATCH)).unwrap_or(1),
+            step_permits: None,
+        }
+    }
+
+    /// Waits for one permit and briefly for a refill, then takes the free permits up to the batch
+    /// size. A lane that is not nearly full does not wait.
+    async fn take_permits(&self) -> Vec<OwnedSemaphorePermit> {
+        let mut permits = Vec::with_capacity(MAX_BATCH);
+        permits.extend(Arc::clone(&self.permits).acquire_owned().await);
+        if self.refill > 1 {
+            let refilled = self.permits.acquire_many(self.refill - 1);
+            drop(tokio::time::timeout(REFILL_TIMEOUT, refilled).await);
+        }
+        // Attempts that finished in one batch release their permits one at a time.
+        tokio::task::yield_now().await;
+        while permits.len() < MAX_BATCH {
+            let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { break };
+            permits.push(permit);
+        }
+        permits
+    }
+
+    fn claim_bounds(&self, free: usize) -> ClaimBounds {
+        match &self.step_permits {
+            Some(step_permits) => step_permits.claim_bounds(free),
+            None => ClaimBounds { limit: free, filter: ClaimFilter::Batched },
+        }
+    }
+
+    async fn released(&self, filter: ClaimFilter) {
+        match &self.step_permits {
+            Some(step_permits) => step_permits.released(filter).await,
+            None => std::future::pending().await,
+        }
+    }
+
+    fn slot(&self, step: Step, permit: OwnedSemaphorePermit) -> Slot {
+        match &self.step_permits {
+            Some(step_permits) => step_permits.slot(step, permit),
+            None => vec![permit],
+        }
+    }
+}
+
 /// Additional permits that the long-running steps need.
 #[derive(Clone)]
-pub(super) struct StepPermits {
+struct StepPermits {
     background: Arc<Semaphore>,
     /// Maintenance needs one of these as well as a background permit.
     maintenance: Arc<Semaphore>,
@@ -69,7 +151,7 @@ pub(super) struct StepPermits {
 impl StepPermits {
     /// Gives three quarters of the slots to background steps, and half of them to maintenance. Each
     /// kind gets at least one.
-    pub(super) fn new(concurrency: usize) -> Self {
+    fn new(concurrency: usize) -> Self {
         let background = concurrency - (concurrency / 4).max(1);
         Self {
             background: Arc::new(Semaphore::new(background.max(1))),
@@ -94,7 +176,7 @@ impl StepPermits {
     /// Waits until a claim could return steps that `filter` excluded.
     async fn released(&self, filter: ClaimFilter) {
         match filter {
-            ClaimFilter::Any => std::future::pending().await,
+            ClaimFilter::Any | ClaimFilter::Batched => std::future::pending().await,
             ClaimFilter::NoMaintenance => drop(self.maintenance.acquire().await),
             ClaimFilter::UrgentOnly => drop(self.background.acquire().await),
         }
@@ -145,8 +227,10 @@ impl AttemptStore for SqlAttemptStore {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         let steps = self.steps.iter().filter(|step| filter.allows(**step));
         let steps: Vec<_> = steps.map(|step| step.as_str()).collect();
+        let batched = Some(filter == ClaimFilter::Batched);
         Box::pin(async move {
-            attempts::claim(&self.database, &self.worker, limit, self.lease, &steps).await
+            let db = &self.database;
+            attempts::claim_matching(db, &self.worker, limit, self.lease, &steps, batched).await
         })
     }
 
@@ -213,13 +297,10 @@ impl Drop for ClaimedAttempt {
     }
 }
 
-/// Claims attempts for one worker.
+/// Claims attempts for one lane of a worker.
 pub(super) struct Feeder {
     pub(super) store: Arc<dyn AttemptStore>,
-    /// One permit per running attempt.
-    pub(super) permits: Arc<Semaphore>,
-    /// Limits the slots of long-running steps.
-    pub(super) step_permits: StepPermits,
+    pub(super) lane: Lane,
     /// Tracks the tasks that requeue attempts.
     pub(super) tasks: TaskTracker,
     /// Interval at which the database is polled when no notification arrives.
@@ -241,12 +322,12 @@ impl Feeder {
                 biased;
                 () = stop.cancelled() => return,
                 () = out.closed() => return,
-                permits = self.take_permits() => permits,
+                permits = self.lane.take_permits() => permits,
             };
 
             // Mark before the claim, so that a notification during the claim ends the next wait.
             listener.mark_seen();
-            let ClaimBounds { limit, filter } = self.step_permits.claim_bounds(permits.len());
+            let ClaimBounds { limit, filter } = self.lane.claim_bounds(permits.len());
             let wait = match self.claim(limit, filter).await {
                 Ok(attempts) if attempts.is_empty() => {
                     failures = 0;
@@ -276,7 +357,7 @@ impl Feeder {
                 () = stop.cancelled() => return,
                 () = out.closed() => return,
                 () = listener.notified(), if failures == 0 => {}
-                () = self.step_permits.released(filter), if failures == 0 => {}
+                () = self.lane.released(filter), if failures == 0 => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
@@ -290,19 +371,6 @@ impl Feeder {
         claiming.await.unwrap_or_else(|_| {
             Err(DatabaseError::InvalidData("panic while claiming attempts".to_owned()))
         })
-    }
-
-    /// Waits for one permit, then takes the other free ones up to the batch size.
-    async fn take_permits(&self) -> Vec<OwnedSemaphorePermit> {
-        let mut permits = Vec::with_capacity(MAX_BATCH);
-        permits.extend(Arc::clone(&self.permits).acquire_owned().await);
-        // Attempts that finished in one batch release their permits one at a time.
-        tokio::task::yield_now().await;
-        while permits.len() < MAX_BATCH {
-            let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { break };
-            permits.push(permit);
-        }
-        permits
     }
 
     /// Forwards claims. Guards requeue any that cannot be sent. Returns `false` on shutdown or if
@@ -319,9 +387,7 @@ impl Feeder {
         let claims: Vec<_> = attempts
             .into_iter()
             .map(|attempt| ClaimedAttempt {
-                slot: permits
-                    .next()
-                    .map(|permit| self.step_permits.slot(attempt.plan.step, permit)),
+                slot: permits.next().map(|permit| self.lane.slot(attempt.plan.step, permit)),
                 attempt: Some(attempt),
                 store: Arc::clone(&self.store),
                 tasks: self.tasks.clone(),

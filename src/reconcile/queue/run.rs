@@ -18,7 +18,7 @@ use apalis_core::worker::builder::WorkerBuilder;
 use apalis_core::worker::context::WorkerContext;
 use apalis_core::worker::ext::parallelize::ParallelizeExt as _;
 use futures::future::BoxFuture;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::layer::util::Identity;
@@ -30,7 +30,7 @@ use trued_model::step::Step;
 use trued_notify::{AttemptNotifier, NotificationListener};
 use trued_runtime::periodic::Ticker;
 
-use super::feeder::{AttemptStore, ClaimedAttempt, Feeder, SqlAttemptStore, StepPermits};
+use super::feeder::{AttemptStore, ClaimedAttempt, Feeder, Lane, SqlAttemptStore};
 
 /// Processes one claimed attempt inside its `attempt.run` span. The handler must enforce its
 /// deadlines, renew its lease and record its outcome. It must return soon after the token passed to
@@ -44,7 +44,8 @@ pub struct WorkerPoolConfig {
     pub name: String,
     /// Fleet name, from which trace IDs are derived.
     pub fleet: String,
-    /// Maximum number of concurrent attempts.
+    /// Maximum number of concurrent attempts that are not batched. Sixteen times as many batched
+    /// ones may run beside them.
     pub concurrency: usize,
     /// Duration of a claim until its handler first renews it.
     pub lease: Duration,
@@ -90,8 +91,7 @@ pub(super) async fn run_with_store(
         concurrency,
         poll_interval: config.poll_interval,
         store,
-        permits: Arc::new(Semaphore::new(concurrency)),
-        step_permits: StepPermits::new(concurrency),
+        lanes: [Lane::unbatched(concurrency), Lane::batched(concurrency)],
         listener: notifier.listen(),
         handler,
         rng: Arc::clone(&rng),
@@ -158,8 +158,7 @@ struct WorkerFactory {
     concurrency: usize,
     poll_interval: Duration,
     store: Arc<dyn AttemptStore>,
-    permits: Arc<Semaphore>,
-    step_permits: StepPermits,
+    lanes: [Lane; 2],
     listener: NotificationListener,
     handler: AttemptHandler,
     rng: Arc<Rng>,
@@ -168,19 +167,20 @@ struct WorkerFactory {
 }
 
 impl WorkerFactory {
-    /// Creates a backend with its own feeder. All feeders share the permits, so a restart cannot
+    /// Creates a backend with its own feeders. All backends share the lanes, so a restart cannot
     /// exceed the concurrency limit.
     fn backend(&self) -> AttemptBackend {
         let (out, claims) = mpsc::channel(self.concurrency);
-        let feeder = Feeder {
-            store: Arc::clone(&self.store),
-            permits: Arc::clone(&self.permits),
-            step_permits: self.step_permits.clone(),
-            tasks: self.tasks.clone(),
-            poll_interval: self.poll_interval,
-            rng: Arc::clone(&self.rng),
-        };
-        self.tasks.spawn(feeder.feed(out, self.listener.clone(), self.stop.clone()));
+        for lane in &self.lanes {
+            let feeder = Feeder {
+                store: Arc::clone(&self.store),
+                lane: lane.clone(),
+                tasks: self.tasks.clone(),
+                poll_interval: self.poll_interval,
+                rng: Arc::clone(&self.rng),
+            };
+            self.tasks.spawn(feeder.feed(out.clone(), self.listener.clone(), self.stop.clone()));
+        }
         AttemptBackend::new(claims)
     }
 }

@@ -56,7 +56,10 @@ fn attempt(id: i64) -> Attempt {
 #[derive(Default)]
 struct MemoryStore {
     queued: Mutex<BTreeMap<i64, Attempt>>,
+    /// Claims of attempts that are not batched. Only those fail or panic.
     claims: AtomicUsize,
+    /// The size of each claim that returned batched attempts.
+    batches: Mutex<Vec<usize>>,
     failures: AtomicUsize,
     panics: AtomicUsize,
     returned: AtomicUsize,
@@ -72,6 +75,25 @@ impl MemoryStore {
     fn waiting(&self) -> usize {
         self.queued.lock().unwrap().len()
     }
+
+    fn add_batched(&self, ids: std::ops::Range<i64>) {
+        for id in ids {
+            let mut attempt = attempt(id);
+            attempt.plan.step = Step::Replicate;
+            self.queued.lock().unwrap().insert(id, attempt);
+        }
+    }
+
+    fn take(&self, limit: usize, filter: ClaimFilter) -> Vec<Attempt> {
+        let mut queued = self.queued.lock().unwrap();
+        let fits = |attempt: &&Attempt| {
+            filter.allows(attempt.plan.step)
+                && attempt.plan.is_batched() == (filter == ClaimFilter::Batched)
+        };
+        let ids: Vec<i64> =
+            queued.values().filter(fits).take(limit).map(|attempt| attempt.id.0).collect();
+        ids.iter().filter_map(|id| queued.remove(id)).collect()
+    }
 }
 
 impl AttemptStore for MemoryStore {
@@ -80,6 +102,13 @@ impl AttemptStore for MemoryStore {
         limit: usize,
         filter: ClaimFilter,
     ) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>> {
+        if filter == ClaimFilter::Batched {
+            let claimed = self.take(limit, filter);
+            if !claimed.is_empty() {
+                self.batches.lock().unwrap().push(claimed.len());
+            }
+            return async move { Ok(claimed) }.boxed();
+        }
         self.claims.fetch_add(1, Ordering::SeqCst);
         if self.panics.load(Ordering::SeqCst) > 0 {
             self.panics.fetch_sub(1, Ordering::SeqCst);
@@ -90,11 +119,7 @@ impl AttemptStore for MemoryStore {
             self.failures.fetch_sub(1, Ordering::SeqCst);
             return async { Err(DatabaseError::Rejected("away".into())) }.boxed();
         }
-        let mut queued = self.queued.lock().unwrap();
-        let fits = |attempt: &&Attempt| filter.allows(attempt.plan.step);
-        let ids: Vec<i64> =
-            queued.values().filter(fits).take(limit).map(|attempt| attempt.id.0).collect();
-        let claimed = ids.iter().filter_map(|id| queued.remove(id)).collect();
+        let claimed = self.take(limit, filter);
         async move { Ok(claimed) }.boxed()
     }
 
@@ -200,6 +225,44 @@ async fn claims_at_most_concurrency_limit() {
     running.shutdown().await;
     assert_eq!(store.waiting(), 0);
     assert_eq!(store.returned.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn batched_and_other_attempts_have_separate_limits() {
+    let store = MemoryStore::with(5);
+    store.add_batched(100..140);
+    let gate = Arc::new(Semaphore::new(0));
+    let (handler, mut counts) = gated(&gate);
+    let running = start(&store, workers(2, Duration::from_mins(1)), handler);
+    until(&mut counts, |count| count.started == 2 + 32).await;
+    let queued: Vec<_> = store.queued.lock().unwrap().keys().copied().collect();
+    assert_eq!(queued, (3..=5).chain(132..140).collect::<Vec<i64>>());
+    gate.add_permits(45);
+    until(&mut counts, |count| count.finished == 45).await;
+    running.shutdown().await;
+}
+
+#[tokio::test]
+async fn batched_attempts_are_claimed_together_unless_the_others_hang() {
+    let store = MemoryStore::with(0);
+    store.add_batched(0..100);
+    let gate = Arc::new(Semaphore::new(0));
+    let (handler, mut counts) = gated(&gate);
+    let running = start(&store, workers(2, Duration::from_mins(1)), handler);
+    until(&mut counts, |count| count.started == 32).await;
+    tokio::time::pause();
+    for _ in 0..8 {
+        gate.add_permits(1);
+        // The paused clock advances only once every task is idle.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    until(&mut counts, |count| count.started == 40).await;
+    gate.add_permits(1);
+    until(&mut counts, |count| count.started == 41).await;
+    assert_eq!(*store.batches.lock().unwrap(), [32, 8, 1]);
+    tokio::time::resume();
+    gate.add_permits(100);
+    running.shutdown().await;
 }
 
 #[tokio::test]
@@ -310,23 +373,23 @@ async fn panicking_claim_is_retried() {
 
 #[tokio::test]
 async fn unstarted_claims_are_requeued_when_receiver_drops() {
-    let store = MemoryStore::with(5);
+    let store = MemoryStore::with(0);
+    store.add_batched(1..21);
     let tasks = tokio_util::task::TaskTracker::new();
     let feeder = super::feeder::Feeder {
         store: Arc::clone(&store) as Arc<dyn AttemptStore>,
-        permits: Arc::new(Semaphore::new(3)),
-        step_permits: super::feeder::StepPermits::new(8),
+        lane: super::feeder::Lane::batched(1),
         tasks: tasks.clone(),
         poll_interval: Duration::from_mins(1),
         rng: Arc::new(Rng::new(1)),
     };
-    let (out, mut claims) = tokio::sync::mpsc::channel(3);
+    let (out, mut claims) = tokio::sync::mpsc::channel(16);
     tasks.spawn(feeder.feed(out, AttemptNotifier::in_process().listen(), CancellationToken::new()));
     let first = claims.recv().await.unwrap();
     assert!(first.name().starts_with("1-"), "named by attempt and epoch");
     drop((first, claims));
     tasks.close();
     tokio::time::timeout(Duration::from_secs(10), tasks.wait()).await.unwrap();
-    assert_eq!(store.waiting(), 5);
-    assert_eq!(store.returned.load(Ordering::SeqCst), 3);
+    assert_eq!(store.waiting(), 20);
+    assert_eq!(store.returned.load(Ordering::SeqCst), 16);
 }

@@ -4,6 +4,7 @@
 //! barrier, so attempts on idle repositories cost no extra SQL.
 
 use crate::outcome::StepOutcome;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -17,7 +18,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The barrier of one attempt. If the worker dies, the barrier expires on its own.
 #[derive(Default)]
-pub(super) struct WriteBarrier(Mutex<Option<BarrierLease>>);
+pub(super) struct WriteBarrier {
+    lease: Mutex<Option<BarrierLease>>,
+    was_needed: AtomicBool,
+}
 
 #[derive(Clone, Copy)]
 struct BarrierLease {
@@ -40,7 +44,8 @@ impl WriteBarrier {
         repository: RepositoryId,
         epoch: i64,
     ) -> Result<bool, StepOutcome> {
-        let mut slot = self.0.lock().await;
+        self.was_needed.store(true, Ordering::Relaxed);
+        let mut slot = self.lease.lock().await;
         if slot.is_none() {
             let until = barrier::raise(db, repository, epoch).await?;
             *slot =
@@ -65,9 +70,14 @@ impl WriteBarrier {
         Err(StepOutcome::Unavailable(reason.to_owned()))
     }
 
+    /// Returns whether a push has interfered with the attempt, even if the barrier was released.
+    pub(super) fn was_needed(&self) -> bool {
+        self.was_needed.load(Ordering::Relaxed)
+    }
+
     /// Lets pushes continue. Does nothing if the barrier is not raised.
     pub(super) async fn release(&self, db: &Database) {
-        let Some(lease) = self.0.lock().await.take() else { return };
+        let Some(lease) = self.lease.lock().await.take() else { return };
         if let Err(error) = barrier::release(db, lease.repository, lease.until).await {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "cannot release the write barrier; pushes wait until it expires");

@@ -58,11 +58,13 @@ enum Suspicion {
 }
 
 impl Worker {
-    /// Records an outcome if this worker still owns the attempt.
+    /// Records an outcome if this worker still owns the attempt. `target` describes the attempt's
+    /// target, if the step has read its names.
     pub(super) async fn record_outcome(
         &self,
         attempt: &Attempt,
         outcome: StepOutcome,
+        target: Option<String>,
         elapsed: Duration,
     ) {
         let suspicion = match outcome {
@@ -116,7 +118,7 @@ impl Worker {
             if event == AttemptEvent::Succeed {
                 self.metrics.succeeded(&attempt.repair, attempt.id.0, elapsed);
             }
-            self.log_completion(attempt, &result, elapsed).await;
+            self.log_completion(attempt, &result, target, elapsed).await;
         }
     }
 
@@ -288,12 +290,21 @@ impl Worker {
     }
 
     /// Logs the `attempt.finished` event, using names instead of IDs where available.
-    async fn log_completion(&self, attempt: &Attempt, result: &AttemptOutcome, elapsed: Duration) {
+    async fn log_completion(
+        &self,
+        attempt: &Attempt,
+        result: &AttemptOutcome,
+        target: Option<String>,
+        elapsed: Duration,
+    ) {
         if !tracing::enabled!(target: EVENT, tracing::Level::INFO) {
             return;
         }
         let state = attempt.state.transition(result.event).unwrap_or(attempt.state);
-        let target_name = self.describe_target(attempt).await;
+        let target_name = match target {
+            Some(target) => target,
+            None => self.describe_target(attempt).await,
+        };
         tracing::info!(
             target: EVENT,
             kind = "attempt.finished",

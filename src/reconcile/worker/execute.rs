@@ -3,6 +3,7 @@
 
 use std::convert::identity;
 use std::panic::AssertUnwindSafe;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -19,7 +20,7 @@ use super::barrier::WriteBarrier;
 use super::lease::LeaseRenewer;
 use super::steps::{self, StepContext};
 use crate::outcome::StepOutcome;
-use crate::strict_rules::StrictRules;
+use crate::preflight::Preflight;
 
 /// Lower limit of the stall timeout, regardless of the plan's deadline.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,15 +28,27 @@ const MIN_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 impl Worker {
     /// Runs a claimed attempt and records its outcome. Cancelling `abort` stops and requeues the
     /// attempt.
-    pub(super) async fn run_attempt(&self, attempt: Attempt, abort: CancellationToken) {
+    pub(super) async fn run_attempt(
+        &self,
+        attempt: Attempt,
+        preflight: &Preflight,
+        abort: CancellationToken,
+    ) {
         let started = Instant::now();
-        let outcome = self.supervise(&attempt, abort).await;
-        self.record_outcome(&attempt, outcome, started.elapsed()).await;
+        let target = OnceLock::new();
+        let outcome = self.supervise(&attempt, preflight, &target, abort).await;
+        self.record_outcome(&attempt, outcome, target.into_inner(), started.elapsed()).await;
     }
 
     /// Runs the attempt until it finishes, loses its lease, stalls or is aborted. Dropping the work
     /// closes the connection to the agent, which then cancels its operation.
-    async fn supervise(&self, attempt: &Attempt, abort: CancellationToken) -> StepOutcome {
+    async fn supervise(
+        &self,
+        attempt: &Attempt,
+        preflight: &Preflight,
+        target: &OnceLock<String>,
+        abort: CancellationToken,
+    ) -> StepOutcome {
         let deadline = attempt.plan.deadline_ms.to_duration();
         // A program enforces its own deadline and reports no progress.
         let stall_timeout = if attempt.plan.step.properties().runs_program {
@@ -57,7 +70,8 @@ impl Worker {
         // The queue's panic layer is outside this function, so it could neither release the barrier
         // nor record the failure.
         let work =
-            AssertUnwindSafe(self.recheck_and_run(attempt, &control, &barrier)).catch_unwind();
+            AssertUnwindSafe(self.recheck_and_run(attempt, preflight, target, &control, &barrier))
+                .catch_unwind();
         let lease = self.lease_renewer(attempt);
         let outcome = tokio::select! {
             biased;
@@ -103,10 +117,12 @@ impl Worker {
     async fn recheck_and_run(
         &self,
         attempt: &Attempt,
+        preflight: &Preflight,
+        target: &OnceLock<String>,
         control: &CallControl,
         barrier: &WriteBarrier,
     ) -> StepOutcome {
-        let definitions = match self.definitions.refresh().await {
+        let definitions = match preflight.definitions(&attempt.plan).await {
             Ok(definitions) => definitions,
             Err(error) => {
                 let reason = format!("cannot check for a new revision: {error}");
@@ -126,7 +142,7 @@ impl Worker {
                 Err(error) => return error.into(),
             }
         }
-        let rules = match Box::pin(StrictRules::load(self, &definitions, &attempt.plan)).await {
+        let rules = match Box::pin(preflight.strict_rules(&definitions, &attempt.plan)).await {
             Ok(rules) => rules,
             Err(error) => {
                 let reason = format!("cannot check the placement rules: {error}");
@@ -155,6 +171,7 @@ impl Worker {
             rules: &rules,
             control,
             barrier,
+            target,
         };
         let outcome = steps::run(step).await.unwrap_or_else(identity);
         if outcome != StepOutcome::ConcurrentPush {

@@ -7,6 +7,7 @@
 //! planning decisions: an attempt whose plan is out of date ends as stale.
 
 use crate::metrics::WorkerMetrics;
+use crate::preflight::Preflight;
 use futures::FutureExt as _;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -26,6 +27,7 @@ mod execute;
 mod lease;
 pub mod metrics;
 mod outcome;
+mod preflight;
 mod recheck;
 mod settings;
 mod snapshot;
@@ -97,12 +99,14 @@ impl Worker {
         let shutdown_grace = self.settings.shutdown_grace;
 
         let abort = CancellationToken::new();
+        let preflight = Arc::new(Preflight::new(&self));
         let worker = Arc::new(self);
         let token = abort.clone();
         let handler: AttemptHandler = Arc::new(move |attempt| {
             let worker = Arc::clone(&worker);
+            let preflight = Arc::clone(&preflight);
             let abort = token.clone();
-            async move { worker.run_attempt(attempt, abort).await }.boxed()
+            async move { worker.run_attempt(attempt, &preflight, abort).await }.boxed()
         });
 
         let grace_timer = async {

@@ -1,14 +1,12 @@
 //! Checks that an attempt is still wanted, just before its step runs.
 
-use std::collections::BTreeSet;
-
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use trued_goals::Goal;
-use trued_goals::session::{GoalEvaluator, RecheckBatcher};
+use trued_goals::session::{ForbiddenPlacements, GoalEvaluator, RecheckBatcher};
 use trued_model::attempt::Attempt;
 use trued_model::finding::Subject;
-use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::id::RepositoryId;
 use trued_model::step::Step;
 use trued_revisions::{ActiveDefinitions, Definitions};
 
@@ -28,12 +26,12 @@ pub trait Recheck: Send + Sync + 'static {
         subject: &'a Subject,
     ) -> BoxFuture<'a, Option<bool>>;
 
-    /// Returns the fileservers that a placement rule forbids for a repository, or why it failed.
-    fn forbidden_fileservers<'a>(
+    /// Returns the fileservers that a placement rule forbids for each repository, or why it failed.
+    fn forbidden_placements<'a>(
         &'a self,
         _rule: &'a Goal,
-        _repository: RepositoryId,
-    ) -> BoxFuture<'a, Result<BTreeSet<FileserverId>, String>> {
+        _repositories: &'a [RepositoryId],
+    ) -> BoxFuture<'a, Result<ForbiddenPlacements, String>> {
         std::future::ready(Err("this worker cannot query rules".to_owned())).boxed()
     }
 }
@@ -78,16 +76,14 @@ impl Recheck for GoalRechecker {
         .boxed()
     }
 
-    fn forbidden_fileservers<'a>(
+    fn forbidden_placements<'a>(
         &'a self,
         rule: &'a Goal,
-        repository: RepositoryId,
-    ) -> BoxFuture<'a, Result<BTreeSet<FileserverId>, String>> {
+        repositories: &'a [RepositoryId],
+    ) -> BoxFuture<'a, Result<ForbiddenPlacements, String>> {
         async move {
-            let ids = [repository];
-            let found = self.evaluator.forbidden_placements(rule, &ids).await;
-            let mut found = found.map_err(|error| error.message)?;
-            Ok(found.remove(&repository).unwrap_or_default())
+            let found = self.evaluator.forbidden_placements(rule, repositories).await;
+            found.map_err(|error| error.message)
         }
         .boxed()
     }

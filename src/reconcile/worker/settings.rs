@@ -18,7 +18,8 @@ settings_section! {
         /// Concurrent attempts per worker. Agents do the work, so a worker mostly waits. `scrub`,
         /// `scrub-lfs`, `repack` and `verify-backup` get at most half of the slots. Together with
         /// `back-up`, `expire-backups` and `reconcile-lfs`, which can also take hours, they get at
-        /// most three quarters.
+        /// most three quarters. For each slot, 16 copies or removals of repositories of up to 1 MiB
+        /// can run in addition.
         #[format(count(1..=256))]
         concurrency: usize = 16,
 

@@ -2,7 +2,8 @@
 
 use crate::outcome::StepOutcome;
 use std::collections::BTreeMap;
-use trued_db::{Database, fileservers, pushes, repositories};
+use trued_db::repositories::RepositoryState;
+use trued_db::{Database, pushes, repositories};
 use trued_model::attempt::{Attempt, Plan};
 use trued_model::fleet::{Fileserver, Health, Intent, Replica, ReplicaState, Repository};
 use trued_model::grant::Endpoint;
@@ -42,20 +43,11 @@ impl RepositorySnapshot {
         id: RepositoryId,
         attempt: &Attempt,
     ) -> trued_db::Result<Option<Self>> {
-        let Some(repository) = repositories::by_id(db, id).await? else { return Ok(None) };
-        let replicas = repositories::replicas_of(db, &[id]).await?;
-
-        let named_ids =
+        let named =
             [attempt.plan.source_id, attempt.plan.destination_id, attempt.subject.fileserver()];
-        let ids: Vec<_> = replicas
-            .iter()
-            .map(|row| row.fileserver_id)
-            .chain(named_ids.into_iter().flatten())
-            .collect();
-        let fileservers =
-            fileservers::by_ids(db, &ids).await?.into_iter().map(|row| (row.id, row)).collect();
-
-        let Some(fence) = pushes::closed_epoch(db, id).await? else { return Ok(None) };
+        let named: Vec<_> = named.into_iter().flatten().collect();
+        let Some(state) = repositories::state(db, id, &named).await? else { return Ok(None) };
+        let RepositoryState { repository, replicas, fileservers, fence } = state;
         Ok(Some(Self { repository, replicas, fileservers, fence }))
     }
 

@@ -4,14 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use trued_db::{fileservers, restrictions};
-use trued_model::attempt::Plan;
-use trued_model::id::FileserverId;
+use trued_db::{Database, fileservers, restrictions};
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::placement::RuleResult;
 use trued_model::step::Step;
 use trued_revisions::Definitions;
 
-use crate::Worker;
+use crate::Recheck;
 use crate::outcome::StepOutcome;
 
 /// The results of the strict rules for an attempt's repository.
@@ -19,46 +18,60 @@ use crate::outcome::StepOutcome;
 pub(crate) struct StrictRules(Vec<RuleResult>);
 
 impl StrictRules {
-    /// Queries the rules and records their results, so that a goal that reads the restrictions is
-    /// rechecked against current ones. A rule that fails falls back to its last verdicts.
-    pub(crate) async fn load(
-        worker: &Worker,
-        definitions: &Definitions,
-        plan: &Plan,
-    ) -> trued_db::Result<Self> {
-        let rules = definitions.placement_rules();
-        let has_strict = rules.iter().any(|rule| rule.is_strict)
-            || definitions.invalid_rules.iter().any(|rule| rule.is_strict);
-        let is_needed = match plan.step {
+    pub(crate) fn are_needed(definitions: &Definitions, step: Step) -> bool {
+        match step {
             Step::Replicate | Step::Move | Step::MoveRemoved | Step::Resume | Step::Remove => {
-                has_strict
+                definitions.placement_rules().iter().any(|rule| rule.is_strict)
+                    || definitions.invalid_rules.iter().any(|rule| rule.is_strict)
             }
             // The verdict of a rule that was just turned off must not cause an early purge.
             Step::Purge => true,
             _ => false,
-        };
-        let Some(id) = plan.repository_id.filter(|_| is_needed) else { return Ok(Self::default()) };
+        }
+    }
 
-        let db = &worker.database;
+    /// Queries the rules and records their results, so that a goal that reads the restrictions is
+    /// rechecked against current ones. A rule that fails falls back to its last verdicts.
+    pub(crate) async fn load(
+        db: &Database,
+        recheck: &dyn Recheck,
+        definitions: &Definitions,
+        ids: &[RepositoryId],
+    ) -> trued_db::Result<BTreeMap<RepositoryId, Self>> {
+        let rules = definitions.placement_rules();
         let servers: Vec<_> = fileservers::all(db).await?.iter().map(|server| server.id).collect();
-        let mut results = definitions.invalid_rules.clone();
+        let mut results: BTreeMap<_, _> =
+            ids.iter().map(|id| (*id, definitions.invalid_rules.clone())).collect();
         for rule in &rules {
             // A slow rule that is not strict must not delay a repair. It keeps its verdicts.
-            let forbidden = if rule.is_strict {
-                worker.recheck.forbidden_fileservers(rule, id).await
+            let mut found = if rule.is_strict {
+                recheck.forbidden_placements(rule, ids).await
             } else {
                 Err("not queried".to_owned())
             };
-            results.push(rule.rule_result(forbidden.map(Arc::new).map_err(Arc::from)));
+            for (id, of_repository) in &mut results {
+                let forbidden = match &mut found {
+                    Ok(found) => Ok(Arc::new(found.remove(id).unwrap_or_default())),
+                    Err(error) => Err(Arc::from(error.as_str())),
+                };
+                of_repository.push(rule.rule_result(forbidden));
+            }
         }
 
-        let mut results = BTreeMap::from([(id, results)]);
         restrictions::record(db, &results, &servers).await?;
         for of_repository in results.values_mut() {
             of_repository.retain(|rule| rule.is_strict);
         }
         restrictions::fall_back(db, &mut results, &servers).await?;
-        Ok(Self(results.remove(&id).unwrap_or_default()))
+        Ok(results.into_iter().map(|(id, rules)| (id, Self(rules))).collect())
+    }
+
+    /// Returns whether a valid rule has failed. An invalid one always has an error.
+    pub(crate) fn has_failed_query(&self, definitions: &Definitions) -> bool {
+        self.0.iter().any(|rule| {
+            rule.error.is_some()
+                && definitions.invalid_rules.iter().all(|invalid| invalid.goal != rule.goal)
+        })
     }
 
     pub(crate) fn allow(&self, fileserver: FileserverId) -> bool {

@@ -30,7 +30,8 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::rng::Rng;
 use trued_model::step::Step;
 use trued_model::wire::{
-    ChecksumResponse, CopyResponse, OperationProgress, RepackResponse, RpcErrorCode, StreamMessage,
+    ChecksumResponse, CopyResponse, OperationProgress, PackStats, RepackResponse, RpcErrorCode,
+    StreamMessage,
 };
 use trued_model::{ByteSize, Millis};
 use trued_notify::AttemptNotifier;
@@ -458,9 +459,12 @@ async fn handle_rpc(
         }
         "repack" => done_response(&RepackResponse {
             bytes: ByteSize::new(40),
-            packs: 1,
-            loose: 0,
-            indexed: true,
+            pack_stats: PackStats {
+                packs: 1,
+                loose: 0,
+                indexed: true,
+                unpacked_bytes: ByteSize::ZERO,
+            },
             message: "packed".to_owned(),
         }),
         "quarantine" => faults::quarantine(&mut disks, &replica_key),
@@ -479,6 +483,7 @@ async fn handle_rpc(
                 checksum,
                 moved: ByteSize::new(70),
                 bytes: ByteSize::new(80),
+                pack_stats: PackStats { packs: 2, ..PackStats::default() },
                 refs_changed: 1,
                 rebuilt,
                 generation: GENERATION,

@@ -18,6 +18,7 @@ use trued_planner::view::{FleetView, RepositoryView};
 use trued_testkit::agent::assessment;
 use trued_testkit::{on_each_engine, secs, wait_for, wait_until_async};
 
+mod batches;
 mod concurrent_push;
 mod lfs;
 mod maintenance;
@@ -165,6 +166,8 @@ on_each_engine! {
             repositories::by_ids(fleet.db(), &[fleet.repository.id]).await.unwrap().remove(0);
         assert_eq!(repository.voter_count, 3);
         assert_eq!(repository.repair_epoch, 1);
+        let packs = "SELECT CAST(packs AS BIGINT) FROM replicas WHERE fileserver_id = 4";
+        assert_eq!(fleet.query_i64(packs).await, 2);
     }
 
     async fn move_marks_old_replica_leaving(scratch) {
@@ -221,7 +224,7 @@ on_each_engine! {
     async fn leftover_replica_is_adopted_after_resync(scratch) {
         let mut fleet = fleet(scratch, 4, 3).await;
         fleet.set_checksum(4, Some(sum(1)));
-        begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], 0).await.unwrap();
+        begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], None, 0).await.unwrap();
         fleet.enqueue(Step::Replicate, Some(1), 4).await;
         let Ended { outcome, message } = fleet.run_until_idle().await;
         assert_eq!(outcome, "succeeded");
@@ -240,7 +243,7 @@ on_each_engine! {
 
     async fn incomplete_replica_elsewhere_is_abandoned(scratch) {
         let mut fleet = fleet(scratch, 5, 3).await;
-        begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], 0).await.unwrap();
+        begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], None, 0).await.unwrap();
         fleet.enqueue(Step::Replicate, Some(1), 5).await;
         assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
         assert!(fleet.replica(4).await.is_none() && fleet.replica(5).await.is_some());

@@ -1,9 +1,12 @@
 //! Atomic replacement of small files: write a temporary file, fsync it, rename it and fsync the
 //! directory.
+//!
+//! Most repositories are the first in their shard (`ab/cd`), so [`create_shard`] does not sync it.
+//! Whoever creates a file there that must survive a power failure syncs [`shard_directories`].
 
 use std::fs::{DirBuilder, File, remove_file, rename};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::Path;
 
 /// Bytes that a disk writes atomically.
@@ -21,14 +24,17 @@ pub(super) enum Durability {
 /// Atomically replaces a file. The caller must serialize writers of the same path.
 pub(super) fn write(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    create_directories(directory)?;
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(".new");
-    if let Err(error) = write_contents(Path::new(&temp_path), bytes, durability)
-        .and_then(|()| rename(&temp_path, path))
-    {
+    let temp_path = Path::new(&temp_path);
+    let written = match write_contents(temp_path, bytes, durability) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => create_directories(directory)
+            .and_then(|()| write_contents(temp_path, bytes, durability)),
+        written => written,
+    };
+    if let Err(error) = written.and_then(|()| rename(temp_path, path)) {
         // Remove the partial file, particularly because the disk may be full.
-        let _ = remove_file(&temp_path);
+        let _ = remove_file(temp_path);
         return Err(error);
     }
     if durability == Durability::Durable { sync_directory(directory) } else { Ok(()) }
@@ -38,20 +44,49 @@ pub(super) fn write(path: &Path, bytes: &[u8], durability: Durability) -> io::Re
 /// one sector, overwrites that file and pads it with spaces. This is equally atomic, creates no
 /// file and needs one sync less.
 pub(super) fn write_json(path: &Path, json: &[u8], durability: Durability) -> io::Result<()> {
-    let Some((file, size)) = open_for_overwrite(path, json.len()) else {
-        return write(path, json, durability);
-    };
+    match overwrite(path, json)? {
+        Some(file) if durability == Durability::Durable => file.sync_data(),
+        Some(_) => Ok(()),
+        None => write(path, json, durability),
+    }
+}
+
+/// Overwrites an existing file of one sector with padded JSON, without syncing it. Returns `None`
+/// and writes nothing if there is no such file or the JSON does not fit.
+pub(super) fn overwrite(path: &Path, json: &[u8]) -> io::Result<Option<File>> {
+    let Some((file, size)) = open_for_overwrite(path, json.len()) else { return Ok(None) };
     let mut padded = json.to_vec();
     padded.resize(size, b' ');
     file.write_all_at(&padded, 0)?;
-    if durability == Durability::Durable { file.sync_data() } else { Ok(()) }
+    Ok(Some(file))
 }
 
 /// Opens an existing file whose size is between `min_size` and one sector, and returns that size.
+/// Refuses a file with a second link, which marks a name that may not be durable yet.
 fn open_for_overwrite(path: &Path, min_size: usize) -> Option<(File, usize)> {
     let file = File::options().write(true).open(path).ok()?;
-    let size = usize::try_from(file.metadata().ok()?.len()).ok()?;
-    (min_size..=SECTOR_SIZE).contains(&size).then_some((file, size))
+    let metadata = file.metadata().ok()?;
+    let size = usize::try_from(metadata.len()).ok()?;
+    (metadata.nlink() == 1 && (min_size..=SECTOR_SIZE).contains(&size)).then_some((file, size))
+}
+
+/// Creates a file that must not exist. Until it is synced, a power failure may leave it empty.
+pub(super) fn create_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    File::create_new(path)?.write_all(bytes).inspect_err(|_| {
+        let _ = remove_file(path);
+    })
+}
+
+/// Creates the directory of a sharded path, without syncing its entry.
+pub(super) fn create_shard(path: &Path) -> io::Result<()> {
+    let shard = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
+    // The slower function handles a shard that exists or has no parent.
+    private_directory().create(shard).or_else(|_| create_directories(shard))
+}
+
+/// Returns the three directories above a sharded path, starting with its parent.
+pub(super) fn shard_directories(path: &Path) -> impl Iterator<Item = &Path> {
+    path.ancestors().skip(1).take(3)
 }
 
 fn write_contents(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {

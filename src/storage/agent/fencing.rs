@@ -6,6 +6,11 @@
 //! not comparable, so repairs and pushes wait for each other. Verification and repacking run
 //! concurrently with pushes, but not with push recovery, which may replace the whole replica.
 //!
+//! Copies and quarantines share their syncs with other repositories, so an epoch in the journal may
+//! not be durable yet. Every repair therefore persists its epoch, even if it is already recorded.
+//! Push epochs and fences are always synced at once. Any other repair, and any push, takes the
+//! repository's writers out of the shared syncs before it waits for them.
+//!
 //! The writer and every git process that it starts each hold a shared `flock` on the repository's
 //! lock file. A git process that outlived a previous agent therefore blocks the next writer.
 //!
@@ -18,11 +23,13 @@
 //! meanwhile, and a remaining git process prevents the deletion.
 
 mod push_fence;
+mod shared_epoch;
 mod shared_lock;
 mod spare_file;
 
 use std::collections::HashMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,9 +45,10 @@ use self::shared_lock::{
     SharedLock, SharedLockCount, TransientLock, lock_shared, lock_shared_if_idle,
 };
 use self::spare_file::SpareFile;
-use super::durable::Durability;
+use super::durable::{self, Durability};
 use super::inventory::fingerprint::contents_if_readable;
 use super::layout::RootLayout;
+use super::shared_syncs::SharedSyncs;
 
 pub(super) use push_fence::PushPurpose;
 
@@ -78,18 +86,21 @@ pub(super) struct EpochRegistry {
     next_holder_id: AtomicU64,
     slots: Mutex<HashMap<RepositoryId, Arc<RepositorySlot>>>,
     /// The highest epochs across all repositories.
-    highest: Arc<Mutex<RecordedEpochs>>,
+    highest: Mutex<RecordedEpochs>,
     /// Held while `highest` is written to disk.
-    highest_file_lock: Arc<Mutex<()>>,
+    highest_file_lock: Mutex<()>,
     /// Reserved space for writing epochs when the disk is full.
-    spare: Arc<SpareFile>,
+    spare: SpareFile,
+    syncs: Arc<SharedSyncs>,
 }
 
 /// Lock state of one repository. Exists only while work is running or waiting.
 #[derive(Debug, Default)]
 struct RepositorySlot {
-    /// Held while the epoch journal is read and updated.
-    journal: tokio::sync::Mutex<()>,
+    /// Held while the epoch journal is read and updated, but never during a shared sync.
+    journal: Arc<tokio::sync::Mutex<()>>,
+    /// Held while an epoch is persisted through shared syncs. Acquired before `journal`.
+    draft: tokio::sync::Mutex<()>,
     /// Held during a repair, verification or push recovery. Acquired before `ref_lock`.
     gate: Arc<tokio::sync::Mutex<()>>,
     holder: Mutex<Option<RepairHolder>>,
@@ -153,11 +164,17 @@ impl EpochRegistry {
         Ok(Arc::new(Self {
             next_holder_id: AtomicU64::new(1),
             slots: Mutex::default(),
-            highest: Arc::new(Mutex::new(highest)),
-            highest_file_lock: Arc::default(),
-            spare: Arc::new(SpareFile::new(layout.spare_epochs())),
+            highest: Mutex::new(highest),
+            highest_file_lock: Mutex::default(),
+            spare: SpareFile::new(layout.spare_epochs()),
+            syncs: Arc::new(SharedSyncs::open(&layout)),
             layout,
         }))
+    }
+
+    /// Returns the shared syncs that this registry's writers must use.
+    pub(super) fn syncs(&self) -> Arc<SharedSyncs> {
+        Arc::clone(&self.syncs)
     }
 
     /// Returns the highest epochs across all repositories.
@@ -194,7 +211,9 @@ impl EpochRegistry {
         epoch: Option<i64>,
         parent: &CancellationToken,
     ) -> Result<WriteGuard, RpcError> {
-        self.acquire(id, epoch, Access::Exclusive, parent).await
+        // An import is rejected instead of waiting for a writer, and shares its own syncs.
+        let handle = if epoch.is_some() { self.urgent_handle(id) } else { self.handle(id) };
+        self.acquire(handle, epoch, false, Access::Exclusive, parent).await
     }
 
     /// Like [`EpochRegistry::write`], for work that neither changes refs nor deletes objects that a
@@ -205,19 +224,21 @@ impl EpochRegistry {
         epoch: Option<i64>,
         parent: &CancellationToken,
     ) -> Result<WriteGuard, RpcError> {
-        self.acquire(id, epoch, Access::Concurrent, parent).await
+        self.acquire(self.urgent_handle(id), epoch, false, Access::Concurrent, parent).await
     }
 
+    /// `is_durable` says that the caller has already persisted the epoch.
     async fn acquire(
         self: &Arc<Self>,
-        id: RepositoryId,
+        mut handle: SlotHandle,
         epoch: Option<i64>,
+        is_durable: bool,
         access: Access,
         parent: &CancellationToken,
     ) -> Result<WriteGuard, RpcError> {
-        let mut handle = self.handle(id);
+        let id = handle.id;
         let cancel = parent.child_token();
-        self.take_over(&mut handle, epoch, access, &cancel).await?;
+        self.take_over(&mut handle, epoch, is_durable, access, &cancel).await?;
 
         let reason = "an earlier operation has not stopped";
         let gate = wait_for(&handle.slot.gate, CANCEL_TIMEOUT, &cancel, reason).await?;
@@ -308,9 +329,10 @@ impl EpochRegistry {
 
     /// Raises the epoch, registers as the holder and cancels the previous holder.
     async fn take_over(
-        &self,
+        self: &Arc<Self>,
         handle: &mut SlotHandle,
         epoch: Option<i64>,
+        is_durable: bool,
         access: Access,
         cancel: &CancellationToken,
     ) -> Result<(), RpcError> {
@@ -319,7 +341,7 @@ impl EpochRegistry {
         if let Some(epoch) = epoch {
             let recorded = self.read(handle.id).await?;
             reject_stale("repair epoch", epoch, recorded.repair)?;
-            if epoch > recorded.repair {
+            if epoch > recorded.repair || !is_durable {
                 self.persist(handle.id, RecordedEpochs { repair: epoch, ..recorded }).await?;
             }
         }
@@ -375,7 +397,7 @@ impl EpochRegistry {
     /// Reads a repository's epochs. A corrupt journal is reset to the highest epochs of any
     /// repository on this fileserver, which still rejects stale requests. Workers and routers then
     /// raise the database's epochs to match.
-    async fn read(&self, id: RepositoryId) -> Result<RecordedEpochs, RpcError> {
+    async fn read(self: &Arc<Self>, id: RepositoryId) -> Result<RecordedEpochs, RpcError> {
         if let Some(recorded) = self.load(id).await? {
             return Ok(recorded);
         }
@@ -389,50 +411,54 @@ impl EpochRegistry {
         Ok(recorded)
     }
 
-    /// Reads a repository's epoch journal. Returns zeros if it is missing and `None` if it is
-    /// corrupt.
     async fn load(&self, id: RepositoryId) -> Result<Option<RecordedEpochs>, RpcError> {
         let path = self.layout.epoch_journal(id);
-        blocking(move || match std::fs::read(&path) {
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                Ok(Some(RecordedEpochs::default()))
+        blocking(move || read_journal(&path)).await
+    }
+
+    /// Durably writes a repository's epochs and raises the fileserver's highest epochs to match.
+    async fn persist(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        recorded: RecordedEpochs,
+    ) -> Result<(), RpcError> {
+        let epochs = Arc::clone(self);
+        blocking(move || {
+            // The spare file cannot provide the directories of a repository's first journal.
+            crate::space::ballast::make_room_for_record(&epochs.layout);
+            epochs.raise_highest(recorded)?;
+            let path = epochs.layout.epoch_journal(id);
+            if !path.exists() {
+                durable::create_shard(&path)?;
+                durable::shard_directories(&path).skip(1).try_for_each(durable::sync_directory)?;
             }
-            Err(error) => Err(error),
+            epochs.spare.write(&path, &serde_json::to_vec(&recorded)?, Durability::Durable)
         })
         .await
     }
 
-    /// Durably writes a repository's epochs and raises the fileserver's highest epochs to match.
-    async fn persist(&self, id: RepositoryId, recorded: RecordedEpochs) -> Result<(), RpcError> {
-        let path = self.layout.epoch_journal(id);
-        let is_raised = {
+    /// Raises the fileserver's highest epochs. Their file is for operators and for comparison with
+    /// the database, so it is not synced. Fencing uses the per-repository journals. Blocks.
+    fn raise_highest(&self, recorded: RecordedEpochs) -> io::Result<()> {
+        {
             let mut highest = self.highest.lock();
             let previous = *highest;
             highest.repair = highest.repair.max(recorded.repair);
             highest.push = highest.push.max(recorded.highest_push());
-            *highest != previous
-        };
-
-        let highest_path = self.layout.highest_epochs();
-        let highest = Arc::clone(&self.highest);
-        let highest_file_lock = Arc::clone(&self.highest_file_lock);
-        let spare = Arc::clone(&self.spare);
-        let layout = self.layout.clone();
-        blocking(move || {
-            // The spare file cannot provide the directories of a repository's first journal.
-            crate::space::ballast::make_room_for_record(&layout);
-            if is_raised {
-                // This file is for operators and for comparison with the database. Fencing uses the
-                // per-repository journals. The lock serializes concurrent updates from different
-                // repositories.
-                let _guard = highest_file_lock.lock();
-                let highest = *highest.lock();
-                spare.write(&highest_path, &serde_json::to_vec(&highest)?, Durability::Atomic)?;
+            if *highest == previous {
+                return Ok(());
             }
-            spare.write(&path, &serde_json::to_vec(&recorded)?, Durability::Durable)
-        })
-        .await
+        }
+        let _guard = self.highest_file_lock.lock();
+        let json = serde_json::to_vec(&self.highest())?;
+        self.spare.write(&self.layout.highest_epochs(), &json, Durability::Atomic)
+    }
+
+    /// Returns a handle for work that must not wait for a shared sync of the repository's writer.
+    fn urgent_handle(self: &Arc<Self>, id: RepositoryId) -> SlotHandle {
+        let handle = self.handle(id);
+        self.syncs.hurry(id);
+        handle
     }
 
     fn handle(self: &Arc<Self>, id: RepositoryId) -> SlotHandle {
@@ -460,7 +486,19 @@ impl Drop for SlotHandle {
         // is locked.
         if Arc::strong_count(&self.slot) == 2 {
             slots.remove(&self.id);
+            self.epochs.syncs.forget(self.id);
         }
+    }
+}
+
+/// Reads an epoch journal. Returns zeros if it is missing and `None` if it is corrupt.
+fn read_journal(path: &Path) -> io::Result<Option<RecordedEpochs>> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            Ok(Some(RecordedEpochs::default()))
+        }
+        Err(error) => Err(error),
     }
 }
 

@@ -44,6 +44,13 @@ pub struct Fingerprint {
     generation: i64,
 }
 
+impl Fingerprint {
+    /// Whether the replica is not flagged, and the next scan would not flag it.
+    pub(super) fn is_clean(&self) -> bool {
+        !self.was_flagged && self.digest == self.expected
+    }
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ScanProgress {
     pub(super) generation: i64,
@@ -249,6 +256,11 @@ impl Inventory {
     /// Limited to once an hour, regardless of client requests.
     pub(super) fn needs_full_check(&self, id: RepositoryId, now: Timestamp) -> bool {
         self.inner.lock().failed.is_due(id, now)
+    }
+
+    /// Counts a failure without flagging the replica, for corruption that a repair is handling.
+    pub(super) fn record_failure(&self, id: RepositoryId) {
+        self.inner.lock().failed.record_failure(id);
     }
 
     /// Returns the number of failures since the last clean full check.

@@ -13,6 +13,7 @@
 //! ROOT/staging/<id>-<ingest>-push       objects of a push that is not yet prepared
 //! ROOT/quarantine/<id>-<time>.git       quarantined replica; a .json file records the reason
 //! ROOT/journal/ab/cd/<id>.json          highest epochs and fence
+//! ROOT/journal/ab/cd/<id>.draft         the same file, until its creation is durable
 //! ROOT/journal/highest.json             highest epochs across all repositories
 //! ROOT/journal/highest-repository       highest repository ID ever stored
 //! ROOT/journal/spare                    space reserved for epochs on a full disk

@@ -22,6 +22,7 @@ mod ref_cache;
 mod root;
 mod server;
 mod settings;
+mod shared_syncs;
 mod space;
 mod staging_gc;
 mod status;
@@ -218,6 +219,7 @@ pub async fn run(
     let admission = Admission::new(options.admission, machine);
     let epochs = EpochRegistry::open(store.layout.clone())
         .map_err(AgentError::io("reading the highest epochs"))?;
+    store.syncs = epochs.syncs();
     let agent = build_state(store, epochs, trusted_keys, admission, root.owner.clone(), &settings);
     agent.operation_log.spawn_writer(&agent.tasks, &agent.store, options.operation_log.max_size);
     push::recover_interrupted(&agent).await;
@@ -303,6 +305,11 @@ fn build_state(
         Arc::clone(&operation_log),
     );
     let max_responses = MAX_RESPONSES.max(settings.max_concurrent_reads);
+    let response_permits =
+        FairSemaphore::new("the limit on concurrent responses", max_responses, 0);
+    let pushes = PushSessions::new(settings.clone());
+    let [open_pushes, _] = pushes.limits();
+    let clients = vec![response_permits.clone(), open_pushes.clone()];
     Arc::new(AgentState {
         authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), trusted_keys),
         epochs,
@@ -313,12 +320,13 @@ fn build_state(
         operation_log,
         tasks,
         transfer_permits: Arc::new(Semaphore::new(settings.max_transfers)),
+        small_copies: storage::SmallCopies::new(clients),
         check_permits: Arc::new(Semaphore::new(settings.max_checks)),
         peer_read_permits: Arc::new(Semaphore::new(settings.max_concurrent_reads)),
-        response_permits: FairSemaphore::new("the limit on concurrent responses", max_responses, 0),
+        response_permits,
         read_permits: client_limit("agent.max_concurrent_reads", settings.max_concurrent_reads),
         ref_list_permits: client_limit("the limit on concurrent ref listings", settings.max_checks),
-        pushes: PushSessions::new(settings.clone()),
+        pushes,
     })
 }
 

@@ -66,9 +66,12 @@ where
 
     let task = async move {
         let mut running = std::pin::pin!(catch_panic(work(context)));
-        let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
+        // The response's headers already show that the operation has started.
+        let first_line = tokio::time::Instant::now() + PROGRESS_INTERVAL;
+        let mut ticker = tokio::time::interval_at(first_line, PROGRESS_INTERVAL);
         let result = loop {
             tokio::select! {
+                biased;
                 result = &mut running => break result,
                 _ = ticker.tick() => {
                     let line = encode_line(&StreamMessage::<T>::Progress(latest.borrow().clone()));
@@ -188,6 +191,13 @@ mod tests {
         end.send(()).unwrap();
         let rest = read(Response::new(Body::from_stream(body))).await;
         assert_eq!(rest.last(), Some(&StreamMessage::Done(3)));
+    }
+
+    #[tokio::test]
+    async fn operation_that_ends_at_once_sends_only_its_result() {
+        let tasks = Shutdown::new();
+        let response = ndjson_stream(&tasks, CancellationToken::new(), |_| async { Ok(3_u32) });
+        assert_eq!(read(response).await, [StreamMessage::Done(3)]);
     }
 
     #[tokio::test]

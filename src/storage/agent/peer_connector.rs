@@ -7,6 +7,7 @@ use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 use trued_git::GitCommand;
 use trued_model::grant::{Credentials, Endpoint};
+use trued_rpc::batch::Batches;
 use trued_runtime::mtls::{Identity, PinnedClients, git_pin};
 
 /// Timeout for the TCP and TLS handshakes together.
@@ -19,6 +20,7 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct PeerConnector {
     clients: PinnedClients,
+    pub(super) batches: Batches,
     /// The certificate and key for git. The file exists only in memory, which keeps the key out of
     /// the storage root and its snapshots.
     pem_file: File,
@@ -32,7 +34,7 @@ impl PeerConnector {
         let clients = PinnedClients::new(identity, |builder| {
             builder.connect_timeout(CONNECT_TIMEOUT).pool_idle_timeout(POOL_IDLE_TIMEOUT)
         });
-        Ok(Self { clients, pem_file })
+        Ok(Self { clients, batches: Batches::default(), pem_file })
     }
 
     /// Returns the agent's identity, which it also presents as a server.

@@ -180,10 +180,14 @@ pub fn lock_exclusive(file: &File) -> io::Result<bool> {
 /// and a repository's lock is deleted only under an exclusive lock, while no other writer can open
 /// it.
 pub(super) fn open_lock(path: &Path) -> io::Result<File> {
-    if let Some(directory) = path.parent() {
-        durable::create_directories(directory)?;
+    let open = || File::options().create(true).truncate(false).write(true).open(path);
+    match open() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            durable::create_shard(path)?;
+            open()
+        }
+        opened => opened,
     }
-    File::options().create(true).truncate(false).write(true).open(path)
 }
 
 fn initialize(layout: &RootLayout, credentials: &Credentials) -> Result<RootOwner, AgentError> {

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
@@ -24,8 +24,9 @@ use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
+use trued_model::key::PublicKey;
 use trued_model::traffic::TrafficStatus;
-use trued_model::wire::{AgentStatus, RpcError, RpcErrorCode};
+use trued_model::wire::{AgentStatus, RpcError, RpcErrorCode, calls};
 use trued_runtime::fair_share::{self, FairSemaphore, LimitReached};
 use trued_runtime::listener::{self, ListenerSettings, Transport};
 use trued_runtime::memory::{MemoryBudget, MemoryError};
@@ -39,6 +40,7 @@ use super::fencing::EpochRegistry;
 use super::operation_log::OperationLog;
 use super::push::PushSessions;
 use super::status::{ServerStatus, StatusMonitor};
+use super::storage::SmallCopies;
 use super::store::ReplicaStore;
 use super::upload_pack::{ROUTER_SEND_TIMEOUT, ReadServer};
 
@@ -65,6 +67,8 @@ pub(super) struct AgentState {
     pub(super) tasks: Shutdown,
     /// Limits concurrent transfers, imports and verifications.
     pub(super) transfer_permits: Arc<Semaphore>,
+    /// Copies of small replicas, which need no transfer permit.
+    pub(super) small_copies: SmallCopies,
     /// Limits concurrent checksum and ref listing requests for repairs.
     pub(super) check_permits: Arc<Semaphore>,
     /// Limits responses to clients, including those that are queued or served from the cache.
@@ -179,6 +183,7 @@ fn short_calls() -> Vec<Handler> {
         Handler::new(objects::select_refs),
         Handler::new(objects::version),
         Handler::new(objects::inspect),
+        Handler::new(objects::small_replica),
         Handler::new(objects::pin),
         Handler::new(objects::release),
     ]
@@ -219,11 +224,24 @@ fn long_calls() -> Vec<Handler> {
 }
 
 fn routes(agent: &Arc<AgentState>) -> Router {
-    handler::router(short_calls())
+    // The error must not be `NotFound`, which a caller would take for a missing replica.
+    let members = call_routes(agent, |handler| handler.route.is_batchable).fallback(async || {
+        let reason = "this call cannot be a member of a batch";
+        RpcErrorResponse(RpcError::new(RpcErrorCode::BadRequest, reason))
+    });
+    let batch = trued_rpc::batch::route(members)
+        .route_layer(middleware::from_fn_with_state(Arc::clone(agent), require_trusted_peer));
+    call_routes(agent, |_| true)
+        .route(calls::Batch::PATH, batch)
+        .fallback(async || RpcErrorResponse(handler::no_such_path()))
+}
+
+fn call_routes(agent: &Arc<AgentState>, is_served: fn(&Handler) -> bool) -> Router {
+    let router = |all: Vec<Handler>| handler::router(all.into_iter().filter(is_served).collect());
+    router(short_calls())
         // A layer applies only to the routes before it, so long calls have no timeout.
         .layer(middleware::from_fn(call_timeout))
-        .merge(handler::router(long_calls()))
-        .fallback(async || RpcErrorResponse(handler::no_such_path()))
+        .merge(router(long_calls()))
         .method_not_allowed_fallback(async || {
             let error = RpcError::new(RpcErrorCode::BadRequest, "method not allowed for this path");
             (StatusCode::METHOD_NOT_ALLOWED, axum::Json(error))
@@ -231,6 +249,20 @@ fn routes(agent: &Arc<AgentState>) -> Router {
         .layer(middleware::from_fn(deadline::enforce))
         .layer(middleware::from_fn(propagate_trace))
         .with_state(Arc::clone(agent))
+}
+
+/// Middleware that takes the place of a grant for a batch, whose grants are in its body.
+async fn require_trusted_peer(
+    State(agent): State<Arc<AgentState>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let peer = request.extensions().get::<PublicKey>().copied();
+    if peer.is_some_and(|peer| agent.authorizer.trusted_keys().contains(peer)) {
+        return next.run(request).await;
+    }
+    let reason = "the batch was sent with a key that this fileserver does not trust";
+    RpcErrorResponse(RpcError::new(RpcErrorCode::Forbidden, reason)).into_response()
 }
 
 /// Middleware that fails a request after [`CALL_TIMEOUT`].

@@ -5,7 +5,7 @@
 //! are quarantined, never deleted.
 
 mod derived;
-mod disk;
+pub(super) mod disk;
 pub(super) mod identity;
 mod import;
 mod inspect;
@@ -28,6 +28,7 @@ mod resync;
 mod salvage;
 mod sanitize;
 mod scrub;
+mod small_copy;
 mod staging;
 mod verify;
 
@@ -48,6 +49,7 @@ pub use self::replicate::replicate;
 pub use self::resync::resync;
 pub use self::salvage::salvage;
 pub use self::scrub::scrub;
+pub use self::small_copy::SmallCopies;
 pub use self::verify::verify;
 
 use super::fetch_cache::Scope;
@@ -64,12 +66,13 @@ pub async fn checksum(
     store: &ReplicaStore,
     id: RepositoryId,
 ) -> Result<ChecksumResponse, RpcError> {
-    let replica = replica_dir::open(store, id).await?;
-    let format = replica.format;
-    let identity_path = store.layout.identity(id);
-    let (refs, journal_version) = disk::blocking(move || {
-        let version = identity::version(&identity_path)?;
-        Ok((RefSnapshot::read(&replica.path, format)?, version))
+    let layout = store.layout.clone();
+    let key = store.key.clone();
+    let response = disk::blocking(move || {
+        let replica = replica_dir::open_blocking(&layout, id)?;
+        let refs = RefSnapshot::read(&replica.path, replica.format)?;
+        let checksum = refs.checksum(&key, replica.format);
+        Ok(ChecksumResponse { checksum, refs: refs.count(), journal_version: replica.version })
     })
     .await?;
 
@@ -77,8 +80,7 @@ pub async fn checksum(
     store.cache.invalidate(id, Scope::Tags);
     store.refs.expire(id);
     store.ref_checks.forget(id);
-    let checksum = refs.checksum(&store.key, format);
-    Ok(ChecksumResponse { checksum, refs: refs.count(), journal_version })
+    Ok(response)
 }
 
 /// Reads a replica's identity file. Returns `None` if it is missing or corrupt.

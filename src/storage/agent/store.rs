@@ -9,6 +9,7 @@ use super::layout::RootLayout;
 use super::peer_connector::PeerConnector;
 use super::pins::PackPins;
 use super::ref_cache::RefCache;
+use super::shared_syncs::SharedSyncs;
 use super::space::SpaceTracker;
 use super::storage::pack_verifier::CheckQueue;
 use super::storage::ref_check::RefChecks;
@@ -52,6 +53,8 @@ pub struct ReplicaStore {
     /// What reads need to tell a later push from damage.
     pub(super) ref_checks: Arc<RefChecks>,
     pub(super) space: Arc<SpaceTracker>,
+    /// Shared with the epoch registry, which knows when a push waits for a writer.
+    pub(super) syncs: Arc<SharedSyncs>,
     /// Pack pins of current readers.
     pub(super) pins: Arc<PackPins>,
     /// Replicas that served reads and need their pack checksums verified.
@@ -104,6 +107,7 @@ impl ReplicaStore {
             inventory,
             cache,
             space,
+            syncs: Arc::default(),
             pins: Arc::default(),
             pack_checks: CheckQueue::default(),
             merge_permits: Semaphore::new(MAX_MERGES as usize),

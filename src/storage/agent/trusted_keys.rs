@@ -89,6 +89,10 @@ impl TrustedKeys {
         self.index.read().components.get(component).cloned()
     }
 
+    pub(super) fn contains(&self, key: PublicKey) -> bool {
+        self.keys.borrow().contains(&key)
+    }
+
     /// Returns the set of all trusted keys, which is updated with the list.
     pub(super) fn subscribe(&self) -> watch::Receiver<HashSet<PublicKey>> {
         self.keys.subscribe()

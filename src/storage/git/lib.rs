@@ -6,8 +6,9 @@
 //! repository's own configuration, which git reads first.
 //!
 //! [`refs`] reads a repository's refs without running git. [`pktline`], [`pack`] and [`ssh_key`]
-//! parse what Git clients send.
+//! parse what Git clients send. [`connectivity`] walks packs that are in memory.
 
+pub mod connectivity;
 pub mod io_error;
 mod memory;
 pub mod pack;

@@ -311,7 +311,8 @@ fn read_target(
         return Err(corrupt_error(format!("{name} is not a regular file")));
     }
 
-    let mut content = Vec::new();
+    // With room for a typical ref, the first read returns all of it.
+    let mut content = Vec::with_capacity(2 * TYPICAL_LINE_LEN);
     let read =
         fs::File::open(path).and_then(|file| file.take(MAX_LOOSE_SIZE).read_to_end(&mut content));
     match read {

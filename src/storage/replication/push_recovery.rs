@@ -333,6 +333,7 @@ impl PushRecovery<'_> {
             bytes_per_second: 0,
             rebuild: false,
             incremental: false,
+            last_in_sync: repository.checksum,
         };
         let (progress, progress_rx) = watch::channel(None);
         let control = CallControl {

@@ -6,6 +6,7 @@
 //! agent, one action and, for changes, one epoch. Long-running calls have an idle timeout but no
 //! overall limit. Disconnecting cancels the operation on the agent.
 
+pub mod batch;
 pub mod budget;
 mod error_class;
 mod import;
@@ -66,6 +67,8 @@ const LONG_GRANT_TTL: Duration = Duration::from_hours(12);
 pub struct AgentClient {
     clients: Arc<PinnedClients>,
     read_pool: Arc<read_pool::ReadPool>,
+    batches: Arc<batch::Batches>,
+    is_batched: bool,
     fleet: Arc<str>,
     component: Arc<str>,
     key: Arc<ed25519_dalek::SigningKey>,
@@ -99,6 +102,8 @@ impl AgentClient {
         Ok(Self {
             clients: request::clients(Identity::from_seed(&key.to_bytes())?),
             read_pool: Arc::default(),
+            batches: Arc::default(),
+            is_batched: false,
             fleet: credentials.fleet.as_str().into(),
             component: credentials.component.id.as_str().into(),
             key: Arc::new(key),
@@ -111,6 +116,13 @@ impl AgentClient {
     /// call while that clock is behind.
     pub fn with_clock(self, clock: &clock::DatabaseClock) -> Self {
         Self { clock: clock.clone(), ..self }
+    }
+
+    /// Returns a client whose batchable calls share requests with concurrent calls to the same
+    /// agent. A call may then wait briefly to be sent, and cancelling it stops the operation on the
+    /// agent only when the rest of its batch has ended.
+    pub fn batched(&self) -> Self {
+        Self { is_batched: true, ..self.clone() }
     }
 
     /// Returns the time on the clock that grants use.
@@ -227,7 +239,12 @@ impl AgentClient {
 
     fn request<'a>(&self, agent: &'a Endpoint, call: &Invocation) -> AgentRequest<'a> {
         let grant = self.grant(agent, &call.route, &call.scope).sign(&self.key);
-        AgentRequest::new(&self.clients, agent, &grant, call)
+        let request = AgentRequest::new(&self.clients, agent, &grant, call);
+        if self.is_batched && call.route.is_batchable {
+            request.batched(&self.batches)
+        } else {
+            request
+        }
     }
 
     fn grant(&self, agent: &Endpoint, route: &Route, scope: &Scope) -> Grant {

@@ -1,8 +1,9 @@
 //! A single HTTP request to an agent, with time and size limits and error decoding.
 
+use super::batch::Batches;
 use super::read_pool::ReadPool;
 use super::{CallControl, CallError, operation};
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _};
 use reqwest::{Method, RequestBuilder, Response};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use trued_runtime::mtls::{Identity, PinnedClients};
 use trued_runtime::telemetry::traces;
 
 /// Maximum response size of a short call, in bytes.
-const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+pub(super) const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 /// Maximum size of a ref list, the same as between agents. Two million refs take about 150 MB.
 pub(super) const MAX_REF_LIST_BYTES: usize = 1024 * 1024 * 1024;
 /// Time that a long-running operation gets to start its response.
@@ -51,6 +52,7 @@ pub(super) struct AgentRequest<'a> {
     agent: &'a Endpoint,
     /// A failure to create the HTTP client is reported when the request is sent.
     request: anyhow::Result<RequestBuilder>,
+    batches: Option<Arc<Batches>>,
 }
 
 impl<'a> AgentRequest<'a> {
@@ -67,7 +69,8 @@ impl<'a> AgentRequest<'a> {
             route::Method::Delete => Method::DELETE,
         };
         let builder = clients.get(&agent.keys).map(|http| http.request(method, call.url(agent)));
-        let mut request = Self { agent, request: builder }.header(GRANT_HEADER, grant);
+        let mut request =
+            Self { agent, request: builder, batches: None }.header(GRANT_HEADER, grant);
         if let Some(trace) = traces::current() {
             request = request.header(traces::HEADER, &trace.to_string());
         }
@@ -75,6 +78,10 @@ impl<'a> AgentRequest<'a> {
             request = request.header("content-type", "application/json").body(json.clone().into());
         }
         request
+    }
+
+    pub(super) fn batched(self, batches: &Arc<Batches>) -> Self {
+        Self { batches: Some(Arc::clone(batches)), ..self }
     }
 
     pub(super) fn body(mut self, body: reqwest::Body) -> Self {
@@ -106,7 +113,7 @@ impl<'a> AgentRequest<'a> {
         identity: &Identity,
         timeout: Duration,
     ) -> Result<Response, CallError> {
-        let Self { agent, request } = self.with_deadline(timeout);
+        let Self { agent, request, .. } = self.with_deadline(timeout);
         let send = async move { pool.send(identity, &agent.keys, request?.build()?).await };
         with_timeout(agent, timeout, async move {
             let response = send.await.map_err(|error| unreachable_error(agent, error.as_ref()))?;
@@ -167,7 +174,13 @@ impl<'a> AgentRequest<'a> {
     async fn send(self) -> Result<Response, CallError> {
         let agent = self.agent;
         let request = self.request.map_err(|error| unreachable_error(agent, error.as_ref()))?;
-        let response = request.send().await.map_err(|error| unreachable_error(agent, &error))?;
+        let response = if let Some(batches) = self.batches {
+            // Boxed, so that the futures of all other calls stay small.
+            let sent = batches.send(agent, request).boxed();
+            sent.await.map_err(|error| unreachable_error(agent, &error))?
+        } else {
+            request.send().await.map_err(|error| unreachable_error(agent, &error))?
+        };
         check_status(agent, response).await
     }
 }

@@ -1,5 +1,6 @@
 //! Client tests against a stub server that imitates working and broken agents.
 
+mod batch;
 mod push;
 
 use super::*;
@@ -20,7 +21,7 @@ use trued_model::wire::push::RefSelection;
 use trued_model::wire::query::InventoryQuery;
 use trued_model::wire::{
     ChecksumRequest, ChecksumResponse, CopyResponse, ImportRequest, InventoryPage, PackResponse,
-    QuarantineRequest, ReplicaIdentity, ReplicateRequest, RpcErrorCode, StreamMessage,
+    PackStats, QuarantineRequest, ReplicaIdentity, ReplicateRequest, RpcErrorCode, StreamMessage,
 };
 use trued_testkit::agent::serve_agent;
 use trued_testkit::{mtls, wait_for};
@@ -148,6 +149,7 @@ fn copy_response() -> CopyResponse {
         checksum: sum(),
         moved: ByteSize::new(10),
         bytes: ByteSize::new(10),
+        pack_stats: PackStats { packs: 1, loose: 0, indexed: true, unpacked_bytes: ByteSize::ZERO },
         refs_changed: 1,
         rebuilt: false,
         generation: 1,

@@ -138,6 +138,8 @@ impl PolicyFleet {
         let directory = &self.fleet.directory;
         git_client_ok(directory, &["clone", "-q", &self.url("team/site"), "burst"]);
         let clone = directory.join("burst");
+        // Agents merge small packs before the default limit is reached.
+        self.fleet.set_goal("replicas-packed", &["--param", "packs=2"]);
         for _ in 0..22 {
             git(&clone, &["commit", "-q", "--allow-empty", "-m", "more"]);
             git_client_ok(&clone, &["push", "-q", "origin", "main"]);

@@ -475,6 +475,7 @@ async fn finish(
                 committed: request.commit,
                 checksum,
                 bytes: ByteSize::new(70),
+                pack_stats: None,
             })
         })
         .await

@@ -21,8 +21,6 @@ use tokio_util::task::TaskTracker;
 use trued_model::Timestamp;
 use trued_runtime::clock;
 
-use crate::attempts::SucceededAttempt;
-use crate::engine::batcher::Batcher;
 use crate::engine::{pool_monitor, timeouts};
 use crate::health::{DatabaseHealth, DatabaseState};
 use crate::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext, address};
@@ -64,7 +62,6 @@ struct Inner {
     /// Incremented when the pool is replaced, which aborts the statements on the old one.
     generation: watch::Sender<u64>,
     health: watch::Sender<DatabaseHealth>,
-    success_batcher: Batcher<SucceededAttempt, bool>,
     /// Tasks that are executing `BEGIN`.
     begin_tasks: TaskTracker,
 }
@@ -114,7 +111,6 @@ impl PostgresBackend {
                 current: RwLock::new(current),
                 generation: watch::Sender::new(0),
                 health: watch::Sender::default(),
-                success_batcher: Batcher::default(),
                 begin_tasks: TaskTracker::new(),
             }),
         })
@@ -186,10 +182,6 @@ impl PostgresBackend {
 
     pub(crate) async fn close(&self) {
         self.pool().close().await;
-    }
-
-    pub(crate) fn success_batcher(&self) -> &Batcher<SucceededAttempt, bool> {
-        &self.inner.success_batcher
     }
 
     pub(crate) fn health(&self) -> DatabaseHealth {

@@ -74,6 +74,8 @@ impl Tx {
 
 impl<'c> Query<'c> {
     fn sqlite(sql: impl SqlSafeStr, connection: Connection<'c, Sqlite>) -> Self {
+        #[cfg(test)]
+        crate::tests::count_statement();
         Self(Target::Sqlite(Statement { query: sqlx::query(sql), connection }))
     }
 
@@ -82,6 +84,8 @@ impl<'c> Query<'c> {
         connection: Connection<'c, Postgres>,
         handle: PoolHandle,
     ) -> Self {
+        #[cfg(test)]
+        crate::tests::count_statement();
         Self(Target::Postgres(Statement { query: sqlx::query(sql), connection }, handle))
     }
 

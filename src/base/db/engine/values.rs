@@ -10,6 +10,8 @@ use sqlx::postgres::{PgArgumentBuffer, PgTypeInfo};
 use sqlx::sqlite::{SqliteArgumentsBuffer, SqliteTypeInfo};
 use sqlx::{Encode, Postgres, Sqlite, Type};
 
+use crate::query::Query;
+
 /// A list of integers bound as one parameter.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ids(pub(crate) Vec<i64>);
@@ -17,6 +19,20 @@ pub(crate) struct Ids(pub(crate) Vec<i64>);
 impl Ids {
     pub(crate) fn of<T: Copy + Into<i64>>(ids: &[T]) -> Self {
         Self(ids.iter().map(|&id| id.into()).collect())
+    }
+}
+
+impl Query<'_> {
+    /// Binds the keys, which must be distinct, and the values as the next two lists. A statement
+    /// finds a key's value by its position, so PostgreSQL has no join to plan.
+    pub(crate) fn bind_pairs<K, V>(self, pairs: &[(K, V)]) -> Self
+    where
+        K: Copy + Into<i64>,
+        V: Copy + Into<i64>,
+    {
+        let keys = Ids(pairs.iter().map(|&(key, _)| key.into()).collect());
+        let values = Ids(pairs.iter().map(|&(_, value)| value.into()).collect());
+        self.bind(keys).bind(values)
     }
 }
 

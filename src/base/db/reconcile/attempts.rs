@@ -119,6 +119,7 @@ struct PlanRow<'a> {
     destination_id: Option<FileserverId>,
     bytes: ByteSize,
     optional: bool,
+    batched: bool,
 }
 
 impl<'a> From<&'a (Finding, Plan)> for PlanRow<'a> {
@@ -132,6 +133,7 @@ impl<'a> From<&'a (Finding, Plan)> for PlanRow<'a> {
             destination_id: plan.destination_id,
             bytes: plan.bytes,
             optional: plan.step.is_optional(finding.priority),
+            batched: plan.is_batched(),
         }
     }
 }
@@ -161,7 +163,7 @@ async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(Attempt
         r"/* attempts::enqueue, sqlite */
           INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
                                 state, priority_class, priority, optional, plan, source_id,
-                                destination_id, bytes, queued_at)
+                                destination_id, bytes, batched, queued_at)
           SELECT f.id, f.goal, f.subject, a.value->>'repository_id', f.repair, a.value->>'step',
                  1 + COALESCE((SELECT max(h.number)
                                  FROM attempt_history h
@@ -169,7 +171,7 @@ async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(Attempt
                               0),
                  'queued', f.priority_class, f.priority, a.value->>'optional', a.value->'plan',
                  a.value->>'source_id', a.value->>'destination_id', a.value->>'bytes',
-                 (SELECT now FROM clock)
+                 a.value->>'batched', (SELECT now FROM clock)
             FROM json_each($1) AS a
             JOIN findings f ON f.id = a.value->>'finding_id'
            WHERE f.repair IS NOT NULL AND f.id IN (SELECT value FROM json_each($2))
@@ -179,19 +181,20 @@ async fn try_enqueue(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(Attempt
         r"/* attempts::enqueue, postgres */
           INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, number,
                                 state, priority_class, priority, optional, plan, source_id,
-                                destination_id, bytes, queued_at)
+                                destination_id, bytes, batched, queued_at)
           SELECT f.id, f.goal, f.subject, a.repository_id, f.repair, a.step,
                  1 + COALESCE((SELECT max(h.number)
                                  FROM attempt_history h
                                 WHERE h.finding_id = f.id),
                               0),
                  'queued', f.priority_class, f.priority, a.optional, a.plan, a.source_id,
-                 a.destination_id, a.bytes, (SELECT now FROM clock)
+                 a.destination_id, a.bytes, a.batched, (SELECT now FROM clock)
             FROM ROWS FROM (jsonb_to_recordset($1) AS (
                      finding_id BIGINT, repository_id BIGINT, step TEXT, optional BOOLEAN,
-                     plan JSONB, source_id BIGINT, destination_id BIGINT, bytes BIGINT))
+                     plan JSONB, source_id BIGINT, destination_id BIGINT, bytes BIGINT,
+                     batched BOOLEAN))
                  WITH ORDINALITY AS a (finding_id, repository_id, step, optional, plan, source_id,
-                                       destination_id, bytes, place)
+                                       destination_id, bytes, batched, place)
             JOIN findings f ON f.id = a.finding_id
            WHERE f.repair IS NOT NULL AND f.id = ANY($2)
            ORDER BY a.place
@@ -252,31 +255,53 @@ pub async fn claim(
     lease: Duration,
     steps: &[&str],
 ) -> Result<Vec<Attempt>> {
+    claim_matching(db, worker, limit, lease, steps, None).await
+}
+
+/// Like [`claim`]. If `batched` is set, claims only attempts for which [`Plan::is_batched`] returns
+/// that value.
+pub async fn claim_matching(
+    db: &Database,
+    worker: &str,
+    limit: i64,
+    lease: Duration,
+    steps: &[&str],
+    batched: Option<bool>,
+) -> Result<Vec<Attempt>> {
     let steps = Strings(steps.iter().map(|&step| step.to_owned()).collect());
-    if !has_queued(db, &steps).await? {
+    if !has_queued(db, &steps, batched).await? {
         return Ok(Vec::new());
     }
-    retry_conflicts(|| try_claim(db, worker, limit, lease, &steps)).await
+    retry_conflicts(|| try_claim(db, worker, limit, lease, &steps, batched)).await
 }
 
 /// Read-only check that avoids a transaction and a write lock. Workers poll frequently, and the
 /// queue is usually empty.
-async fn has_queued(db: &Database, steps: &Strings) -> Result<bool> {
+async fn has_queued(db: &Database, steps: &Strings, batched: Option<bool>) -> Result<bool> {
     let sql = db.engine().sql(
         r"/* attempts::has_queued, sqlite */
           SELECT EXISTS (SELECT 1
                            FROM attempts
-                          WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1)))",
+                          WHERE state = 'queued'
+                            AND step IN (SELECT value FROM json_each($1))
+                            AND (batched = $2 OR $2 IS NULL))",
         // Fetches the first row by index. With `EXISTS`, a query planner that expects many matches
         // scans past all finished attempts.
         r"/* attempts::has_queued, postgres */
           SELECT (SELECT id
                     FROM attempts
-                   WHERE state = 'queued' AND step = ANY($1)
+                   WHERE state = 'queued'
+                     AND step = ANY($1)
+                     AND (batched = $2 OR $2 IS NULL)
                    ORDER BY optional, priority DESC, id
                    LIMIT 1) IS NOT NULL",
     );
-    db.read(sql).bind(steps).scalar().await.sql_context("checking for queued attempts")
+    db.read(sql)
+        .bind(steps)
+        .bind(batched)
+        .scalar()
+        .await
+        .sql_context("checking for queued attempts")
 }
 
 async fn try_claim(
@@ -285,6 +310,7 @@ async fn try_claim(
     limit: i64,
     lease: Duration,
     steps: &Strings,
+    batched: Option<bool>,
 ) -> Result<Vec<Attempt>> {
     let context = "claiming attempts";
     let mut tx = Tx::begin(db).await?;
@@ -292,19 +318,29 @@ async fn try_claim(
         r"/* attempts::choose, sqlite */
           SELECT id, step
             FROM attempts
-           WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1))
+           WHERE state = 'queued'
+             AND step IN (SELECT value FROM json_each($1))
+             AND (batched = $3 OR $3 IS NULL)
            ORDER BY optional, priority DESC, id
            LIMIT $2",
         r"/* attempts::choose, postgres */
           SELECT id, step
             FROM attempts
-           WHERE state = 'queued' AND step = ANY($1)
+           WHERE state = 'queued'
+             AND step = ANY($1)
+             AND (batched = $3 OR $3 IS NULL)
            ORDER BY optional, priority DESC, id
            LIMIT $2
              FOR UPDATE SKIP LOCKED",
     );
-    let queued: Vec<(i64, String)> =
-        tx.query(sql).bind(steps).bind(limit).fetch_all().await.sql_context(context)?;
+    let queued: Vec<(i64, String)> = tx
+        .query(sql)
+        .bind(steps)
+        .bind(limit)
+        .bind(batched)
+        .fetch_all()
+        .await
+        .sql_context(context)?;
     if queued.is_empty() {
         return Ok(Vec::new());
     }

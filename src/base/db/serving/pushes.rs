@@ -22,6 +22,7 @@ use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RackId, RepositoryId};
 use trued_model::push::{PotentialVoter, QuorumUnavailable, VoterSelection, select_voters};
 use trued_model::sql::{AgentKeys, EngineRow};
+use trued_model::wire::PackStats;
 use trued_model::wire::push::RefCommand;
 use trued_model::{ByteSize, MAX_LEASE_DURATION, Millis, Timestamp};
 
@@ -273,24 +274,6 @@ pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlo
         open_push: open_push.map(BlockingPush::expire_if_implausible),
         next_router: gates.next_router.filter(|_| is_reserved),
     })
-}
-
-/// Returns the highest closed push epoch, or `None` if the repository does not exist. Fencing up to
-/// this epoch cannot abort a push that may still commit.
-pub async fn closed_epoch(db: &Database, repository: RepositoryId) -> Result<Option<i64>> {
-    db.read(
-        r"/* pushes::closed_epoch */
-          SELECT COALESCE((SELECT u.epoch - 1
-                             FROM pushes u
-                            WHERE u.repository_id = p.id AND u.state = 'open'),
-                          p.push_epoch)
-            FROM repositories p
-           WHERE p.id = $1",
-    )
-    .bind(repository)
-    .optional_scalar()
-    .await
-    .sql_context("reading the last closed push")
 }
 
 /// One push of a batch, as recorded in the push log.
@@ -559,21 +542,36 @@ pub struct PushHandle {
     pub base_version: i64,
 }
 
+/// What the replicas that committed a push reported about their disks.
+#[derive(Debug, Clone, Default)]
+pub struct ReplicaSizes {
+    /// The size of the largest replica, or zero if not measured. It becomes the repository's size,
+    /// and the sizes of in-sync replicas are kept within 1/32 of it.
+    pub largest: ByteSize,
+    /// Empty for most pushes.
+    pub pack_stats: Vec<(FileserverId, PackStats)>,
+}
+
+impl From<ByteSize> for ReplicaSizes {
+    fn from(largest: ByteSize) -> Self {
+        Self { largest, pack_stats: Vec::new() }
+    }
+}
+
 /// Commits the push as the next version with checksum `new`. `matching` lists the voters and
 /// followers that have this checksum; all other replicas are marked out of sync.
 ///
-/// `bytes` is the size of the largest matching replica, or zero if not measured. It becomes the
-/// repository's size, and the sizes of in-sync replicas are kept within 1/32 of it. Returns `false`
-/// without writing if the push was taken over.
+/// Returns `false` without writing if the push was taken over.
 pub async fn commit(
     db: &Database,
     push: PushHandle,
     new: &Checksum,
     matching: &[FileserverId],
-    bytes: ByteSize,
+    sizes: impl Into<ReplicaSizes>,
 ) -> Result<bool> {
     let matching = Ids::of(matching);
-    retry_conflicts(|| try_commit(db, push, new, &matching, bytes)).await
+    let sizes: ReplicaSizes = sizes.into();
+    retry_conflicts(|| try_commit(db, push, new, &matching, &sizes)).await
 }
 
 async fn try_commit(
@@ -581,7 +579,7 @@ async fn try_commit(
     push: PushHandle,
     new: &Checksum,
     matching: &Ids,
-    bytes: ByteSize,
+    sizes: &ReplicaSizes,
 ) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     if lock(&mut tx, push.repository).await?.is_none()
@@ -590,9 +588,51 @@ async fn try_commit(
         return Ok(false);
     }
     let version = push.base_version + 1;
-    advance_version(&mut tx, push.repository, version, new, matching, bytes, true).await?;
+    advance_version(&mut tx, push.repository, version, new, matching, sizes.largest, true).await?;
+    if !sizes.pack_stats.is_empty() {
+        Box::pin(record_pack_stats(&mut tx, push.repository, sizes)).await?;
+    }
     tx.commit().await?;
     Ok(true)
+}
+
+/// Stores the reported pack statistics. This rewrites the rows' index entries anyway, so their
+/// sizes are brought up to date too.
+async fn record_pack_stats(
+    tx: &mut Tx,
+    repository: RepositoryId,
+    sizes: &ReplicaSizes,
+) -> Result<()> {
+    let sql = tx.engine().sql(
+        r"/* pushes::record_pack_stats, sqlite */
+          UPDATE replicas
+             SET packs = t.value->1->>'packs',
+                 loose = t.value->1->>'loose',
+                 indexed = t.value->1->>'indexed',
+                 unpacked_bytes = t.value->1->>'unpacked_bytes',
+                 bytes = CASE WHEN $3 > 0 THEN $3 ELSE bytes END
+            FROM json_each($2) t
+           WHERE replicas.repository_id = $1
+             AND replicas.fileserver_id = t.value->>0",
+        r"/* pushes::record_pack_stats, postgres */
+          UPDATE replicas
+             SET packs = CAST(t.value->1->>'packs' AS BIGINT),
+                 loose = CAST(t.value->1->>'loose' AS BIGINT),
+                 indexed = CAST(t.value->1->>'indexed' AS BOOLEAN),
+                 unpacked_bytes = CAST(t.value->1->>'unpacked_bytes' AS BIGINT),
+                 bytes = CASE WHEN CAST($3 AS BIGINT) > 0 THEN $3 ELSE bytes END
+            FROM jsonb_array_elements($2) t (value)
+           WHERE replicas.repository_id = $1
+             AND replicas.fileserver_id = CAST(t.value->>0 AS BIGINT)",
+    );
+    tx.query(sql)
+        .bind(repository)
+        .bind(Json(&sizes.pack_stats))
+        .bind(sizes.largest)
+        .execute()
+        .await
+        .sql_context("recording pack statistics")?;
+    Ok(())
 }
 
 /// Aborts a push that no replica was instructed to commit, leaving the version unchanged.
@@ -798,23 +838,15 @@ async fn advance_version(
              AND (corruption IS NOT NULL OR fileserver_id <> ALL($2))",
     );
     tx.query(sql).bind(repository).bind(matching).execute().await.sql_context(context)?;
-    // All replicas still in sync match. Pack count and size are indexed, so changing either
-    // rewrites the row's entry in every index. To limit this, packs are added 21 at a time (by
-    // default, more than 20 trigger a repack), and the size is written with them or when it is off
-    // by more than 1/32.
+    // All replicas still in sync match. The size is indexed, so changing it rewrites the row's
+    // entry in every index. To limit this, it is written only when it is off by more than 1/32.
     tx.query(
         r"/* pushes::mark_in_sync */
           UPDATE replicas
              SET version = $2,
                  checksum = $3,
                  checksum_key = $4,
-                 packs = packs + CASE WHEN CAST($2 AS BIGINT) % 21 = 0 THEN 21 ELSE 0 END,
-                 bytes = CASE
-                           WHEN $5 > 0
-                                AND (CAST($2 AS BIGINT) % 21 = 0 OR abs(bytes - $5) > bytes / 32)
-                           THEN $5
-                           ELSE bytes
-                         END
+                 bytes = CASE WHEN $5 > 0 AND abs(bytes - $5) > bytes / 32 THEN $5 ELSE bytes END
            WHERE repository_id = $1
              AND state <> 'creating'
              AND in_sync",

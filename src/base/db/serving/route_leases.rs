@@ -6,9 +6,12 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use sqlx::types::Json;
 use trued_model::Millis;
 use trued_model::id::{FileserverId, RepositoryId};
 
+use crate::engine::batches::{BatchedRead, read_alone};
 use crate::{Database, Result, SqlContext};
 
 /// How long a route in the map is valid. All components must agree, so it is not configurable.
@@ -58,34 +61,71 @@ pub async fn record(
 /// Returns the time until no router can use an outdated route to the repository or for its name. A
 /// lease is outdated if its replica is unreadable or its name no longer means its repository.
 pub async fn outdated_for(db: &Database, repository: RepositoryId) -> Result<Duration> {
-    let remaining: Option<Millis> = db
-        .read(
-            r"/* route_leases::outdated_for */
-              SELECT max(l.expires_at) - (SELECT now FROM clock)
-                FROM route_leases l
-               WHERE (l.repository_id = $1
-                      OR l.name = (SELECT name FROM repositories WHERE id = $1)
-                      OR l.name = (SELECT name || '.git' FROM repositories WHERE id = $1))
-                 AND (SELECT r.id
-                        FROM repositories r
-                        JOIN replicas p ON p.repository_id = r.id
-                       WHERE r.id = l.repository_id
-                         AND p.fileserver_id = l.fileserver_id
-                         AND p.in_sync
-                         AND p.state IN ('live', 'leaving')
-                         AND (r.name = l.name
-                              OR (r.name || '.git' = l.name
-                                  AND (SELECT x.id
-                                         FROM repositories x
-                                        WHERE x.name = l.name) IS NULL))) IS NULL",
-        )
-        .bind(repository)
-        .scalar()
-        .await
-        .sql_context("reading route leases")?;
-    let Some(Millis(remaining)) = remaining else { return Ok(Duration::ZERO) };
-    // `remaining` is negative for a lease that has expired, which may still be within the margin.
-    Ok(Millis(remaining + Millis::from(CLOCK_MARGIN).0).to_duration())
+    read_alone(db, &LeaseRead(repository)).await
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct LeaseRead(pub(crate) RepositoryId);
+
+impl BatchedRead for LeaseRead {
+    type Output = Duration;
+
+    fn read<'a>(db: &'a Database, batch: &'a [Self]) -> BoxFuture<'a, Result<Vec<Duration>>> {
+        Box::pin(all_outdated_for(db, batch))
+    }
+}
+
+async fn all_outdated_for(db: &Database, batch: &[LeaseRead]) -> Result<Vec<Duration>> {
+    let ids: Vec<RepositoryId> = batch.iter().map(|read| read.0).collect();
+    let sql = db.engine().sql(
+        r"/* route_leases::outdated_for, sqlite */
+          SELECT (SELECT max(l.expires_at) - (SELECT now FROM clock)
+                    FROM route_leases l
+                   WHERE (l.repository_id = t.id
+                          OR l.name = (SELECT name FROM repositories WHERE id = t.id)
+                          OR l.name = (SELECT name || '.git' FROM repositories WHERE id = t.id))
+                     AND (SELECT r.id
+                            FROM repositories r
+                            JOIN replicas p ON p.repository_id = r.id
+                           WHERE r.id = l.repository_id
+                             AND p.fileserver_id = l.fileserver_id
+                             AND p.in_sync
+                             AND p.state IN ('live', 'leaving')
+                             AND (r.name = l.name
+                                  OR (r.name || '.git' = l.name
+                                      AND (SELECT x.id
+                                             FROM repositories x
+                                            WHERE x.name = l.name) IS NULL))) IS NULL)
+            FROM (SELECT value AS id, key AS place FROM json_each($1)) AS t
+           ORDER BY t.place",
+        // Takes JSON, because PostgreSQL would plan a statement with a short array for every push.
+        r"/* route_leases::outdated_for, postgres */
+          SELECT (SELECT max(l.expires_at) - (SELECT now FROM clock)
+                    FROM route_leases l
+                   WHERE (l.repository_id = t.id
+                          OR l.name = (SELECT name FROM repositories WHERE id = t.id)
+                          OR l.name = (SELECT name || '.git' FROM repositories WHERE id = t.id))
+                     AND (SELECT r.id
+                            FROM repositories r
+                            JOIN replicas p ON p.repository_id = r.id
+                           WHERE r.id = l.repository_id
+                             AND p.fileserver_id = l.fileserver_id
+                             AND p.in_sync
+                             AND p.state IN ('live', 'leaving')
+                             AND (r.name = l.name
+                                  OR (r.name || '.git' = l.name
+                                      AND (SELECT x.id
+                                             FROM repositories x
+                                            WHERE x.name = l.name) IS NULL))) IS NULL)
+            FROM (SELECT CAST(value AS BIGINT) AS id, ordinality AS place
+                    FROM jsonb_array_elements_text($1) WITH ORDINALITY) AS t
+           ORDER BY t.place",
+    );
+    let remaining: Vec<Option<Millis>> =
+        db.read(sql).bind(Json(&ids)).scalars().await.sql_context("reading route leases")?;
+    // The time is negative for a lease that has expired, which may still be within the margin.
+    let with_margin = |left: Millis| Millis(left.0 + Millis::from(CLOCK_MARGIN).0).to_duration();
+    Ok(remaining.into_iter().map(|left| left.map_or(Duration::ZERO, with_margin)).collect())
 }
 
 /// Waits until routers can only use routes that reflect every committed change to the repository.
@@ -94,9 +134,19 @@ pub async fn outdated_for(db: &Database, repository: RepositoryId) -> Result<Dur
 /// Usually returns after one indexed query. If the database is down, waits for the longest possible
 /// lease instead.
 pub async fn wait_for_outdated(db: &Database, repository: RepositoryId) {
+    wait_with(|| outdated_for(db, repository)).await;
+}
+
+/// Like [`wait_for_outdated`], but shares its query with concurrent calls. For repairs: a client's
+/// request must not queue behind them.
+pub async fn wait_for_outdated_batched(db: &Database, repository: RepositoryId) {
+    wait_with(|| db.batches().leases.submit(db, LeaseRead(repository))).await;
+}
+
+async fn wait_with<F: Future<Output = Result<Duration>>>(read_remaining: impl Fn() -> F) {
     let wait = async {
         loop {
-            match outdated_for(db, repository).await {
+            match read_remaining().await {
                 Ok(remaining) if remaining.is_zero() => return,
                 Ok(remaining) => {
                     tracing::debug!(?remaining, "waiting for outdated route leases to expire");

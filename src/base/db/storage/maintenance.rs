@@ -1,5 +1,4 @@
-//! Records maintenance results for replicas: object corruption, pack statistics and the source of
-//! an unfinished replica.
+//! Records maintenance results for replicas: object corruption and pack statistics.
 //!
 //! Corruption applies at every version, so it is recorded regardless of concurrent pushes. A
 //! corrupt replica gets no checksum (see [`record`](crate::replicas::record)) until it is rebuilt.
@@ -136,7 +135,7 @@ async fn try_record_corruption(
     Ok(WriteOutcome::Written)
 }
 
-/// Records a replica's pack statistics and size.
+/// Records a repack, with the replica's resulting pack statistics and size.
 pub async fn record_pack_stats(
     db: &Database,
     repository: RepositoryId,
@@ -167,7 +166,9 @@ async fn try_record_pack_stats(
              SET packs = $3,
                  loose = $4,
                  indexed = $5,
-                 bytes = $6
+                 bytes = $6,
+                 unpacked_bytes = $7,
+                 repacked_at = (SELECT now FROM clock)
            WHERE repository_id = $1 AND fileserver_id = $2",
     )
     .bind(repository)
@@ -176,36 +177,12 @@ async fn try_record_pack_stats(
     .bind(stats.loose)
     .bind(stats.indexed)
     .bind(bytes)
+    .bind(stats.unpacked_bytes)
     .execute()
     .await
     .sql_context("recording pack statistics")?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)
-}
-
-/// Records the source of a replica in state `creating`.
-pub async fn record_source(
-    db: &Database,
-    repository: RepositoryId,
-    fileserver: FileserverId,
-    source: FileserverId,
-) -> Result<()> {
-    db.write(
-        r"/* maintenance::record_source */
-          UPDATE replicas
-             SET copied_from = $3
-           WHERE repository_id = $1
-             AND fileserver_id = $2
-             AND state = 'creating'
-             AND copied_from IS DISTINCT FROM $3",
-    )
-    .bind(repository)
-    .bind(fileserver)
-    .bind(source)
-    .execute()
-    .await
-    .sql_context("recording a replica's source")?;
-    Ok(())
 }
 
 /// Raises the repair epoch to a value reported by an agent, so that the next claim exceeds it.

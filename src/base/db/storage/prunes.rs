@@ -4,6 +4,7 @@
 //! copy. A transfer from a pending fileserver marks its destination again. Attempts on a repository
 //! run one at a time, so no copy is left once no fileserver is pending.
 
+use sqlx::types::Json;
 use trued_model::Timestamp;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::report::PendingPruneState;
@@ -11,7 +12,7 @@ use trued_model::report::PendingPruneState;
 use crate::backups::{self, BackupKind};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::replicas::{WriteOutcome, lock_and_check};
-use crate::{Database, Result, SqlContext, repositories, scrubs};
+use crate::{Database, Engine, Result, SqlContext, repositories, scrubs};
 
 /// The latest request of a repository.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
@@ -80,26 +81,60 @@ pub async fn inherit(
     source: Option<FileserverId>,
     destination: FileserverId,
 ) -> Result<()> {
-    db.write(
-        r"/* prunes::inherit */
+    let transfers = [Transfer { repository: id, source, destination }];
+    let query = db.write(inherit_sql(db.engine())).bind(Json(&transfers));
+    query.execute().await.sql_context(INHERITING)?;
+    Ok(())
+}
+
+const INHERITING: &str = "marking a transfer's destination for a purge";
+
+/// A transfer of a repository's objects between fileservers.
+#[derive(Debug, Clone, Copy, serde::Serialize)]
+pub(crate) struct Transfer {
+    pub(crate) repository: RepositoryId,
+    pub(crate) source: Option<FileserverId>,
+    pub(crate) destination: FileserverId,
+}
+
+/// Like [`inherit`], for several transfers.
+pub(crate) async fn inherit_all(tx: &mut Tx, transfers: &[Transfer]) -> Result<()> {
+    if !transfers.is_empty() {
+        let sql = inherit_sql(tx.engine());
+        tx.query(sql).bind(Json(transfers)).execute().await.sql_context(INHERITING)?;
+    }
+    Ok(())
+}
+
+const fn inherit_sql(engine: Engine) -> &'static str {
+    engine.sql(
+        r"/* prunes::inherit, sqlite */
           INSERT INTO pending_prunes (repository_id, fileserver_id)
-          SELECT $1, $3
+          SELECT t.value->>'repository', t.value->>'destination'
+            FROM json_each($1) AS t
            WHERE EXISTS (SELECT 1
                            FROM pending_prunes n
                            JOIN replicas r
                              ON r.repository_id = n.repository_id
                             AND r.fileserver_id = n.fileserver_id
-                          WHERE n.repository_id = $1
-                            AND n.fileserver_id = COALESCE($2, n.fileserver_id))
+                          WHERE n.repository_id = t.value->>'repository'
+                            AND n.fileserver_id = COALESCE(t.value->>'source', n.fileserver_id))
+              ON CONFLICT DO NOTHING",
+        // `OFFSET` keeps the subquery from becoming a join, which might scan a table.
+        r"/* prunes::inherit, postgres */
+          INSERT INTO pending_prunes (repository_id, fileserver_id)
+          SELECT t.repository, t.destination
+            FROM jsonb_to_recordset($1) AS t (repository BIGINT, source BIGINT, destination BIGINT)
+           WHERE EXISTS (SELECT 1
+                           FROM pending_prunes n
+                           JOIN replicas r
+                             ON r.repository_id = n.repository_id
+                            AND r.fileserver_id = n.fileserver_id
+                          WHERE n.repository_id = t.repository
+                            AND n.fileserver_id = COALESCE(t.source, n.fileserver_id)
+                         OFFSET 0)
               ON CONFLICT DO NOTHING",
     )
-    .bind(id)
-    .bind(source)
-    .bind(destination)
-    .execute()
-    .await
-    .sql_context("marking a transfer's destination for a purge")?;
-    Ok(())
 }
 
 /// Returns the last 50,000 object IDs that refs had before a push at `version` or later. Undoing

@@ -14,7 +14,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::removals::{clear_inventory_flags, count_healthy, delete_replica};
+use crate::removals::{clear_inventory_flags, count_healthy, delete_replicas};
 use crate::replicas::WriteOutcome;
 use crate::repositories::lock;
 use crate::{Database, Result, SqlContext};
@@ -303,10 +303,10 @@ async fn try_finish(db: &Database, purge: PendingPurge<'_>) -> Result<WriteOutco
         .sql_context("deleting the record of a purged replica")?;
     } else {
         if row.is_some_and(|row| row.removed_at.is_some()) {
-            delete_replica(&mut tx, repository, fileserver).await?;
+            delete_replicas(&mut tx, &[(repository, fileserver)]).await?;
             tombstone_if_empty(&mut tx, repository).await?;
         }
-        clear_inventory_flags(&mut tx, repository, fileserver).await?;
+        clear_inventory_flags(&mut tx, &[(repository, fileserver)]).await?;
     }
     tx.commit().await?;
     Ok(WriteOutcome::Written)

@@ -5,15 +5,23 @@
 //! It requires that no push is open and that enough other countable replicas are in sync, then
 //! marks the replica. From then on the replica serves no reads, does not vote, and must be treated
 //! as possibly deleted.
+//!
+//! Concurrent removals share the transaction of each phase.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::future::BoxFuture;
+use sqlx::types::Json;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::id::{FileserverId, RepositoryId};
 
+use crate::engine::batches::{BatchedWrite, Locking, Outcomes};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::replicas::{WriteOutcome, lock_and_check};
-use crate::repositories::lock;
+use crate::replicas::{
+    Checked, Guard, Requirement, WriteOutcome, lock_and_check, lock_and_check_all, lock_counter,
+};
 use crate::{Database, Result, SqlContext};
 
 /// Result of recording a removal intent. Only `Marked` writes anything.
@@ -47,50 +55,94 @@ pub async fn begin(
 ) -> Result<RemovalDecision> {
     // A replica cannot justify its own removal.
     let confirmed = Ids(confirmed.iter().filter(|id| **id != fileserver).map(|id| id.0).collect());
-    retry_conflicts(|| try_begin(db, repository, fileserver, version, epoch, &confirmed)).await
+    let guard = Guard { repository, epoch, requires: Requirement::Version(version) };
+    db.batches().begin_removal.submit(db, BeginRemoval { guard, fileserver, confirmed }).await
 }
 
-async fn try_begin(
-    db: &Database,
-    repository: RepositoryId,
+#[derive(Debug, Clone)]
+pub(crate) struct BeginRemoval {
+    guard: Guard,
     fileserver: FileserverId,
-    version: i64,
-    epoch: i64,
-    confirmed: &Ids,
-) -> Result<RemovalDecision> {
-    let mut tx = Tx::begin(db).await?;
-    let row = match lock_and_check(&mut tx, repository, Some(version), epoch).await? {
-        Ok(row) => row,
-        Err(WriteOutcome::StaleEpoch) => return Ok(RemovalDecision::StaleEpoch),
-        Err(_) => return Ok(RemovalDecision::RepositoryChanged),
-    };
-    let others = count_healthy(&mut tx, repository, confirmed).await?;
-    if others < i64::from(row.replication_factor) {
-        return Ok(RemovalDecision::StillNeeded {
-            others,
-            replication_factor: row.replication_factor,
-        });
+    confirmed: Ids,
+}
+
+impl BatchedWrite for BeginRemoval {
+    type Key = RepositoryId;
+    type Outcome = RemovalDecision;
+
+    fn key(&self) -> RepositoryId {
+        self.guard.repository
     }
 
-    let marked = tx
-        .query(
-            r"/* removals::begin */
-              UPDATE replicas
-                 SET state = 'removing', state_since = (SELECT now FROM clock)
-               WHERE repository_id = $1
-                 AND fileserver_id = $2
-                 AND state IN ('live', 'leaving')",
-        )
-        .bind(repository)
-        .bind(fileserver)
-        .execute()
-        .await
-        .sql_context("marking a replica for removal")?;
-    if marked != 1 {
-        return Ok(RemovalDecision::NotFound);
+    fn apply<'a>(
+        tx: &'a mut Tx,
+        batch: &'a [Self],
+        locking: Locking,
+    ) -> BoxFuture<'a, Result<Outcomes<Self>>> {
+        Box::pin(begin_all(tx, batch, locking))
     }
-    tx.commit().await?;
-    Ok(RemovalDecision::Marked)
+}
+
+async fn begin_all(
+    tx: &mut Tx,
+    batch: &[BeginRemoval],
+    locking: Locking,
+) -> Result<BTreeMap<RepositoryId, RemovalDecision>> {
+    let guards: Vec<Guard> = batch.iter().map(|removal| removal.guard).collect();
+    let Checked { passed, rejected } = lock_and_check_all(tx, &guards, locking).await?;
+    let mut decisions = BTreeMap::new();
+    for (id, rejection) in rejected {
+        let decision = match rejection {
+            WriteOutcome::StaleEpoch => RemovalDecision::StaleEpoch,
+            _ => RemovalDecision::RepositoryChanged,
+        };
+        decisions.insert(id, decision);
+    }
+
+    let ids = Ids(passed.keys().map(|id| id.0).collect());
+    let healthy = healthy_replicas(tx, &ids).await?;
+    let mut surplus = Vec::new();
+    for removal in batch {
+        let Some(row) = passed.get(&removal.guard.repository) else { continue };
+        let others = count_among(&healthy, row.id, &removal.confirmed);
+        let replication_factor = row.replication_factor;
+        if others < i64::from(replication_factor) {
+            decisions.insert(row.id, RemovalDecision::StillNeeded { others, replication_factor });
+        } else {
+            decisions.insert(row.id, RemovalDecision::NotFound);
+            surplus.push((row.id, removal.fileserver));
+        }
+    }
+    for id in mark_removing(tx, &surplus).await? {
+        decisions.insert(id, RemovalDecision::Marked);
+    }
+    Ok(decisions)
+}
+
+/// Marks those of the replicas that are live or leaving, and returns their repositories.
+async fn mark_removing(
+    tx: &mut Tx,
+    replicas: &[(RepositoryId, FileserverId)],
+) -> Result<Vec<RepositoryId>> {
+    if replicas.is_empty() {
+        return Ok(Vec::new());
+    }
+    let sql = tx.engine().sql(
+        r"/* removals::begin, sqlite */
+          UPDATE replicas
+             SET state = 'removing', state_since = (SELECT now FROM clock)
+           WHERE (repository_id, fileserver_id) IN (SELECT value, $2 ->> key FROM json_each($1))
+             AND state IN ('live', 'leaving')
+          RETURNING repository_id",
+        r"/* removals::begin, postgres */
+          UPDATE replicas
+             SET state = 'removing', state_since = (SELECT now FROM clock)
+           WHERE repository_id = ANY($1)
+             AND fileserver_id = ($2::BIGINT[])[array_position($1, repository_id)]
+             AND state IN ('live', 'leaving')
+          RETURNING repository_id",
+    );
+    tx.query(sql).bind_pairs(replicas).scalars().await.sql_context("marking replicas for removal")
 }
 
 /// Counts the replicas in `among` that are live, countable, in sync and reachable.
@@ -99,36 +151,53 @@ pub(crate) async fn count_healthy(
     repository: RepositoryId,
     among: &Ids,
 ) -> Result<i64> {
+    let healthy = healthy_replicas(tx, &Ids::of(&[repository])).await?;
+    Ok(count_among(&healthy, repository, among))
+}
+
+fn count_among(
+    healthy: &BTreeSet<(RepositoryId, FileserverId)>,
+    repository: RepositoryId,
+    among: &Ids,
+) -> i64 {
+    // A fileserver that `among` repeats counts once.
+    let all = (repository, FileserverId(i64::MIN))..=(repository, FileserverId(i64::MAX));
+    healthy.range(all).map(|(_, fileserver)| i64::from(among.0.contains(&fileserver.0))).sum()
+}
+
+async fn healthy_replicas(
+    tx: &mut Tx,
+    repositories: &Ids,
+) -> Result<BTreeSet<(RepositoryId, FileserverId)>> {
     let sql = tx.engine().sql(
-        r"/* removals::count_healthy, sqlite */
-          SELECT count(*)
+        r"/* removals::healthy_replicas, sqlite */
+          SELECT r.repository_id, r.fileserver_id
             FROM replicas r
             JOIN fileservers f ON f.id = r.fileserver_id
-           WHERE r.repository_id = $1
-             AND r.fileserver_id IN (SELECT value FROM json_each($2))
+           WHERE r.repository_id IN (SELECT value FROM json_each($1))
              AND r.state = 'live'
              AND r.in_sync
              AND f.counts_for_replication
              AND f.health <> 'offline'
              AND f.empty_since IS NULL",
-        r"/* removals::count_healthy, postgres */
-          SELECT count(*)
+        r"/* removals::healthy_replicas, postgres */
+          SELECT r.repository_id, r.fileserver_id
             FROM replicas r
             JOIN fileservers f ON f.id = r.fileserver_id
-           WHERE r.repository_id = $1
-             AND r.fileserver_id = ANY($2)
+           WHERE r.repository_id = ANY($1)
              AND r.state = 'live'
              AND r.in_sync
              AND f.counts_for_replication
              AND f.health <> 'offline'
              AND f.empty_since IS NULL",
     );
-    tx.query(sql)
-        .bind(repository)
-        .bind(among)
-        .scalar()
+    let rows: Vec<(RepositoryId, FileserverId)> = tx
+        .query(sql)
+        .bind(repositories)
+        .fetch_all()
         .await
-        .sql_context("counting remaining healthy replicas")
+        .sql_context("reading the remaining healthy replicas")?;
+    Ok(rows.into_iter().collect())
 }
 
 /// Cancels the removal of a replica that is still on disk and is needed. The replica becomes
@@ -212,94 +281,151 @@ pub async fn finish(
     epoch: i64,
     quarantined: Option<&QuarantineRecord>,
 ) -> Result<WriteOutcome> {
-    retry_conflicts(|| try_finish(db, repository, fileserver, epoch, quarantined)).await
+    let guard = Guard { repository, epoch, requires: Requirement::Exists };
+    let removal = FinishRemoval { guard, fileserver, quarantined: quarantined.cloned() };
+    db.batches().finish_removal.submit(db, removal).await
 }
 
-async fn try_finish(
-    db: &Database,
-    repository: RepositoryId,
+#[derive(Debug, Clone)]
+pub(crate) struct FinishRemoval {
+    guard: Guard,
     fileserver: FileserverId,
-    epoch: i64,
-    quarantined: Option<&QuarantineRecord>,
-) -> Result<WriteOutcome> {
-    let mut tx = Tx::begin(db).await?;
-    match lock(&mut tx, repository).await? {
-        Some(row) if row.repair_epoch == epoch => {}
-        Some(_) => return Ok(WriteOutcome::StaleEpoch),
-        None => return Ok(WriteOutcome::RepositoryChanged),
-    }
-    let deleted = delete_replica(&mut tx, repository, fileserver).await?;
-    if deleted != 1 {
-        return Ok(WriteOutcome::RepositoryChanged);
-    }
-    if let Some(quarantined) = quarantined {
-        record_quarantine(&mut tx, repository, fileserver, quarantined).await?;
-    }
-    clear_inventory_flags(&mut tx, repository, fileserver).await?;
-    tx.commit().await?;
-    Ok(WriteOutcome::Written)
+    quarantined: Option<QuarantineRecord>,
 }
 
-/// Deletes the replica row if it is in state `removing`. Returns the number of rows deleted.
-pub(crate) async fn delete_replica(
+impl BatchedWrite for FinishRemoval {
+    type Key = RepositoryId;
+    type Outcome = WriteOutcome;
+
+    fn key(&self) -> RepositoryId {
+        self.guard.repository
+    }
+
+    fn apply<'a>(
+        tx: &'a mut Tx,
+        batch: &'a [Self],
+        locking: Locking,
+    ) -> BoxFuture<'a, Result<Outcomes<Self>>> {
+        Box::pin(finish_all(tx, batch, locking))
+    }
+}
+
+async fn finish_all(
     tx: &mut Tx,
-    repository: RepositoryId,
-    fileserver: FileserverId,
-) -> Result<u64> {
-    tx.query(
-        r"/* removals::delete_replica */
-          DELETE FROM replicas
-           WHERE repository_id = $1
-             AND fileserver_id = $2
-             AND state = 'removing'",
-    )
-    .bind(repository)
-    .bind(fileserver)
-    .execute()
-    .await
-    .sql_context("deleting a removed replica")
+    batch: &[FinishRemoval],
+    locking: Locking,
+) -> Result<BTreeMap<RepositoryId, WriteOutcome>> {
+    lock_counter(tx, locking).await?;
+    let guards: Vec<Guard> = batch.iter().map(|removal| removal.guard).collect();
+    let Checked { passed, rejected: mut outcomes } =
+        lock_and_check_all(tx, &guards, locking).await?;
+    let mut replicas: Vec<(RepositoryId, FileserverId)> =
+        batch.iter().map(|removal| (removal.key(), removal.fileserver)).collect();
+    replicas.retain(|(id, _)| passed.contains_key(id));
+    let deleted = delete_replicas(tx, &replicas).await?;
+    replicas.retain(|(id, _)| deleted.contains(id));
+    outcomes.extend(passed.keys().map(|&id| (id, WriteOutcome::RepositoryChanged)));
+    outcomes.extend(deleted.iter().map(|&id| (id, WriteOutcome::Written)));
+
+    let mut rows: Vec<QuarantineRow<'_>> = batch.iter().filter_map(QuarantineRow::of).collect();
+    rows.retain(|row| deleted.contains(&row.repository));
+    record_quarantine(tx, &rows).await?;
+    clear_inventory_flags(tx, &replicas).await?;
+    Ok(outcomes)
 }
 
-/// Clears inventory flags, which refer to the removed replica.
+/// Deletes those of the replicas that are in state `removing`, and returns their repositories,
+/// which must be distinct.
+pub(crate) async fn delete_replicas(
+    tx: &mut Tx,
+    replicas: &[(RepositoryId, FileserverId)],
+) -> Result<Vec<RepositoryId>> {
+    if replicas.is_empty() {
+        return Ok(Vec::new());
+    }
+    let sql = tx.engine().sql(
+        r"/* removals::delete_replicas, sqlite */
+          DELETE FROM replicas
+           WHERE (repository_id, fileserver_id) IN (SELECT value, $2 ->> key FROM json_each($1))
+             AND state = 'removing'
+          RETURNING repository_id",
+        // Forces a lookup by ID: the index of removing replicas may be far larger than expected.
+        r"/* removals::delete_replicas, postgres */
+          DELETE FROM replicas
+           WHERE repository_id = ANY($1)
+             AND fileserver_id = ($2::BIGINT[])[array_position($1, repository_id)]
+             AND state || '' = 'removing'
+          RETURNING repository_id",
+    );
+    tx.query(sql).bind_pairs(replicas).scalars().await.sql_context("deleting removed replicas")
+}
+
+/// Clears the inventory flags of replicas that no longer exist. The repositories must be distinct.
 pub(crate) async fn clear_inventory_flags(
     tx: &mut Tx,
-    repository: RepositoryId,
-    fileserver: FileserverId,
+    replicas: &[(RepositoryId, FileserverId)],
 ) -> Result<()> {
-    tx.query(
-        r"/* removals::clear_inventory_flags */
+    if replicas.is_empty() {
+        return Ok(());
+    }
+    let sql = tx.engine().sql(
+        r"/* removals::clear_inventory_flags, sqlite */
           DELETE FROM inventory_drift
-           WHERE repository_id = $1 AND fileserver_id = $2",
-    )
-    .bind(repository)
-    .bind(fileserver)
-    .execute()
-    .await
-    .sql_context("clearing a removed replica's inventory flags")?;
+           WHERE (repository_id, fileserver_id) IN (SELECT value, $2 ->> key FROM json_each($1))",
+        r"/* removals::clear_inventory_flags, postgres */
+          DELETE FROM inventory_drift
+           WHERE repository_id = ANY($1)
+             AND fileserver_id = ($2::BIGINT[])[array_position($1, repository_id)]",
+    );
+    tx.query(sql).bind_pairs(replicas).execute().await.sql_context("clearing inventory flags")?;
     Ok(())
 }
 
-async fn record_quarantine(
-    tx: &mut Tx,
+/// JSON form of a quarantine entry, for the bulk insert.
+#[derive(serde::Serialize)]
+struct QuarantineRow<'a> {
     repository: RepositoryId,
     fileserver: FileserverId,
-    quarantined: &QuarantineRecord,
-) -> Result<()> {
-    tx.query(
-        r"/* removals::record_quarantine */
+    path: &'a str,
+    reason: &'a str,
+    bytes: ByteSize,
+}
+
+impl<'a> QuarantineRow<'a> {
+    fn of(removal: &'a FinishRemoval) -> Option<Self> {
+        let record = removal.quarantined.as_ref()?;
+        Some(Self {
+            repository: removal.guard.repository,
+            fileserver: removal.fileserver,
+            path: &record.path,
+            reason: &record.reason,
+            bytes: record.bytes,
+        })
+    }
+}
+
+async fn record_quarantine(tx: &mut Tx, rows: &[QuarantineRow<'_>]) -> Result<()> {
+    if rows.is_empty() {
+        return Ok(());
+    }
+    let sql = tx.engine().sql(
+        r"/* removals::record_quarantine, sqlite */
           INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
-          SELECT $1, $2, $3, now, $4, $5
-            FROM clock
+          SELECT value->>'repository', value->>'fileserver', value->>'path',
+                 (SELECT now FROM clock), value->>'reason', value->>'bytes'
+            FROM json_each($1)
            WHERE true
               ON CONFLICT DO NOTHING",
-    )
-    .bind(repository)
-    .bind(fileserver)
-    .bind(&quarantined.path)
-    .bind(&quarantined.reason)
-    .bind(quarantined.bytes)
-    .execute()
-    .await
-    .sql_context("recording a quarantined replica")?;
+        r"/* removals::record_quarantine, postgres */
+          INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes)
+          SELECT t.repository, t.fileserver, t.path, (SELECT now FROM clock), t.reason, t.bytes
+            FROM jsonb_to_recordset($1) AS t (repository BIGINT,
+                                              fileserver BIGINT,
+                                              path TEXT,
+                                              reason TEXT,
+                                              bytes BIGINT)
+              ON CONFLICT DO NOTHING",
+    );
+    tx.query(sql).bind(Json(rows)).execute().await.sql_context("recording quarantined replicas")?;
     Ok(())
 }

@@ -129,7 +129,7 @@ async fn try_finish_copy(
         return Ok(WriteOutcome::RepositoryChanged);
     }
     mark_out_of_sync(&mut tx, copy.repository, replaces).await?;
-    removals::clear_inventory_flags(&mut tx, copy.repository, copy.fileserver).await?;
+    removals::clear_inventory_flags(&mut tx, &[(copy.repository, copy.fileserver)]).await?;
     removal_markers::enqueue(&mut tx, copy.repository, MarkerKind::Removed).await?;
     tx.commit().await?;
     Ok(WriteOutcome::Written)

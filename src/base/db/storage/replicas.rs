@@ -11,8 +11,18 @@ use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::repositories::{lock_live, push_is_open};
-use crate::{Database, DatabaseError, Engine, Result, SqlContext};
+use crate::engine::values::Ids;
+use crate::repositories::{lock, push_is_open};
+use crate::{Database, Result, SqlContext};
+
+pub use copies::{begin_copy, finish_copy, finish_move};
+pub use trued_model::wire::PackStats;
+
+pub(crate) use batch::{Checked, Guard, Requirement, lock_and_check_all, lock_counter};
+pub(crate) use copies::{BeginCopy, FinishCopy};
+
+mod batch;
+mod copies;
 
 /// Measurements of one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,16 +36,6 @@ pub struct ReplicaMeasurement {
     /// The inventory generation, if this was a full verification. Sets `verified_at` and clears
     /// inventory flags up to this generation.
     pub verified_generation: Option<i64>,
-}
-
-/// Object storage statistics of a replica.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PackStats {
-    pub packs: i64,
-    /// Number of loose objects.
-    pub loose: i64,
-    /// Whether it has a bitmap and a commit-graph.
-    pub indexed: bool,
 }
 
 /// Result of a write that is guarded by version and epoch.
@@ -52,6 +52,8 @@ pub enum WriteOutcome {
 /// JSON form of a measurement, for bulk updates.
 #[derive(serde::Serialize)]
 struct MeasurementRow {
+    repository_id: RepositoryId,
+    version: i64,
     fileserver_id: FileserverId,
     checksum: Option<String>,
     checksum_key: Option<i64>,
@@ -60,21 +62,25 @@ struct MeasurementRow {
     packs: Option<i64>,
     loose: Option<i64>,
     indexed: Option<bool>,
+    unpacked_bytes: Option<ByteSize>,
     generation: Option<i64>,
 }
 
 impl MeasurementRow {
-    fn new(measured: &ReplicaMeasurement, authoritative: Option<&Checksum>) -> Self {
+    fn new(repository: &Repository, measured: &ReplicaMeasurement) -> Self {
         let checksum = measured.checksum.as_ref();
         Self {
+            repository_id: repository.id,
+            version: repository.version,
             fileserver_id: measured.fileserver_id,
             checksum: checksum.map(|checksum| hex::encode(checksum.sum)),
             checksum_key: checksum.map(|checksum| checksum.key),
-            in_sync: checksum.is_some() && checksum == authoritative,
+            in_sync: checksum.is_some() && checksum == repository.checksum.as_ref(),
             bytes: measured.bytes,
             packs: measured.pack_stats.map(|stats| stats.packs),
             loose: measured.pack_stats.map(|stats| stats.loose),
             indexed: measured.pack_stats.map(|stats| stats.indexed),
+            unpacked_bytes: measured.pack_stats.map(|stats| stats.unpacked_bytes),
             generation: measured.verified_generation,
         }
     }
@@ -107,9 +113,19 @@ async fn try_record(
         Err(rejection) => return Ok(rejection),
     };
 
-    write_measurements(&mut tx, &row, version, measured).await?;
-    update_repository_size(&mut tx, repository, measured).await?;
-    raise_voter_count(&mut tx, repository).await?;
+    let rows: Vec<MeasurementRow> =
+        measured.iter().map(|replica| MeasurementRow::new(&row, replica)).collect();
+    let are_new = false;
+    write_measurements(&mut tx, &rows, are_new).await?;
+    clear_flags(&mut tx, repository, &rows).await?;
+    if let Some(bytes) = largest_intact(measured)
+        && bytes != row.bytes
+    {
+        update_repository_sizes(&mut tx, &[(repository, bytes.as_i64())]).await?;
+    }
+    if row.voter_count < row.replication_factor {
+        raise_voter_count(&mut tx, repository).await?;
+    }
     tx.commit().await?;
     Ok(WriteOutcome::Written)
 }
@@ -122,38 +138,44 @@ pub(crate) async fn lock_and_check(
     version: Option<i64>,
     epoch: i64,
 ) -> Result<std::result::Result<Repository, WriteOutcome>> {
-    let Some(row) = lock_live(tx, id).await? else {
+    let Some(row) = lock(tx, id).await? else {
         return Ok(Err(WriteOutcome::RepositoryChanged));
     };
-    if row.repair_epoch != epoch {
-        return Ok(Err(WriteOutcome::StaleEpoch));
+    let requires = version.map_or(Requirement::NotRemoved, Requirement::Version);
+    let guard = Guard { repository: id, epoch, requires };
+    if let Some(rejection) = guard.rejection(&row) {
+        return Ok(Err(rejection));
     }
-    if let Some(version) = version
-        && (row.version != version || push_is_open(tx, id).await?)
-    {
+    if version.is_some() && push_is_open(tx, id).await? {
         return Ok(Err(WriteOutcome::RepositoryChanged));
     }
     Ok(Ok(row))
 }
 
-/// Stores the measurements, and clears the inventory flags that they verify.
+/// Stores measurements, and returns the repository of each replica that it changed. If they
+/// `are_new`, it changes only replicas in state `creating`, which become live. Otherwise it changes
+/// only the others.
 async fn write_measurements(
     tx: &mut Tx,
-    repository: &Repository,
-    version: i64,
-    measured: &[ReplicaMeasurement],
-) -> Result<()> {
-    let rows: Vec<MeasurementRow> = measured
-        .iter()
-        .map(|replica| MeasurementRow::new(replica, repository.checksum.as_ref()))
-        .collect();
+    rows: &[MeasurementRow],
+    are_new: bool,
+) -> Result<Vec<RepositoryId>> {
+    if rows.is_empty() {
+        return Ok(Vec::new());
+    }
+    let ids = Ids(rows.iter().map(|row| row.repository_id.0).collect());
     let sql = tx.engine().sql(
         r"/* replicas::record, sqlite */
           UPDATE replicas
-             SET checksum = unhex(t.checksum),
+             SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
+                 state_since = CASE
+                                 WHEN $3 THEN (SELECT now FROM clock)
+                                 ELSE replicas.state_since
+                               END,
+                 checksum = unhex(t.checksum),
                  checksum_key = t.checksum_key,
                  in_sync = t.in_sync,
-                 version = CASE WHEN t.in_sync THEN $2 ELSE replicas.version END,
+                 version = CASE WHEN $3 OR t.in_sync THEN t.version ELSE replicas.version END,
                  out_of_sync_since = CASE
                                        WHEN t.in_sync THEN NULL
                                        ELSE COALESCE(replicas.out_of_sync_since,
@@ -163,11 +185,14 @@ async fn write_measurements(
                  packs = COALESCE(t.packs, replicas.packs),
                  loose = COALESCE(t.loose, replicas.loose),
                  indexed = COALESCE(t.indexed, replicas.indexed),
+                 unpacked_bytes = COALESCE(t.unpacked_bytes, replicas.unpacked_bytes),
                  verified_at = CASE
-                                 WHEN t.generation IS NULL THEN replicas.verified_at
-                                 ELSE (SELECT now FROM clock)
+                                 WHEN $3 OR t.generation IS NOT NULL THEN (SELECT now FROM clock)
+                                 ELSE replicas.verified_at
                                END
-            FROM (SELECT value->>'fileserver_id' AS fileserver_id,
+            FROM (SELECT key AS place,
+                         value->>'version' AS version,
+                         value->>'fileserver_id' AS fileserver_id,
                          value->>'checksum' AS checksum,
                          value->>'checksum_key' AS checksum_key,
                          value->>'in_sync' AS in_sync,
@@ -175,18 +200,26 @@ async fn write_measurements(
                          value->>'packs' AS packs,
                          value->>'loose' AS loose,
                          value->>'indexed' AS indexed,
+                         value->>'unpacked_bytes' AS unpacked_bytes,
                          value->>'generation' AS generation
-                    FROM json_each($3)) AS t
-           WHERE replicas.repository_id = $1
+                    FROM json_each($2)) AS t
+           WHERE replicas.repository_id = $1 ->> t.place
              AND replicas.fileserver_id = t.fileserver_id
-             AND replicas.state <> 'creating'
-             AND replicas.corruption IS NULL",
+             AND (replicas.state = 'creating') = $3
+             AND replicas.corruption IS NULL
+          RETURNING replicas.repository_id",
+        // `+ 0` forces a lookup by the IDs in `$1`. The planner expects 100 rows of any JSON.
         r"/* replicas::record, postgres */
           UPDATE replicas
-             SET checksum = decode(t.checksum, 'hex'),
+             SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
+                 state_since = CASE
+                                 WHEN $3 THEN (SELECT now FROM clock)
+                                 ELSE replicas.state_since
+                               END,
+                 checksum = decode(t.checksum, 'hex'),
                  checksum_key = t.checksum_key,
                  in_sync = t.in_sync,
-                 version = CASE WHEN t.in_sync THEN $2 ELSE replicas.version END,
+                 version = CASE WHEN $3 OR t.in_sync THEN t.version ELSE replicas.version END,
                  out_of_sync_since = CASE
                                        WHEN t.in_sync THEN NULL
                                        ELSE COALESCE(replicas.out_of_sync_since,
@@ -196,11 +229,14 @@ async fn write_measurements(
                  packs = COALESCE(t.packs, replicas.packs),
                  loose = COALESCE(t.loose, replicas.loose),
                  indexed = COALESCE(t.indexed, replicas.indexed),
+                 unpacked_bytes = COALESCE(t.unpacked_bytes, replicas.unpacked_bytes),
                  verified_at = CASE
-                                 WHEN t.generation IS NULL THEN replicas.verified_at
-                                 ELSE (SELECT now FROM clock)
+                                 WHEN $3 OR t.generation IS NOT NULL THEN (SELECT now FROM clock)
+                                 ELSE replicas.verified_at
                                END
-            FROM jsonb_to_recordset($3) AS t (fileserver_id BIGINT,
+            FROM jsonb_to_recordset($2) AS t (repository_id BIGINT,
+                                              version BIGINT,
+                                              fileserver_id BIGINT,
                                               checksum TEXT,
                                               checksum_key BIGINT,
                                               in_sync BOOLEAN,
@@ -208,20 +244,22 @@ async fn write_measurements(
                                               packs BIGINT,
                                               loose BIGINT,
                                               indexed BOOLEAN,
+                                              unpacked_bytes BIGINT,
                                               generation BIGINT)
-           WHERE replicas.repository_id = $1
-             AND replicas.fileserver_id = t.fileserver_id
-             AND replicas.state <> 'creating'
-             AND replicas.corruption IS NULL",
+           WHERE replicas.repository_id = ANY($1)
+             AND replicas.repository_id + 0 = t.repository_id
+             AND replicas.fileserver_id + 0 = t.fileserver_id
+             AND (replicas.state = 'creating') = $3
+             AND replicas.corruption IS NULL
+          RETURNING replicas.repository_id",
     );
     tx.query(sql)
-        .bind(repository.id)
-        .bind(version)
-        .bind(Json(&rows))
-        .execute()
+        .bind(&ids)
+        .bind(Json(rows))
+        .bind(are_new)
+        .scalars()
         .await
-        .sql_context("recording replica checksums")?;
-    clear_flags(tx, repository.id, &rows).await
+        .sql_context("recording replica checksums")
 }
 
 /// Clears inventory flags up to the verified generation. Later changes stay flagged.
@@ -246,25 +284,28 @@ async fn clear_flags(tx: &mut Tx, repository: RepositoryId, rows: &[MeasurementR
     Ok(())
 }
 
-/// Sets the repository's size to that of the largest replica just measured.
-async fn update_repository_size(
-    tx: &mut Tx,
-    repository: RepositoryId,
-    measured: &[ReplicaMeasurement],
-) -> Result<()> {
+fn largest_intact(measured: &[ReplicaMeasurement]) -> Option<ByteSize> {
     let intact = measured.iter().filter(|replica| replica.checksum.is_some());
-    let Some(bytes) = intact.filter_map(|replica| replica.bytes).max() else { return Ok(()) };
-    tx.query(
-        r"/* replicas::update_repository_size */
+    intact.filter_map(|replica| replica.bytes).max()
+}
+
+/// Sets the sizes of repositories, in bytes.
+async fn update_repository_sizes(tx: &mut Tx, sizes: &[(RepositoryId, i64)]) -> Result<()> {
+    if sizes.is_empty() {
+        return Ok(());
+    }
+    let sql = tx.engine().sql(
+        r"/* replicas::update_repository_sizes, sqlite */
           UPDATE repositories
-             SET bytes = $2
-           WHERE id = $1 AND bytes <> $2",
-    )
-    .bind(repository)
-    .bind(bytes)
-    .execute()
-    .await
-    .sql_context("recording a repository's size")?;
+             SET bytes = $2 ->> t.key
+            FROM json_each($1) AS t
+           WHERE repositories.id = t.value",
+        r"/* replicas::update_repository_sizes, postgres */
+          UPDATE repositories
+             SET bytes = ($2::BIGINT[])[array_position($1, id)]
+           WHERE id = ANY($1::BIGINT[])",
+    );
+    tx.query(sql).bind_pairs(sizes).execute().await.sql_context("recording repository sizes")?;
     Ok(())
 }
 
@@ -275,236 +316,62 @@ async fn update_repository_size(
 ///
 /// The caller must hold the repository row lock and have checked that no push is open.
 pub(crate) async fn raise_voter_count(tx: &mut Tx, repository: RepositoryId) -> Result<()> {
+    raise_voter_counts(tx, &Ids::of(&[repository])).await
+}
+
+async fn raise_voter_counts(tx: &mut Tx, repositories: &Ids) -> Result<()> {
+    if repositories.0.is_empty() {
+        return Ok(());
+    }
     // `there` counts the reachable replicas: a majority of at most `2 * there - 1` voters.
-    tx.query(
-        r"/* replicas::raise_voter_count */
+    let sql = tx.engine().sql(
+        r"/* replicas::raise_voter_counts, sqlite */
           UPDATE repositories
              SET voter_count = CASE
                                  WHEN l.most < replication_factor THEN l.most
                                  ELSE replication_factor
                                END
-            FROM (SELECT CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * c.there - 1 END AS most
-                    FROM (SELECT count(*) AS live,
+            FROM (SELECT c.repository_id,
+                         CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * c.there - 1 END AS most
+                    FROM (SELECT r.repository_id,
+                                 count(*) AS live,
                                  count(CASE
                                          WHEN f.health <> 'offline' AND f.empty_since IS NULL THEN 1
                                        END) AS there
                             FROM replicas r
                             JOIN fileservers f ON f.id = r.fileserver_id
-                           WHERE r.repository_id = $1
+                           WHERE r.repository_id IN (SELECT value FROM json_each($1))
                              AND r.state = 'live'
-                             AND r.in_sync) AS c) AS l
-           WHERE id = $1
+                             AND r.in_sync
+                           GROUP BY r.repository_id) AS c) AS l
+           WHERE id = l.repository_id
              AND voter_count < replication_factor
              AND l.most > voter_count",
-    )
-    .bind(repository)
-    .execute()
-    .await
-    .sql_context("raising a repository's voter count")?;
-    Ok(())
-}
-
-/// Inserts a replica row in state `creating`, or keeps an existing one in that state. The row
-/// tracks the source, so that a later attempt can resume.
-///
-/// # Errors
-/// Fails if a replica in another state exists.
-pub async fn begin_copy(
-    db: &Database,
-    repository: RepositoryId,
-    fileserver: FileserverId,
-    epoch: i64,
-) -> Result<WriteOutcome> {
-    let context = "starting replica creation";
-    if db.engine() == Engine::Postgres && begin_copy_fast(db, repository, fileserver, epoch).await?
-    {
-        return Ok(WriteOutcome::Written);
-    }
-    let mut tx = Tx::begin(db).await?;
-    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
-        return Ok(rejection);
-    }
-
-    tx.query(
-        r"/* replicas::begin_copy */
-          INSERT INTO replicas (repository_id, fileserver_id, state, state_since)
-          SELECT $1, $2, 'creating', now
-            FROM clock
-           WHERE true
-              ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
-    )
-    .bind(repository)
-    .bind(fileserver)
-    .execute()
-    .await
-    .sql_context(context)?;
-
-    let state: String = tx
-        .query(
-            r"/* replicas::state */
-              SELECT state
-                FROM replicas
-               WHERE repository_id = $1 AND fileserver_id = $2",
-        )
-        .bind(repository)
-        .bind(fileserver)
-        .scalar()
-        .await
-        .sql_context(context)?;
-    if state != "creating" {
-        return Err(DatabaseError::Rejected(format!(
-            "fileserver {fileserver} already has a replica of repository {repository} in state \
-             {state}"
-        )));
-    }
-    tx.commit().await?;
-    Ok(WriteOutcome::Written)
-}
-
-/// Handles the common case of [`begin_copy`] in one statement, and returns whether it inserted the
-/// row. Each insert locks the global replica counter until commit, so extra round trips would
-/// serialize replica creation across the fleet.
-async fn begin_copy_fast(
-    db: &Database,
-    repository: RepositoryId,
-    fileserver: FileserverId,
-    epoch: i64,
-) -> Result<bool> {
-    let inserted = db
-        .write(
-            r"/* replicas::begin_copy_fast, postgres */
-              INSERT INTO replicas (repository_id, fileserver_id, state, state_since)
-              SELECT id, $2, 'creating', (SELECT now FROM clock)
-                FROM repositories
-               WHERE id = $1
-                 AND repair_epoch = $3
-                 AND removed_at IS NULL
-                 FOR NO KEY UPDATE SKIP LOCKED
-                  ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
-        )
-        .bind(repository)
-        .bind(fileserver)
-        .bind(epoch)
-        .execute()
-        .await
-        .sql_context("starting replica creation")?;
-    Ok(inserted == 1)
-}
-
-/// Marks a new replica as live and verified at `version`, and as in sync if its checksum is the
-/// authoritative one. Raises the voter count towards the replication factor if possible. Returns
-/// [`WriteOutcome::RepositoryChanged`] if the row is no longer in state `creating` because it was
-/// abandoned.
-///
-/// # Errors
-/// Fails if the measurement has no checksum.
-pub async fn finish_copy(
-    db: &Database,
-    repository: RepositoryId,
-    version: i64,
-    epoch: i64,
-    measured: &ReplicaMeasurement,
-) -> Result<WriteOutcome> {
-    finish_move(db, repository, version, epoch, measured, None).await
-}
-
-/// Like [`finish_copy`], but also marks the live replica `replaces` as leaving. This happens in the
-/// same transaction and only if the new replica is in sync, so the countable replicas never
-/// decrease.
-pub async fn finish_move(
-    db: &Database,
-    repository: RepositoryId,
-    version: i64,
-    epoch: i64,
-    measured: &ReplicaMeasurement,
-    replaces: Option<FileserverId>,
-) -> Result<WriteOutcome> {
-    if measured.checksum.is_none() {
-        return Err(DatabaseError::Rejected(
-            "cannot finish a replica without a checksum".to_owned(),
-        ));
-    }
-    retry_conflicts(|| try_finish_copy(db, repository, version, epoch, measured, replaces)).await
-}
-
-async fn try_finish_copy(
-    db: &Database,
-    repository: RepositoryId,
-    version: i64,
-    epoch: i64,
-    measured: &ReplicaMeasurement,
-    replaces: Option<FileserverId>,
-) -> Result<WriteOutcome> {
-    let context = "finishing replica creation";
-    let mut tx = Tx::begin(db).await?;
-    let row = match lock_and_check(&mut tx, repository, Some(version), epoch).await? {
-        Ok(row) => row,
-        Err(rejection) => return Ok(rejection),
-    };
-
-    let affected = tx
-        .query(
-            r"/* replicas::finish_copy */
-              UPDATE replicas
-                 SET state = 'live',
-                     version = $3,
-                     state_since = (SELECT now FROM clock),
-                     verified_at = (SELECT now FROM clock)
-               WHERE repository_id = $1
-                 AND fileserver_id = $2
-                 AND state = 'creating'",
-        )
-        .bind(repository)
-        .bind(measured.fileserver_id)
-        .bind(version)
-        .execute()
-        .await
-        .sql_context(context)?;
-    if affected != 1 {
-        return Ok(WriteOutcome::RepositoryChanged);
-    }
-    write_measurements(&mut tx, &row, version, std::slice::from_ref(measured)).await?;
-    // Existing inventory flags refer to the previous replica at this location.
-    tx.query(
-        r"/* replicas::clear_previous_flags */
-          DELETE FROM inventory_drift
-           WHERE repository_id = $1 AND fileserver_id = $2",
-    )
-    .bind(repository)
-    .bind(measured.fileserver_id)
-    .execute()
-    .await
-    .sql_context(context)?;
-
-    update_repository_size(&mut tx, repository, std::slice::from_ref(measured)).await?;
-
-    let is_in_sync = measured.checksum == row.checksum;
-    if is_in_sync && let Some(replaces) = replaces {
-        mark_leaving(&mut tx, repository, replaces).await?;
-    }
-    raise_voter_count(&mut tx, repository).await?;
-    tx.commit().await?;
-    Ok(WriteOutcome::Written)
-}
-
-async fn mark_leaving(
-    tx: &mut Tx,
-    repository: RepositoryId,
-    fileserver: FileserverId,
-) -> Result<()> {
-    tx.query(
-        r"/* replicas::mark_leaving */
-          UPDATE replicas
-             SET state = 'leaving', state_since = (SELECT now FROM clock)
-           WHERE repository_id = $1
-             AND fileserver_id = $2
-             AND state = 'live'",
-    )
-    .bind(repository)
-    .bind(fileserver)
-    .execute()
-    .await
-    .sql_context("marking a replica as leaving")?;
+        r"/* replicas::raise_voter_counts, postgres */
+          UPDATE repositories
+             SET voter_count = CASE
+                                 WHEN l.most < replication_factor THEN l.most
+                                 ELSE replication_factor
+                               END
+            FROM (SELECT c.repository_id,
+                         CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * c.there - 1 END AS most
+                    FROM (SELECT r.repository_id,
+                                 count(*) AS live,
+                                 count(CASE
+                                         WHEN f.health <> 'offline' AND f.empty_since IS NULL THEN 1
+                                       END) AS there
+                            FROM replicas r
+                            JOIN fileservers f ON f.id = r.fileserver_id
+                           WHERE r.repository_id = ANY($1)
+                             AND r.state = 'live'
+                             AND r.in_sync
+                           GROUP BY r.repository_id) AS c) AS l
+           WHERE id = ANY($1)
+             AND id + 0 = l.repository_id
+             AND voter_count < replication_factor
+             AND l.most > voter_count",
+    );
+    tx.query(sql).bind(repositories).execute().await.sql_context("raising voter counts")?;
     Ok(())
 }
 

@@ -19,7 +19,7 @@ use crate::findings::{self, MergeParams};
 use crate::{Database, attempts, leases};
 
 const MINUTE: Duration = Duration::from_mins(1);
-const STEPS: &[&str] = &["replicate"];
+pub(super) const STEPS: &[&str] = &["replicate"];
 
 fn plan(repository: RepositoryId, destination: FileserverId) -> Plan {
     Plan {
@@ -43,7 +43,7 @@ async fn ready(db: &Database) -> Vec<Finding> {
 
 /// Creates repositories with one open finding each and replicas on two of three fileservers. The
 /// third is the destination.
-async fn setup(db: &Database, count: u8) -> Vec<(Finding, Plan)> {
+pub(super) async fn setup(db: &Database, count: u8) -> Vec<(Finding, Plan)> {
     let fleet = fileservers(db, 3).await;
     let mut ids = Vec::new();
     for number in 0..count {
@@ -62,7 +62,7 @@ async fn claim_one(db: &Database) -> Attempt {
     claimed.into_iter().next().unwrap()
 }
 
-fn ending(event: AttemptEvent) -> AttemptOutcome {
+pub(super) fn ending(event: AttemptEvent) -> AttemptOutcome {
     AttemptOutcome {
         event,
         message: "test result".to_owned(),
@@ -327,6 +327,18 @@ on_each_engine! {
         assert_eq!(second.epoch, epoch + 1);
     }
 
+    async fn batched_attempts_are_claimed_separately(db) {
+        let mut plans = setup(db, 4).await;
+        plans[1].1.bytes = ByteSize::gib(1);
+        attempts::enqueue(db, &plans).await.unwrap();
+        for (batched, count) in [(false, 1), (false, 0), (true, 3), (true, 0)] {
+            let claimed = attempts::claim_matching(db, "w", 9, MINUTE, STEPS, Some(batched));
+            let claimed = claimed.await.unwrap();
+            assert_eq!(claimed.len(), count, "batched: {batched}");
+            assert!(claimed.iter().all(|attempt| attempt.plan.is_batched() == batched));
+        }
+    }
+
     async fn attempt_lease_is_capped_after_clock_rollback(db) {
         attempts::enqueue(db, &setup(db, 1).await).await.unwrap();
         // Simulate a one-minute lease taken before the clock went back by a day.
@@ -345,6 +357,35 @@ on_each_engine! {
             "{until:?} at {now:?}"
         );
         assert!(attempts::renew(db, attempt.id, attempt.epoch, MINUTE, None).await.unwrap());
+    }
+
+    async fn concurrent_successes_keep_their_own_epochs_and_reports(db) {
+        let plans = setup(db, 20).await;
+        attempts::enqueue(db, &plans).await.unwrap();
+        let claimed = attempts::claim(db, "w", 20, MINUTE, STEPS).await.unwrap();
+        let succeed = |id: AttemptId, epoch: i64| async move {
+            let report = AttemptOutcome {
+                message: format!("done {id}"),
+                bytes: ByteSize::new(id.0.cast_unsigned()),
+                ..ending(AttemptEvent::Succeed)
+            };
+            attempts::finish(db, id, epoch, &report, Duration::ZERO).await.unwrap()
+        };
+        // The first attempt reports only under a wrong epoch, and the second under both.
+        let wrong = claimed[..2].iter().map(|attempt| (attempt.id, attempt.epoch + 1));
+        let right = claimed[1..].iter().map(|attempt| (attempt.id, attempt.epoch));
+        let calls = wrong.chain(right).map(|(id, epoch)| succeed(id, epoch));
+        let recorded = futures::future::join_all(calls).await;
+        assert_eq!(recorded[..2], [false; 2]);
+        assert_eq!(recorded[2..], [true; 19]);
+
+        let own_reports = r"
+            SELECT count(*)
+              FROM attempt_history
+             WHERE outcome = 'succeeded' AND bytes = id AND message = 'done ' || id";
+        assert_eq!(query_i64(db, own_reports).await, 19);
+        assert_eq!(query_i64(db, "SELECT count(repaired_at) FROM findings").await, 19);
+        assert_eq!(finding(db, &claimed[0]).await.state, FindingState::Running);
     }
 
     async fn each_outcome_updates_finding_state(db) {

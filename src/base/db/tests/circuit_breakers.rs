@@ -260,6 +260,27 @@ on_each_engine! {
         assert_eq!(query_i64(db, held).await, 24, "the other findings are unexplained");
     }
 
+    async fn leaving_replicas_explain_their_removal(db) {
+        twelve_repositories(db).await;
+        let first = query_i64(db, "SELECT min(id) FROM fileservers").await;
+        let rows = replicas_on(&[FileserverId(first)]);
+        let held = async |goal: &str, step| {
+            let name = format!("goal:{goal}");
+            let params = MergeParams {
+                goal: goal.to_owned(),
+                subject: SubjectKind::Replica,
+                step: Some(step),
+                ..with_breaker(next_tick(db).await)
+            };
+            merge(db, params, &rows).await;
+            circuit_breakers::all(db).await.unwrap().iter().any(|breaker| breaker.name == name)
+        };
+        assert!(held("before", Step::Remove).await);
+        execute(db, "UPDATE replicas SET state = 'leaving'").await;
+        assert!(!held("after", Step::Remove).await);
+        assert!(held("other", Step::Exec).await, "it explains only removals");
+    }
+
     async fn mass_removal_is_held_without_goal_breaker(db) {
         let removing = |at| MergeParams { step: Some(Step::Remove), ..merge_target("a", at) };
         merge(db, removing(next_tick(db).await), &repository_rows(1..=50)).await;
@@ -310,14 +331,14 @@ async fn flood_replicas_are_looked_up_by_repository_on_sqlite() {
     let path = scratch.url().replace("sqlite:", "sqlite://");
     let mut connection = SqliteConnection::connect(&path).await.unwrap();
     for Statement { label, text } in statements() {
-        // Expected lookups by fileserver. The second statement has one, for a fixed fileserver.
+        // Expected lookups by fileserver. Those of the second statement name a single fileserver.
         let expected = match label.as_str() {
             "findings::collect, sqlite" => {
                 connection.execute(sqlx::AssertSqlSafe(text)).await.unwrap();
                 continue;
             }
             "findings::recovering_fileserver" => 0,
-            "findings::count_unexplained, sqlite" => 1,
+            "findings::count_unexplained, sqlite" => 2,
             _ => continue,
         };
         let explain = sqlx::query(sqlx::AssertSqlSafe(format!("EXPLAIN QUERY PLAN {text}")));

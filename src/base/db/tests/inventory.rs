@@ -170,7 +170,7 @@ on_each_engine! {
             repositories::plan_import(db, "new", ObjectFormat::Sha256, 3, ByteSize::new(1), &on)
                 .await
                 .unwrap();
-        replicas::begin_copy(db, complete, on[2], 0).await.unwrap();
+        replicas::begin_copy(db, complete, on[2], None, 0).await.unwrap();
         let orphan = RepositoryId(999);
         let seen = |id| (id, 2);
         let untracked = InventoryDiff {

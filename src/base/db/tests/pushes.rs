@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use trued_model::fleet::Replica;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::PackStats;
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_model::{ByteSize, Millis, Timestamp};
 
@@ -19,6 +20,10 @@ use crate::replicas::{ReplicaMeasurement, WriteOutcome, record};
 use crate::{Database, repositories};
 
 const LEASE: Duration = Duration::from_mins(1);
+
+async fn closed_epoch(db: &Database, id: RepositoryId) -> Option<i64> {
+    repositories::state(db, id, &[]).await.unwrap().map(|state| state.fence)
+}
 
 fn commands() -> Vec<RefCommand> {
     vec![RefCommand { name: RefName(b"refs/heads/\xff".to_vec()), old: None, new: None }]
@@ -237,7 +242,7 @@ on_each_engine! {
         assert_eq!(open.participants.voters, on);
         assert_eq!(open.participants.followers.len(), 0);
         assert_eq!(
-            pushes::closed_epoch(db, id).await.unwrap(),
+            closed_epoch(db, id).await,
             Some(0),
             "the push's epoch is still open"
         );
@@ -259,7 +264,7 @@ on_each_engine! {
         assert_eq!(healthy.bytes, ByteSize::new(500));
         assert!(replica(db, id, on[2]).await.out_of_sync_since.is_some());
         assert_eq!(pushes::was_committed(db, open.id).await.unwrap(), Some(true));
-        assert_eq!(pushes::closed_epoch(db, id).await.unwrap(), Some(1));
+        assert_eq!(closed_epoch(db, id).await, Some(1));
         assert!(
             !pushes::renew(db, open.id, 1, LEASE).await.unwrap(),
             "a closed push cannot be renewed"
@@ -298,14 +303,31 @@ on_each_engine! {
         assert_eq!(pushed(3_300_001).await, (3_300_001, 3_300_001), "small steps add up");
         assert_eq!(pushed(3_000_000).await, (3_000_000, 3_000_000), "decreases are written too");
         assert_eq!(pushed(0).await, (3_000_000, 3_000_000), "not measured");
-        while version(db, id).await < 20 {
-            assert_eq!(pushed(3_000_001).await, (3_000_001, 3_000_000));
+    }
+
+    async fn pack_statistics_change_only_when_reported(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        let push = async |sizes: pushes::ReplicaSizes| {
+            let open = opened(db, id, version(db, id).await, &on).await;
+            let new = test_checksum(2);
+            assert!(pushes::commit(db, closing(id, &open), &new, &on, sizes).await.unwrap());
+        };
+        let most_packs = "SELECT max(packs) FROM replicas";
+        let before = query_i64(db, most_packs).await;
+        for _ in 0..22 {
+            push(ByteSize::new(3_000_000).into()).await;
         }
-        assert_eq!(
-            pushed(3_000_002).await,
-            (3_000_002, 3_000_002),
-            "written together with the pack count"
-        );
+        assert_eq!(query_i64(db, most_packs).await, before);
+
+        let unpacked_bytes = ByteSize::gib(5);
+        let stats = PackStats { packs: 3, loose: 4, indexed: true, unpacked_bytes };
+        let largest = ByteSize::new(3_000_002);
+        push(pushes::ReplicaSizes { largest, pack_stats: vec![(on[1], stats)] }).await;
+        let reported = "SELECT count(*) FROM replicas \
+                        WHERE packs = 3 AND loose = 4 AND indexed AND unpacked_bytes = 5368709120";
+        assert_eq!(query_i64(db, reported).await, 1);
+        assert_eq!(replica(db, id, on[1]).await.bytes, largest, "written with the statistics");
     }
 
     async fn only_one_push_is_open_at_current_version(db) {
@@ -492,7 +514,7 @@ on_each_engine! {
         );
         assert!(!pushes::abort(db, closing(id, &open), &[]).await.unwrap());
         assert_eq!(
-            pushes::closed_epoch(db, id).await.unwrap(),
+            closed_epoch(db, id).await,
             Some(1),
             "the original epoch is closed"
         );

@@ -82,7 +82,8 @@ on_each_engine! {
         for epoch in [4, 6] {
             let bad = [measured(on[0], Some(test_checksum(9)))];
             assert_eq!(record(db, id, 1, epoch, &bad).await.unwrap(), WriteOutcome::StaleEpoch);
-            assert_eq!(begin_copy(db, id, on[2], epoch).await.unwrap(), WriteOutcome::StaleEpoch);
+            let begun = begin_copy(db, id, on[2], None, epoch).await.unwrap();
+            assert_eq!(begun, WriteOutcome::StaleEpoch);
             assert_eq!(
                 finish_copy(db, id, 1, epoch, &bad[0]).await.unwrap(),
                 WriteOutcome::StaleEpoch
@@ -136,7 +137,12 @@ on_each_engine! {
         let verified = |on, generation| ReplicaMeasurement {
             verified_generation: Some(generation),
             bytes: Some(ByteSize::new(500)),
-            pack_stats: Some(PackStats { packs: 2, loose: 3, indexed: true }),
+            pack_stats: Some(PackStats {
+                packs: 2,
+                loose: 3,
+                indexed: true,
+                unpacked_bytes: ByteSize::new(40),
+            }),
             ..measured(on, Some(test_checksum(1)))
         };
         let both = [verified(on[0], 6), verified(on[1], 7)];
@@ -150,6 +156,7 @@ on_each_engine! {
             query_i64(db, "SELECT count(*) FROM replicas WHERE packs = 2 AND loose = 3").await,
             2
         );
+        assert_eq!(query_i64(db, "SELECT min(unpacked_bytes) FROM replicas").await, 40);
         assert!(replica(db, id, on[0]).await.verified_at > Some(Timestamp::from_millis(1)));
         assert_eq!(reloaded(db, "r").await.bytes, ByteSize::new(500));
     }
@@ -162,9 +169,10 @@ on_each_engine! {
             3,
             "the voter count rises only with the new replica"
         );
-        assert_eq!(begin_copy(db, id, on[3], 0).await.unwrap(), WriteOutcome::Written);
-        assert_eq!(begin_copy(db, id, on[3], 0).await.unwrap(), WriteOutcome::Written);
-        assert!(matches!(begin_copy(db, id, on[0], 0).await, Err(DatabaseError::Rejected(_))));
+        assert_eq!(begin_copy(db, id, on[3], None, 0).await.unwrap(), WriteOutcome::Written);
+        assert_eq!(begin_copy(db, id, on[3], None, 0).await.unwrap(), WriteOutcome::Written);
+        let onto_live = begin_copy(db, id, on[0], None, 0).await;
+        assert!(matches!(onto_live, Err(DatabaseError::Rejected(_))));
         record(db, id, 1, 0, &[measured(on[3], Some(test_checksum(1)))]).await.unwrap();
         let creating = replica(db, id, on[3]).await;
         assert_eq!(creating.state, ReplicaState::Creating);
@@ -181,7 +189,7 @@ on_each_engine! {
             WriteOutcome::RepositoryChanged,
             "the replica was abandoned"
         );
-        begin_copy(db, id, on[3], 0).await.unwrap();
+        begin_copy(db, id, on[3], None, 0).await.unwrap();
         assert_eq!(
             finish_copy(db, id, 2, 0, &complete).await.unwrap(),
             WriteOutcome::RepositoryChanged
@@ -226,7 +234,7 @@ on_each_engine! {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 2, &on[..2]).await.id;
         repositories::set_replication_factor(db, id, 3).await.unwrap();
-        begin_copy(db, id, on[2], 0).await.unwrap();
+        begin_copy(db, id, on[2], None, 0).await.unwrap();
         finish_copy(db, id, 1, 0, &measured(on[2], Some(test_checksum(7)))).await.unwrap();
         let live = replica(db, id, on[2]).await;
         assert_eq!(live.state, ReplicaState::Live);

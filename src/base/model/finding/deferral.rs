@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-use crate::humanize::{format_count, format_duration, format_size_pair};
+use crate::humanize::{format_count, format_duration, format_size, format_size_pair};
 use crate::{ByteSize, Millis, Timestamp};
 
 /// Eligible work that makes no progress for this long is stalled.
@@ -40,6 +40,13 @@ pub enum Deferral {
         rack: String,
         /// The limit that was reached.
         limit: u32,
+    },
+    /// The attempts in flight leave too little of the repair's `bytes_per_fileserver`.
+    BytesAtLimit {
+        /// Where the limit applies, such as `fileserver fs-07`, `rack a` or `repair spread`.
+        scope: String,
+        /// The limit in that scope.
+        limit: ByteSize,
     },
     /// The fleet has reached its concurrency limit or its limit on starts per minute.
     FleetAtLimit {
@@ -181,6 +188,7 @@ impl Deferral {
                 | Self::RepairAtLimit { .. }
                 | Self::FileserverAtLimit { .. }
                 | Self::RackAtLimit { .. }
+                | Self::BytesAtLimit { .. }
                 | Self::FleetAtLimit { .. }
                 | Self::CoolingDown { .. }
                 | Self::AwaitingConfirmation { .. }
@@ -221,6 +229,9 @@ impl std::fmt::Display for Deferral {
             }
             Self::RackAtLimit { rack, limit } => {
                 write!(f, "rack {rack} is at its limit of {}", format_count(*limit, "attempt"))
+            }
+            Self::BytesAtLimit { scope, limit } => {
+                write!(f, "{scope} is at its limit of {} in flight", format_size(*limit))
             }
             Self::FleetAtLimit { limit } => {
                 write!(f, "the fleet is at its limit of {}", format_count(*limit, "attempt"))

@@ -21,7 +21,7 @@ use super::{
     TrustedComponents, VerifyResponse, scope,
 };
 use crate::contents::{ContentsPage, EpochsResponse, RemovalMarker};
-use crate::grant::Action;
+use crate::grant::{Action, Endpoint};
 use crate::id::RepositoryId;
 use crate::traffic::{QuotaOverride, TrafficMinute};
 
@@ -33,6 +33,22 @@ const MAX_FAILURE_REPORT_BYTES: usize = 1024;
 const MAX_COMMANDS_BYTES: usize = 64 * 1024 * 1024;
 /// Fits a million long ref names.
 const MAX_IMPORT_REFS_BYTES: usize = 512 * 1024 * 1024;
+
+/// Carries many [batchable](Route::is_batchable) calls in one `POST`, in the format of
+/// [`batch`](super::batch). The agent runs them concurrently, and a disconnect cancels them all.
+///
+/// It is not a [`Call`], because it has no grant: each member has its own. The agent reads a batch
+/// only from a peer whose key it trusts.
+#[derive(Debug)]
+pub struct Batch;
+
+impl Batch {
+    pub const PATH: &str = "/v1/batch";
+
+    pub fn url(agent: &Endpoint) -> String {
+        format!("{}{}", agent.url.trim_end_matches('/'), Self::PATH)
+    }
+}
 
 // Status and configuration
 
@@ -169,6 +185,7 @@ pub struct ComputeChecksum;
 
 impl Call for ComputeChecksum {
     const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/checksum", Action::Verify)
+        .batchable()
         .retried()
         .timeout(Duration::from_mins(10));
     type Scope = RepositoryId;
@@ -227,8 +244,9 @@ impl Call for Prune {
 pub struct Replicate;
 
 impl Call for Replicate {
-    const ROUTE: Route =
-        Route::new(Post, "/v1/repositories/{id}/replicate", Action::Repair).long_grant();
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/replicate", Action::Repair)
+        .batchable()
+        .long_grant();
     type Scope = scope::Transfer;
     type Request = ReplicateRequest;
     type Response = Progress<CopyResponse>;
@@ -264,6 +282,7 @@ pub struct Quarantine;
 
 impl Call for Quarantine {
     const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/quarantine", Action::Repair)
+        .batchable()
         .timeout(DISK_SCAN_TIMEOUT);
     type Scope = scope::Epoch;
     type Request = QuarantineRequest;
@@ -475,6 +494,22 @@ impl Call for Inspect {
     type Scope = RepositoryId;
     type Request = InspectRequest;
     type Response = InspectResponse;
+}
+
+/// Responds with the refs and object files of a small replica, or with an empty body if the replica
+/// must be transferred with [`PinFiles`].
+///
+/// The body consists of parts, each preceded by its length in four big-endian bytes: the object
+/// format, the response of [`ListRefs`], and then the path and the contents of each file.
+#[derive(Debug)]
+pub struct ReadSmallReplica;
+
+impl Call for ReadSmallReplica {
+    const ROUTE: Route =
+        Route::new(Get, "/v1/repositories/{id}/small-replica", Action::Read).batchable();
+    type Scope = RepositoryId;
+    type Request = Empty;
+    type Response = Raw;
 }
 
 /// Lists a replica's object files and protects them from deletion during a transfer.

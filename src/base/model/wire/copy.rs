@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::PackStats;
 use crate::checksum::Checksum;
 use crate::fleet::ObjectFormat;
 use crate::id::RepositoryId;
@@ -34,6 +35,10 @@ pub struct ResyncRequest {
     /// follow a full check in the same attempt.
     #[serde(default)]
     pub incremental: bool,
+    /// The checksum that the replica had when it was last in sync. If it still has it and the agent
+    /// suspects no damage, it has only missed pushes, and is checked as with `incremental`.
+    #[serde(default)]
+    pub last_in_sync: Option<Checksum>,
 }
 
 /// Rebuilds a replica from the valid objects of several corrupt replicas.
@@ -68,6 +73,7 @@ pub struct CopyResponse {
     pub moved: ByteSize,
     /// Bytes on disk.
     pub bytes: ByteSize,
+    pub pack_stats: PackStats,
     /// Number of refs created, updated or deleted.
     pub refs_changed: i64,
     /// Whether the replica was quarantined and rebuilt.
@@ -87,7 +93,8 @@ pub struct Manifest {
     pub until: Timestamp,
     /// Hash algorithm of the object IDs.
     pub object_format: ObjectFormat,
-    /// Packs, pack indexes, loose objects and the other allow-listed files. Excludes `shallow`.
+    /// The commit-graph and multi-pack index, which are not pinned, and then the packs with their
+    /// related files and the loose objects. Excludes `shallow`.
     pub files: Vec<ManifestFile>,
 }
 

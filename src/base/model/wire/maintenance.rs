@@ -32,12 +32,7 @@ pub struct VerifyResponse {
     pub journal_version: i64,
     /// Bytes on disk.
     pub bytes: ByteSize,
-    pub packs: i64,
-    /// Number of loose objects.
-    pub loose: i64,
-    /// Whether the replica has a bitmap and a commit-graph.
-    #[serde(default)]
-    pub indexed: bool,
+    pub pack_stats: PackStats,
     /// The inventory generation whose change flag this verification clears.
     pub generation: i64,
     /// Whether every object was checked. If so, `problem` is corruption that only a rebuild can
@@ -51,11 +46,7 @@ pub struct VerifyResponse {
 pub struct RepackResponse {
     /// Bytes on disk.
     pub bytes: ByteSize,
-    pub packs: i64,
-    /// Number of loose objects.
-    pub loose: i64,
-    /// Whether the replica has a bitmap and a commit-graph.
-    pub indexed: bool,
+    pub pack_stats: PackStats,
     pub message: String,
 }
 
@@ -76,4 +67,18 @@ pub struct PruneResponse {
     pub quarantined: usize,
     /// Whether the fileserver has a replica although the database has none. It is left unchanged.
     pub orphan: bool,
+}
+
+/// How a replica's objects are stored, which decides when it is repacked.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PackStats {
+    /// Number of pack files.
+    pub packs: i64,
+    /// Number of loose objects.
+    pub loose: i64,
+    /// Whether the replica has a bitmap and a commit-graph, or no objects that they would cover.
+    pub indexed: bool,
+    /// Bytes of the packs and loose objects that were added to the main pack: the one with a
+    /// bitmap, or else the largest. Cruft packs and packs that await deletion do not count.
+    pub unpacked_bytes: ByteSize,
 }

@@ -6,6 +6,7 @@
 //! repository and holds git's ref transaction open, and finish commits or aborts it. A fence
 //! cancels any of these phases.
 
+use super::PackStats;
 use crate::ByteSize;
 use crate::checksum::{Checksum, RefTarget};
 use crate::client::Client;
@@ -216,6 +217,10 @@ pub struct FinishResponse {
     pub checksum: Checksum,
     /// The replica's size on disk.
     pub bytes: ByteSize,
+    /// Present after a large push, and otherwise only at some versions, because measuring and
+    /// recording it after every push would be costly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pack_stats: Option<PackStats>,
 }
 
 /// Cancels running pushes up to an epoch and rejects them from now on.

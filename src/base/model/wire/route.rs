@@ -53,6 +53,9 @@ pub struct Route {
     pub is_retried: bool,
     /// Whether the grant lasts for hours, as a transfer needs, instead of a minute.
     pub has_long_grant: bool,
+    /// Whether the call may be a member of a [`Batch`](super::calls::Batch). Its request must be
+    /// small, and its response bounded.
+    pub is_batchable: bool,
     /// How long the client waits for a JSON or empty response, unless its caller sets the time.
     pub timeout: Duration,
     /// The largest JSON request that the agent reads.
@@ -67,6 +70,7 @@ impl Route {
             action,
             is_retried: false,
             has_long_grant: false,
+            is_batchable: false,
             timeout: Duration::from_secs(30),
             max_request_bytes: 8 * 1024 * 1024,
         }
@@ -78,6 +82,10 @@ impl Route {
 
     pub(super) const fn long_grant(self) -> Self {
         Self { has_long_grant: true, ..self }
+    }
+
+    pub(super) const fn batchable(self) -> Self {
+        Self { is_batchable: true, ..self }
     }
 
     pub(super) const fn timeout(self, timeout: Duration) -> Self {

@@ -438,8 +438,11 @@ async fn quarantined(
     admin: &Admin,
     id: RepositoryId,
 ) -> Result<Vec<QuarantinedReplicaDetails>, AdminError> {
-    let fleet = fileservers_by_id(admin).await?;
     let rows = quarantine::for_repositories(&admin.db, &[id]).await?;
+    if rows.is_empty() {
+        return Ok(Vec::new());
+    }
+    let fleet = fileservers_by_id(admin).await?;
     let replicas = rows.into_iter().map(|row| QuarantinedReplicaDetails {
         fileserver: fleet
             .get(&row.fileserver_id)

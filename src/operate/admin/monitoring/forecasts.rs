@@ -25,10 +25,15 @@ const SAMPLE_SIZE: i64 = 200;
 /// A goal may close no finding for this long without being considered stalled.
 const MIN_IDLE_TIME: Duration = Duration::from_mins(1);
 
+/// How long a goal whose estimate has run out may close no finding before it has no estimate.
+const MAX_OVERDUE_TIME: Duration = Duration::from_secs(10);
+
 /// A goal's forecast with the facts that also apply to drains.
 #[derive(Debug)]
 pub(crate) struct Outlook {
     pub(crate) forecast: GoalForecast,
+    /// Its findings at the last evaluation.
+    pub(crate) left: i64,
     /// Whether its repair adds or removes the replicas that a drain waits for.
     pub(crate) serves_drains: bool,
     /// Whether the goal is in observe mode. Its findings are then not part of the backlog.
@@ -90,19 +95,25 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
         let start_limit = limited_repair.and_then(|repair| starts_per_minute(repair, &limits));
         let measured = measure(&samples, now).filter(|_| blocked.is_none());
         let left = samples.last().map_or(0, |last| last.left);
-        let estimate = match (measured, start_limit) {
-            (Some(measured), Some(limit)) => Some(measured.limited(left, limit)),
-            _ => measured,
-        };
-
         let deferral = trend::top_deferral(db, &name).await?;
-        // Faster attempts would not help findings that wait for the next minute's starts.
         let waits_for_starts =
             matches!(deferral, Some(Deferral::RepairAtLimit { per_minute: true, .. }));
+        let idle = idle_time(&samples, now).unwrap_or_default();
+        let estimate = measured.and_then(|measured| {
+            let limited = match start_limit {
+                Some(limit) if waits_for_starts => in_bursts(measured, left, limit, idle),
+                Some(limit) => measured.limited(left, limit),
+                None => measured,
+            };
+            unless_overdue(limited, idle)
+        });
+
+        // Faster attempts would not help findings that wait for the next minute's starts.
         let throughput_limit =
             throughput_limits.remove(&name).filter(|_| !waits_for_starts && blocked.is_none());
         let bottleneck = throughput_limit.clone().or_else(|| limit_name(deferral.as_ref()?));
         outlooks.push(Outlook {
+            left,
             serves_drains: repair.is_some_and(serves_drains),
             is_observed,
             throughput_limit,
@@ -136,11 +147,35 @@ fn measure(samples: &[BacklogSample], now: Timestamp) -> Option<Forecast> {
         [.., before, last] => last.at.since(before.at),
         _ => Duration::ZERO,
     };
-    let last_progress = samples.iter().rfind(|sample| sample.completed > 0)?;
     let estimate = forecast(samples, now, interval)?;
     // Progress shows only in the next sample, so allow for one more interval.
     let max_idle = estimate.remaining.clamp(MIN_IDLE_TIME, STALLED_AFTER) + interval;
-    (now.since(last_progress.at) <= max_idle).then_some(estimate)
+    (idle_time(samples, now)? <= max_idle).then_some(estimate)
+}
+
+/// Returns the time since a finding last closed, if one has.
+fn idle_time(samples: &[BacklogSample], now: Timestamp) -> Option<Duration> {
+    samples.iter().rfind(|sample| sample.completed > 0).map(|sample| now.since(sample.at))
+}
+
+/// Forecasts `left` findings whose repair has used up its starts. They start in bursts of
+/// `per_minute`, each a minute after the one before, and the last burst ended `idle` ago.
+fn in_bursts(measured: Forecast, left: i64, per_minute: i64, idle: Duration) -> Forecast {
+    let bursts = left.unsigned_abs().div_ceil(per_minute.unsigned_abs().max(1));
+    let remaining = Duration::from_secs(bursts.saturating_mul(60)).saturating_sub(idle);
+    Forecast {
+        remaining: remaining.max(measured.remaining),
+        per_hour: measured.per_hour.min(per_minute.saturating_mul(60)),
+    }
+}
+
+/// Corrects an estimate that has run out although findings are left. Those are slower than the
+/// ones before, so they are given as long again as they have taken, and soon no estimate at all.
+fn unless_overdue(estimate: Forecast, idle: Duration) -> Option<Forecast> {
+    if estimate.seconds() > 0 {
+        return Some(estimate);
+    }
+    (idle <= MAX_OVERDUE_TIME).then_some(Forecast { remaining: idle, ..estimate })
 }
 
 /// Returns why a goal will not be met at its past rate, given some of its findings.
@@ -194,6 +229,7 @@ fn limit_name(deferral: &Deferral) -> Option<String> {
     Some(match deferral {
         Deferral::FileserverAtLimit { fileserver, .. } => format!("per_fileserver on {fileserver}"),
         Deferral::RackAtLimit { rack, .. } => format!("per_rack on {rack}"),
+        Deferral::BytesAtLimit { scope, .. } => format!("bytes_per_fileserver on {scope}"),
         Deferral::FleetAtLimit { .. } => "fleet.in_flight".to_owned(),
         Deferral::RepairAtLimit { repair, per_minute: false, .. } => format!("{repair}.in_flight"),
         Deferral::RepairAtLimit { repair, per_minute: true, .. } => {
@@ -232,6 +268,27 @@ mod tests {
     }
 
     #[test]
+    fn wait_for_starts_counts_down() {
+        let measured = Forecast { remaining: Duration::from_secs(2), per_hour: 18_000 };
+        let waiting = |left, idle| in_bursts(measured, left, 30, Duration::from_secs(idle));
+        assert_eq!(waiting(10, 5), Forecast { remaining: Duration::from_secs(55), per_hour: 1800 });
+        assert_eq!(waiting(10, 40).seconds(), 20);
+        assert_eq!(waiting(31, 5).seconds(), 115);
+        assert_eq!(waiting(10, 60).seconds(), 2);
+    }
+
+    #[test]
+    fn overdue_goal_loses_its_forecast() {
+        let seconds = |remaining, idle| {
+            let estimate = Forecast { remaining: Duration::from_secs(remaining), per_hour: 1 };
+            unless_overdue(estimate, Duration::from_secs(idle)).map(Forecast::seconds)
+        };
+        assert_eq!(seconds(20, 40), Some(20));
+        assert_eq!(seconds(0, 7), Some(7));
+        assert_eq!(seconds(0, 11), None);
+    }
+
+    #[test]
     fn names_bottleneck_limit_and_location() {
         let at =
             |per_minute| Deferral::RepairAtLimit { repair: "resync".into(), limit: 4, per_minute };
@@ -239,6 +296,9 @@ mod tests {
         assert_eq!(limit_name(&at_limit).as_deref(), Some("per_fileserver on fs-07"));
         assert_eq!(limit_name(&at(false)).as_deref(), Some("resync.in_flight"));
         assert_eq!(limit_name(&at(true)).as_deref(), Some("resync.starts_per_minute"));
+        let limit = trued_model::ByteSize::mib(320);
+        let bytes = Deferral::BytesAtLimit { scope: "rack a".into(), limit };
+        assert_eq!(limit_name(&bytes).as_deref(), Some("bytes_per_fileserver on rack a"));
         assert_eq!(limit_name(&Deferral::NoSource), None);
         let all = [at_limit.clone(), at(true), Deferral::NoSource, at_limit];
         assert_eq!(bottleneck_limit(all.iter()).as_deref(), Some("per_fileserver on fs-07"));

@@ -7,9 +7,10 @@ use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use trued_git::{Git, RunningGit, refs};
+use trued_git::{Git, RunningGit, connectivity, refs};
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
@@ -26,6 +27,10 @@ const MAX_REF_LISTING_BYTES: usize = 512 << 20;
 /// `for-each-ref` format for the text form of refs. Preserves symbolic refs.
 const REF_FORMAT: &str =
     "--format=%(if)%(symref)%(then)ref:%(symref)%(else)%(objectname)%(end) %(refname)";
+/// How every version of a Git LFS pointer starts.
+const LFS_POINTER_PREFIX: &[u8] = b"version https://";
+/// Bytes that are decoded in search of a pointer, without giving up the thread.
+const MAX_INFLATED: ByteSize = ByteSize::mib(2);
 
 /// Runs git on source repositories, with an empty hooks directory.
 #[derive(Debug)]
@@ -94,6 +99,8 @@ pub struct ImportSource {
     /// Whether refs are stored in reftable format, which only git can read.
     uses_reftable: bool,
     bytes: ByteSize,
+    /// The pack that was sent, if it was small.
+    pub(super) small_pack: OnceLock<Vec<u8>>,
 }
 
 impl ImportSource {
@@ -104,11 +111,26 @@ impl ImportSource {
     /// or not a repository.
     pub async fn open(runner: &SourceGit, path: &Path) -> anyhow::Result<Self> {
         let directory = git_directory(path)?;
-        check_full_history(&directory)?;
-        let format = object_format(&runner.git, &directory).await?;
+        let config = fs::read_to_string(directory.join("config")).unwrap_or_default();
+        let config = config.to_lowercase();
+        check_full_history(&directory, &config)?;
+        let format = if has_original_format(&config) {
+            ObjectFormat::Sha1
+        } else {
+            object_format(&runner.git, &directory).await?
+        };
         let bytes = tree_size(&directory.join("objects"), MAX_OBJECTS_DEPTH);
         let uses_reftable = directory.join("reftable").exists();
-        Ok(Self { git: runner.git.clone(), directory, format, uses_reftable, bytes })
+        let git = runner.git.clone();
+        Ok(Self { git, directory, format, uses_reftable, bytes, small_pack: OnceLock::new() })
+    }
+
+    /// Returns `false` if the pack that was sent plainly contains no Git LFS pointer.
+    pub fn may_use_lfs(&self) -> bool {
+        self.small_pack.get().is_none_or(|pack| {
+            connectivity::has_blob_with_prefix(pack, LFS_POINTER_PREFIX, self.format, MAX_INFLATED)
+                .unwrap_or(true)
+        })
     }
 
     /// Size of the objects on disk, which approximates the size of a replica.
@@ -208,15 +230,20 @@ fn git_directory(path: &Path) -> anyhow::Result<PathBuf> {
     fs::canonicalize(&directory).with_context(|| format!("resolving {}", directory.display()))
 }
 
-/// Rejects shallow and partial clones.
-fn check_full_history(directory: &Path) -> Result<(), AdminError> {
+/// Whether a lowercase `config` states format 0 without extensions, which always uses SHA-1.
+fn has_original_format(config: &str) -> bool {
+    let versions = config.lines().filter(|line| line.contains("repositoryformatversion"));
+    versions.map(str::trim).eq(["repositoryformatversion = 0"]) && !config.contains("extensions")
+}
+
+/// Rejects shallow and partial clones. `config` is in lowercase.
+fn check_full_history(directory: &Path, config: &str) -> Result<(), AdminError> {
     if fs::metadata(directory.join("shallow")).is_ok_and(|file| file.len() > 0) {
         return Err(AdminError::failed(
             "the repository is shallow; run `git fetch --unshallow` to fetch its full history",
         ));
     }
 
-    let config = fs::read_to_string(directory.join("config")).unwrap_or_default().to_lowercase();
     if has_promisor_pack(directory)
         || config.contains("partialclone")
         || config.contains("promisor")

@@ -11,6 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use trued_api_types::{ImportPlan, ImportTarget};
+use trued_model::attempt::SMALL_REPOSITORY;
 use trued_model::wire::RpcErrorCode;
 use trued_rpc::{CallError, Importer};
 
@@ -174,18 +175,26 @@ async fn pump(
     let copying = async {
         let Some(mut stdout) = stdout else { return anyhow::Ok(true) };
         let mut sent = 0_u64;
+        let mut small_pack = Vec::new();
         loop {
             let mut chunk = vec![0; CHUNK_SIZE];
             let count = stdout.read(&mut chunk).await?;
+            sent += count as u64;
+            let is_small = sent <= SMALL_REPOSITORY.as_u64();
             if count == 0 {
+                if is_small {
+                    source.small_pack.get_or_init(|| small_pack);
+                }
                 return Ok(true);
             }
             chunk.truncate(count);
+            if is_small {
+                small_pack.extend_from_slice(&chunk);
+            }
             if !broadcast(&Bytes::from(chunk), senders, progress).await {
                 // This is not a source error. The agents' responses report any failure.
                 return Ok(false);
             }
-            sent += count as u64;
             progress.set_sent(sent);
         }
     };

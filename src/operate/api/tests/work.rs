@@ -27,22 +27,22 @@ async fn limit_override_is_range_checked() {
             rows.into_iter().find(|row| row["name"] == "re-replicate.per_fileserver").unwrap();
         (item["value"].as_i64().unwrap(), item["owner"].as_str().unwrap().to_owned())
     };
-    assert_eq!(effective().await, (4, "file".to_owned()));
+    assert_eq!(effective().await, (128, "file".to_owned()));
     let (status, problem) = set(Some("100000000")).await;
     assert_eq!(status, StatusCode::BAD_REQUEST);
     assert_eq!(problem["code"].as_str(), Some("bad-request"));
-    let message = "re-replicate.per_fileserver: 100000000 is not within 1 to 1000; keeping 4";
+    let message = "re-replicate.per_fileserver: 100000000 is not within 1 to 1000; keeping 128";
     assert_eq!(problem["message"], message);
-    assert_eq!(effective().await, (4, "file".to_owned()));
+    assert_eq!(effective().await, (128, "file".to_owned()));
     let (status, changed) = set(Some("9")).await;
     assert_eq!(status, StatusCode::OK);
     assert_eq!(changed["changed"].as_bool(), Some(true));
-    assert_eq!(changed["message"], "re-replicate.per_fileserver is 9 (run time); it was 4");
+    assert_eq!(changed["message"], "re-replicate.per_fileserver is 9 (run time); it was 128");
     assert_eq!(effective().await, (9, "run time".to_owned()));
     let (_, row) = fixture.send("GET", "/api/v1/repairs/re-replicate", None).await;
     assert_eq!(row["limits"][1]["value"], 9);
     set(None).await;
-    assert_eq!(effective().await, (4, "file".to_owned()));
+    assert_eq!(effective().await, (128, "file".to_owned()));
     let payload = json!({ "value": "1", "reason": " " });
     assert_eq!(fixture.send("PUT", path, Some(payload)).await.0, StatusCode::BAD_REQUEST);
     let payload = json!({ "value": "1", "reason": "x" });

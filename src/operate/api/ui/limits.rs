@@ -27,11 +27,12 @@ pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
     page(&LimitsPage { layout: PageLayout::new("/limits", &user), limits })
 }
 
-/// Formats a limit's value. Bandwidth is shown as a size per second, where zero means unlimited.
+/// Formats a limit's value. For sizes and bandwidths, zero means unlimited.
 fn format_value(limit: &LimitDetails) -> String {
-    match (limit.name.ends_with(".bytes_per_second"), limit.value) {
+    let unit = if limit.name.ends_with("_per_second") { "/s" } else { "" };
+    match (limit.name.contains(".bytes_"), limit.value) {
         (true, 0) => "unlimited".to_owned(),
-        (true, bytes) => format!("{}/s", format_size(ByteSize::from_i64(bytes))),
+        (true, bytes) => format!("{}{unit}", format_size(ByteSize::from_i64(bytes))),
         (false, value) => format_number(value),
     }
 }

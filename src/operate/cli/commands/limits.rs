@@ -25,19 +25,19 @@ pub enum LimitSubcommand {
     Show,
     /// Override a limit at run time. It applies within seconds and lasts until it is unset.
     #[command(after_help = examples(&[
-        "trued limits set re-replicate.per_fileserver 8 --reason 'off-peak hours'",
+        "trued limits set re-replicate.per_fileserver 8 --reason 'slow disks'",
     ]))]
     Set {
         /// `REPAIR.KEY` as written in the repair file, or `fleet.in_flight`.
         name: String,
-        /// A number. `bytes_per_second` also accepts a size such as 20MiB.
+        /// A number. A limit in bytes also accepts a size such as 20MiB.
         value: String,
         #[command(flatten)]
         change: ChangeArgs,
     },
     /// Remove an override and restore the value from the file.
     #[command(after_help = examples(&[
-        "trued limits unset re-replicate.per_fileserver --reason 'peak hours'",
+        "trued limits unset re-replicate.per_fileserver --reason 'disks replaced'",
     ]))]
     Unset {
         /// `REPAIR.KEY`, or `fleet.in_flight`.
@@ -98,12 +98,12 @@ fn table_row(row: &LimitDetails, now: Timestamp) -> Vec<String> {
     ]
 }
 
-/// Formats a limit, using size units for byte rates.
+/// Formats a limit, using size units for bytes.
 fn format_value(row: &LimitDetails, value: i64) -> String {
     match value {
         0 => "no limit".to_owned(),
-        rate if row.name.ends_with(".bytes_per_second") => {
-            output::format_rounded_size(ByteSize::from_i64(rate))
+        bytes if row.name.contains(".bytes_") => {
+            output::format_rounded_size(ByteSize::from_i64(bytes))
         }
         number => number.to_string(),
     }

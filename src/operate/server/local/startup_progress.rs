@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 use trued_db::{Database, components};
 use trued_model::Timestamp;
-use trued_model::fleet::{Fileserver, Health};
+use trued_model::fleet::{Fileserver, Health, Intent};
 
 use super::fleet::LocalFileserver;
 use crate::error::format_chain;
@@ -127,7 +127,11 @@ pub fn offline_fileservers<'a>(
 ) -> Vec<&'a str> {
     let seen_since_start = |server: &Fileserver| server.seen_at.is_some_and(|at| at >= started_at);
     let is_online = |server: &Fileserver| {
-        server.health == Health::Online && server.counts_for_replication && seen_since_start(server)
+        // A fileserver that is leaving never counts for replication.
+        let is_leaving = matches!(server.intent, Intent::Evacuate | Intent::Retire);
+        server.health == Health::Online
+            && (server.counts_for_replication || is_leaving)
+            && seen_since_start(server)
     };
     let has_started = |member: &&LocalFileserver| {
         all.iter().any(|server| server.name == member.name && is_online(server))
@@ -197,6 +201,21 @@ mod tests {
         let started_at = Timestamp::from_millis(100);
         assert_eq!(offline_fileservers(&[seen(99)], &members, started_at), ["fs-01"]);
         assert!(offline_fileservers(&[seen(100)], &members, started_at).is_empty());
+    }
+
+    #[test]
+    fn evacuating_fileserver_is_online_without_counting() {
+        let name = "fs-01".to_owned();
+        let members =
+            [LocalFileserver { name, credentials: "key".into(), root: "root".into(), port: 1 }];
+        let now = Timestamp::from_millis(100);
+        let offline = |intent| {
+            let seen = Fileserver { seen_at: Some(now), ..fileserver(1, 1) };
+            let server = Fileserver { intent, counts_for_replication: false, ..seen };
+            offline_fileservers(&[server], &members, now).len()
+        };
+        assert_eq!(offline(Intent::Evacuate), 0);
+        assert_eq!(offline(Intent::Serve), 1, "its inventory has not been compared yet");
     }
 
     #[tokio::test]

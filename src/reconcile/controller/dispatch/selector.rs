@@ -18,7 +18,7 @@ use trued_planner::scheduler::DEPRIORITIZE_AFTER;
 const FILESERVER_QUEUE_READ: RangeInclusive<usize> = 8..=256;
 /// Findings read per queue in a shared priority class. Two thirds come from the head and the rest
 /// from beyond it.
-const SHARED_QUEUE_READ: RangeInclusive<usize> = 18..=256;
+const SHARED_QUEUE_READ: RangeInclusive<usize> = 18..=512;
 /// Maximum competing findings read for subjects with ineffective attempts.
 const MAX_COMPETING: i64 = 1_000;
 

@@ -12,6 +12,7 @@ use trued_model::simulation::{
     DiskChange, GoalConflict, MAX_LISTED_SUBJECTS, SimulationReport, SubjectGroup,
 };
 use trued_model::{ByteSize, Millis, Timestamp};
+use trued_planner::file::LimitScope;
 use trued_planner::limits::FLEET_IN_FLIGHT;
 use trued_revisions::Definitions;
 
@@ -21,6 +22,8 @@ use super::sample::scale;
 use super::world::{Blocked, Outcome, scale_signed};
 
 type Names = BTreeMap<RepositoryId, String>;
+/// Where a limit applies, with the ID of the fileserver or rack.
+type Place = (LimitScope, i64);
 
 pub(super) fn difference(
     before: &Outcome,
@@ -155,11 +158,11 @@ fn tightest_limit(actions: &[&Action], outcome: &Outcome) -> Option<Bound> {
     let racks: BTreeMap<_, _> =
         outcome.fileservers.iter().map(|server| (server.id, server.rack_id.0)).collect();
     // Microseconds by limit and by the fileserver or rack that it applies to.
-    let mut times: BTreeMap<(String, i64), u64> = BTreeMap::new();
-    let mut occupy = |limit: String, scope: i64, work: Duration, slots: u32, weight: u64| {
+    let mut times: BTreeMap<(String, Place), u64> = BTreeMap::new();
+    let mut occupy = |limit: String, place: Place, work: Duration, slots: u32, weight: u64| {
         let share = work.checked_div(slots).unwrap_or_default();
         let share = u64::try_from(share.as_micros()).unwrap_or(u64::MAX);
-        let total = times.entry((limit, scope)).or_default();
+        let total = times.entry((limit, place)).or_default();
         *total = total.saturating_add(scale(share, weight));
     };
     let mut throttled = BTreeSet::new();
@@ -168,15 +171,24 @@ fn tightest_limit(actions: &[&Action], outcome: &Outcome) -> Option<Bound> {
         let throttle = &repair.throttle;
         let limit = |key: &str| format!("{}.{key}", repair.name);
         let minute = Duration::from_mins(1);
-        occupy(FLEET_IN_FLIGHT.to_owned(), 0, *took, outcome.fleet_in_flight, *weight);
-        occupy(limit("in_flight"), 0, *took, throttle.in_flight, *weight);
-        occupy(limit("starts_per_minute"), 0, minute, throttle.starts_per_minute, *weight);
-        let ends = [attempt.plan.source_id, attempt.plan.destination_id];
-        for id in ends.iter().flatten() {
-            occupy(limit("per_fileserver"), id.0, *took, throttle.per_fileserver, *weight);
+        let fleet = (LimitScope::Fleet, 0);
+        occupy(FLEET_IN_FLIGHT.to_owned(), fleet, *took, outcome.fleet_in_flight, *weight);
+        occupy(limit("starts_per_minute"), fleet, minute, throttle.starts_per_minute, *weight);
+        let mut places = BTreeSet::from([fleet]);
+        for id in attempt.plan.source_id.into_iter().chain(attempt.plan.destination_id) {
+            places.insert((LimitScope::Fileserver, id.0));
+            places.extend(racks.get(&id).map(|rack| (LimitScope::Rack, *rack)));
         }
-        for rack in ends.iter().flatten().filter_map(|id| racks.get(id)).collect::<BTreeSet<_>>() {
-            occupy(limit("per_rack"), *rack, *took, throttle.per_rack, *weight);
+        for place in places {
+            let (key, slots) = match place.0 {
+                LimitScope::Fileserver => ("per_fileserver", throttle.per_fileserver),
+                LimitScope::Rack => ("per_rack", throttle.per_rack),
+                LimitScope::Fleet => ("in_flight", throttle.in_flight),
+            };
+            occupy(limit(key), place, *took, slots, *weight);
+            if let Some(slots) = throttle.byte_slots(place.0, attempt.plan.bytes) {
+                occupy(limit("bytes_per_fileserver"), place, *took, slots, *weight);
+            }
         }
         if *took > outcome.interval && attempt.plan.bytes_per_second > 0 {
             throttled.insert((*took, limit("bytes_per_second")));

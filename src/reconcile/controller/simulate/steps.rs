@@ -138,10 +138,8 @@ impl StepRun<'_> {
                 replicas::abandon_copy(db, id, replica.fileserver_id, epoch).await?;
             }
         }
-        written(replicas::begin_copy(db, id, target, epoch).await?)?;
-        if let Some(source) = self.attempt.plan.source_id {
-            maintenance::record_source(db, id, target, source).await?;
-        }
+        let source = self.attempt.plan.source_id;
+        written(replicas::begin_copy(db, id, target, source, epoch).await?)?;
         let measured = self.measurement(&repository);
         let version = repository.version;
         written(replicas::finish_move(db, id, version, epoch, &measured, leaving).await?)?;

@@ -281,6 +281,27 @@ async fn evacuation_replaces_and_removes_replicas() {
     assert!(report.deleted.is_empty());
 }
 
+#[test]
+fn tight_limits_shorten_each_attempt() {
+    let second = Duration::from_secs(1);
+    assert_eq!(super::world::overhead([128, 1_280, 1_000, 2_000], second), second);
+    assert_eq!(super::world::overhead([512, 1_280, 1_000, 2_000], second), second);
+    assert_eq!(super::world::overhead([64, 1_280, 1_000, 2_000], second), second / 2);
+    assert_eq!(super::world::overhead([128, 1_280, 1, 2_000], second).as_millis(), 300);
+}
+
+#[tokio::test]
+async fn large_repositories_are_limited_by_bytes() {
+    let fleet = fleet(4, 12).await;
+    fleet.fixture.execute("UPDATE repositories SET bytes = 1048576000").await;
+    let report =
+        fleet.what_if(Scenario { evacuate: names(&["fs-1"]), ..Scenario::default() }).await;
+    let limit = report.binding_limit.as_deref();
+    assert_eq!(limit, Some("re-replicate.bytes_per_fileserver"), "{report:#?}");
+    // Four transfers of ten seconds at a time, all to the same fileserver.
+    assert!(report.duration_ms.to_duration() >= Duration::from_secs(30), "{report:#?}");
+}
+
 #[tokio::test]
 async fn lost_rack_is_blocked_until_a_fileserver_is_added() {
     let fleet = fleet(3, 4).await;

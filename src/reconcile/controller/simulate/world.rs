@@ -36,6 +36,10 @@ use crate::{Controller, ControllerContext};
 
 /// Rate of a transfer that no bandwidth limit applies to.
 const ASSUMED_RATE: ByteSize = ByteSize::mib(100);
+/// Time from the start of a lone small attempt to the round that its end triggers, as measured.
+const TURNOVER: Duration = Duration::from_millis(300);
+/// Small attempts that a fileserver is assumed to complete per `dispatch.interval`.
+const FULL_BATCH: u32 = 128;
 /// Delays are skipped until this time. It is less than a day, so that no daily budget is renewed.
 const HORIZON: Duration = Duration::from_hours(22);
 /// Jumps of an idle clock. The first outlasts retries, and the second the usual grace periods.
@@ -49,6 +53,9 @@ const MAX_SHORT_WAITS: u32 = 100;
 const ROUNDS_PER_EVALUATION: u32 = 25;
 /// Rounds at one instant, which may be needed to get past findings that cannot start.
 const MAX_ROUNDS_AT_ONCE: u32 = 50;
+/// A round that starts this many attempts may have been limited by its own size. The dispatch loop
+/// would not wait for its interval then.
+const MANY_STARTS: usize = 50;
 /// Backoff of a finding that the simulation is done with.
 const NEVER: Duration = Duration::from_hours(24 * 365);
 const ACTOR: &str = "plan";
@@ -91,6 +98,9 @@ pub(super) struct World {
     pub(super) definitions: Arc<Definitions>,
     pub(super) weights: Weights,
     pub(super) now: Timestamp,
+    /// With the limits that operators have set.
+    repairs: RepairSet,
+    fleet_in_flight: u32,
     /// Simulated time, without the jumps over delays.
     worked: Duration,
     /// Whether the clock has made a longer jump than the one that outlasts retries.
@@ -165,12 +175,24 @@ impl World {
         let mut unapproved: BTreeSet<_> = tripped.map(|row| row.name).collect();
         unapproved.extend([START, PARTITIONED, REBUILT].map(str::to_owned));
         let now = db.now().await?;
+
+        let overrides = limits::all(db).await?;
+        let overrides: Vec<_> = overrides.into_iter().map(|row| (row.name, row.value)).collect();
+        let limits = LimitOverrides {
+            repairs: &definitions.repairs,
+            in_flight: context.settings.dispatch.in_flight,
+            overrides: &overrides,
+        };
+        let repairs = limits.repairs();
+        let fleet_in_flight = limits.fleet_in_flight();
         Ok(Self {
             scratch,
             context,
             definitions,
             weights: Weights::default(),
             now,
+            repairs,
+            fleet_in_flight,
             worked: Duration::ZERO,
             has_skipped_grace: false,
             dispatch: DispatchState::default(),
@@ -330,7 +352,9 @@ impl World {
         for _ in 0..MAX_ROUNDS_AT_ONCE {
             let round = Box::pin(dispatch::round(&self.context, &mut self.dispatch)).await?;
             let has_new_rule_results = self.dispatch.catch_up().await;
-            if !has_new_rule_results && (round.started > 0 || round.deferred == 0) {
+            let may_start_more =
+                round.started >= MANY_STARTS || (round.started == 0 && round.deferred > 0);
+            if !has_new_rule_results && !may_start_more {
                 break;
             }
         }
@@ -341,7 +365,13 @@ impl World {
         let mut outdated = BTreeSet::new();
         for attempt in claimed {
             if self.is_still_violated(&attempt).await {
-                let takes = transfer_time(&attempt).max(self.context.settings.dispatch.interval);
+                let interval = self.context.settings.dispatch.interval;
+                let minimum = self.repairs.get(&attempt.repair).map_or(interval, |repair| {
+                    let own = &repair.throttle;
+                    let fleet = self.fleet_in_flight;
+                    overhead([own.per_fileserver, own.per_rack, own.in_flight, fleet], interval)
+                });
+                let takes = transfer_time(&attempt).max(minimum);
                 self.running.push(Running { attempt, takes, ends_at: self.now + takes });
             } else {
                 self.end(&attempt, AttemptEvent::MarkStale, SHORT_WAIT).await?;
@@ -479,18 +509,10 @@ impl World {
             }
         }
 
-        let overrides = limits::all(self.database()).await?;
-        let overrides: Vec<_> = overrides.into_iter().map(|row| (row.name, row.value)).collect();
-        let settings = self.context.settings.dispatch;
-        let limits = LimitOverrides {
-            repairs: &self.definitions.repairs,
-            in_flight: settings.in_flight,
-            overrides: &overrides,
-        };
         Ok(Outcome {
-            repairs: limits.repairs(),
-            fleet_in_flight: limits.fleet_in_flight(),
-            interval: settings.interval,
+            repairs: self.repairs,
+            fleet_in_flight: self.fleet_in_flight,
+            interval: self.context.settings.dispatch.interval,
             ledger: self.ledger,
             blocked,
             approvals: self.approvals,
@@ -517,6 +539,15 @@ fn opponent(finding: &Finding) -> Option<&str> {
         _ => return None,
     };
     (other != finding.goal).then_some(other)
+}
+
+/// Returns the least time that an attempt takes under its concurrency limits. Concurrent attempts
+/// share a fileserver's CPU, so tighter limits make each one faster.
+///
+/// This depends on the limits rather than on the running attempts, because a sample has too few.
+pub(super) fn overhead(limits: [u32; 4], interval: Duration) -> Duration {
+    let together = limits.into_iter().filter(|limit| *limit > 0).fold(FULL_BATCH, u32::min);
+    (interval * together / FULL_BATCH).max(TURNOVER.min(interval))
 }
 
 fn transfer_time(attempt: &Attempt) -> Duration {

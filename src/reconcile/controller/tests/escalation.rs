@@ -64,6 +64,7 @@ async fn create_backlog(fixture: &mut ControllerFixture, open: i64, due: i64, ru
         let throttle = &mut definition.throttle;
         throttle.in_flight = running;
         throttle.per_fileserver = 100;
+        throttle.bytes_per_fileserver = ByteSize::ZERO;
         throttle.per_rack = 100;
         throttle.starts_per_minute = 1_000_000;
     }

@@ -3,26 +3,27 @@
 //! Opening a session costs many times more than the rest of an attempt. A recheck never waits for a
 //! batch to fill, and never gets the result of a query that started before its request. If a batch
 //! fails or is slow, each subject is rechecked individually. One subject therefore cannot affect
-//! others, and errors are those of [`GoalEvaluator::recheck`].
+//! others, and errors are those of [`GoalEvaluator::recheck`]. Only a few individual rechecks run
+//! at a time, because each needs a session.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 use trued_model::finding::Subject;
 
 use super::postgres::BackendHandle;
 use super::postgres::batch_recheck::{self, RecheckSession};
-use super::{GoalDatabase, GoalError, GoalEvaluator, sqlite, with_timeout};
+use super::{GoalDatabase, GoalError, GoalEvaluator, RECHECK_TIMEOUT, sqlite, with_timeout};
 use crate::Goal;
 
 /// Maximum number of subjects per batch.
 const MAX_BATCH: usize = 256;
-/// Timeout for a batch. With index lookups it takes milliseconds.
-const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent individual rechecks.
+const MAX_INDIVIDUAL: usize = 16;
 /// Time for which batching is disabled after a timeout, so that rechecks do not wait for another
 /// slow batch.
 const BATCH_COOLDOWN: Duration = Duration::from_secs(10);
@@ -37,6 +38,7 @@ type RecheckRequest = (Subject, oneshot::Sender<bool>);
 pub struct RecheckBatcher {
     evaluator: GoalEvaluator,
     queues: Mutex<Vec<RecheckQueue>>,
+    individual: Semaphore,
     /// One task per queue, which ends when its queue closes.
     tasks: TaskTracker,
 }
@@ -51,7 +53,12 @@ struct RecheckQueue {
 impl RecheckBatcher {
     /// Creates a batcher without opening any session.
     pub fn new(evaluator: GoalEvaluator) -> Self {
-        Self { evaluator, queues: Mutex::default(), tasks: TaskTracker::new() }
+        Self {
+            evaluator,
+            queues: Mutex::default(),
+            individual: Semaphore::new(MAX_INDIVIDUAL),
+            tasks: TaskTracker::new(),
+        }
     }
 
     /// Returns whether the goal currently reports the subject.
@@ -60,10 +67,14 @@ impl RecheckBatcher {
         goal: &Arc<Goal>,
         subject: &Subject,
     ) -> Result<bool, GoalError> {
-        match self.recheck_batched(goal, subject).await {
-            Some(is_violated) => Ok(is_violated),
-            None => self.evaluator.recheck(goal, subject).await,
+        if !goal.has_recheck() {
+            return Ok(true);
         }
+        if let Some(is_violated) = self.recheck_batched(goal, subject).await {
+            return Ok(is_violated);
+        }
+        let _permit = self.individual.acquire().await;
+        self.evaluator.recheck(goal, subject).await
     }
 
     /// Rechecks a subject as part of a batch. Returns `None` if the batch failed or the goal has
@@ -147,7 +158,9 @@ async fn run_batch(
     backend: &BackendHandle,
 ) -> Result<Vec<bool>, GoalError> {
     let database = &evaluator.database;
-    let limit = goal.timeout.min(BATCH_TIMEOUT);
+    // A batch takes milliseconds, but gets as long as a single subject. If a busy machine made it
+    // time out sooner, the individual rechecks would only add to the load.
+    let limit = goal.timeout.min(RECHECK_TIMEOUT);
     let query = async {
         match database {
             GoalDatabase::Sqlite(connector) => {

@@ -15,7 +15,7 @@ use trued_model::step::Step;
 use trued_model::{ByteSize, units};
 
 use super::{ProgressDeadline, Repair, RepairFileError, RetryPolicy, Throttle};
-use crate::limits::{BANDWIDTH_RANGE, LimitKey};
+use crate::limits::{LimitKey, SIZE_RANGE};
 
 /// One second to one day. Shorter waits would spin, and longer ones would go unnoticed.
 const WAIT_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24);
@@ -58,6 +58,7 @@ struct RawThrottle {
     per_rack: Option<Spanned<i64>>,
     starts_per_minute: Option<Spanned<i64>>,
     bytes_per_second: Option<Spanned<String>>,
+    bytes_per_fileserver: Option<Spanned<String>>,
 }
 
 /// The `[deadline]` table before validation.
@@ -143,6 +144,25 @@ impl SourceFile<'_> {
         value: Option<&Spanned<i64>>,
     ) -> Result<Option<u32>, RepairFileError> {
         self.number(key, value, LimitKey::bounds_of(key))
+    }
+
+    /// Parses a limit in bytes, using the same bounds as run-time overrides.
+    fn size(
+        &self,
+        key: &str,
+        value: Option<&Spanned<String>>,
+    ) -> Result<Option<ByteSize>, RepairFileError> {
+        let Some(value) = value else { return Ok(None) };
+        let text = value.get_ref();
+        let size = text
+            .parse::<ByteSize>()
+            .map_err(|error| self.error(Some(value.span()), format!("{key}: {error}")))?;
+        if size == ByteSize::ZERO || SIZE_RANGE.contains(&size.as_i64()) {
+            return Ok(Some(size));
+        }
+        let message =
+            format!("{key}: {text:?} is neither \"0\" (unlimited) nor within 64KiB to 1TiB");
+        Err(self.error(Some(value.span()), message))
     }
 
     fn duration(
@@ -316,7 +336,6 @@ fn check_program(name: &str) -> Result<(), String> {
 
 fn parse_throttle(source: &SourceFile<'_>, raw: &RawThrottle) -> Result<Throttle, RepairFileError> {
     let default = Throttle::default();
-    let rate = raw.bytes_per_second.as_ref().map(|rate| parse_bandwidth(source, rate));
     Ok(Throttle {
         in_flight: source.limit("in_flight", raw.in_flight.as_ref())?.unwrap_or(default.in_flight),
         per_fileserver: source
@@ -326,27 +345,13 @@ fn parse_throttle(source: &SourceFile<'_>, raw: &RawThrottle) -> Result<Throttle
         starts_per_minute: source
             .limit("starts_per_minute", raw.starts_per_minute.as_ref())?
             .unwrap_or(default.starts_per_minute),
-        bytes_per_second: rate.transpose()?.unwrap_or(default.bytes_per_second),
+        bytes_per_second: source
+            .size("bytes_per_second", raw.bytes_per_second.as_ref())?
+            .map_or(default.bytes_per_second, ByteSize::as_i64),
+        bytes_per_fileserver: source
+            .size("bytes_per_fileserver", raw.bytes_per_fileserver.as_ref())?
+            .unwrap_or(default.bytes_per_fileserver),
     })
-}
-
-fn parse_bandwidth(
-    source: &SourceFile<'_>,
-    rate: &Spanned<String>,
-) -> Result<i64, RepairFileError> {
-    let bytes_per_second = rate
-        .get_ref()
-        .parse::<ByteSize>()
-        .map_err(|error| source.error(Some(rate.span()), format!("bytes_per_second: {error}")))?
-        .as_i64();
-    if bytes_per_second != 0 && !BANDWIDTH_RANGE.contains(&bytes_per_second) {
-        let message = format!(
-            "bytes_per_second: {:?} is neither \"0\" (unlimited) nor within 64KiB to 1TiB",
-            rate.get_ref()
-        );
-        return Err(source.error(Some(rate.span()), message));
-    }
-    Ok(bytes_per_second)
 }
 
 fn parse_deadline(

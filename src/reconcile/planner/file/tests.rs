@@ -72,7 +72,7 @@ fn omitted_keys_have_the_documented_defaults() {
         })
         .map(|cells| format!("{} = {}", cells[1], cells[3]))
         .collect();
-    assert_eq!(documented.len(), 11, "{documented:?}");
+    assert_eq!(documented.len(), 12, "{documented:?}");
     let explicit = parse_keys(&format!("step = \"move\"\n{}", documented.join("\n"))).unwrap();
     let minimal = parse_keys("step = \"move\"").unwrap();
     assert_eq!(minimal.subject, Some(SubjectKind::Replica));
@@ -94,6 +94,24 @@ fn partial_table_keeps_other_defaults() {
     let repair = parse_keys("step = \"verify\"\n[throttle]\nper_rack = 7\n[deadline]").unwrap();
     assert_eq!(repair.throttle, Throttle { per_rack: 7, ..Throttle::default() });
     assert_eq!(repair.deadline, ProgressDeadline::default());
+}
+
+#[test]
+fn byte_limit_admits_four_large_attempts_or_many_small_ones() {
+    let parse = |size: &str| {
+        parse_keys(&format!("step = \"move\"\nthrottle.bytes_per_fileserver = \"{size}\""))
+    };
+    let throttle = parse("32MiB").unwrap().throttle;
+    let slots = |bytes| {
+        [LimitScope::Fileserver, LimitScope::Rack, LimitScope::Fleet]
+            .map(|scope| throttle.byte_slots(scope, bytes))
+    };
+    assert_eq!(slots(ByteSize::gib(9)), [Some(4), Some(40), Some(400)]);
+    assert_eq!(slots(ByteSize::mib(1))[0], Some(25));
+    assert_eq!(slots(ByteSize::ZERO), [None; 3]);
+    let unlimited = parse("0").unwrap().throttle;
+    assert_eq!(unlimited.byte_slots(LimitScope::Fileserver, ByteSize::gib(9)), None);
+    assert!(parse("1B").unwrap_err().message.starts_with("bytes_per_fileserver: \"1B\""));
 }
 
 #[test]
@@ -135,7 +153,7 @@ fn errors_name_line_key_and_allowed_values() {
     repairs/re-replicate.toml:8: in_flight: 0 must be between 1 and 100000
     repairs/re-replicate.toml:8: in_flight: 100001 must be between 1 and 100000
     repairs/re-replicate.toml:8: in_flight: invalid type: string "400", expected i64
-    repairs/re-replicate.toml:8: unknown field `in_fligth`, expected one of `in_flight`, `per_fileserver`, `per_rack`, `starts_per_minute`, `bytes_per_second`; did you mean in_flight?
+    repairs/re-replicate.toml:8: unknown field `in_fligth`, expected one of `in_flight`, `per_fileserver`, `per_rack`, `starts_per_minute`, `bytes_per_second`, `bytes_per_fileserver`; did you mean in_flight?
     repairs/re-replicate.toml:5: step: step "replicat" is not one of: resync, replicate, move, move-removed, verify, scrub, repack, purge-unreachable, resume, remove, purge, recover-push, set-replication, back-up, verify-backup, expire-backups, reconcile-lfs, scrub-lfs, pull-mirror, remove-repository, notify, exec; did you mean replicate?
     repairs/re-replicate.toml:4: subject: step replicate applies to a repository, not to a replica
     repairs/re-replicate.toml:12: bytes_per_second: "100mb" is not a size such as 0, 512MiB, 10GiB

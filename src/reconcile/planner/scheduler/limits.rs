@@ -9,8 +9,9 @@
 //! Only the fleet's limit is shared between repairs. Optional work gets at most half of it, because
 //! it may pause for hours while it holds a slot.
 
-use crate::Repair;
+use crate::file::LimitScope;
 use crate::view::{FleetView, InFlightLoad};
+use crate::{Repair, RepairSet};
 use std::collections::{BTreeMap, BTreeSet};
 use trued_model::ByteSize;
 use trued_model::attempt::{Attempt, Plan};
@@ -35,12 +36,27 @@ impl PoolKind {
     }
 }
 
+/// Attempts in flight in one scope.
+#[derive(Debug, Clone, Copy, Default)]
+struct Usage {
+    attempts: u32,
+    /// The sum of their [charges](crate::file::Throttle::charge).
+    bytes: ByteSize,
+}
+
+impl Usage {
+    fn add_attempt(&mut self, charge: ByteSize) {
+        self.attempts += 1;
+        self.bytes += charge;
+    }
+}
+
 /// Attempts in flight in one pool.
 #[derive(Debug, Default)]
 struct Pool {
-    in_flight: u32,
-    at_fileserver: PerId<FileserverId, u32>,
-    in_rack: PerId<RackId, u32>,
+    in_flight: Usage,
+    at_fileserver: PerId<FileserverId, Usage>,
+    in_rack: PerId<RackId, Usage>,
 }
 
 /// Usage of limits during one dispatch round.
@@ -69,6 +85,7 @@ impl<'a> LimitTracker<'a> {
     pub fn new(
         fleet: &'a FleetView,
         fleet_in_flight: u32,
+        repairs: &RepairSet,
         running: &[Attempt],
         started: &BTreeMap<String, u32>,
     ) -> Self {
@@ -84,7 +101,10 @@ impl<'a> LimitTracker<'a> {
             arriving: PerId::default(),
         };
         for attempt in running {
-            limits.add_attempt(attempt.priority_class, &attempt.repair, &attempt.plan);
+            let charge = repairs
+                .get(&attempt.repair)
+                .map_or(ByteSize::ZERO, |repair| repair.throttle.charge(attempt.plan.bytes));
+            limits.add_attempt(attempt.priority_class, &attempt.repair, &attempt.plan, charge);
             limits.optional += u32::from(attempt.is_optional());
         }
         limits
@@ -104,11 +124,18 @@ impl<'a> LimitTracker<'a> {
         }
 
         let limit = repair.throttle.in_flight;
-        if self.pool(kind, &repair.name).is_some_and(|pool| pool.in_flight >= limit) {
+        let usage = self.pool(kind, &repair.name).map(|pool| pool.in_flight).unwrap_or_default();
+        if usage.attempts >= limit {
             return Some(Deferral::RepairAtLimit {
                 repair: repair.name.clone(),
                 limit,
                 per_minute: false,
+            });
+        }
+        if repair.throttle.is_out_of_bytes(LimitScope::Fleet, usage.bytes) {
+            return Some(Deferral::BytesAtLimit {
+                scope: format!("repair {}", repair.name),
+                limit: repair.throttle.byte_limit(LimitScope::Fleet),
             });
         }
 
@@ -139,7 +166,8 @@ impl<'a> LimitTracker<'a> {
         plan: &Plan,
     ) -> Result<(), Deferral> {
         self.check_limits(finding, repair, plan)?;
-        self.add_attempt(finding.priority_class, &repair.name, plan);
+        let charge = repair.throttle.charge(plan.bytes);
+        self.add_attempt(finding.priority_class, &repair.name, plan, charge);
         self.optional += u32::from(plan.step.is_optional(finding.priority));
         *self.started.entry(repair.name.clone()).or_insert(0) += 1;
         // A resync may have to rebuild the replica next to the old one, so reserve its full size.
@@ -167,11 +195,11 @@ impl<'a> LimitTracker<'a> {
         self.pools.get(&kind)?.get(repair)
     }
 
-    fn add_attempt(&mut self, class: PriorityClass, repair: &str, plan: &Plan) {
+    fn add_attempt(&mut self, class: PriorityClass, repair: &str, plan: &Plan, charge: ByteSize) {
         let kind = PoolKind::of(class);
         *self.in_fleet.entry(kind).or_insert(0) += 1;
         let pool = self.pools.entry(kind).or_default().entry(repair.to_owned()).or_default();
-        pool.in_flight += 1;
+        pool.in_flight.add_attempt(charge);
         if let Some(source) = plan.source_id {
             *self.sending.slot(source) += 1;
         }
@@ -179,12 +207,12 @@ impl<'a> LimitTracker<'a> {
         let mut racks = BTreeSet::new();
         for id in endpoints(plan) {
             *self.busy.slot(id) += 1;
-            *pool.at_fileserver.slot(id) += 1;
+            pool.at_fileserver.slot(id).add_attempt(charge);
             racks.extend(self.fleet.fileservers.get(&id).map(|server| server.rack_id));
         }
         // An attempt within one rack counts once for that rack.
         for rack in racks {
-            *pool.in_rack.slot(rack) += 1;
+            pool.in_rack.slot(rack).add_attempt(charge);
         }
     }
 }
@@ -223,25 +251,41 @@ impl InFlightLoad for PoolLoad<'_, '_> {
     fn limit_deferral(&self, id: FileserverId) -> Option<Deferral> {
         let pool = self.pool?;
         let throttle = &self.repair.throttle;
-        if pool.at_fileserver.get(id) >= throttle.per_fileserver {
+        let usage = pool.at_fileserver.get(id);
+        if usage.attempts >= throttle.per_fileserver {
             let fileserver = self.limits.fleet.name(id);
             return Some(Deferral::FileserverAtLimit {
                 fileserver,
                 limit: throttle.per_fileserver,
             });
         }
+        if throttle.is_out_of_bytes(LimitScope::Fileserver, usage.bytes) {
+            return Some(Deferral::BytesAtLimit {
+                scope: format!("fileserver {}", self.limits.fleet.name(id)),
+                limit: throttle.byte_limit(LimitScope::Fileserver),
+            });
+        }
+
         let fileserver = self.limits.fleet.fileservers.get(&id)?;
-        (pool.in_rack.get(fileserver.rack_id) >= throttle.per_rack).then(|| Deferral::RackAtLimit {
-            rack: fileserver.rack.clone(),
-            limit: throttle.per_rack,
+        let usage = pool.in_rack.get(fileserver.rack_id);
+        if usage.attempts >= throttle.per_rack {
+            let rack = fileserver.rack.clone();
+            return Some(Deferral::RackAtLimit { rack, limit: throttle.per_rack });
+        }
+        throttle.is_out_of_bytes(LimitScope::Rack, usage.bytes).then(|| Deferral::BytesAtLimit {
+            scope: format!("rack {}", fileserver.rack),
+            limit: throttle.byte_limit(LimitScope::Rack),
         })
     }
 
     fn is_at_limit(&self, server: &Fileserver) -> bool {
+        let Some(pool) = self.pool else { return false };
         let throttle = &self.repair.throttle;
-        self.pool.is_some_and(|pool| {
-            pool.at_fileserver.get(server.id) >= throttle.per_fileserver
-                || pool.in_rack.get(server.rack_id) >= throttle.per_rack
-        })
+        let at_fileserver = pool.at_fileserver.get(server.id);
+        let in_rack = pool.in_rack.get(server.rack_id);
+        at_fileserver.attempts >= throttle.per_fileserver
+            || in_rack.attempts >= throttle.per_rack
+            || throttle.is_out_of_bytes(LimitScope::Fileserver, at_fileserver.bytes)
+            || throttle.is_out_of_bytes(LimitScope::Rack, in_rack.bytes)
     }
 }

@@ -99,6 +99,7 @@ const fn recheck_delay(deferral: &Deferral) -> Option<Duration> {
         Deferral::RepairAtLimit { .. }
         | Deferral::FileserverAtLimit { .. }
         | Deferral::RackAtLimit { .. }
+        | Deferral::BytesAtLimit { .. }
         | Deferral::FleetAtLimit { .. } => None,
         Deferral::RepositoryBusy | Deferral::SubjectBusy | Deferral::Waiting { .. } => {
             Some(Duration::from_secs(5))
@@ -232,6 +233,7 @@ impl<'a> DispatchRound<'a> {
             limits: LimitTracker::new(
                 input.fleet,
                 input.fleet_in_flight,
+                input.repairs,
                 input.running,
                 input.started,
             ),

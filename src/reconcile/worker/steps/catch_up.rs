@@ -80,6 +80,7 @@ async fn run_pass(
     let response = response.map_err(|error| ctx.transfer_error(error))?;
     copied.checksum = response.checksum;
     copied.bytes = response.bytes;
+    copied.pack_stats = response.pack_stats;
     copied.moved += response.moved;
     Ok(())
 }

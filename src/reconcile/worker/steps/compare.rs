@@ -141,7 +141,7 @@ async fn build_measurements(
             fileserver_id,
             checksum,
             bytes: is_destination.then_some(copied.bytes),
-            pack_stats: None,
+            pack_stats: is_destination.then_some(copied.pack_stats),
             // A freshly resynced replica counts as verified. A rebuild also clears inventory flags
             // up to its generation, but not later ones.
             verified_generation: (is_destination && checksum.is_some()).then_some(generation),

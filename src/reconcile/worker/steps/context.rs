@@ -7,6 +7,7 @@ use crate::barrier::WriteBarrier;
 use crate::outcome::StepOutcome;
 use crate::snapshot::{Precondition, RepositorySnapshot, StepEndpoints};
 use crate::strict_rules::StrictRules;
+use std::sync::OnceLock;
 use std::time::Duration;
 use trued_db::{prunes, repositories};
 use trued_model::attempt::Attempt;
@@ -37,6 +38,8 @@ pub(crate) struct StepContext<'a> {
     pub(crate) control: &'a CallControl,
     /// Delays pushes while a checksum is compared and recorded.
     pub(crate) barrier: &'a WriteBarrier,
+    /// Receives the target's description for the log, such as `team/tools on fs-2`.
+    pub(crate) target: &'a OnceLock<String>,
 }
 
 impl<'a> StepContext<'a> {
@@ -59,7 +62,12 @@ impl<'a> StepContext<'a> {
             .await?
             .ok_or_else(StepOutcome::repository_gone)?;
         let endpoints = snapshot.validate_plan(plan, precondition)?;
-        if plan.step.properties().transfers_data {
+        self.target.get_or_init(|| {
+            format!("{} on {}", snapshot.repository.name, snapshot.name(endpoints.destination_id))
+        });
+        // A new replica inherits the mark when its row is inserted.
+        let properties = plan.step.properties();
+        if properties.transfers_data && !properties.creates_replica {
             prunes::inherit(db, repository, plan.source_id, endpoints.destination_id).await?;
         }
         let ctx = ReplicaContext { precondition, ..self.with_endpoints(repository, endpoints) };
@@ -72,7 +80,7 @@ impl<'a> StepContext<'a> {
         repository: RepositoryId,
         endpoints: StepEndpoints,
     ) -> ReplicaContext<'a> {
-        let Self { worker, attempt, definitions, rules, control, barrier } = self;
+        let Self { worker, attempt, definitions, rules, control, barrier, target } = self;
         let precondition: Precondition = |_, _| Ok(());
         ReplicaContext {
             worker,
@@ -81,6 +89,7 @@ impl<'a> StepContext<'a> {
             rules,
             control,
             barrier,
+            target,
             repository,
             endpoints,
             precondition,
@@ -96,6 +105,7 @@ pub(super) struct ReplicaContext<'a> {
     pub(super) rules: &'a StrictRules,
     pub(super) control: &'a CallControl,
     pub(super) barrier: &'a WriteBarrier,
+    target: &'a OnceLock<String>,
     pub(super) repository: RepositoryId,
     pub(super) endpoints: StepEndpoints,
     precondition: Precondition,
@@ -112,12 +122,22 @@ impl ReplicaContext<'_> {
 
     /// Returns the context for running another step as part of this one.
     pub(super) const fn step_context(&self) -> StepContext<'_> {
-        let Self { worker, attempt, definitions, rules, control, barrier, .. } = *self;
-        StepContext { worker, attempt, definitions, rules, control, barrier }
+        let Self { worker, attempt, definitions, rules, control, barrier, target, .. } = *self;
+        StepContext { worker, attempt, definitions, rules, control, barrier, target }
     }
 
     pub(super) fn agents(&self) -> &AgentClient {
         &self.worker.agents
+    }
+
+    /// Returns the client for calls that can share a request with those of other attempts. Once a
+    /// push has interfered, the attempt leaves the batch, so that pushes never wait for one.
+    pub(super) fn batching_agents(&self) -> AgentClient {
+        if self.attempt.plan.is_batched() && !self.barrier.was_needed() {
+            self.agents().batched()
+        } else {
+            self.agents().clone()
+        }
     }
 
     /// Loads a fresh snapshot. Returns `None` if the repository no longer exists.
@@ -197,9 +217,10 @@ impl ReplicaContext<'_> {
     ) -> Result<ChecksumResponse, CallError> {
         let timeout = self.worker.settings.checksum_timeout;
         let request = ChecksumRequest { fence: Some(push_epoch) };
+        let agents = self.batching_agents();
         let response = tokio::time::timeout(
             timeout,
-            self.agents().call(calls::ComputeChecksum, endpoint, self.repository, &request),
+            agents.call(calls::ComputeChecksum, endpoint, self.repository, &request),
         );
         tokio::pin!(response);
 

@@ -144,14 +144,15 @@ pub(super) async fn quarantine(
 ) -> StepResult {
     ctx.resume_pushes().await;
     // A route in the routing map may list no other replica.
-    route_leases::wait_for_outdated(&ctx.worker.database, ctx.repository).await;
+    route_leases::wait_for_outdated_batched(&ctx.worker.database, ctx.repository).await;
 
     let fileserver_id = ctx.destination_id();
     let reason = format!("{}: enough other replicas were healthy", ctx.attempt.repair);
     let request =
         QuarantineRequest { reason: reason.clone(), version: Some(snapshot.repository.version) };
     let destination = &ctx.endpoints.destination;
-    let response = ctx.agents().call(calls::Quarantine, destination, ctx.scope(), &request).await;
+    let agents = ctx.batching_agents();
+    let response = agents.call(calls::Quarantine, destination, ctx.scope(), &request).await;
     let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
     failpoint("removal.renamed");
 

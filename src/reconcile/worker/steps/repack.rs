@@ -4,7 +4,6 @@ use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
 use trued_db::maintenance;
-use trued_db::replicas::PackStats;
 use trued_model::wire::route::Empty;
 use trued_model::wire::{RepackResponse, calls};
 
@@ -23,8 +22,7 @@ pub(super) async fn record_repack(
     ctx: &ReplicaContext<'_>,
     response: &RepackResponse,
 ) -> Result<(), StepOutcome> {
-    let packed =
-        PackStats { packs: response.packs, loose: response.loose, indexed: response.indexed };
+    let packed = response.pack_stats;
     let db = &ctx.worker.database;
     let id = ctx.repository;
     let fileserver = ctx.destination_id();

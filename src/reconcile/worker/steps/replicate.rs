@@ -13,13 +13,13 @@ use super::resync::{sync_from_source, transfer_outcome};
 use super::{ReplicaContext, StepContext, StepResult};
 use crate::outcome::{StepOutcome, require_written, rpc_error_code};
 use crate::snapshot::RepositorySnapshot;
-use trued_db::maintenance::record_source;
 use trued_db::replicas::{
     ReplicaMeasurement, WriteOutcome, abandon_copy, begin_copy, finish_move, reinstate,
 };
 use trued_model::fleet::ReplicaState;
 use trued_model::id::FileserverId;
 use trued_model::wire::{CopyResponse, ReplicateRequest, RpcErrorCode, calls};
+use trued_runtime::shutdown::failpoint;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     if step.attempt.plan.source_id.is_none() {
@@ -66,12 +66,9 @@ pub(super) async fn create_replica(
     let destination = ctx.destination_id();
     ctx.rules.require_allowed(destination)?;
     abandon_incomplete(ctx, snapshot).await?;
-    let recorded =
-        begin_copy(&ctx.worker.database, ctx.repository, destination, ctx.epoch()).await?;
-    require_written(recorded)?;
-    if let Some(source) = ctx.attempt.plan.source_id {
-        record_source(&ctx.worker.database, ctx.repository, destination, source).await?;
-    }
+    let db = &ctx.worker.database;
+    let source = ctx.attempt.plan.source_id;
+    require_written(begin_copy(db, ctx.repository, destination, source, ctx.epoch()).await?)?;
 
     let mut response = transfer(ctx, snapshot).await?;
     let in_sync = publish(ctx, Some(&mut response), leaving).await?;
@@ -113,8 +110,8 @@ async fn transfer(
         bytes_per_second: ctx.attempt.plan.bytes_per_second,
     };
     let endpoint = &ctx.endpoints.destination;
-    let copied = ctx
-        .agents()
+    let agents = ctx.batching_agents();
+    let copied = agents
         .run(calls::Replicate, endpoint, ctx.transfer_from(ctx.source()?), &request, ctx.control)
         .await;
     match copied {
@@ -181,7 +178,7 @@ pub(super) async fn publish(
             fileserver_id: destination,
             checksum: Some(response.checksum),
             bytes: Some(bytes),
-            pack_stats: None,
+            pack_stats: copied.as_deref().map(|copied| copied.pack_stats),
             verified_generation: Some(0),
         };
         let version = snapshot.repository.version;
@@ -189,6 +186,7 @@ pub(super) async fn publish(
             finish_move(db, ctx.repository, version, ctx.epoch(), &measurement, leaving).await?;
         match recorded {
             WriteOutcome::Written => {
+                failpoint("copy.recorded");
                 return Ok(Some(response.checksum) == snapshot.repository.checksum);
             }
             WriteOutcome::StaleEpoch => return Err(StepOutcome::superseded()),

@@ -103,9 +103,7 @@ fn unreadable_response(problem: String) -> VerifyResponse {
         problem: Some(problem),
         journal_version: 0,
         bytes: ByteSize::ZERO,
-        packs: 0,
-        loose: 0,
-        indexed: false,
+        pack_stats: PackStats::default(),
         // The replica stays out of sync until it is rebuilt, so clear all inventory flags.
         generation: i64::MAX,
         deep: false,
@@ -118,11 +116,7 @@ fn build_measurement(ctx: &ReplicaContext<'_>, response: &VerifyResponse) -> Rep
         // A corrupt replica gets no checksum, even if its refs are readable.
         checksum: response.checksum.filter(|_| response.problem.is_none()),
         bytes: response.checksum.map(|_| response.bytes),
-        pack_stats: response.checksum.map(|_| PackStats {
-            packs: response.packs,
-            loose: response.loose,
-            indexed: response.indexed,
-        }),
+        pack_stats: response.checksum.map(|_| response.pack_stats),
         verified_generation: Some(response.generation),
     }
 }

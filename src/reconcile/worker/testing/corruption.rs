@@ -9,7 +9,7 @@ use trued_model::ByteSize;
 use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
-use trued_model::wire::{ReplicaIdentity, VerifyResponse};
+use trued_model::wire::{PackStats, ReplicaIdentity, VerifyResponse};
 
 /// Returns the replica that follows the `after` ID, if the test has set a name for it.
 pub(super) async fn contents(
@@ -62,9 +62,7 @@ pub(super) fn verify_response(
         problem: corruption.or_else(|| checksum.is_none().then(|| "a pack is cut off".to_owned())),
         journal_version: 1,
         bytes: ByteSize::new(50),
-        packs: 1,
-        loose: 0,
-        indexed: true,
+        pack_stats: PackStats { packs: 1, loose: 0, indexed: true, unpacked_bytes: ByteSize::ZERO },
         generation: GENERATION,
     }
 }

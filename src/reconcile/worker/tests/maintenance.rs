@@ -147,7 +147,7 @@ on_each_engine! {
 
     async fn resume_publishes_complete_replica(scratch) {
         let mut fleet = fleet(scratch, 4, 3).await;
-        begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], 0).await.unwrap();
+        begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], None, 0).await.unwrap();
         fleet.set_checksum(4, Some(sum(1)));
         fleet.enqueue(Step::Resume, None, 4).await;
         assert_eq!(fleet.run_until_idle().await.outcome, "succeeded");
@@ -159,7 +159,7 @@ on_each_engine! {
         for on_disk in [None, Some(Some(sum(7))), Some(None)] {
             let scratch = same_engine_as(&scratch).await;
             let mut fleet = fleet(scratch, 4, 3).await;
-            begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], 0).await.unwrap();
+            begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], None, 0).await.unwrap();
             if let Some(on_disk) = on_disk {
                 fleet.set_checksum(4, on_disk);
             }
@@ -171,7 +171,7 @@ on_each_engine! {
 
     async fn resume_abandons_replica_with_corrupt_objects(scratch) {
         let mut fleet = fleet(scratch, 4, 3).await;
-        begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], 0).await.unwrap();
+        begin_copy(fleet.db(), fleet.repository.id, fleet.ids[3], None, 0).await.unwrap();
         fleet.set_checksum(4, Some(sum(1)));
         fleet.disks.lock().unwrap().corrupt_objects.insert("fs-4".into());
         fleet.enqueue(Step::Resume, None, 4).await;

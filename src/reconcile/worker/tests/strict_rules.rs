@@ -18,7 +18,7 @@ use trued_testkit::on_each_engine;
 use crate::Recheck;
 use crate::testing::{WorkerTestFleet, fast_settings, fleet, same_engine_as, sum};
 
-const RULE: &str = "\
+pub(super) const RULE: &str = "\
 -- goal: eu
 -- summary: A rule.
 -- kind: strict-placement
@@ -94,7 +94,7 @@ on_each_engine! {
     async fn interrupted_copy_goes_live_only_on_an_allowed_fileserver(scratch) {
         for is_allowed in [false, true] {
             let mut fleet = fleet(same_engine_as(&scratch).await, 3, 2).await;
-            begin_copy(fleet.db(), fleet.repository.id, fleet.ids[2], 0).await.unwrap();
+            begin_copy(fleet.db(), fleet.repository.id, fleet.ids[2], None, 0).await.unwrap();
             fleet.set_checksum(3, Some(sum(1)));
             fleet.enqueue(Step::Resume, None, 3).await;
             let forbidden = if is_allowed { vec![] } else { vec![fleet.ids[2]] };

@@ -85,7 +85,7 @@ impl EpochRegistry {
         purpose: PushPurpose,
         parent: &CancellationToken,
     ) -> Result<WriteGuard, RpcError> {
-        let mut handle = self.handle(id);
+        let mut handle = self.urgent_handle(id);
         let cancel = parent.child_token();
         self.begin_push(&mut handle, epoch, purpose, &cancel).await?;
         // Lock the gate before the refs, as repairs do, to avoid a deadlock.
@@ -160,7 +160,7 @@ impl EpochRegistry {
 
     /// Validates and records the push epoch, cancels earlier pushes and registers this one.
     async fn begin_push(
-        &self,
+        self: &Arc<Self>,
         handle: &mut SlotHandle,
         epoch: i64,
         purpose: PushPurpose,

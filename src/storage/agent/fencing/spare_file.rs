@@ -20,13 +20,13 @@ const SPARE_SIZE: usize = 4096;
 #[derive(Debug)]
 pub(super) struct SpareFile {
     path: PathBuf,
-    /// Held while the file is created or used.
-    in_use: Mutex<()>,
+    /// Whether the file is known to exist. Locked while it is created or used.
+    exists: Mutex<bool>,
 }
 
 impl SpareFile {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, in_use: Mutex::default() }
+        Self { path, exists: Mutex::default() }
     }
 
     /// Like [`durable::write_json`], but also works on a full disk.
@@ -51,16 +51,17 @@ impl SpareFile {
 
     /// Creates the spare file if it is missing. Errors are ignored because it is only needed on a
     /// full disk.
-    fn ensure_exists(&self) {
-        let _guard = self.in_use.lock();
-        if std::fs::symlink_metadata(&self.path).is_err() {
-            // Write real data, because a sparse file would not allocate the block.
-            let _ = durable::write(&self.path, &[b' '; SPARE_SIZE], Durability::Durable);
-        }
+    pub(super) fn ensure_exists(&self) {
+        let mut exists = self.exists.lock();
+        // Write real data, because a sparse file would not allocate the block.
+        *exists = *exists
+            || std::fs::symlink_metadata(&self.path).is_ok()
+            || durable::write(&self.path, &[b' '; SPARE_SIZE], Durability::Durable).is_ok();
     }
 
     fn write_via_spare(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let _guard = self.in_use.lock();
+        let mut exists = self.exists.lock();
+        *exists = false;
         let mut spare = File::options().write(true).open(&self.path)?;
         spare.write_all(bytes)?;
         // Truncate after writing so that the block stays allocated.

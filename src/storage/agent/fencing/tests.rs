@@ -1,8 +1,10 @@
 //! Tests for epoch persistence, preemption and orphaned git processes.
 
 use super::super::root::open_lock;
+use super::super::shared_syncs::while_stuck;
 use super::super::testing::fill_disk_for;
 use super::*;
+use futures::FutureExt as _;
 use rustix::fs::{FlockOperation, flock};
 use trued_testkit::{secs, wait_until_async};
 
@@ -321,6 +323,83 @@ async fn fence_cancels_and_awaits_stale_pushes() {
         RecordedEpochs { repair: 0, push: 7, pushed: 8 }
     );
     assert_eq!(epochs.highest().push, 8);
+}
+
+#[tokio::test]
+async fn shared_epochs_are_persisted_and_keep_push_epochs() {
+    let (directory, epochs) = epochs();
+    let layout = RootLayout::new(directory.path());
+    let never = CancellationToken::new();
+    drop(epochs.write_shared(ID, Some(5), &never).await.unwrap());
+    drop(push(&epochs, 300, PushPurpose::Prepare).await.unwrap());
+    drop(epochs.write_shared(ID, Some(1_000), &never).await.unwrap());
+    let stale = epochs.write_shared(ID, Some(999), &never).await.unwrap_err();
+    assert_eq!(stale.code, RpcErrorCode::StaleEpoch);
+    let restarted = EpochRegistry::open(layout.clone()).unwrap();
+    let recorded = restarted.recorded(ID).await.unwrap();
+    assert_eq!(recorded, RecordedEpochs { repair: 1_000, push: 0, pushed: 300 });
+    assert_eq!(restarted.highest().repair, 1_000);
+    assert!(!layout.epoch_journal(ID).with_extension("draft").exists());
+    assert!(epochs.slots.lock().is_empty());
+}
+
+#[tokio::test]
+async fn fence_does_not_wait_for_a_shared_epoch_and_is_not_overwritten() {
+    let (directory, epochs) = epochs();
+    let journal = RootLayout::new(directory.path()).epoch_journal(ID);
+    let never = CancellationToken::new();
+    let mut writer = epochs.write_shared(ID, Some(5), &never).boxed();
+    while_stuck(&epochs.syncs, async {
+        let fence = async {
+            let draft = journal.with_extension("draft");
+            wait_until_async("the draft exists", secs(60), async || draft.exists()).await;
+            assert!(!journal.exists(), "the draft is not durable yet");
+            epochs.fence(ID, 3).await.unwrap();
+        };
+        tokio::select! {
+            _ = &mut writer => panic!("the epoch is not durable yet"),
+            () = fence => {}
+        }
+    })
+    .await;
+    drop(writer.await.unwrap());
+    let recorded = epochs.recorded(ID).await.unwrap();
+    assert_eq!(recorded, RecordedEpochs { repair: 5, push: 3, pushed: 0 });
+}
+
+#[tokio::test]
+async fn push_takes_the_writer_out_of_its_shared_sync() {
+    let (directory, epochs) = epochs();
+    let writer = epochs.write_shared(ID, Some(5), &CancellationToken::new()).await.unwrap();
+    let repair = async {
+        epochs.syncs.sync(ID, vec![directory.path().to_owned()]).await.unwrap();
+        drop(writer);
+    };
+    let both = futures::future::join(repair, push(&epochs, 1, PushPurpose::Prepare));
+    let ((), pushed) = while_stuck(&epochs.syncs, both).await;
+    pushed.unwrap();
+}
+
+#[tokio::test]
+async fn import_shares_its_syncs_but_an_ordinary_repair_does_not() {
+    let (_directory, epochs) = epochs();
+    for epoch in [None, Some(5), None] {
+        let _writer = epochs.write(ID, epoch, &CancellationToken::new()).await.unwrap();
+        assert_eq!(epochs.syncs.is_hurried(ID), epoch.is_some());
+    }
+}
+
+#[tokio::test]
+async fn journal_whose_name_may_not_be_durable_is_replaced() {
+    use std::os::unix::fs::MetadataExt as _;
+    let (directory, epochs) = epochs();
+    let journal = RootLayout::new(directory.path()).epoch_journal(ID);
+    drop(epochs.write_shared(ID, Some(5), &CancellationToken::new()).await.unwrap());
+    // The agent was killed before it removed the draft.
+    std::fs::hard_link(&journal, journal.with_extension("draft")).unwrap();
+    epochs.fence(ID, 3).await.unwrap();
+    assert_eq!(journal.metadata().unwrap().nlink(), 1);
+    assert_eq!(epochs.recorded(ID).await.unwrap().repair, 5);
 }
 
 /// Starts background work. A child that another test forked may briefly share a released lock.

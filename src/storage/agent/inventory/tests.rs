@@ -83,10 +83,8 @@ impl Fixture {
 }
 
 impl Inventory {
-    /// Whether the replica is not flagged, and the next scan would not flag it.
     pub(crate) fn is_clean(self: &Arc<Self>, id: RepositoryId) -> bool {
-        let fingerprint = self.fingerprint(id).unwrap();
-        !fingerprint.was_flagged && fingerprint.digest == fingerprint.expected
+        self.fingerprint(id).unwrap().is_clean()
     }
 }
 

@@ -544,7 +544,8 @@ mod tests {
             session.prepared(epoch, mpsc::channel(1).0);
             let checksum = Checksum { key: 1, sum: [0; 32] };
             let bytes = trued_model::ByteSize::from_i64(epoch);
-            session.complete(Some(FinishResponse { committed: true, checksum, bytes }));
+            let response = FinishResponse { committed: true, checksum, bytes, pack_stats: None };
+            session.complete(Some(response));
             let retried =
                 pushes.finish(ID, &ingest, epoch, &FinishRequest { commit: true }).unwrap();
             assert!(matches!(retried, FinishTarget::Finished(response) if response.bytes == bytes));

@@ -17,7 +17,7 @@ use crate::store::SourceReplica;
 pub(super) struct WriterGuards {
     _activity: ActivityGuard,
     writer: WriteGuard,
-    _permit: OwnedSemaphorePermit,
+    permit: Option<OwnedSemaphorePermit>,
     _uncached: Option<CacheWriteGuard>,
 }
 
@@ -30,9 +30,23 @@ impl WriterGuards {
         writer: WriteGuard,
     ) -> Result<Self, RpcError> {
         let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
+        Ok(Self::new(agent, id, writer, Some(permit)))
+    }
+
+    fn new(
+        agent: &AgentState,
+        id: RepositoryId,
+        writer: WriteGuard,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Self {
         let uncached = agent.store.cache.begin_write(id, Scope::Objects);
         let activity = agent.store.inventory.mark_writing(id);
-        Ok(Self { _activity: activity, writer, _permit: permit, _uncached: Some(uncached) })
+        Self { _activity: activity, writer, permit, _uncached: Some(uncached) }
+    }
+
+    /// Hands the transfer permit to work that releases it early.
+    pub(super) fn take_permit(&mut self) -> Option<OwnedSemaphorePermit> {
+        self.permit.take()
     }
 
     /// Returns the token that a higher epoch or shutdown cancels.
@@ -52,6 +66,17 @@ pub(super) async fn lock_exclusive(
     WriterGuards::exclusive(agent, id, writer).await
 }
 
+/// Like [`lock_exclusive`], for copies and quarantines: takes no transfer permit, and persists the
+/// epoch through shared syncs. A push to the repository never waits for those.
+pub(super) async fn lock_without_permit(
+    agent: &AgentState,
+    id: RepositoryId,
+    grant: &Grant,
+) -> Result<WriterGuards, RpcError> {
+    let writer = agent.epochs.write_shared(id, grant.epoch, &agent.tasks.token()).await?;
+    Ok(WriterGuards::new(agent, id, writer, None))
+}
+
 /// Like [`lock_exclusive`], for work that runs concurrently with pushes and cached reads.
 pub(super) async fn lock_concurrent(
     agent: &AgentState,
@@ -61,7 +86,7 @@ pub(super) async fn lock_concurrent(
     let writer = agent.epochs.write_concurrent(id, grant.epoch, &agent.tasks.token()).await?;
     let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
     let activity = agent.store.inventory.mark_writing(id);
-    Ok(WriterGuards { _activity: activity, writer, _permit: permit, _uncached: None })
+    Ok(WriterGuards { _activity: activity, writer, permit: Some(permit), _uncached: None })
 }
 
 /// Fences pushes before work that records its result, so that a stale push cannot change the

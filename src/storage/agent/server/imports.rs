@@ -54,14 +54,15 @@ pub(super) async fn finish(
     let id = call.repository()?;
     // Take the permit before reading the body, which limits memory to the body size times the
     // transfer limit.
-    let guards = lock_or_drain(&agent, id, &call.verified.grant, &mut call.body).await?;
+    let mut guards = lock_or_drain(&agent, id, &call.verified.grant, &mut call.body).await?;
+    let permit = guards.take_permit();
     let request = call.json().await?;
     check_same_repository(id, request.identity.repository)?;
     let store = Arc::clone(&agent.store);
     let response =
         operation::run_detached(&agent.tasks, guards.cancel_token(), move |_| async move {
             let _guards = guards;
-            storage::import_finish(&store, id, &request).await
+            storage::import_finish(&store, id, &request, permit).await
         });
     Ok(Json(response.await?))
 }

@@ -17,6 +17,7 @@ use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{InspectResponse, RefState};
 use trued_model::wire::{Manifest, RpcError, RpcErrorCode, calls};
+use trued_runtime::shutdown::failpoint;
 
 use super::handler::Authorized;
 use super::shares::acquire_for_client;
@@ -67,6 +68,16 @@ pub(super) async fn inspect(
     let request = call.json().await?;
     let _permit = acquire_for_client(&agent.ref_list_permits, &call.parts.headers).await?;
     Ok(Json(storage::inspect(&agent.store, id, &request).await?))
+}
+
+pub(super) async fn small_replica(
+    agent: Arc<AgentState>,
+    call: Authorized<calls::ReadSmallReplica>,
+) -> Result<Response, RpcError> {
+    let id = call.repository()?;
+    let replica = agent.small_copies.read(&agent.store, id).await?;
+    failpoint("copy.source-read");
+    Ok(replica.into_response())
 }
 
 pub(super) async fn pin(

@@ -19,7 +19,8 @@ use trued_model::wire::{
 };
 
 use super::guards::{
-    WriterGuards, check_same_repository, fence, lock_concurrent, lock_exclusive, source,
+    WriterGuards, check_same_repository, fence, lock_concurrent, lock_exclusive,
+    lock_without_permit, source,
 };
 use super::handler::Authorized;
 use super::{AgentState, acquire_permit};
@@ -146,11 +147,19 @@ pub(super) async fn replicate(
     let source = source(&call.verified)?;
     let request = call.json().await?;
     check_same_repository(id, request.identity.repository)?;
-    let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
-    let store = Arc::clone(&agent.store);
-    Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
+    let guards = lock_without_permit(&agent, id, &call.verified.grant).await?;
+    let tasks = agent.tasks.clone();
+    Ok(operation::ndjson_stream(&tasks, guards.cancel_token(), move |work| async move {
         let _guards = guards;
-        storage::replicate(&store, id, &source, &request, &work).await
+        let store = &agent.store;
+        if let Some(copied) = agent.small_copies.replicate(store, &source, &request, &work).await? {
+            return Ok(copied);
+        }
+        let permit = acquire_permit(&agent.transfer_permits, "transfers");
+        let _permit = work.cancel.run_until_cancelled(permit).await.ok_or_else(|| {
+            RpcError::new(RpcErrorCode::Cancelled, "the operation was cancelled")
+        })??;
+        storage::replicate(store, id, &source, &request, &work).await
     }))
 }
 
@@ -226,13 +235,12 @@ pub(super) async fn quarantine(
 ) -> Result<Json<QuarantineResponse>, RpcError> {
     let id = call.repository()?;
     let request = call.json().await?;
-    make_room_for_removal(&agent).await;
-    let guards = lock_exclusive(&agent, id, &call.verified.grant).await?;
+    let guards = lock_without_permit(&agent, id, &call.verified.grant).await?;
     let store = Arc::clone(&agent.store);
     let result =
-        operation::run_detached(&agent.tasks, guards.cancel_token(), move |_| async move {
+        operation::run_detached(&agent.tasks, guards.cancel_token(), move |work| async move {
             let _guards = guards;
-            storage::quarantine(&store, id, &request).await
+            storage::quarantine(&store, id, &request, &work.cancel).await
         });
     Ok(Json(result.await?))
 }

@@ -1,5 +1,6 @@
 //! Black-box tests of the agent over a socket, with real grants, git processes and restarts.
 
+mod batches;
 mod contents;
 mod end_to_end;
 mod peers;

@@ -9,7 +9,7 @@ use trued_model::ByteSize;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Runs blocking work on the blocking thread pool.
-pub(super) async fn blocking<T: Send + 'static>(
+pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RpcError> + Send + 'static,
 ) -> Result<T, RpcError> {
     match tokio::task::spawn_blocking(work).await {
@@ -55,9 +55,35 @@ pub(super) fn sync_directory(path: &Path) -> Result<(), RpcError> {
 }
 
 /// Syncs a directory, or a file written by another process.
-pub(super) fn sync(path: &Path) -> Result<(), RpcError> {
+pub(crate) fn sync(path: &Path) -> Result<(), RpcError> {
     let synced = File::open(path).and_then(|opened| opened.sync_all());
     synced.map_err(|error| io_error("cannot sync", path, &error))
+}
+
+/// Syncs files and directories one after another.
+pub(crate) fn sync_paths(paths: &[PathBuf]) -> Result<(), RpcError> {
+    paths.iter().try_for_each(|path| sync(path))
+}
+
+/// Lists what must be synced to make a new tree durable. An empty directory is only an entry of its
+/// parent. Skips symlinks.
+pub(super) fn paths_to_sync(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    let mut is_empty = true;
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        is_empty = false;
+        if kind.is_dir() {
+            paths.append(&mut paths_to_sync(&entry.path())?);
+        } else if kind.is_file() {
+            paths.push(entry.path());
+        }
+    }
+    if !is_empty {
+        paths.push(directory.to_owned());
+    }
+    Ok(paths)
 }
 
 /// Syncs every file and directory of a tree.
@@ -127,35 +153,26 @@ pub(super) fn create_directories(root: &Path, path: &Path) -> Result<(), RpcErro
     }
 }
 
-/// Syncs the ancestors of `path` up to `root`. An existing directory may be unsynced if its creator
-/// crashed or is still running.
-pub(super) fn sync_ancestors(root: &Path, path: &Path) -> Result<(), RpcError> {
-    path.ancestors()
-        .skip(1)
-        .take_while(|ancestor| ancestor.starts_with(root))
-        .try_for_each(sync_directory)
-}
-
-/// Renames a directory and syncs both parents. Fails with `AlreadyExists` instead of replacing the
-/// target.
+/// Renames a directory. Fails with `AlreadyExists` instead of replacing the target. The caller must
+/// sync both [`parents`].
 pub(super) fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
     use rustix::fs::{CWD, RenameFlags, renameat_with};
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
-        Ok(()) => {}
         // The file system lacks `RENAME_NOREPLACE`. Checking first is safe because the caller holds
         // the repository's lock.
         Err(rustix::io::Errno::INVAL | rustix::io::Errno::NOSYS) => {
             if fs::symlink_metadata(to).is_ok() {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
-            fs::rename(from, to)?;
+            fs::rename(from, to)
         }
-        Err(errno) => return Err(errno.into()),
+        renamed => renamed.map_err(io::Error::from),
     }
-    for parent in [to.parent(), from.parent()].into_iter().flatten() {
-        File::open(parent)?.sync_all()?;
-    }
-    Ok(())
+}
+
+/// Returns the directories that a rename changes.
+pub(super) fn parents(from: &Path, to: &Path) -> Vec<PathBuf> {
+    [to, from].into_iter().filter_map(Path::parent).map(Path::to_owned).collect()
 }
 
 /// Removes those files that exist, and syncs their directories.

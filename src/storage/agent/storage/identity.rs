@@ -12,6 +12,7 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 
 use super::disk;
+use crate::durable;
 use crate::inventory::fingerprint::contents_if_readable;
 use crate::layout::RootLayout;
 use crate::store::ReplicaStore;
@@ -60,7 +61,19 @@ pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcEr
     let text = contents_if_readable(std::fs::read(path))
         .map_err(|error| disk::io_error("cannot read", path, &error))?;
     let found = text.and_then(|text| serde_json::from_slice(&text).ok());
-    let mut fields: Map<String, Value> = found.unwrap_or_default();
+    disk::write_atomic(path, &encode(found.unwrap_or_default(), identity)?)
+}
+
+/// Writes the file of a replica that is not yet in place. The caller must sync it and its
+/// directory. Until then a power failure may leave a new file empty, which counts as missing.
+pub(super) fn write_unsynced(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcError> {
+    match durable::create_unsynced(path, &encode(Map::new(), identity)?) {
+        Err(error) if error.kind() == std::io::ErrorKind::AlreadyExists => write(path, identity),
+        created => created.map_err(|error| disk::io_error("cannot write", path, &error)),
+    }
+}
+
+fn encode(mut fields: Map<String, Value>, identity: &ReplicaIdentity) -> Result<Vec<u8>, RpcError> {
     let encode_error = |error: &serde_json::Error| {
         RpcError::new(
             RpcErrorCode::Failed,
@@ -73,30 +86,45 @@ pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcEr
         fields.extend(new);
     }
     fields.insert(CRC_KEY.to_owned(), crc(identity).into());
-    let text = serde_json::to_vec_pretty(&fields).map_err(|error| encode_error(&error))?;
-    disk::write_atomic(path, &text)
+    serde_json::to_vec_pretty(&fields).map_err(|error| encode_error(&error))
 }
 
-/// Makes comparing and replacing the highest repository ID atomic.
+/// Held while the highest repository ID is read or overwritten.
 static HIGHEST_ID_LOCK: Mutex<()> = Mutex::new(());
 
 /// Returns the highest repository ID ever stored, or 0 if the record is missing or corrupt.
 pub(crate) fn highest_id(layout: &RootLayout) -> Result<RepositoryId, RpcError> {
+    let _guard = HIGHEST_ID_LOCK.lock();
+    read_highest_id(layout)
+}
+
+fn read_highest_id(layout: &RootLayout) -> Result<RepositoryId, RpcError> {
     let path = layout.highest_repository();
     let json = contents_if_readable(std::fs::read(&path))
         .map_err(|error| disk::io_error("cannot read", &path, &error))?;
     Ok(json.and_then(|json| serde_json::from_slice(&json).ok()).unwrap_or_default())
 }
 
-/// Records durably that `id` is in use. The record outlives the replica, because backups and LFS
-/// objects are stored by ID: a restored database must not assign it to another repository.
+/// Records that `id` is in use. The record outlives the replica, because backups and LFS objects
+/// are stored by ID: a restored database must not assign it to another repository.
+///
+/// The caller must sync [`RootLayout::highest_repository`], even if a higher ID was recorded: its
+/// writer may not have synced it yet.
 pub(super) fn record_id(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
     let _guard = HIGHEST_ID_LOCK.lock();
-    if highest_id(layout)? >= id {
+    let path = layout.highest_repository();
+    if read_highest_id(layout)? >= id && path.exists() {
+        return Ok(());
+    }
+    // Every ID fits this width, so only the first one creates a file.
+    let json = format!("{:<20}", id.0);
+    let overwritten = durable::overwrite(&path, json.as_bytes())
+        .map_err(|error| disk::io_error("cannot write", &path, &error))?;
+    if overwritten.is_some() {
         return Ok(());
     }
     disk::create_directories(layout.root(), &layout.journal())?;
-    disk::write_atomic(&layout.highest_repository(), id.to_string().as_bytes())
+    disk::write_atomic(&path, json.as_bytes())
 }
 
 /// Makes comparing and replacing a marker atomic. Removals are rare, so one lock covers all

@@ -4,16 +4,21 @@
 //! requirement is that everything reachable from a ref is present.
 
 use super::objects::{self, GitContext};
+use super::small_copy::MAX_INFLATED;
 use super::staging::StagingDir;
 use super::{disk, packs, ref_writer, replica_dir};
 use crate::store::{OperationContext, ReplicaStore, Reservation};
 use base64::Engine as _;
 use std::ffi::OsString;
+use std::path::Path;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 use trued_git::RunningGit;
+use trued_git::connectivity::{self, IndexedPack, PeeledTags};
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
+use trued_model::attempt::SMALL_REPOSITORY;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::Receipt;
@@ -25,6 +30,9 @@ use trued_runtime::clock;
 const STAGING_SUFFIX: &str = "import";
 /// Bytes copied to git at a time.
 const BUFFER_SIZE: usize = 128 * 1024;
+/// An import with a longer ref list keeps its transfer permit, which limits the memory of the
+/// lists.
+const MAX_SHARED_REFS_SIZE: usize = 64 * 1024;
 
 /// Stages a streamed pack for an import, replacing any earlier one. Git syncs the pack and its
 /// index, and [`import_finish`] syncs the rest.
@@ -127,7 +135,8 @@ async fn feed(
     }
 }
 
-/// Writes HEAD and refs to a staged import and installs the replica.
+/// Writes HEAD and refs to a staged import and installs the replica. Releases the transfer
+/// `permit` before it waits for a shared sync.
 ///
 /// # Errors
 /// Returns `Exists` if a replica with different content exists, `BadRequest` or `Failed`.
@@ -135,6 +144,7 @@ pub async fn import_finish(
     store: &ReplicaStore,
     id: RepositoryId,
     request: &ImportRequest,
+    permit: Option<OwnedSemaphorePermit>,
 ) -> Result<ImportResponse, RpcError> {
     let format = request.identity.object_format;
     if request.identity.repository != id {
@@ -147,9 +157,17 @@ pub async fn import_finish(
     }
 
     let staging = StagingDir::resume(store, id, STAGING_SUFFIX, format).await?;
-    check_and_write_refs(store, &staging, &refs, format).await?;
-    staging.sync().await?;
-    staging.publish(store, &request.identity).await?;
+    let is_small = request.refs.len() <= MAX_SHARED_REFS_SIZE;
+    if !is_small || !write_refs_without_git(&staging, &refs, format).await? {
+        check_and_write_refs(store, &staging, &refs, format).await?;
+    }
+    // A first push may be waiting for an empty replica.
+    if refs.list.is_empty() || !is_small {
+        staging.publish(store, &request.identity).await?;
+    } else {
+        drop(permit);
+        staging.publish_shared(store, &request.identity).await?;
+    }
     store.record_write(id).await;
     build_response(store, id, checksum).await
 }
@@ -166,6 +184,40 @@ fn decode_refs(request: &ImportRequest) -> Result<RefSnapshot, RpcError> {
     } else {
         Err(bad_request("HEAD does not match the ref list"))
     }
+}
+
+/// Returns `false`, having written nothing, if git must decide.
+async fn write_refs_without_git(
+    staging: &StagingDir,
+    refs: &RefSnapshot,
+    format: ObjectFormat,
+) -> Result<bool, RpcError> {
+    let path = staging.path().to_owned();
+    let refs = refs.clone();
+    disk::blocking(move || {
+        let Some(peeled) = walk_small_pack(&path, &refs.tips(), format) else { return Ok(false) };
+        ref_writer::clear_loose_refs(&path)?;
+        ref_writer::write_peeled(&path, &refs, &peeled, format)?;
+        Ok(true)
+    })
+    .await
+}
+
+/// Confirms that a small staged pack has everything that is reachable from `tips`. Blocks.
+fn walk_small_pack(staged: &Path, tips: &[String], format: ObjectFormat) -> Option<PeeledTags> {
+    if tips.is_empty() {
+        return Some(PeeledTags::new());
+    }
+    let objects = packs::scan(staged).ok().filter(|objects| objects.bytes() <= SMALL_REPOSITORY)?;
+    let stem = objects.packs.first()?;
+    let read = |extension: &str| {
+        let file = std::fs::read(staged.join(format!("objects/pack/{stem}.{extension}")));
+        file.ok().filter(|file| connectivity::has_valid_checksum(file, format))
+    };
+    let pack = read("pack")?;
+    let index = read("idx")?;
+    let indexed = IndexedPack { pack: &pack, index: &index };
+    connectivity::check(&[indexed], tips, format, MAX_INFLATED).ok()
 }
 
 async fn check_and_write_refs(

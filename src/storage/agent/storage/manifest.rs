@@ -4,7 +4,7 @@
 //! A pin is an in-memory lease. A restarted agent deletes nothing until transfers have had time to
 //! pin again. An unreleased pin ends early when a higher epoch shows that its holder is stale.
 
-use super::{disk, packs, replica_dir};
+use super::{derived, disk, packs, replica_dir};
 use crate::store::ReplicaStore;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -70,27 +70,34 @@ pub async fn pin(
     }
 
     let path = replica.path.clone();
-    let listed = disk::blocking(move || {
-        if std::fs::symlink_metadata(path.join("objects/info/alternates")).is_ok() {
-            let message =
-                "the replica borrows objects from another repository and cannot be copied";
-            return Err(RpcError::new(RpcErrorCode::Corrupt, message));
+    match disk::blocking(move || Ok(list_files(&path)?.files)).await {
+        Ok(files) => {
+            Ok(Manifest { pin, until: now + PIN_TTL, object_format: replica.format, files })
         }
-        packs::scan(&path)
-    })
-    .await;
-    match listed {
-        Ok(objects) => Ok(Manifest {
-            pin,
-            until: now + PIN_TTL,
-            object_format: replica.format,
-            files: objects.files,
-        }),
         Err(error) => {
             PINS.lock().remove(&(replica.path, pin));
             Err(error)
         }
     }
+}
+
+/// Lists the files that a copy of the replica needs. Blocks.
+pub(super) fn list_files(repository: &Path) -> Result<packs::ObjectListing, RpcError> {
+    if std::fs::symlink_metadata(repository.join("objects/info/alternates")).is_ok() {
+        let message = "the replica borrows objects from another repository and cannot be copied";
+        return Err(RpcError::new(RpcErrorCode::Corrupt, message));
+    }
+    // The packs are listed last, so that they cover the commit-graph.
+    let indexes = derived::list_indexes(repository);
+    let mut objects = packs::scan(repository)?;
+    // A transfer downloads the indexes first, before the source replaces them.
+    objects.files.splice(..0, indexes);
+    Ok(objects)
+}
+
+/// Whether a manifest may list this path.
+pub(super) fn is_listable(path: &str) -> bool {
+    packs::is_object_path(path) || derived::is_index_path(path)
 }
 
 fn register(path: &Path, pin: &str, owner: PinOwner, now: Timestamp) -> Result<(), RpcError> {
@@ -133,7 +140,7 @@ pub async fn open_file(
             format!("repository {id} has no object file {path:?}"),
         )
     };
-    if !packs::is_object_path(path) {
+    if !is_listable(path) {
         return Err(not_found());
     }
     let repository = store.layout.repository(id);

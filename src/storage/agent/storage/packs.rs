@@ -13,7 +13,7 @@ use trued_git::io_error::read_error;
 use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{ManifestFile, RpcError, RpcErrorCode};
+use trued_model::wire::{ManifestFile, PackStats, RpcError, RpcErrorCode};
 
 /// Extensions of the files that belong to a pack and are transferred with it.
 const PACK_EXTENSIONS: &[&str] = &["pack", "idx", "rev", "bitmap", "mtimes"];
@@ -31,7 +31,9 @@ pub(super) struct ObjectListing {
     /// Number of loose objects.
     pub(super) loose: i64,
     /// Whether both a bitmap and a commit-graph exist.
-    pub(super) indexed: bool,
+    indexed: bool,
+    /// The packs that a repack has replaced, and that await deletion.
+    replaced: BTreeSet<String>,
     /// All object files with their sizes, packs first.
     pub(super) files: Vec<ManifestFile>,
 }
@@ -45,10 +47,45 @@ impl ObjectListing {
     pub(super) fn bytes(&self) -> ByteSize {
         self.files.iter().map(|file| file.bytes).sum()
     }
+
+    pub(super) fn stats(&self) -> PackStats {
+        let names: BTreeSet<&str> =
+            self.files.iter().filter_map(|file| file.path.strip_prefix("objects/pack/")).collect();
+        let has = |stem: &str, extension: &str| names.contains(&*format!("{stem}.{extension}"));
+
+        let mut total = ByteSize::ZERO;
+        // Whether the main pack has a bitmap, and its size.
+        let mut main = (false, ByteSize::ZERO);
+        for file in &self.files {
+            let Some(name) = file.path.strip_prefix("objects/pack/") else {
+                total += file.bytes;
+                continue;
+            };
+            if let Some(stem) = name.strip_suffix(".pack")
+                && !has(stem, "mtimes")
+                && !self.replaced.contains(stem)
+            {
+                total += file.bytes;
+                main = main.max((has(stem, "bitmap"), file.bytes));
+            }
+        }
+        PackStats {
+            packs: i64::try_from(self.packs.len()).unwrap_or(i64::MAX),
+            loose: self.loose,
+            // No repack would write indexes for a replica that is empty or has only cruft.
+            indexed: self.indexed || total == ByteSize::ZERO,
+            unpacked_bytes: total.saturating_sub(main.1),
+        }
+    }
 }
 
-/// Whether a manifest path names a valid object file. No other path is ever read or written for a
-/// transfer.
+/// Measures how a repository's objects are stored, without reading any file. Blocks.
+pub(super) fn stats(repository: &Path) -> Result<PackStats, RpcError> {
+    Ok(scan(repository)?.stats())
+}
+
+/// Whether a manifest path names a valid object file. Only these and the paths of
+/// [`derived::is_index_path`] are ever read or written for a transfer.
 pub(super) fn is_object_path(path: &str) -> bool {
     if let Some(name) = path.strip_prefix("objects/pack/") {
         return name.split_once('.').is_some_and(|(stem, extension)| {
@@ -63,7 +100,11 @@ pub(super) fn is_object_path(path: &str) -> bool {
 }
 
 fn is_pack_name(stem: &str) -> bool {
-    stem.strip_prefix("pack-").is_some_and(|hash| matches!(hash.len(), 40 | 64) && is_hex(hash))
+    stem.strip_prefix("pack-").is_some_and(is_hash)
+}
+
+pub(super) fn is_hash(text: &str) -> bool {
+    matches!(text.len(), 40 | 64) && is_hex(text)
 }
 
 fn is_hex(text: &str) -> bool {
@@ -91,6 +132,16 @@ pub(super) fn scan(repository: &Path) -> Result<ObjectListing, RpcError> {
     Ok(objects)
 }
 
+/// Whether a pack was written to after the agent last changed the replica, which it does by adding
+/// or removing a pack or by rewriting the file `identity`. Packs are immutable, so that suggests
+/// damage. It is no proof, because git also touches a pack that has an object that it was to write.
+pub(super) fn was_overwritten(repository: &Path, objects: &ObjectListing, identity: &Path) -> bool {
+    let modified = |path: &Path| fs::metadata(path).and_then(|metadata| metadata.modified()).ok();
+    let last_change = modified(&repository.join("objects/pack")).max(modified(identity));
+    let mut files = objects.files.iter().filter(|file| file.path.starts_with("objects/pack/"));
+    files.any(|file| modified(&repository.join(&file.path)) > last_change)
+}
+
 /// Whether a single or split commit-graph exists.
 pub(super) fn has_commit_graph(objects: &Path) -> bool {
     ["info/commit-graph", "info/commit-graphs/commit-graph-chain"].iter().any(|name| {
@@ -105,6 +156,7 @@ fn scan_directory(
 ) -> Result<(), RpcError> {
     let files = list_object_directory(&repository.join(directory))?;
     let incomplete = pack_moves::incomplete(&files);
+    into.replaced.append(&mut pack_moves::stems_with_extension(&files, pack_moves::REPLACED));
     for name in files {
         if name.split_once('.').is_some_and(|(stem, _)| incomplete.contains(stem)) {
             continue;
@@ -320,6 +372,37 @@ fn corrupt_error(text: String) -> RpcError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_replica_with_only_cruft_needs_no_indexes() {
+        let temp = tempfile::tempdir().unwrap();
+        let directory = temp.path().join("objects/pack");
+        fs::create_dir_all(&directory).unwrap();
+        for (extension, indexed) in [("pack", false), ("mtimes", true)] {
+            fs::write(directory.join(format!("pack-{:040}.{extension}", 1)), "x").unwrap();
+            assert_eq!(stats(temp.path()).unwrap().indexed, indexed);
+        }
+    }
+
+    #[test]
+    fn unpacked_bytes_exclude_the_main_cruft_and_replaced_packs() {
+        let temp = tempfile::tempdir().unwrap();
+        let write = |path: String, bytes: usize| {
+            let path = temp.path().join("objects").join(path);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, vec![0; bytes]).unwrap();
+            stats(temp.path()).unwrap().unpacked_bytes.as_u64()
+        };
+        let file = |number: u8, extension: &str| format!("pack/pack-{number:040}.{extension}");
+        assert_eq!(write(file(1, "pack"), 1_000), 0);
+        assert_eq!(write(file(2, "pack"), 100), 100);
+        assert_eq!(write(file(2, "idx"), 50), 100);
+        assert_eq!(write(format!("ab/{:038}", 0), 7), 107);
+        assert_eq!(write(file(2, "bitmap"), 1), 1_007);
+        assert_eq!(write(file(1, pack_moves::REPLACED), 0), 7);
+        assert_eq!(write(file(3, "pack"), 500), 507);
+        assert_eq!(write(file(3, "mtimes"), 1), 7);
+    }
 
     #[test]
     fn accepts_only_object_file_paths() {

@@ -4,10 +4,10 @@
 //! interrupted download resumes at its last offset. All responses are validated.
 
 use super::disk;
-use super::packs;
+use super::manifest::is_listable;
 use crate::peer_connector::PeerConnector;
 use crate::store::{ReplicaStore, SourceReplica};
-use futures::StreamExt as _;
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _};
 use reqwest::{Method, Response, StatusCode};
 use std::path::Path;
 use std::time::Duration;
@@ -109,8 +109,7 @@ impl<'a> PeerClient<'a> {
                 self.source_error(&format!("the manifest lists more than {MAX_FILES} files"))
             );
         }
-        if let Some(invalid) = manifest.files.iter().find(|file| !packs::is_object_path(&file.path))
-        {
+        if let Some(invalid) = manifest.files.iter().find(|file| !is_listable(&file.path)) {
             return Err(self.source_error(&format!("invalid manifest entry {:?}", invalid.path)));
         }
         Ok(manifest)
@@ -128,8 +127,8 @@ impl<'a> PeerClient<'a> {
         }
     }
 
-    /// Downloads and syncs one file, resuming a partial download. The callback receives each
-    /// chunk's size and may throttle.
+    /// Downloads one file without syncing it, resuming a partial download. The callback receives
+    /// each chunk's size and may throttle.
     pub(super) async fn file<F: Future<Output = ()>>(
         &self,
         id: RepositoryId,
@@ -169,8 +168,7 @@ impl<'a> PeerClient<'a> {
             self.backoff(stalled_attempts).await?;
         }
 
-        output.flush().await.map_err(write_error)?;
-        output.sync_all().await.map_err(write_error)
+        output.flush().await.map_err(write_error)
     }
 
     /// Makes one download attempt from the current offset. Returns a description of how the stream
@@ -223,7 +221,7 @@ impl<'a> PeerClient<'a> {
     async fn fetch_body(&self, call: &Invocation) -> Result<Vec<u8>, RpcError> {
         let mut attempts = 1;
         loop {
-            match self.try_fetch_body(call).await {
+            match self.try_fetch_body(call, MAX_LIST_BYTES).await {
                 Ok(body) => return Ok(body),
                 Err(RequestFailure::Permanent(rpc_error)) => return Err(rpc_error),
                 Err(RequestFailure::Retryable(reason)) if attempts >= MAX_ATTEMPTS => {
@@ -235,7 +233,24 @@ impl<'a> PeerClient<'a> {
         }
     }
 
-    async fn try_fetch_body(&self, call: &Invocation) -> Result<Vec<u8>, RequestFailure> {
+    /// Like [`Self::fetch_body`], with a size limit and without retries. A batchable call shares a
+    /// request with concurrent calls to the same source.
+    pub(super) async fn fetch_once(
+        &self,
+        call: &Invocation,
+        max_bytes: usize,
+    ) -> Result<Vec<u8>, RpcError> {
+        self.try_fetch_body(call, max_bytes).await.map_err(|failure| match failure {
+            RequestFailure::Permanent(rpc_error) => rpc_error,
+            RequestFailure::Retryable(reason) => self.source_error(&reason),
+        })
+    }
+
+    async fn try_fetch_body(
+        &self,
+        call: &Invocation,
+        max_bytes: usize,
+    ) -> Result<Vec<u8>, RequestFailure> {
         let response = self.send(call, 0).await?;
         let mut stream = response.bytes_stream();
         let mut body = Vec::new();
@@ -245,7 +260,7 @@ impl<'a> PeerClient<'a> {
             };
             let Some(chunk) = next else { return Ok(body) };
             let chunk = chunk.map_err(|error| RequestFailure::Retryable(error_chain(&error)))?;
-            if body.len() + chunk.len() > MAX_LIST_BYTES {
+            if body.len() + chunk.len() > max_bytes {
                 return Err(self.source_error("the response exceeds the size limit").into());
             }
             body.extend_from_slice(&chunk);
@@ -268,7 +283,12 @@ impl<'a> PeerClient<'a> {
             request = request.header("range", format!("bytes={offset}-"));
         }
 
-        let response = match self.with_idle_timeout(request.send()).await? {
+        let sent = if call.route.is_batchable {
+            self.connector.batches.send(&self.source.endpoint, request).boxed()
+        } else {
+            request.send().map_err(std::io::Error::other).boxed()
+        };
+        let response = match self.with_idle_timeout(sent).await? {
             None => return Err(RequestFailure::Retryable("the request timed out".to_owned())),
             Some(Err(error)) => return Err(RequestFailure::Retryable(error_chain(&error))),
             Some(Ok(response)) => response,

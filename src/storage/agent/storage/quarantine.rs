@@ -1,13 +1,16 @@
 //! Quarantines, lists and purges replicas. A replica is quarantined by renaming it, with a metadata
 //! file that records the reason.
 //!
-//! The metadata is written first, and both directories are synced after the rename. After a crash,
-//! the replica is complete in one of the two locations. Every quarantined replica has metadata,
-//! unless the disk was full and it was about to be purged. Quarantined replicas are never served.
+//! The metadata is durable before the rename, and the rename is durable before the identity file is
+//! removed or the caller gets a response. After a crash, the replica is therefore complete in one
+//! of the two locations, and has its identity file if it is still in place. Every quarantined
+//! replica has metadata, unless the disk was full and it was about to be purged. Metadata without a
+//! replica is ignored. Quarantined replicas are never served.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{
     PurgeRequest, PurgeResponse, PurgeTarget, QuarantineEntry, QuarantinePage, QuarantineRequest,
@@ -20,6 +23,7 @@ use trued_runtime::shutdown::failpoint;
 use super::{disk, identity};
 use crate::durable::{self, Durability};
 use crate::layout::RootLayout;
+use crate::space::ballast;
 use crate::store::ReplicaStore;
 
 /// Maximum number of entries in a page.
@@ -65,27 +69,77 @@ pub(super) async fn move_to_quarantine(
     Ok(response)
 }
 
-/// Quarantines a replica and removes its identity file. A retry returns the quarantine path.
+/// Quarantines a replica and removes its identity file, through shared syncs. A retry returns the
+/// quarantine path.
+///
+/// # Errors
+/// Returns `DatabaseBehind`, or `Cancelled` if `cancel` fires before the rename. The replica then
+/// stays in place.
 pub async fn quarantine(
     store: &ReplicaStore,
     id: RepositoryId,
     request: &QuarantineRequest,
+    cancel: &CancellationToken,
 ) -> Result<QuarantineResponse, RpcError> {
-    reject_if_ahead(&store.layout, id, request.version)?;
-    let response = move_to_quarantine(store, id, &request.reason, Disposition::Retain).await?;
     let layout = store.layout.clone();
-    disk::blocking(move || {
-        remove_identity(&layout, id)?;
-        if response.path.is_some() {
-            return Ok(response);
-        }
-        let found = latest_entry(&layout, id)?;
-        Ok(found.map_or(response, |entry| QuarantineResponse {
-            path: Some(entry.path),
-            bytes: entry.bytes,
-        }))
+    let reason = request.reason.clone();
+    let version = request.version;
+    let now = clock::now();
+    let planned = disk::blocking(move || {
+        reject_if_ahead(&layout, id, version)?;
+        let Some((planned, metadata)) = PlannedMove::new(&layout, id, reason, now)? else {
+            return Ok(None);
+        };
+        ballast::make_room_for_record(&layout);
+        planned.write_metadata(&metadata, Durability::Atomic)?;
+        Ok(Some(planned))
     })
-    .await
+    .await?;
+
+    let layout = store.layout.clone();
+    let Some(planned) = planned else {
+        store.record_write(id).await;
+        return disk::blocking(move || finish_earlier_move(&layout, id)).await;
+    };
+    let synced = store.syncs.sync(id, vec![planned.metadata_path(), layout.quarantine()]).await;
+    let parents = disk::parents(&planned.from, &planned.to);
+    let cancel = cancel.clone();
+    let response = disk::blocking(move || {
+        failpoint("quarantine.metadata-written");
+        // The sync may have taken long, so these checks come immediately before the rename.
+        let checked = synced.and_then(|()| reject_if_ahead(&layout, id, version)).and_then(|()| {
+            if cancel.is_cancelled() { Err(super::peer::cancelled()) } else { Ok(()) }
+        });
+        if let Err(error) = checked {
+            let _ = std::fs::remove_file(planned.metadata_path());
+            return Err(error);
+        }
+        planned.rename()
+    })
+    .await?;
+
+    let synced = store.syncs.sync(id, parents).await;
+    store.record_write(id).await;
+    synced?;
+    let layout = store.layout.clone();
+    disk::blocking(move || remove_identity(&layout, id)).await?;
+    Ok(response)
+}
+
+/// Completes the quarantine of a replica that is already gone. The agent may have been killed
+/// between the rename and its syncs.
+fn finish_earlier_move(
+    layout: &RootLayout,
+    id: RepositoryId,
+) -> Result<QuarantineResponse, RpcError> {
+    let mut parents = vec![layout.quarantine()];
+    parents.extend(layout.repository(id).parent().map(Path::to_owned));
+    parents.retain(|directory| directory.is_dir());
+    disk::sync_paths(&parents)?;
+    remove_identity(layout, id)?;
+    let found = latest_entry(layout, id)?;
+    let bytes = found.as_ref().map_or(ByteSize::ZERO, |entry| entry.bytes);
+    Ok(QuarantineResponse { path: found.map(|entry| entry.path), bytes })
 }
 
 /// Rejects the operation if the replica's version is ahead of the database, because it may hold the
@@ -132,40 +186,76 @@ fn rename_into_quarantine(
     disposition: Disposition,
     now: Timestamp,
 ) -> Result<QuarantineResponse, RpcError> {
-    let from = layout.repository(id);
-    if std::fs::symlink_metadata(&from).is_err() {
+    let Some((planned, metadata)) = PlannedMove::new(layout, id, reason, now)? else {
         return Ok(QuarantineResponse { path: None, bytes: ByteSize::ZERO });
-    }
-    let bytes = disk::usage(&from);
-    let quarantine = layout.quarantine();
-    disk::create_directories(layout.root(), &quarantine)?;
-
-    let metadata = QuarantineMetadata {
-        repository: id,
-        at: now,
-        reason,
-        bytes,
-        identity: identity::try_read(&layout.identity(id))?,
     };
-    let text = serde_json::to_vec_pretty(&metadata).map_err(|error| {
-        RpcError::new(RpcErrorCode::Failed, format!("cannot encode quarantine metadata: {error}"))
-    })?;
-
-    let name = unused_name(&quarantine, id, now);
-    let metadata_path = quarantine.join(format!("{name}.json"));
-    let written = durable::write(&metadata_path, &text, Durability::Durable);
-    match written.map_err(|error| disk::io_error("cannot write", &metadata_path, &error)) {
+    match planned.write_metadata(&metadata, Durability::Durable) {
         Err(failure)
             if disposition == Disposition::Purge && failure.code == RpcErrorCode::DiskFull => {}
         written => written?,
     }
     failpoint("quarantine.metadata-written");
+    let response = planned.rename()?;
+    disk::sync_paths(&disk::parents(&planned.from, &planned.to))?;
+    Ok(response)
+}
 
-    let to = quarantine.join(format!("{name}.git"));
-    disk::rename_no_replace(&from, &to)
-        .map_err(|error| disk::io_error("cannot quarantine", &from, &error))?;
-    failpoint("quarantine.renamed");
-    Ok(QuarantineResponse { path: Some(format!("{PATH_PREFIX}{name}.git")), bytes })
+/// A replica and its place in quarantine. The methods block.
+struct PlannedMove {
+    from: PathBuf,
+    to: PathBuf,
+    /// The last component of `to`.
+    name: String,
+    bytes: ByteSize,
+}
+
+impl PlannedMove {
+    /// Returns `None` if the replica does not exist.
+    fn new(
+        layout: &RootLayout,
+        id: RepositoryId,
+        reason: String,
+        now: Timestamp,
+    ) -> Result<Option<(Self, QuarantineMetadata)>, RpcError> {
+        let from = layout.repository(id);
+        if std::fs::symlink_metadata(&from).is_err() {
+            return Ok(None);
+        }
+        let bytes = disk::usage(&from);
+        let quarantine = layout.quarantine();
+        disk::create_directories(layout.root(), &quarantine)?;
+        let identity = identity::try_read(&layout.identity(id))?;
+        let metadata = QuarantineMetadata { repository: id, at: now, reason, bytes, identity };
+        let name = format!("{}.git", unused_name(&quarantine, id, now));
+        Ok(Some((Self { from, to: quarantine.join(&name), name, bytes }, metadata)))
+    }
+
+    fn metadata_path(&self) -> PathBuf {
+        self.to.with_extension("json")
+    }
+
+    fn write_metadata(
+        &self,
+        metadata: &QuarantineMetadata,
+        durability: Durability,
+    ) -> Result<(), RpcError> {
+        let text = serde_json::to_vec_pretty(metadata).map_err(|error| {
+            let message = format!("cannot encode quarantine metadata: {error}");
+            RpcError::new(RpcErrorCode::Failed, message)
+        })?;
+        let path = self.metadata_path();
+        durable::write(&path, &text, durability)
+            .map_err(|error| disk::io_error("cannot write", &path, &error))
+    }
+
+    /// The caller must sync both directories.
+    fn rename(&self) -> Result<QuarantineResponse, RpcError> {
+        disk::rename_no_replace(&self.from, &self.to)
+            .map_err(|error| disk::io_error("cannot quarantine", &self.from, &error))?;
+        failpoint("quarantine.renamed");
+        let path = format!("{PATH_PREFIX}{}", self.name);
+        Ok(QuarantineResponse { path: Some(path), bytes: self.bytes })
+    }
 }
 
 /// Returns an unused name of the form `<id>-<time>`, adding a millisecond on each collision.

@@ -8,6 +8,7 @@ use std::fs;
 use std::io::Write as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
+use trued_git::connectivity::PeeledTags;
 use trued_git::refs::{RefEntry, RefSnapshot};
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
@@ -25,53 +26,95 @@ pub(super) async fn write_initial(
     refs: &RefSnapshot,
     format: ObjectFormat,
 ) -> Result<(), RpcError> {
-    let repository = context.repository.to_path_buf();
-    let desired = refs.clone();
-    disk::blocking(move || write_fresh(&repository, &desired)).await?;
-
-    if refs.list.iter().any(|(_, target)| matches!(target, RefTarget::Object(_))) {
-        // Git adds the peeled values of tags.
-        let arguments = ["pack-refs", "--all"].map(OsString::from).to_vec();
-        context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;
-    }
+    // Branches point to commits, so git has nothing to peel. It looks up each one's type until
+    // `packed-refs` says so, which matters only if there are many.
+    let may_need_peeling = refs.list.len() > BULK_THRESHOLD
+        || refs
+            .list
+            .iter()
+            .any(|(name, target)| !is_symbolic(target) && !name.starts_with(b"refs/heads/"));
 
     let repository = context.repository.to_path_buf();
     let desired = refs.clone();
     disk::blocking(move || {
-        if RefSnapshot::read(&repository, format)? == desired {
-            Ok(())
-        } else {
-            Err(RpcError::new(
-                RpcErrorCode::Failed,
-                "the written refs do not match the requested refs",
-            ))
-        }
+        clear_loose_refs(&repository)?;
+        write_fresh(&repository, &desired, None)?;
+        if may_need_peeling { Ok(()) } else { check_written(&repository, &desired, format) }
     })
-    .await
+    .await?;
+    if !may_need_peeling {
+        return Ok(());
+    }
+
+    let arguments = ["pack-refs", "--all"].map(OsString::from).to_vec();
+    context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;
+    let repository = context.repository.to_path_buf();
+    let desired = refs.clone();
+    disk::blocking(move || check_written(&repository, &desired, format)).await
 }
 
-fn write_fresh(repository: &Path, refs: &RefSnapshot) -> Result<(), RpcError> {
-    // An earlier attempt may have left refs.
+/// Like [`write_initial`], for a staged replica without loose refs and a caller that has peeled
+/// every tag. Blocks.
+pub(super) fn write_peeled(
+    repository: &Path,
+    refs: &RefSnapshot,
+    peeled: &PeeledTags,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
+    write_fresh(repository, refs, Some(peeled))?;
+    check_written(repository, refs, format)
+}
+
+fn check_written(
+    repository: &Path,
+    desired: &RefSnapshot,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
+    if RefSnapshot::read(repository, format)? == *desired {
+        return Ok(());
+    }
+    Err(RpcError::new(RpcErrorCode::Failed, "the written refs do not match the requested refs"))
+}
+
+/// Removes the refs that an earlier attempt may have left.
+pub(super) fn clear_loose_refs(repository: &Path) -> Result<(), RpcError> {
+    // There usually are none, and listing directories costs far less than creating them again.
+    let count = |directory: &str| fs::read_dir(repository.join(directory)).map(Iterator::count);
+    if matches!(["refs", "refs/heads", "refs/tags"].map(count), [Ok(2), Ok(0), Ok(0)]) {
+        return Ok(());
+    }
     disk::remove_tree(&repository.join("refs"))?;
     for directory in ["refs/heads", "refs/tags"] {
         let directory = repository.join(directory);
         fs::create_dir_all(&directory)
             .map_err(|error| disk::io_error("cannot create", &directory, &error))?;
     }
+    Ok(())
+}
 
+fn write_fresh(
+    repository: &Path,
+    refs: &RefSnapshot,
+    peeled: Option<&PeeledTags>,
+) -> Result<(), RpcError> {
     for (name, target) in &refs.list {
         if let RefTarget::Symbolic(to) = target {
             write_symbolic(repository, name, to)?;
         }
     }
-    let text = format_packed_refs(refs.list.iter().map(|(name, target)| (name, target)));
+    let text = format_packed_refs(refs.list.iter().map(|(name, target)| (name, target)), peeled);
     write(&repository.join("packed-refs"), &text)?;
 
     let head = match &refs.head {
         RefTarget::Object(oid) => format!("{oid}\n"),
         RefTarget::Symbolic(to) => format!("ref: {to}\n"),
     };
-    write(&repository.join("HEAD"), head.as_bytes())
+    // HEAD is usually right already, and ext4 starts writeback at once for a file that is replaced.
+    let path = repository.join("HEAD");
+    if fs::read(&path).is_ok_and(|current| current == head.as_bytes()) {
+        return Ok(());
+    }
+    write(&path, head.as_bytes())
 }
 
 fn write_symbolic(repository: &Path, name: &[u8], to: &str) -> Result<(), RpcError> {
@@ -233,7 +276,7 @@ fn rewrite_packed_refs(
     let lock = repository.join("packed-refs.lock");
     let replace = || -> std::io::Result<()> {
         let mut file = fs::File::create_new(&lock)?;
-        file.write_all(&format_packed_refs(all.iter()))?;
+        file.write_all(&format_packed_refs(all.iter(), None))?;
         file.sync_all()?;
         fs::rename(&lock, repository.join("packed-refs"))
     };
@@ -250,15 +293,24 @@ fn rewrite_packed_refs(
     Ok(())
 }
 
-/// Formats `packed-refs` without peeled values. Git adds those later.
-fn format_packed_refs<'a>(refs: impl Iterator<Item = (&'a Vec<u8>, &'a RefTarget)>) -> Vec<u8> {
-    let mut text = b"# pack-refs with: sorted \n".to_vec();
+/// Formats `packed-refs`. Without `peeled`, the header tells git to peel refs itself.
+fn format_packed_refs<'a>(
+    refs: impl Iterator<Item = (&'a Vec<u8>, &'a RefTarget)>,
+    peeled: Option<&PeeledTags>,
+) -> Vec<u8> {
+    let traits = if peeled.is_some() { "peeled fully-peeled sorted" } else { "sorted" };
+    let mut text = format!("# pack-refs with: {traits} \n").into_bytes();
     for (name, target) in refs {
         if let RefTarget::Object(oid) = target {
             text.extend_from_slice(oid.as_bytes());
             text.push(b' ');
             text.extend_from_slice(name);
             text.push(b'\n');
+            if let Some(object) = peeled.and_then(|peeled| peeled.get(oid)) {
+                text.push(b'^');
+                text.extend_from_slice(object.as_bytes());
+                text.push(b'\n');
+            }
         }
     }
     text

@@ -25,6 +25,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trued_git::GitThrottle;
 use trued_git::refs::RefSnapshot;
+use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::push::UNDO_RETENTION_DAYS;
@@ -33,8 +34,16 @@ use trued_runtime::clock;
 
 /// Pack count that needs no repack: one pack and one cruft pack.
 const MAX_PACKS: usize = 2;
-/// Loose object count that needs no repack.
-const MAX_LOOSE_OBJECTS: i64 = 100;
+/// Settings of `pack-objects`. Git's defaults use every CPU and unlimited memory per thread. With
+/// these, it compresses less instead of using more than about 1.5 GiB beyond its list of objects.
+const PACK_SETTINGS: [(&str, &str); 5] = [
+    ("pack.threads", "2"),
+    ("pack.windowMemory", "256m"),
+    ("pack.deltaCacheSize", "128m"),
+    ("core.bigFileThreshold", "128m"),
+    // Without a `.rev` file, every fetch sorts the pack's index. The default since git 2.41.
+    ("pack.writeReverseIndex", "true"),
+];
 /// How long to wait for readers to finish.
 const READER_WAIT_TIMEOUT: Duration =
     if cfg!(test) { Duration::from_secs(1) } else { Duration::from_mins(2) };
@@ -125,8 +134,9 @@ impl<'a> Repacker<'a> {
 
         let _reservation = self.store.reserve(before.bytes())?;
         let has_bitmap = before.files.iter().any(|file| file.path.ends_with(".bitmap"));
-        let well_packed =
-            before.packs.len() <= MAX_PACKS && before.loose <= MAX_LOOSE_OBJECTS && has_bitmap;
+        let well_packed = before.packs.len() <= MAX_PACKS
+            && before.stats().unpacked_bytes == ByteSize::ZERO
+            && has_bitmap;
         let retained = match keep {
             Some(keep) => {
                 self.prune(&before, keep).await?;
@@ -142,9 +152,7 @@ impl<'a> Repacker<'a> {
         let bytes = disk::blocking(move || Ok(disk::usage(&path))).await?;
         Ok(RepackResponse {
             bytes,
-            packs: i64::try_from(after.packs.len()).unwrap_or(i64::MAX),
-            loose: after.loose,
-            indexed: after.indexed || after.packs.is_empty(),
+            pack_stats: after.stats(),
             message: format_summary(initial_packs, initial_loose, &after, retained),
         })
     }
@@ -352,7 +360,10 @@ impl<'a> Repacker<'a> {
             .to_vec();
         arguments.extend(options.into_iter().map(OsString::from));
         arguments.push(format!("{}/pack/pack", pack_moves::REPACK_TMP_DIR).into());
-        let command = self.context.git.command(Some(self.context.repository), arguments);
+        let mut command = self.context.git.command(Some(self.context.repository), arguments);
+        for (key, value) in PACK_SETTINGS {
+            command = command.setting(key, value);
+        }
         // This command must see the previous pack, which is not installed yet.
         let command = command.env("GIT_ALTERNATE_OBJECT_DIRECTORIES", temp_dir.into());
         let command = match self.context.lock {
@@ -408,6 +419,7 @@ impl<'a> Repacker<'a> {
             .run_checked(arguments.to_vec(), index_names.concat().as_bytes(), RpcErrorCode::Corrupt)
             .await?;
 
+        // Write it anew instead of extending it, because it must not list the deleted commits.
         let arguments =
             ["commit-graph", "write", "--reachable", "--no-progress"].map(OsString::from);
         self.context.run_checked(arguments.to_vec(), b"", RpcErrorCode::Corrupt).await?;

@@ -2,6 +2,7 @@
 
 use super::{disk, identity, sanitize};
 use crate::inventory::fingerprint::contents_if_readable;
+use crate::layout::RootLayout;
 use crate::ref_cache::RefSource;
 use crate::store::ReplicaStore;
 use std::path::PathBuf;
@@ -15,6 +16,8 @@ pub(super) struct OpenReplica {
     /// The Git directory.
     pub(super) path: PathBuf,
     pub(super) format: ObjectFormat,
+    /// The last committed version, or 0 if the identity file is missing or corrupt.
+    pub(super) version: i64,
     /// Description of any fix applied while opening.
     pub(super) fix_applied: Option<String>,
 }
@@ -28,39 +31,46 @@ impl OpenReplica {
 
 /// Opens a replica. Call this before running git in it.
 pub(super) async fn open(store: &ReplicaStore, id: RepositoryId) -> Result<OpenReplica, RpcError> {
-    let path = store.layout.repository(id);
-    let identity_path = store.layout.identity(id);
-    disk::blocking(move || {
-        match std::fs::symlink_metadata(&path) {
-            Ok(metadata) if metadata.is_dir() => {}
-            Ok(_) => {
-                return Err(RpcError::new(
-                    RpcErrorCode::Corrupt,
-                    "the replica's path is not a directory",
-                ));
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return Err(RpcError::new(
-                    RpcErrorCode::NotFound,
-                    format!("repository {id} does not exist on this fileserver"),
-                ));
-            }
-            Err(error) => return Err(disk::io_error("cannot inspect", &path, &error)),
-        }
-        sanitize::check_layout(&path)?;
+    let layout = store.layout.clone();
+    disk::blocking(move || open_blocking(&layout, id)).await
+}
 
-        let format = if let Some(identity) = identity::try_read(&identity_path)? {
-            identity.object_format
-        } else {
-            // Guessing the format after a transient error would overwrite the only record of it.
-            let config_path = path.join("config");
-            let config = contents_if_readable(std::fs::read(&config_path))
-                .map_err(|error| disk::io_error("cannot read", &config_path, &error))?
-                .unwrap_or_default();
-            sanitize::parse_object_format(&String::from_utf8_lossy(&config))
-        };
-        let fix_applied = sanitize::restore_config(&path, format)?;
-        Ok(OpenReplica { path, format, fix_applied })
-    })
-    .await
+/// Like [`open`], for a caller that is already on a blocking thread.
+pub(super) fn open_blocking(
+    layout: &RootLayout,
+    id: RepositoryId,
+) -> Result<OpenReplica, RpcError> {
+    let path = layout.repository(id);
+    match std::fs::symlink_metadata(&path) {
+        Ok(metadata) if metadata.is_dir() => {}
+        Ok(_) => {
+            return Err(RpcError::new(
+                RpcErrorCode::Corrupt,
+                "the replica's path is not a directory",
+            ));
+        }
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            return Err(RpcError::new(
+                RpcErrorCode::NotFound,
+                format!("repository {id} does not exist on this fileserver"),
+            ));
+        }
+        Err(error) => return Err(disk::io_error("cannot inspect", &path, &error)),
+    }
+    sanitize::check_layout(&path)?;
+
+    let identity = identity::try_read(&layout.identity(id))?;
+    let version = identity.as_ref().map_or(0, |identity| identity.version);
+    let format = if let Some(identity) = identity {
+        identity.object_format
+    } else {
+        // Guessing the format after a transient error would overwrite the only record of it.
+        let config_path = path.join("config");
+        let config = contents_if_readable(std::fs::read(&config_path))
+            .map_err(|error| disk::io_error("cannot read", &config_path, &error))?
+            .unwrap_or_default();
+        sanitize::parse_object_format(&String::from_utf8_lossy(&config))
+    };
+    let fix_applied = sanitize::restore_config(&path, format)?;
+    Ok(OpenReplica { path, format, version, fix_applied })
 }

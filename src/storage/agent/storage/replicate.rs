@@ -3,13 +3,13 @@
 //! agent restart.
 //!
 //! The source's refs are read before its files are listed, so the manifest covers them. They are
-//! read again at the end, and git fetches the difference. Only object files are transferred;
-//! configuration, hooks, alternates and symlinks never are.
+//! read again at the end, and git fetches the difference. Only object files and their indexes
+//! are transferred; configuration, hooks, alternates and symlinks never are.
 
 use super::objects::{self, GitContext};
 use super::peer::{self, PeerClient};
 use super::staging::StagingDir;
-use super::{disk, ref_writer};
+use super::{derived, disk, packs, ref_writer, scrub};
 use crate::store::{OperationContext, ReplicaStore, Reservation, SourceReplica};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ const CONCURRENT_DOWNLOADS: usize = 4;
 /// Extra space reserved for refs and later changes.
 pub(super) const SPACE_MARGIN: ByteSize = ByteSize::mib(1);
 
-/// A complete, verified and synced replica in staging.
+/// A complete and verified replica in staging.
 pub(super) struct StagedReplica {
     pub(super) staging: StagingDir,
     pub(super) checksum: Checksum,
@@ -40,7 +40,7 @@ pub(super) struct StagedReplica {
     pub(super) transferred: ByteSize,
 }
 
-/// Creates a new replica from the source.
+/// Creates a new replica from the source. Callers first try [`super::SmallCopies`].
 pub async fn replicate(
     store: &ReplicaStore,
     id: RepositoryId,
@@ -76,11 +76,14 @@ pub(super) async fn publish(
     store.inventory.record_rebuild(identity.repository);
     let generation = store.record_write(identity.repository).await;
     let replica_path = store.layout.repository(identity.repository);
-    let bytes = disk::blocking(move || Ok(disk::usage(&replica_path))).await?;
+    let (bytes, pack_stats) =
+        disk::blocking(move || Ok((disk::usage(&replica_path), packs::stats(&replica_path)?)))
+            .await?;
     Ok(CopyResponse {
         checksum,
         moved: transferred,
         bytes,
+        pack_stats,
         refs_changed: ref_count,
         rebuilt: false,
         generation,
@@ -88,7 +91,7 @@ pub(super) async fn publish(
     })
 }
 
-/// Builds a complete, verified and synced replica in staging.
+/// Builds a complete and verified replica in staging.
 pub(super) async fn prepare(
     store: &ReplicaStore,
     source: &SourceReplica,
@@ -187,6 +190,7 @@ impl ReplicaTransfer<'_> {
 
         self.report("checking packs", total);
         self.check_files().await?;
+        self.check_indexes(total).await?;
 
         let final_refs =
             self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
@@ -195,7 +199,6 @@ impl ReplicaTransfer<'_> {
 
         self.report("writing refs", total);
         ref_writer::write_initial(self.context(), &final_refs, self.identity.object_format).await?;
-        self.staging.sync().await?;
         Ok(final_refs)
     }
 
@@ -245,7 +248,16 @@ impl ReplicaTransfer<'_> {
         let files = manifest.files.iter().map(|file| {
             let id = self.identity.repository;
             let on_chunk = &on_chunk;
-            self.peer.file(id, file, self.staging.path(), on_chunk).boxed()
+            // The source may have replaced an index since it was listed. The checks delete a
+            // partial one.
+            let is_optional = derived::is_index_path(&file.path);
+            let download = self.peer.file(id, file, self.staging.path(), on_chunk);
+            download
+                .map(move |result| match result {
+                    Err(error) if is_optional && error.code == RpcErrorCode::SourceFailed => Ok(()),
+                    result => result,
+                })
+                .boxed()
         });
         // Boxed because the compiler cannot prove through the closures above that the future is
         // `Send`.
@@ -265,6 +277,15 @@ impl ReplicaTransfer<'_> {
         objects::verify_files(self.context(), self.identity.object_format)
             .await
             .map_err(|error| self.attribute_to_source(error))
+    }
+
+    /// Deletes a commit-graph or multi-pack index that does not describe the downloaded objects.
+    /// This must precede a fetch, because git assumes that every commit in the graph exists.
+    async fn check_indexes(&self, total: ByteSize) -> Result<(), RpcError> {
+        let on_progress =
+            self.work.cpu_progress_after("checking indexes", self.received_bytes(), total);
+        let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
+        scrub::remove_invalid_indexes(context).await
     }
 
     /// Fetches objects added since the manifest was created, then checks connectivity.

@@ -3,12 +3,16 @@
 //! An in-place repair fetches objects, checks connectivity and applies the ref diff. It gives up on
 //! corruption, such as a truncated pack, unreadable refs or missing objects. A new replica is then
 //! built in staging, and the old one is quarantined and replaced only once the new one is complete.
+//!
+//! The connectivity check walks all history, unless the replica has only missed pushes. It then
+//! stops at the current refs, as the check of a push does.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::wire::query::ReleaseQuery;
@@ -53,6 +57,8 @@ pub async fn resync(
     }
     match repair_in_place(store, source, request, work).await {
         Err(error) if error.code == RpcErrorCode::Corrupt => {
+            // If the rebuild fails, the next resync must not trust this replica.
+            store.inventory.record_failure(id);
             rebuild(store, source, request, work, &error.message).await
         }
         result => result,
@@ -68,8 +74,12 @@ async fn rebuild(
     reason: &str,
 ) -> Result<CopyResponse, RpcError> {
     let identity = &request.identity;
-    let staged =
+    let mut staged =
         replicate::prepare(store, source, identity, request.bytes_per_second, work).await?;
+    if let Err(error) = staged.staging.make_durable().await {
+        staged.staging.discard().await;
+        return Err(error);
+    }
     if work.cancel.is_cancelled() {
         staged.staging.discard().await;
         return Err(peer::cancelled());
@@ -96,7 +106,9 @@ async fn rebuild(
 struct InPlaceResync<'a> {
     store: &'a ReplicaStore,
     identity: &'a ReplicaIdentity,
+    /// Whether this pass follows a transfer in the same attempt.
     incremental: bool,
+    last_in_sync: Option<Checksum>,
     work: &'a OperationContext,
     peer: PeerClient<'a>,
     replica_path: PathBuf,
@@ -107,6 +119,8 @@ struct InspectedReplica {
     /// The files that were deleted or restored, for the summary.
     removed: Vec<String>,
     refs: RefSnapshot,
+    /// Whether the history of `refs` is known to be complete.
+    is_trusted: bool,
 }
 
 async fn repair_in_place(
@@ -120,6 +134,7 @@ async fn repair_in_place(
         store,
         identity,
         incremental: request.incremental,
+        last_in_sync: request.last_in_sync,
         work,
         peer: PeerClient::new(store, source, &work.cancel),
         replica_path: store.layout.repository(identity.repository),
@@ -131,11 +146,12 @@ async fn repair_in_place(
 impl InPlaceResync<'_> {
     async fn run(&self) -> Result<CopyResponse, RpcError> {
         self.work.report("inspecting the replica");
-        let InspectedReplica { removed, refs: local_refs } = self.inspect().await?;
+        let InspectedReplica { removed, refs: local_refs, is_trusted } = self.inspect().await?;
         let desired =
             self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
 
-        let transferred = match self.fetch_and_check(&desired, &local_refs).await {
+        let complete = is_trusted.then_some(&local_refs);
+        let transferred = match self.fetch_and_check(&desired, complete).await {
             Err(error) if error.code == RpcErrorCode::SourceFailed && !self.incremental => {
                 self.verify_local(&local_refs).await?;
                 return Err(error);
@@ -179,13 +195,21 @@ impl InPlaceResync<'_> {
         let replica_path = self.replica_path.clone();
         let format = self.identity.object_format;
         let incremental = self.incremental;
-        let id = self.identity.repository.0;
+        let last_in_sync = self.last_in_sync;
+        let key = self.store.key.clone();
+        let id = self.identity.repository;
+        let identity_path = self.store.layout.identity(id);
         let inventory = Arc::clone(&self.store.inventory);
         disk::blocking(move || {
+            let unchanged_since = last_in_sync.filter(|_| {
+                inventory.failures(id) == 0
+                    && inventory.fingerprint(id).is_ok_and(|fingerprint| fingerprint.is_clean())
+            });
+
             let mut removed = sanitize::remove_disallowed(&replica_path)?;
             let stale = sanitize::remove_stale(&replica_path)?;
             for path in &stale {
-                tracing::warn!(repository.id = id, path, "removed stale git file");
+                tracing::warn!(repository.id = id.0, path, "removed stale git file");
             }
             let locks = stale.iter().filter(|path| path.as_bytes().ends_with(b".lock")).count();
             inventory.record_removed_locks(locks);
@@ -195,23 +219,30 @@ impl InPlaceResync<'_> {
             if sanitize::restore_config(&replica_path, format)?.is_some() {
                 removed.push("config".to_owned());
             }
-            if !incremental {
+
+            let refs = RefSnapshot::read(&replica_path, format)?;
+            let is_trusted = incremental
+                || unchanged_since.is_some_and(|known| known == refs.checksum(&key, format));
+            if !is_trusted {
                 removed.extend(derived::remove_corrupt(&replica_path, format)?);
             }
 
             let objects = packs::scan(&replica_path)?;
             packs::check_trailers(&replica_path, &objects.packs, format)?;
-            Ok(InspectedReplica { removed, refs: RefSnapshot::read(&replica_path, format)? })
+            if !incremental && packs::was_overwritten(&replica_path, &objects, &identity_path) {
+                packs::verify_pack_files(&replica_path, format)?;
+            }
+            Ok(InspectedReplica { removed, refs, is_trusted })
         })
         .await
     }
 
-    /// Fetches missing tips and checks the connectivity of the desired refs. Returns the bytes
-    /// received.
+    /// Fetches missing tips and checks the connectivity of the desired refs, down to the
+    /// history of `complete`. Returns the bytes received.
     async fn fetch_and_check(
         &self,
         desired: &RefSnapshot,
-        current: &RefSnapshot,
+        complete: Option<&RefSnapshot>,
     ) -> Result<ByteSize, RpcError> {
         let mut tips = desired.tips();
         let missing = objects::missing(self.context(), &tips).await?;
@@ -219,16 +250,22 @@ impl InPlaceResync<'_> {
         if !missing.is_empty() {
             self.work.report("fetching objects");
             let fetched = self.fetch(&missing, before).await;
-            self.store.record_write(self.identity.repository).await;
+            // This accepts external changes too. If the full check is then interrupted, the next
+            // resync would skip it.
+            if complete.is_some() {
+                self.store.record_write(self.identity.repository).await;
+            }
             fetched?;
             let replica_path = self.replica_path.clone();
             disk::blocking(move || disk::sync_tree(&replica_path.join("objects"))).await?;
         }
         let transferred = scan_bytes(&self.replica_path).await?.saturating_sub(before);
 
-        if self.incremental {
-            // The `^` prefix stops the walk at the history of the current refs.
-            tips.extend(current.tips().iter().map(|tip| format!("^{tip}")));
+        let known = complete.map(RefSnapshot::tips).unwrap_or_default();
+        // A replica that had lost one of its own tips is damaged after all.
+        if missing.iter().all(|tip| known.binary_search(tip).is_err()) {
+            // The `^` prefix stops the walk at the history of these refs.
+            tips.extend(known.iter().map(|tip| format!("^{tip}")));
         }
         self.work.report("checking connectivity");
         let on_progress = self.work.cpu_progress("checking connectivity");
@@ -242,7 +279,8 @@ impl InPlaceResync<'_> {
     async fn fetch(&self, missing: &[String], local_bytes: ByteSize) -> Result<(), RpcError> {
         let id = self.identity.repository;
         let manifest = self.peer.pin(id, self.identity.object_format).await?;
-        let source_bytes: ByteSize = manifest.files.iter().map(|file| file.bytes).sum();
+        let files = manifest.files.iter().filter(|file| packs::is_object_path(&file.path));
+        let source_bytes: ByteSize = files.map(|file| file.bytes).sum();
         let needed = source_bytes.saturating_sub(local_bytes) + replicate::SPACE_MARGIN;
         let on_progress = self.work.cpu_progress("fetching objects");
         let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
@@ -268,10 +306,10 @@ impl InPlaceResync<'_> {
         let format = self.identity.object_format;
         let identity_path = self.store.layout.identity(self.identity.repository);
         let identity = self.identity.clone();
-        let (found, bytes) = disk::blocking(move || {
+        let (found, bytes, pack_stats) = disk::blocking(move || {
             let found = RefSnapshot::read(&replica_path, format)?;
             identity::write(&identity_path, &identity)?;
-            Ok((found, disk::usage(&replica_path)))
+            Ok((found, disk::usage(&replica_path), packs::stats(&replica_path)?))
         })
         .await?;
         let generation = self.store.record_write(self.identity.repository).await;
@@ -284,6 +322,7 @@ impl InPlaceResync<'_> {
             checksum: found.checksum(&self.store.key, format),
             moved: transferred,
             bytes,
+            pack_stats,
             refs_changed: diff.count(),
             rebuilt: false,
             generation,

@@ -56,14 +56,14 @@ pub async fn salvage(
     let refs = salvage.authoritative_refs(&peers).await?;
 
     let scratch = StagingDir::begin(store, id, "salvage-input", format).await?;
-    let staging = StagingDir::begin(store, id, "salvage", format).await?;
+    let mut staging = StagingDir::begin(store, id, "salvage", format).await?;
     let built = salvage.build(&peers, &refs, scratch.path(), staging.path()).await;
     scratch.discard().await;
     if let Err(error) = built {
         staging.discard().await;
         return Err(error);
     }
-    staging.sync().await?;
+    staging.make_durable().await?;
     if work.cancel.is_cancelled() {
         return Err(peer::cancelled());
     }
@@ -216,7 +216,7 @@ impl Salvage<'_> {
         };
 
         let mut failures = Vec::new();
-        for file in &manifest.files {
+        for file in manifest.files.iter().filter(|file| packs::is_object_path(&file.path)) {
             let id = self.request.identity.repository;
             match peer.file(id, file, directory, &throttle).boxed().await {
                 Err(error)

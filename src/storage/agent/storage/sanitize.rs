@@ -71,9 +71,13 @@ pub(super) fn restore_config(
 /// Rejects anything that would lead git outside the repository. The other disallowed files are
 /// harmless to readers.
 pub(super) fn check_layout(repository: &Path) -> Result<(), RpcError> {
+    let mut directories = Vec::new();
     for name in NO_SYMLINK_PATHS {
         let kind = fs::symlink_metadata(repository.join(name)).map(|metadata| metadata.file_type());
-        if kind.is_ok_and(|kind| !kind.is_file() && !kind.is_dir()) {
+        let Ok(kind) = kind else { continue };
+        if kind.is_dir() {
+            directories.push(*name);
+        } else if !kind.is_file() {
             return Err(corrupt_error(format!("{name} is a symlink or special file")));
         }
     }
@@ -83,7 +87,7 @@ pub(super) fn check_layout(repository: &Path) -> Result<(), RpcError> {
         ));
     }
     for name in ["refs", "objects"] {
-        if !repository.join(name).is_dir() {
+        if !directories.contains(&name) {
             return Err(corrupt_error(format!("{name} is missing")));
         }
     }

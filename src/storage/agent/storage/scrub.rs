@@ -69,7 +69,7 @@ pub async fn scrub(
     let problem = find_corruption(context, replica.format, throttle, work).await?;
     if problem.is_none() {
         remove_invalid_indexes(context).await?;
-        response.indexed &= packs::has_commit_graph(&replica.path.join("objects"));
+        response.pack_stats.indexed &= packs::has_commit_graph(&replica.path.join("objects"));
     }
 
     // Refs may have changed during the check, so report the current checksum.
@@ -234,7 +234,7 @@ fn is_benign(line: &str) -> bool {
 }
 
 /// Verifies the commit-graph and multi-pack index and deletes them if invalid.
-async fn remove_invalid_indexes(context: GitContext<'_>) -> Result<(), RpcError> {
+pub(super) async fn remove_invalid_indexes(context: GitContext<'_>) -> Result<(), RpcError> {
     let objects = context.repository.join("objects");
     if packs::has_commit_graph(&objects) && !passes_verification(context, "commit-graph").await? {
         tracing::warn!(

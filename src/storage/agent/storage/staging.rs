@@ -1,5 +1,16 @@
 //! A replica under construction. It is invisible to readers and is either installed atomically or
 //! removed.
+//!
+//! Publishing takes two rounds of syncs, in which the order does not matter:
+//!
+//! 1. The staged tree, the identity file, the highest repository ID and the directories above the
+//!    replica's place. A power failure up to here leaves no replica, and perhaps an identity file,
+//!    which the next attempt replaces.
+//! 2. After the rename, both of its directories. A power failure in between leaves a complete
+//!    replica with its identity, or none. Only then is the replica acknowledged.
+//!
+//! A tree that could not be published is removed, never resumed: after a failed sync, its files
+//! read correctly from memory and the next sync succeeds, although the disk may not have them.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,8 +20,11 @@ use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{ManifestFile, ReplicaIdentity, RpcError, RpcErrorCode};
+use trued_runtime::shutdown::failpoint;
 
 use super::{disk, identity, packs, sanitize};
+use crate::durable;
+use crate::layout::RootLayout;
 use crate::store::ReplicaStore;
 
 /// A staging directory. Removed on drop unless it was installed or is kept for resumption.
@@ -18,6 +32,7 @@ use crate::store::ReplicaStore;
 pub(super) struct StagingDir {
     path: PathBuf,
     remove_on_drop: bool,
+    is_durable: bool,
 }
 
 impl Drop for StagingDir {
@@ -38,13 +53,31 @@ impl StagingDir {
         kind: &str,
         format: ObjectFormat,
     ) -> Result<Self, RpcError> {
-        let staging = Self { path: staging_path(store, id, kind), remove_on_drop: true };
-        let path = staging.path.clone();
-        disk::blocking(move || {
-            disk::remove_tree(&path)?;
-            init_repository(&path, format)
+        let layout = store.layout.clone();
+        let kind = kind.to_owned();
+        // The result is not removed on drop until it is back here. If the caller was dropped, the
+        // path may already belong to the next writer.
+        let mut staging = disk::blocking(move || {
+            let mut staging = Self::create_blocking(&layout, id, &kind, format)?;
+            staging.remove_on_drop = false;
+            Ok(staging)
         })
         .await?;
+        staging.remove_on_drop = true;
+        Ok(staging)
+    }
+
+    /// Like [`Self::begin`], but blocks.
+    pub(super) fn create_blocking(
+        layout: &RootLayout,
+        id: RepositoryId,
+        kind: &str,
+        format: ObjectFormat,
+    ) -> Result<Self, RpcError> {
+        let path = staging_path(layout, id, kind);
+        let staging = Self { path, remove_on_drop: true, is_durable: false };
+        disk::remove_tree(&staging.path)?;
+        init_repository(&staging.path, format)?;
         Ok(staging)
     }
 
@@ -58,8 +91,8 @@ impl StagingDir {
         format: ObjectFormat,
         files: &[ManifestFile],
     ) -> Result<(Self, ByteSize), RpcError> {
-        let staging = Self { path: staging_path(store, id, kind), remove_on_drop: false };
-        let path = staging.path.clone();
+        let path = staging_path(&store.layout, id, kind);
+        let staging = Self { path: path.clone(), remove_on_drop: false, is_durable: false };
         let listed = files.iter().map(|file| (file.path.clone(), file.bytes)).collect();
         let kept = disk::blocking(move || {
             let kept = retain_listed(&path, &listed)?;
@@ -77,11 +110,11 @@ impl StagingDir {
         kind: &str,
         format: ObjectFormat,
     ) -> Result<Self, RpcError> {
-        let path = staging_path(store, id, kind);
+        let path = staging_path(&store.layout, id, kind);
         if !path.is_dir() {
             return Self::begin(store, id, kind, format).await;
         }
-        let staging = Self { path: path.clone(), remove_on_drop: false };
+        let staging = Self { path: path.clone(), remove_on_drop: false, is_durable: false };
         // The earlier request did not sync `config`, so a power failure may have emptied it.
         disk::blocking(move || sanitize::restore_config(&path, format)).await?;
         Ok(staging)
@@ -96,42 +129,62 @@ impl StagingDir {
         self.remove_on_drop = false;
     }
 
-    /// Writes the identity file and renames the repository into place. The caller must call
-    /// [`Self::sync`] first. Returns `Exists` if a replica is already there.
+    /// Durably installs the repository with its identity file. Returns `Exists` if a replica is
+    /// already there.
     pub(super) async fn publish(
         mut self,
         store: &ReplicaStore,
         identity: &ReplicaIdentity,
     ) -> Result<(), RpcError> {
-        let from = self.path.clone();
-        let to = store.layout.repository(identity.repository);
-        let layout = store.layout.clone();
-        let identity = identity.clone();
+        let publication = self.publication(store, identity);
+        self.remove_on_drop = true;
+        // The thread owns the tree, so that a dropped caller cannot remove it during the rename.
         disk::blocking(move || {
-            if let Some(parent) = to.parent() {
-                create_unsynced(parent)?;
-                disk::sync_ancestors(layout.root(), parent)?;
-            }
-            if fs::symlink_metadata(&to).is_ok() {
-                return Err(exists_error(identity.repository));
-            }
-
-            identity::record_id(&layout, identity.repository)?;
-            identity::write(&layout.identity(identity.repository), &identity)?;
-            disk::rename_no_replace(&from, &to).map_err(|error| match error.kind() {
-                std::io::ErrorKind::AlreadyExists => exists_error(identity.repository),
-                _ => disk::io_error("cannot rename into place", &to, &error),
-            })
+            disk::sync_paths(&publication.prepare()?)?;
+            disk::sync_paths(&self.rename(&publication)?)
         })
-        .await?;
-        self.remove_on_drop = false;
-        Ok(())
+        .await
     }
 
-    /// Syncs all files and directories.
-    pub(super) async fn sync(&self) -> Result<(), RpcError> {
+    /// Like [`Self::publish`], through shared syncs. The caller must not hold a transfer permit,
+    /// and no push may be waiting for the result.
+    pub(super) async fn publish_shared(
+        mut self,
+        store: &ReplicaStore,
+        identity: &ReplicaIdentity,
+    ) -> Result<(), RpcError> {
+        let id = identity.repository;
+        let publication = self.publication(store, identity);
+        self.remove_on_drop = true;
+        let (paths, publication) =
+            disk::blocking(move || Ok((publication.prepare()?, publication))).await?;
+        store.syncs.sync(id, paths).await?;
+        let paths = disk::blocking(move || self.rename(&publication)).await?;
+        store.syncs.sync(id, paths).await
+    }
+
+    fn rename(mut self, publication: &Publication) -> Result<Vec<PathBuf>, RpcError> {
+        let paths = publication.rename()?;
+        self.remove_on_drop = false;
+        Ok(paths)
+    }
+
+    fn publication(&self, store: &ReplicaStore, identity: &ReplicaIdentity) -> Publication {
+        Publication {
+            layout: store.layout.clone(),
+            identity: identity.clone(),
+            staged: self.path.clone(),
+            is_durable: self.is_durable,
+        }
+    }
+
+    /// Syncs the finished tree ahead of [`Self::publish`]. Call this before removing the replica
+    /// that it replaces, because syncing takes long and may fail.
+    pub(super) async fn make_durable(&mut self) -> Result<(), RpcError> {
         let path = self.path.clone();
-        disk::blocking(move || disk::sync_tree(&path)).await
+        disk::blocking(move || disk::sync_paths(&tree_paths(&path)?)).await?;
+        self.is_durable = true;
+        Ok(())
     }
 
     /// Removes the directory on a blocking thread.
@@ -143,8 +196,51 @@ impl StagingDir {
     }
 }
 
-fn staging_path(store: &ReplicaStore, id: RepositoryId, kind: &str) -> PathBuf {
-    store.layout.staging().join(format!("{id}-{kind}.git"))
+/// The blocking steps of publishing. Each returns the paths to sync before going on.
+struct Publication {
+    layout: RootLayout,
+    identity: ReplicaIdentity,
+    staged: PathBuf,
+    /// Whether the staged tree is already synced.
+    is_durable: bool,
+}
+
+impl Publication {
+    fn prepare(&self) -> Result<Vec<PathBuf>, RpcError> {
+        failpoint("staging.publishing");
+        let id = self.identity.repository;
+        let replica = self.layout.repository(id);
+        if fs::symlink_metadata(&replica).is_ok() {
+            return Err(exists_error(id));
+        }
+        let mut paths = if self.is_durable { Vec::new() } else { tree_paths(&self.staged)? };
+        durable::create_shard(&replica)
+            .map_err(|error| disk::io_error("cannot create the directory of", &replica, &error))?;
+        identity::record_id(&self.layout, id)?;
+        let identity_path = self.layout.identity(id);
+        identity::write_unsynced(&identity_path, &self.identity)?;
+        paths.extend([identity_path, self.layout.highest_repository()]);
+        paths.extend(durable::shard_directories(&replica).map(Path::to_owned));
+        Ok(paths)
+    }
+
+    fn rename(&self) -> Result<Vec<PathBuf>, RpcError> {
+        let id = self.identity.repository;
+        let replica = self.layout.repository(id);
+        disk::rename_no_replace(&self.staged, &replica).map_err(|error| match error.kind() {
+            std::io::ErrorKind::AlreadyExists => exists_error(id),
+            _ => disk::io_error("cannot rename into place", &replica, &error),
+        })?;
+        Ok(disk::parents(&self.staged, &replica))
+    }
+}
+
+fn tree_paths(tree: &Path) -> Result<Vec<PathBuf>, RpcError> {
+    disk::paths_to_sync(tree).map_err(|error| disk::io_error("cannot list", tree, &error))
+}
+
+fn staging_path(layout: &RootLayout, id: RepositoryId, kind: &str) -> PathBuf {
+    layout.staging().join(format!("{id}-{kind}.git"))
 }
 
 fn exists_error(id: RepositoryId) -> RpcError {
@@ -156,14 +252,15 @@ fn exists_error(id: RepositoryId) -> RpcError {
 
 /// Creates a private directory and its ancestors without syncing them.
 fn create_unsynced(path: &Path) -> Result<(), RpcError> {
-    let created = crate::durable::private_directory().recursive(true).create(path);
+    let created = durable::private_directory().recursive(true).create(path);
     created.map_err(|error| disk::io_error("cannot create", path, &error))
 }
 
 /// Creates an empty repository. Syncs nothing, because the tree is synced once when it is complete.
 fn init_repository(path: &Path, format: ObjectFormat) -> Result<(), RpcError> {
     create_unsynced(path)?;
-    for directory in ["objects/info", "objects/pack", "refs/heads", "refs/tags"] {
+    for directory in ["objects", "objects/info", "objects/pack", "refs", "refs/heads", "refs/tags"]
+    {
         let directory = path.join(directory);
         fs::create_dir_all(&directory)
             .map_err(|error| disk::io_error("cannot create", &directory, &error))?;
@@ -265,6 +362,49 @@ mod tests {
         assert!(temp.path().join(loose).is_file() && Path::new("/etc").is_dir());
         assert_eq!(disk::list_names(temp.path()).unwrap(), ["objects"]);
         assert!(!temp.path().join("objects/cd").exists());
+    }
+
+    #[test]
+    fn everything_but_empty_directories_is_synced_before_the_rename() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = RootLayout::new(root.path());
+        for number in [8, 7] {
+            let id = RepositoryId(number);
+            let staging =
+                StagingDir::create_blocking(&layout, id, "copy", ObjectFormat::Sha1).unwrap();
+            let publication = Publication {
+                layout: layout.clone(),
+                identity: ReplicaIdentity {
+                    repository: id,
+                    name: "a/b".into(),
+                    object_format: ObjectFormat::Sha1,
+                    replication_factor: 3,
+                    version: 1,
+                },
+                staged: staging.path().to_owned(),
+                is_durable: false,
+            };
+            // An earlier power failure may have left an empty identity file.
+            if number == 7 {
+                durable::create_shard(&layout.identity(id)).unwrap();
+                fs::write(layout.identity(id), "").unwrap();
+            }
+            let shard = layout.repositories().join(format!("00/0{number}"));
+            let staged = ["", "HEAD", "config", "objects", "refs"];
+            let mut expected = staged.map(|name| staging.path().join(name)).to_vec();
+            expected.extend([layout.identity(id), layout.highest_repository(), shard.clone()]);
+            expected.extend([layout.repositories().join("00"), layout.repositories()]);
+            expected.sort();
+            let mut paths = publication.prepare().unwrap();
+            paths.sort();
+            assert_eq!(paths, expected);
+            assert_eq!(identity::read(&layout.identity(id)).as_ref(), Some(&publication.identity));
+            assert_eq!(identity::highest_id(&layout).unwrap(), RepositoryId(8));
+            assert!(!layout.repository(id).exists());
+
+            assert_eq!(publication.rename().unwrap(), [shard, layout.staging()]);
+            assert_eq!(publication.prepare().unwrap_err().code, RpcErrorCode::Exists);
+        }
     }
 
     #[test]

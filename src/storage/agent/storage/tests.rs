@@ -2,10 +2,12 @@
 
 mod corruption;
 mod fidelity;
+mod large_repositories;
 mod maintenance;
 mod merging;
 mod pruning;
 mod quarantine;
 mod self_healing;
+mod small_copy;
 mod support;
 mod transfer;

@@ -11,7 +11,7 @@ use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::id::RepositoryId;
-use trued_model::wire::{RpcError, RpcErrorCode, VerifyResponse};
+use trued_model::wire::{PackStats, RpcError, RpcErrorCode, VerifyResponse};
 
 /// Computes a replica's checksum and checks its pack trailers. A corrupt or missing replica is
 /// reported in the response, not as an error.
@@ -28,9 +28,7 @@ pub async fn verify(
         problem: None,
         journal_version,
         bytes: ByteSize::ZERO,
-        packs: 0,
-        loose: 0,
-        indexed: false,
+        pack_stats: PackStats::default(),
         generation,
         deep: false,
     };
@@ -67,9 +65,7 @@ async fn inspect(
     })
     .await?;
     response.bytes = bytes;
-    response.packs = i64::try_from(objects.packs.len()).unwrap_or(i64::MAX);
-    response.loose = objects.loose;
-    response.indexed = objects.indexed;
+    response.pack_stats = objects.stats();
 
     work.report("checking packs and refs");
     let path = replica.path.clone();

@@ -18,8 +18,7 @@ use futures::stream::FuturesUnordered;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::Instant;
-use trued_db::pushes::{self, OpenPush, PushHandle};
-use trued_model::ByteSize;
+use trued_db::pushes::{self, OpenPush, PushHandle, ReplicaSizes};
 use trued_model::fleet::{DiskState, quorum};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{Ballot, VoteOutcome, tally};
@@ -78,7 +77,7 @@ struct Votes {
 struct CommittedReplicas {
     voters: Vec<FileserverId>,
     followers: Vec<FileserverId>,
-    largest_size: ByteSize,
+    sizes: ReplicaSizes,
 }
 
 /// An open batch of pushes and its participants.
@@ -125,7 +124,7 @@ impl PushTransaction<'_> {
             return None;
         }
         let in_sync = [committed.voters, committed.followers].concat();
-        Some(self.record_commit(&in_sync, committed.largest_size).await)
+        Some(self.record_commit(&in_sync, &committed.sizes).await)
     }
 
     fn count_votes(
@@ -353,7 +352,9 @@ impl PushTransaction<'_> {
         while let Some((id, response)) = stragglers.next(&mut requests, is_decided).await {
             match response {
                 Ok(response) if response.committed && response.checksum == self.open.new => {
-                    committed.largest_size = committed.largest_size.max(response.bytes);
+                    let sizes = &mut committed.sizes;
+                    sizes.largest = sizes.largest.max(response.bytes);
+                    sizes.pack_stats.extend(response.pack_stats.map(|stats| (id, stats)));
                     if agreeing.contains(&id) {
                         committed.voters.push(id);
                     } else {
@@ -389,11 +390,12 @@ impl PushTransaction<'_> {
         self.finish(participant, FinishRequest { commit: in_sync }).await
     }
 
-    /// Records that a quorum has committed. `bytes` is the size of the largest replica.
-    async fn record_commit(&self, in_sync: &[FileserverId], bytes: ByteSize) -> CommitOutcome {
+    /// Records that a quorum has committed.
+    async fn record_commit(&self, in_sync: &[FileserverId], sizes: &ReplicaSizes) -> CommitOutcome {
         let db = &self.coordinator.database;
         let new = &self.open.new;
-        match self.persist_result(|| pushes::commit(db, self.handle(), new, in_sync, bytes)).await {
+        let commit = || pushes::commit(db, self.handle(), new, in_sync, sizes.clone());
+        match self.persist_result(commit).await {
             Some(true) => CommitOutcome::Committed {
                 needs_resync: self.staged.iter().any(|staged| in_sync.len() < staged.targets.len()),
             },

@@ -33,9 +33,12 @@ fn respond(path: &str, request: Request) -> Response<Body> {
     match path.rsplit('/').next().unwrap() {
         "pushes" => done(IngestResponse { ingest: "5-1".to_owned(), pushed: 0 }),
         "prepare" => done(Vote { before: sum(), after: sum(), journal_version: 3 }),
-        "finish" => {
-            done(FinishResponse { committed: true, checksum: sum(), bytes: ByteSize::new(9) })
-        }
+        "finish" => done(FinishResponse {
+            committed: true,
+            checksum: sum(),
+            bytes: ByteSize::new(9),
+            pack_stats: None,
+        }),
         "fence" => done(FenceResponse { checksum: sum(), journal_version: 3 }),
         "catch-up" => done(copy_response()),
         "pack" => Body::from_stream(progress_lines(request.into_body())).into_response(),
@@ -153,6 +156,7 @@ async fn push_grants_are_scoped_to_each_call() {
         bytes_per_second: 0,
         rebuild: false,
         incremental: false,
+        last_in_sync: None,
     };
     let (control, _progress) = call_control(Duration::from_secs(20));
     agents

@@ -8,7 +8,7 @@ use axum::response::Response;
 use std::convert::Infallible;
 use std::time::Duration;
 use trued_model::ByteSize;
-use trued_model::wire::{CopyResponse, OperationProgress, RpcErrorCode, StreamMessage};
+use trued_model::wire::{CopyResponse, OperationProgress, PackStats, RpcErrorCode, StreamMessage};
 
 pub(super) async fn handle_catch_up(
     State(agent): State<FakeAgent>,
@@ -36,6 +36,12 @@ pub(super) async fn handle_catch_up(
                 checksum: checksum_of(&replica.listing),
                 moved: ByteSize::new(1),
                 bytes: ByteSize::new(1),
+                pack_stats: PackStats {
+                    packs: 1,
+                    loose: 0,
+                    indexed: true,
+                    unpacked_bytes: ByteSize::ZERO,
+                },
                 refs_changed: 1,
                 rebuilt: false,
                 generation: 0,

@@ -1,13 +1,13 @@
 //! Completion of attempts. One transaction moves the attempt to history and updates its finding. An
 //! attempt can still complete after an evaluation has closed its finding.
 //!
-//! On PostgreSQL, successful attempts are batched: one statement completes all that finished during
-//! the previous commit. Other outcomes are rarer and take the general path, which needs six
-//! statements and eight round trips per attempt.
+//! Attempts that succeed concurrently share a transaction. Other outcomes are rarer, and each has
+//! its own.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use sqlx::types::Json;
 use trued_model::attempt::{Attempt, AttemptOutcome, AttemptState};
 use trued_model::finding::{Deferral, FindingState};
@@ -16,10 +16,10 @@ use trued_model::id::AttemptId;
 use trued_model::{ByteSize, MAX_LEASE_DURATION, Millis, Timestamp};
 
 use super::write_lock;
-use crate::engine::postgres::PostgresBackend;
+use crate::engine::batches::{BatchedWrite, Locking, Outcomes};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::{Ids, Strings};
-use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext};
 
 /// Delay for a finding whose optional attempt was preempted or whose repository no longer exists.
 /// Long enough for the cause to pass or for an evaluation to close the finding.
@@ -145,18 +145,12 @@ pub async fn finish(
         let message = format!("event {} cannot finish a running attempt", report.event);
         return Err(DatabaseError::Rejected(message));
     };
-    match db.pools() {
-        Pools::Postgres(server) if outcome == AttemptState::Succeeded => {
-            let succeeded = SucceededAttempt {
-                id,
-                epoch,
-                message: report.message.clone(),
-                bytes: report.bytes,
-            };
-            retry_conflicts(|| record_success(server, &succeeded)).await
-        }
-        _ => retry_conflicts(|| try_finish(db, id, epoch, outcome, report, backoff)).await,
+    if outcome == AttemptState::Succeeded {
+        let message = report.message.clone();
+        let succeeded = SucceededAttempt { id, epoch, message, bytes: report.bytes };
+        return db.batches().succeed.submit(db, succeeded).await;
     }
+    retry_conflicts(|| try_finish(db, id, epoch, outcome, report, backoff)).await
 }
 
 async fn try_finish(
@@ -220,13 +214,37 @@ pub(super) async fn now(tx: &mut Tx) -> Result<Timestamp> {
 /// Moves attempts to history and updates their findings. The transaction must have locked the
 /// attempts.
 pub(super) async fn archive(tx: &mut Tx, ids: &Ids, ending: &Ending, now: Timestamp) -> Result<()> {
+    let reports = Reports {
+        ids: ids.clone(),
+        bytes: Ids(vec![ending.bytes.as_i64(); ids.0.len()]),
+        messages: Strings(vec![ending.message.clone(); ids.0.len()]),
+    };
+    archive_reports(tx, &reports, ending.outcome, &ending.transition, now).await
+}
+
+/// What the history records of each attempt, as lists of equal length.
+#[derive(Default)]
+struct Reports {
+    ids: Ids,
+    bytes: Ids,
+    messages: Strings,
+}
+
+async fn archive_reports(
+    tx: &mut Tx,
+    reports: &Reports,
+    outcome: AttemptState,
+    transition: &FindingTransition,
+    now: Timestamp,
+) -> Result<()> {
     let context = "finishing attempts";
+    let ids = &reports.ids;
     if ids.0.is_empty() {
         return Ok(());
     }
 
     // Both steps look up the attempts, so they must precede the deletion.
-    update_findings(tx, ids, &ending.transition, now).await?;
+    update_findings(tx, ids, transition, now).await?;
     write_lock::release(tx, ids).await?;
 
     let sql = tx.engine().sql(
@@ -235,26 +253,29 @@ pub(super) async fn archive(tx: &mut Tx, ids: &Ids, ending: &Ending, now: Timest
                  (id, finding_id, goal, subject, repository_id, repair, step, number, outcome,
                   plan, source_id, destination_id, bytes, epoch, worker, queued_at, started_at,
                   finished_at, message)
-          SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan,
-                 source_id, destination_id, $3, epoch, worker, queued_at, started_at, $4, $5
-            FROM attempts
-           WHERE id IN (SELECT value FROM json_each($1))",
+          SELECT a.id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan,
+                 source_id, destination_id, $3 ->> t.key, epoch, worker, queued_at, started_at,
+                 $4, $5 ->> t.key
+            FROM json_each($1) AS t
+           CROSS JOIN attempts a
+           WHERE a.id = t.value",
         r"/* attempts::insert_history, postgres */
           INSERT INTO attempt_history
                  (id, finding_id, goal, subject, repository_id, repair, step, number, outcome,
                   plan, source_id, destination_id, bytes, epoch, worker, queued_at, started_at,
                   finished_at, message)
           SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan,
-                 source_id, destination_id, $3, epoch, worker, queued_at, started_at, $4, $5
+                 source_id, destination_id, ($3::BIGINT[])[array_position($1::BIGINT[], id)],
+                 epoch, worker, queued_at, started_at, $4, ($5::TEXT[])[array_position($1, id)]
             FROM attempts
            WHERE id = ANY($1)",
     );
     tx.query(sql)
         .bind(ids)
-        .bind(ending.outcome)
-        .bind(ending.bytes)
+        .bind(outcome)
+        .bind(&reports.bytes)
         .bind(now)
-        .bind(&ending.message)
+        .bind(&reports.messages)
         .execute()
         .await
         .sql_context(context)?;
@@ -599,100 +620,74 @@ pub(crate) struct SucceededAttempt {
     bytes: ByteSize,
 }
 
-/// Records an attempt as succeeded; its finding then waits for the next evaluation. Returns `false`
-/// if the attempt is not running under this epoch.
-async fn record_success(server: &PostgresBackend, attempt: &SucceededAttempt) -> Result<bool> {
-    let write_batch = |batch: Vec<SucceededAttempt>| async move {
-        // An attempt that was requeued and claimed again may appear under both epochs. Fall back to
-        // individual writes.
-        let distinct_ids: BTreeSet<_> = batch.iter().map(|attempt| attempt.id).collect();
-        if distinct_ids.len() < batch.len() {
-            return None;
-        }
-        let recorded = record_batch(server, &batch).await;
-        if let Err(error) = &recorded {
-            tracing::debug!(
-                error = error as &dyn std::error::Error,
-                "cannot record a batch of attempts"
-            );
-        }
-        let recorded = recorded.ok()?;
-        Some(batch.iter().map(|attempt| recorded.contains(&(attempt.id, attempt.epoch))).collect())
-    };
+impl BatchedWrite for SucceededAttempt {
+    type Key = AttemptId;
+    /// Whether the attempt was running under its epoch.
+    type Outcome = bool;
 
-    if let Some(recorded) = server.success_batcher().write(attempt.clone(), write_batch).await {
-        return Ok(recorded);
+    fn key(&self) -> AttemptId {
+        self.id
     }
 
-    // The batch may have failed because of another entry, or may have committed without reporting a
-    // result.
-    let recorded = record_batch(server, std::slice::from_ref(attempt)).await?;
-    Ok(recorded.contains(&(attempt.id, attempt.epoch)))
+    fn apply<'a>(
+        tx: &'a mut Tx,
+        batch: &'a [Self],
+        locking: Locking,
+    ) -> BoxFuture<'a, Result<Outcomes<Self>>> {
+        Box::pin(record_successes(tx, batch, locking))
+    }
 }
 
-/// Completes the attempts that are still running under their epochs and returns them. Attempt IDs
-/// must be unique.
-async fn record_batch(
-    server: &PostgresBackend,
+async fn record_successes(
+    tx: &mut Tx,
     batch: &[SucceededAttempt],
-) -> Result<BTreeSet<(AttemptId, i64)>> {
+    locking: Locking,
+) -> Result<BTreeMap<AttemptId, bool>> {
+    let may_skip = locking == Locking::Skip && tx.engine() == Engine::Postgres;
+    let sql = match (tx.engine(), locking) {
+        (Engine::Sqlite, _) => {
+            r"/* attempts::lock_succeeded, sqlite */
+              SELECT id, epoch, state = 'running'
+                FROM attempts
+               WHERE id IN (SELECT value FROM json_each($1))"
+        }
+        (Engine::Postgres, Locking::Skip) => {
+            r"/* attempts::lock_succeeded, postgres */
+              SELECT id, epoch, state = 'running'
+                FROM attempts
+               WHERE id = ANY($1)
+                 FOR UPDATE SKIP LOCKED"
+        }
+        (Engine::Postgres, Locking::Wait) => {
+            r"/* attempts::wait_for_succeeded, postgres */
+              SELECT id, epoch, state = 'running'
+                FROM attempts
+               WHERE id = ANY($1)
+                 FOR UPDATE"
+        }
+    };
     let ids = Ids(batch.iter().map(|attempt| attempt.id.0).collect());
-    let epochs = Ids(batch.iter().map(|attempt| attempt.epoch).collect());
-    let bytes = Ids(batch.iter().map(|attempt| attempt.bytes.as_i64()).collect());
-    let messages = Strings(batch.iter().map(|attempt| attempt.message.clone()).collect());
+    let locked: Vec<(AttemptId, i64, bool)> =
+        tx.query(sql).bind(&ids).fetch_all().await.sql_context("finishing attempts")?;
 
-    let handle = server.pool_handle();
-    // Forces lookups by ID regardless of planner estimates. Reads only the repositories whose
-    // attempts requested a write lock.
-    let query = sqlx::query_as(
-        r"/* attempts::succeed, postgres */
-          WITH at AS MATERIALIZED (SELECT now FROM clock),
-          ended AS (
-            DELETE FROM attempts a
-             WHERE a.id = ANY($1)
-               AND a.state || '' = 'running'
-               AND a.epoch = ($2::BIGINT[])[array_position($1, a.id)]
-            RETURNING *, array_position($1, a.id) AS place
-          ),
-          moved AS (
-            UPDATE findings f
-               SET state = $5,
-                   deferral = $6,
-                   next_at = at.now,
-                   repaired_at = at.now,
-                   waited_ms = 0
-              FROM at
-             WHERE f.id = ANY (ARRAY(SELECT finding_id FROM ended)) AND f.state = 'running'
-          ),
-          unlocked AS (
-            UPDATE repositories p
-               SET write_lock_until = NULL,
-                   write_lock_reason = NULL,
-                   write_lock_attempt = NULL
-             WHERE p.id = ANY (ARRAY(SELECT repository_id
-                                       FROM ended
-                                      WHERE plan->>'write_lock' = 'true'))
-               AND p.write_lock_attempt = ANY (ARRAY(SELECT id FROM ended))
-          )
-          INSERT INTO attempt_history
-                 (id, finding_id, goal, subject, repository_id, repair, step, number,
-                  outcome, plan, source_id, destination_id, bytes, epoch, worker, queued_at,
-                  started_at, finished_at, message)
-          SELECT e.id, e.finding_id, e.goal, e.subject, e.repository_id, e.repair, e.step,
-                 e.number, 'succeeded', e.plan, e.source_id, e.destination_id,
-                 ($3::BIGINT[])[e.place],
-                 e.epoch, e.worker, e.queued_at, e.started_at, at.now,
-                 ($4::TEXT[])[e.place]
-            FROM at, ended e
-          RETURNING id, epoch",
-    )
-    .bind(&ids)
-    .bind(&epochs)
-    .bind(&bytes)
-    .bind(&messages)
-    .bind(FindingState::Waiting)
-    .bind(Json(Deferral::CoolingDown { until: None }));
-    let recorded =
-        handle.run(query.fetch_all(handle.pool())).await.sql_context("finishing attempts")?;
-    Ok(recorded.into_iter().collect())
+    let mut outcomes = BTreeMap::new();
+    let mut reports = Reports::default();
+    for attempt in batch {
+        if may_skip && locked.iter().all(|(id, ..)| *id != attempt.id) {
+            continue;
+        }
+        let is_owned = locked.contains(&(attempt.id, attempt.epoch, true));
+        outcomes.insert(attempt.id, is_owned);
+        if is_owned {
+            reports.ids.0.push(attempt.id.0);
+            reports.bytes.0.push(attempt.bytes.as_i64());
+            reports.messages.0.push(attempt.message.clone());
+        }
+    }
+
+    let now = now(tx).await?;
+    let outcome = AttemptState::Succeeded;
+    let transition = FindingTransition::for_outcome(outcome, Duration::ZERO, now);
+    archive_reports(tx, &reports, outcome, &transition, now).await?;
+    Ok(outcomes)
 }

@@ -14,7 +14,7 @@ const MIN_IDLE_TIME: Duration = Duration::from_secs(10);
 #[derive(Debug, PartialEq)]
 pub(crate) struct Progress {
     pub(crate) percent: i64,
-    /// `None` if no replica has moved yet or all have, or if the drain is stalled or blocked.
+    /// `None` if there is no rate yet, if all replicas have moved, or if it is stalled or blocked.
     pub(crate) forecast: Option<Forecast>,
 }
 
@@ -35,23 +35,35 @@ fn forecast_end(
     outlooks: &[Outlook],
     now: Timestamp,
 ) -> Option<Forecast> {
-    // Replicas move in batches, so a long drain has longer pauses.
-    let max_idle = (drain.moved_at.since(drain.since) / 4).clamp(MIN_IDLE_TIME, STALLED_AFTER);
+    let goals = || outlooks.iter().filter(|outlook| outlook.serves_drains);
     let is_reachable = drain.lost_at.is_some() || drain.health == Health::Online;
-    if !is_reachable || now.since(drain.moved_at) > max_idle {
+    if drain.left == 0 || !is_reachable || goals().any(|goal| goal.forecast.blocked.is_some()) {
         return None;
     }
 
-    let mut estimate = forecast(samples, now, Duration::ZERO)?;
-    for outlook in outlooks.iter().filter(|outlook| outlook.serves_drains) {
-        if outlook.forecast.blocked.is_some() {
-            return None;
-        }
-        if let Some(limit) = outlook.start_limit {
-            estimate = estimate.limited(drain.left, limit);
-        }
+    // The backlog's estimate is the drain's too, if it covers as many findings as replicas are
+    // left. It does not while goals are still finding them, or have more than they can count.
+    let estimated = || goals().filter_map(|goal| Some((goal.left, goal_estimate(goal)?)));
+    let slowest = estimated().map(|(_, estimate)| estimate).max_by_key(|goal| goal.remaining);
+    if estimated().map(|(left, _)| left).sum::<i64>() >= drain.left {
+        return slowest;
     }
-    Some(estimate)
+
+    // Replicas move in batches, so a long drain has longer pauses.
+    let max_idle = (drain.moved_at.since(drain.since) / 4).clamp(MIN_IDLE_TIME, STALLED_AFTER);
+    if now.since(drain.moved_at) > max_idle {
+        return None;
+    }
+    let mut estimate = forecast(samples, now, Duration::ZERO)?;
+    for limit in goals().filter_map(|goal| goal.start_limit) {
+        estimate = estimate.limited(drain.left, limit);
+    }
+    Some(slowest.filter(|goal| goal.remaining > estimate.remaining).unwrap_or(estimate))
+}
+
+fn goal_estimate(goal: &Outlook) -> Option<Forecast> {
+    let remaining = Duration::from_secs(goal.forecast.seconds?.unsigned_abs());
+    Some(Forecast { remaining, per_hour: goal.forecast.per_hour })
 }
 
 #[cfg(test)]
@@ -129,6 +141,7 @@ mod tests {
                 blocked: blocked.map(str::to_owned),
                 ..trued_api_types::GoalForecast::default()
             },
+            left: 20,
             serves_drains: true,
             is_observed: false,
             throughput_limit: None,
@@ -136,6 +149,32 @@ mod tests {
         };
         assert_eq!(likely(&moving, &[outlook(None)], 6_000), Some(Duration::from_mins(10)));
         assert_eq!(likely(&moving, &[outlook(Some("no space"))], 6_000), None);
+    }
+
+    #[test]
+    fn drain_agrees_with_the_backlog() {
+        let drain = Drain { replicas: 30, left: 20, ..drain() };
+        let seconds = |left, seconds, now| {
+            let goal = Outlook {
+                forecast: trued_api_types::GoalForecast {
+                    seconds: Some(seconds),
+                    ..trued_api_types::GoalForecast::default()
+                },
+                left,
+                serves_drains: true,
+                is_observed: false,
+                throughput_limit: None,
+                start_limit: None,
+            };
+            let now = Timestamp::from_secs(now);
+            let samples = DrainHistory::default().samples(&drain, now);
+            progress(&drain, &samples, &[goal], now).forecast.map(Forecast::seconds)
+        };
+        assert_eq!(seconds(20, 55, 6), Some(55));
+        assert_eq!(seconds(20, 3, 6), Some(3));
+        assert_eq!(seconds(20, 20, 41), Some(20), "a wait for the next starts is no stall");
+        assert_eq!(seconds(5, 3, 6), Some(10), "the backlog has only part of the work");
+        assert_eq!(seconds(5, 55, 6), Some(55));
     }
 
     /// Simulates draining 600 replicas, up to four every ten seconds. Returns each step's forecast

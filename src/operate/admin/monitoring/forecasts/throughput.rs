@@ -111,9 +111,18 @@ fn by_goal(attempts: &[AttemptSample], caps: &Caps, now: Timestamp) -> BTreeMap<
 
     // For each goal, the time that its transfers took, by the cap that explains it.
     let mut times: BTreeMap<&str, BTreeMap<Option<String>, Duration>> = BTreeMap::new();
+    // For each goal, the cap that explains all of its running transfers.
+    let mut running: BTreeMap<&str, Option<String>> = BTreeMap::new();
     for transfer in &transfers {
+        let cap = transfer.binding_cap(&transfers, caps);
+        if transfer.attempt.finished_at.is_none() {
+            let shared = running.entry(&transfer.attempt.goal).or_insert_with(|| cap.clone());
+            if *shared != cap {
+                *shared = None;
+            }
+        }
         let by_cap = times.entry(&transfer.attempt.goal).or_default();
-        *by_cap.entry(transfer.binding_cap(&transfers, caps)).or_default() += transfer.duration();
+        *by_cap.entry(cap).or_default() += transfer.duration();
     }
     for (goal, mut by_cap) in times {
         let unexplained = by_cap.remove(&None).unwrap_or_default();
@@ -123,6 +132,8 @@ fn by_goal(attempts: &[AttemptSample], caps: &Caps, now: Timestamp) -> BTreeMap<
             limits.insert(goal.to_owned(), cap);
         }
     }
+    // Many small transfers that have ended must not hide what the last large ones wait for.
+    limits.extend(running.into_iter().filter_map(|(goal, cap)| Some((goal.to_owned(), cap?))));
     limits
 }
 
@@ -168,6 +179,16 @@ mod tests {
         assert_eq!(limit(&slow, 0, None), None);
         let first = [AttemptSample { finished_at: None, ..transfer(3_000) }];
         assert_eq!(limit(&first, 64 * KIB, None).unwrap(), "copy.bytes_per_second");
+    }
+
+    #[test]
+    fn cap_of_the_last_running_transfer_is_named() {
+        let running = |millis| AttemptSample { finished_at: None, ..transfer(millis) };
+        let mut attempts = vec![transfer(900); 50];
+        attempts.push(running(3_000));
+        assert_eq!(limit(&attempts, 64 * KIB, None).unwrap(), "copy.bytes_per_second");
+        attempts.push(running(100));
+        assert_eq!(limit(&attempts, 64 * KIB, None), None, "small transfers are still running");
     }
 
     #[test]

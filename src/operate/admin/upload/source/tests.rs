@@ -109,3 +109,17 @@ async fn lists_reftable_refs_with_git() {
     let content = source.content().await.unwrap();
     assert_eq!(String::from_utf8(content.text).unwrap(), format!("HEAD {oid}\n{rest}"));
 }
+
+#[test]
+fn only_git_judges_other_formats() {
+    let plain = "[core]\n\trepositoryformatversion = 0\n";
+    assert!(has_original_format(plain));
+    for config in [
+        String::new(),
+        plain.replace('0', "1"),
+        format!("{plain}\trepositoryformatversion = 9\n"),
+        format!("{plain}[extensions]\n\tobjectformat = sha256\n"),
+    ] {
+        assert!(!has_original_format(&config), "{config}");
+    }
+}

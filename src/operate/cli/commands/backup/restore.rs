@@ -6,7 +6,7 @@ use crate::args::{
     ChangeArgs, GlobalArgs, OutputFormat, parse_replication_factor, parse_timestamp,
 };
 use crate::client::{ApiClient, pages};
-use crate::commands::repo::import;
+use crate::commands::repo::import::LocalImporter;
 use crate::failure::{CliError, Exit, exit_code_of, format_chain};
 use crate::{lfs, output, settings};
 use anyhow::{Context as _, bail};
@@ -22,8 +22,8 @@ use trued_api_types::{
 };
 use trued_backup::{BackupError, ListedPoint, Manifest, PointId, PointLfs, RepositoryBackup};
 use trued_git::Git;
+use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
-use trued_model::{ByteSize, Timestamp};
 use trued_object_store::lfs::{LfsObject, LfsOid};
 
 #[derive(Debug, Args)]
@@ -122,7 +122,7 @@ struct Restorer<'a> {
     args: &'a RestoreArgs,
     client: ApiClient,
     git: Git,
-    git_memory: Option<ByteSize>,
+    importer: LocalImporter,
     source: Source,
     /// Later points are ignored.
     until: Timestamp,
@@ -150,9 +150,9 @@ pub(super) async fn run(global: &GlobalArgs, args: &RestoreArgs) -> anyhow::Resu
         source,
         removed_names: removed_names(&client, args).await?,
         indexed: BTreeSet::new(),
+        importer: LocalImporter::new(client.clone(), git_memory)?,
         client,
         git: Git::find(git_home.path())?.with_memory_limit(git_memory),
-        git_memory,
         until: args.point.map(|point| point.created_at).or(args.at).unwrap_or(Timestamp::MAX),
     };
     let Selection { fleet, ids } = restorer.select().await?;
@@ -431,16 +431,9 @@ impl Restorer<'_> {
             Some(Assembled { directory, .. }) => {
                 let replicas = args.replicas.unwrap_or(manifest.info.replication_factor);
                 let path = directory.path();
-                Box::pin(import::import_local(
-                    &self.client,
-                    path,
-                    name,
-                    Some(replicas),
-                    &manifest.info.labels,
-                    &args.change,
-                    self.git_memory,
-                ))
-                .await?;
+                let labels = &manifest.info.labels;
+                Box::pin(self.importer.import(path, name, Some(replicas), labels, &args.change))
+                    .await?;
                 if args.change.dry_run { Outcome::Verified } else { Outcome::Restored }
             }
         };

@@ -5,7 +5,8 @@
 //! import continues while a quorum remains, and missing replicas become findings. Running the
 //! command again resumes the import. An unusable source is rejected without affecting the others.
 //!
-//! A URL is cloned to a temporary directory first. LFS objects are copied last.
+//! A URL is cloned to a temporary directory first. LFS objects are copied last. Several sources are
+//! imported at a time, and reported in the order in which they were found.
 
 mod lfs;
 mod outcome;
@@ -19,10 +20,12 @@ use crate::output::{self, format_rounded_size};
 use crate::settings;
 use axum::body::Body;
 use clap::Args;
+use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use outcome::{ImportOutcome, OutcomeKind};
 use progress::ImportProgress;
 use remote::RemoteAccess;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trued_admin::upload::source::{self, ImportSource, RefSnapshot};
@@ -73,6 +76,10 @@ pub struct ImportArgs {
     /// Label to create each repository with, so that placement rules see it. Can be repeated.
     #[arg(long = "label", value_name = "KEY[=VALUE]")]
     pub labels: Vec<String>,
+    /// Number of repositories to import at the same time.
+    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u8).range(1..=64))]
+    #[arg(value_name = "N")]
+    pub jobs: u8,
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -94,8 +101,8 @@ pub(super) fn parse_labels(arguments: &[String]) -> Result<Labels, CliError> {
 
 /// State shared by all imports of one command.
 struct ImportSession<'a> {
-    client: ApiClient,
-    importer: Importer,
+    client: &'a ApiClient,
+    importer: &'a Importer,
     git: &'a source::SourceGit,
     replicas: Option<u32>,
     labels: &'a Labels,
@@ -103,23 +110,34 @@ struct ImportSession<'a> {
     skip_lfs: bool,
 }
 
-/// Imports one local repository as `name`, without its LFS objects. Prints only progress.
-pub(crate) async fn import_local(
-    client: &ApiClient,
-    path: &Path,
-    name: &str,
-    replicas: Option<u32>,
-    labels: &Labels,
-    change: &ChangeArgs,
-    git_memory: Option<ByteSize>,
-) -> anyhow::Result<()> {
-    let client = client.clone();
-    let importer = Importer::new()?;
-    let git = source::SourceGit::new()?.with_memory_limit(git_memory);
-    let session =
-        ImportSession { client, importer, git: &git, replicas, labels, change, skip_lfs: true };
-    session.import_path(path, name, None).await?;
-    Ok(())
+/// Imports local repositories for another command. They share its connections to the agents.
+pub(crate) struct LocalImporter {
+    client: ApiClient,
+    importer: Importer,
+    git: source::SourceGit,
+}
+
+impl LocalImporter {
+    pub(crate) fn new(client: ApiClient, git_memory: Option<ByteSize>) -> anyhow::Result<Self> {
+        let git = source::SourceGit::new()?.with_memory_limit(git_memory);
+        Ok(Self { client, importer: Importer::new()?, git })
+    }
+
+    /// Imports one repository as `name`, without its LFS objects. Prints only progress.
+    pub(crate) async fn import(
+        &self,
+        path: &Path,
+        name: &str,
+        replicas: Option<u32>,
+        labels: &Labels,
+        change: &ChangeArgs,
+    ) -> anyhow::Result<()> {
+        let Self { client, importer, git } = self;
+        let session =
+            ImportSession { client, importer, git, replicas, labels, change, skip_lfs: true };
+        session.import_path(path, name, None).await?;
+        Ok(())
+    }
 }
 
 /// Imports the given URLs and all repositories under the given paths. A rejected or skipped
@@ -152,8 +170,8 @@ async fn import_all(
     let named = name_sources(args, repositories, urls)?;
 
     let session = ImportSession {
-        client: ApiClient::new(global)?,
-        importer: Importer::new()?,
+        client: &ApiClient::new(global)?,
+        importer: &Importer::new()?,
         git,
         replicas: args.replicas,
         labels: &labels,
@@ -173,8 +191,8 @@ async fn import_all(
         outcomes.push(outcome);
     }
 
-    let mut api_error = None;
-    for (index, find::NamedSource { path, name }) in named.iter().enumerate() {
+    let import = async |index: usize| {
+        let find::NamedSource { path, name } = &named[index];
         // `named` lists the local repositories first, and then the URLs.
         let url = index.checked_sub(local_count).and_then(|index| urls.get(index));
         let outcome = if let Some(other) = collisions.get(path.as_path()) {
@@ -186,21 +204,54 @@ async fn import_all(
         } else {
             session.import_path(path, name, None).await
         };
-        let outcome = match outcome {
-            Ok(outcome) => outcome,
+        match outcome {
             // The API is unreachable, so the remaining sources would fail too.
-            Err(error) if exit_code_of(&error) == Exit::Unreachable => {
-                api_error = Some(error);
-                break;
-            }
-            Err(error) => ImportOutcome::refused(path, name, &error),
-        };
+            Err(error) if exit_code_of(&error) == Exit::Unreachable => Err(error),
+            Err(error) => Ok(ImportOutcome::refused(path, name, &error)),
+            Ok(outcome) => Ok(outcome),
+        }
+    };
+    let imported = run_in_order(named.len(), args.jobs.into(), import, |outcome| {
         if global.output == OutputFormat::Table {
-            outcome.print();
+            progress::without_bars(|| outcome.print());
         }
         outcomes.push(outcome);
-    }
+    });
+    let api_error = imported.await.err();
     report(global, &outcomes, api_error)
+}
+
+/// Runs `work` for the indexes below `count`, `jobs` at a time, and passes the results to `finish`
+/// in the order of their indexes. Slow work delays only the later results, not the later work.
+///
+/// The first error cancels the rest, and is returned after the results that are complete.
+async fn run_in_order<T, F: Future<Output = anyhow::Result<T>>>(
+    count: usize,
+    jobs: usize,
+    work: impl Fn(usize) -> F,
+    mut finish: impl FnMut(T),
+) -> anyhow::Result<()> {
+    let pending = futures::stream::iter(0..count).map(|index| {
+        let running = Box::pin(work(index));
+        async move { (index, running.await) }
+    });
+    let mut pending = pending.buffer_unordered(jobs);
+    let mut complete = BTreeMap::new();
+    let mut next = 0;
+    while let Some((index, result)) = pending.next().await {
+        match result {
+            Ok(value) => complete.insert(index, value),
+            Err(error) => {
+                complete.into_values().for_each(finish);
+                return Err(error);
+            }
+        };
+        while let Some(value) = complete.remove(&next) {
+            finish(value);
+            next += 1;
+        }
+    }
+    Ok(())
 }
 
 /// Lists the local repositories and then the URLs, with `--name` and `--prefix` applied.
@@ -335,7 +386,7 @@ impl ImportSession<'_> {
         let source = ImportSource::open(self.git, path).await?;
         let content = source.content().await?;
         let imported = self.import(path, name, &source, &content).await?;
-        if self.skip_lfs || self.change.dry_run {
+        if self.skip_lfs || self.change.dry_run || !source.may_use_lfs() {
             return Ok(imported);
         }
 
@@ -361,11 +412,11 @@ impl ImportSession<'_> {
         upstream: Option<&Upstream>,
     ) -> anyhow::Result<()> {
         let referenced = find_pointers(self.git.git(), directory, tips, &[], &|| {}).await?;
-        let objects = crate::lfs::missing(&self.client, name, &referenced).await?;
+        let objects = crate::lfs::missing(self.client, name, &referenced).await?;
         if !objects.is_empty() {
             eprintln!("{name}: copying {}", format_count(objects.len(), "LFS object"));
         }
-        Box::pin(lfs::copy(&self.client, name, &objects, directory, upstream)).await
+        Box::pin(lfs::copy(self.client, name, &objects, directory, upstream)).await
     }
 
     async fn import(
@@ -412,7 +463,7 @@ impl ImportSession<'_> {
             match self.upload_and_publish(source, content, &plan, &progress).await {
                 Ok(repository) => break repository,
                 Err(error) => {
-                    plan = replan(&self.client, &mut retry_state, error).await?;
+                    plan = replan(self.client, &mut retry_state, error).await?;
                 }
             }
         };
@@ -435,7 +486,7 @@ impl ImportSession<'_> {
         plan: &ImportPlan,
         progress: &ImportProgress,
     ) -> anyhow::Result<RepositoryDetails> {
-        let staged = match stream::to_all(source, content, plan, &self.importer, progress).await {
+        let staged = match stream::to_all(source, content, plan, self.importer, progress).await {
             Ok(staged) => staged,
             Err(error) => {
                 self.abandon_if_corrupt(plan, &error).await?;
@@ -444,8 +495,8 @@ impl ImportSession<'_> {
         };
         progress.phase("publishing");
         publish_and_finish(
-            &self.client,
-            &self.importer,
+            self.client,
+            self.importer,
             plan,
             content,
             &staged,
@@ -639,4 +690,39 @@ async fn replan(
     }
     // The original error already explains why no other fileservers are available.
     client.call_with(PlanImport, &state.plan).await.map_err(|_| failure.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::Notify;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_source_delays_no_other_and_results_keep_their_order() {
+        let last_is_done = Notify::new();
+        let work = async |index| {
+            match index {
+                0 => last_is_done.notified().await,
+                9 => last_is_done.notify_one(),
+                _ => {}
+            }
+            anyhow::Ok(index)
+        };
+        let mut results = Vec::new();
+        run_in_order(10, 2, work, |index| results.push(index)).await.unwrap();
+        assert_eq!(results, (0..10).collect::<Vec<_>>());
+    }
+
+    #[tokio::test]
+    async fn error_keeps_the_complete_results() {
+        let work = async |index| match index {
+            0 => std::future::pending().await,
+            3 => Err(anyhow::anyhow!("unreachable")),
+            _ => Ok(index),
+        };
+        let mut results = Vec::new();
+        assert!(run_in_order(10, 2, work, |index| results.push(index)).await.is_err());
+        assert_eq!(results, [1, 2]);
+    }
 }

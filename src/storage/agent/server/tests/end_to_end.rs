@@ -193,6 +193,7 @@ async fn detects_and_repairs_corrupt_replica() {
         bytes_per_second: 0,
         rebuild: false,
         incremental: false,
+        last_in_sync: None,
     };
     let repaired: CopyResponse =
         run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 4), &request).await;
@@ -216,6 +217,29 @@ async fn detects_and_repairs_corrupt_replica() {
         fleet.beta.request(Method::POST, "/v1/repositories/7/resync", &late, &body).await;
     assert_eq!(response.json::<RpcError>().await.unwrap().code, RpcErrorCode::StaleEpoch);
     fleet.stop().await;
+}
+
+#[tokio::test]
+async fn replicate_tries_a_small_copy_and_then_an_ordinary_transfer() {
+    for has_loose_object in [false, true] {
+        let fleet = AgentPair::start().await;
+        fleet.import().await;
+        let source = RootLayout::new(fleet.root.path().join("alpha")).repository(ID);
+        if has_loose_object {
+            local_git(&source, &["tag", "-m", "new", "new"]);
+        }
+        let read = grant(Role::Worker, Action::Read, Some(ID), "alpha");
+        let small = fleet.alpha.request(Method::GET, "/v1/repositories/7/small-replica", &read, "");
+        let small = small.await.error_for_status().unwrap().bytes().await.unwrap();
+        assert_eq!(small.is_empty(), has_loose_object);
+
+        let request = ReplicateRequest { identity: identity(), bytes_per_second: 0 };
+        let repair = fleet.to_beta(Action::Repair, 1);
+        let copied: CopyResponse = run_operation(&fleet.beta, "replicate", &repair, &request).await;
+        assert_eq!(copied.moved.as_usize() == small.len(), !has_loose_object);
+        assert_eq!(fleet.verify(2).await.checksum, Some(copied.checksum));
+        fleet.stop().await;
+    }
 }
 
 #[tokio::test]
@@ -312,6 +336,7 @@ async fn failed_read_triggers_full_check() {
         bytes_per_second: 0,
         rebuild: true,
         incremental: false,
+        last_in_sync: None,
     };
     let repaired: CopyResponse =
         run_operation(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 6), &request).await;
@@ -330,6 +355,7 @@ async fn resync_accepts_only_a_source_with_a_listed_key() {
         bytes_per_second: 0,
         rebuild: false,
         incremental: false,
+        last_in_sync: None,
     };
     let expecting = |names: &[&str], epoch| {
         let keys = names.iter().copied().map(public_key).collect();

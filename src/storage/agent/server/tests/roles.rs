@@ -4,6 +4,7 @@ use super::*;
 use std::collections::BTreeSet;
 
 /// Every route and the action that it requires, stated independently of the declarations.
+/// `POST /v1/batch` has no action of its own, and is tested in `batches`.
 const ROUTES: &str = "\
     GET /v1/status observe
     GET /v1/inventory observe
@@ -40,6 +41,7 @@ const ROUTES: &str = "\
     GET /v1/repositories/{id}/refs read
     POST /v1/repositories/{id}/refs read
     GET /v1/repositories/{id}/version read
+    GET /v1/repositories/{id}/small-replica read
     POST /v1/repositories/{id}/pins read
     GET /v1/repositories/{id}/files/{*path} read
     DELETE /v1/repositories/{id}/pins/{pin} read

@@ -28,7 +28,7 @@ use super::transaction::{self, RefUpdateTarget};
 use crate::fetch_cache::Scope;
 use crate::inventory::ChangedFiles;
 use crate::storage::objects::{self, GitContext};
-use crate::storage::{disk, identity, replica_dir};
+use crate::storage::{disk, identity, packs, replica_dir};
 use crate::store::ReplicaStore;
 
 impl PreparedPush {
@@ -71,22 +71,29 @@ impl PreparedPush {
         progress.refs_updated();
         failpoint("push.committed");
 
-        let Self { target, refs, record, identity, .. } = self;
+        let Self { target, refs, record, identity, is_measured, .. } = self;
         let id = target.id;
         let checksum = record.after;
         let identity_path = store.layout.identity(target.id);
-        disk::blocking(move || {
+        let pack_stats = disk::blocking(move || {
             let _change = change;
             if refs.publish(&record.commands)? != record.after {
                 let message = "the refs do not match the expected result of the push";
                 return Err(RpcError::new(RpcErrorCode::Corrupt, message));
             }
-            finalize(&target, &record, identity, &identity_path)
+            finalize(&target, &record, identity, &identity_path)?;
+            // The push is committed even if the replica cannot be measured.
+            Ok(if is_measured { packs::stats(&target.repository).ok() } else { None })
         })
         .await?;
         progress.complete();
         RecoveryRecord::remove(store, id).await?;
-        Ok(FinishResponse { committed: true, checksum, bytes: store.inventory.bytes(id) })
+        Ok(FinishResponse {
+            committed: true,
+            checksum,
+            bytes: store.inventory.bytes(id),
+            pack_stats,
+        })
     }
 
     async fn update_refs(&mut self, store: &ReplicaStore) -> Result<(), RpcError> {

@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
+use trued_model::ByteSize;
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
@@ -24,6 +25,11 @@ use crate::ref_cache::LockedRefs;
 use crate::storage::{disk, identity, replica_dir};
 use crate::store::ReplicaStore;
 
+/// A commit reports the pack statistics if its base version is a multiple of this number, or if its
+/// packs have [`LARGE_PUSH`] bytes. Recording them rewrites every index entry of a replica's row.
+const MEASURE_EVERY: i64 = 20;
+const LARGE_PUSH: ByteSize = ByteSize::kib(256);
+
 /// A ref update that awaits a decision. End it with [`PreparedPush::commit`] or
 /// [`PreparedPush::abort`]. Dropping it also aborts, asynchronously.
 #[derive(Debug)]
@@ -34,6 +40,8 @@ pub struct PreparedPush {
     pub(super) transaction: Option<RefTransaction>,
     pub(super) record: RecoveryRecord,
     pub(super) identity: ReplicaIdentity,
+    /// Whether the commit reports the pack statistics.
+    pub(super) is_measured: bool,
 }
 
 /// Prepares a batch and returns the vote. On failure, nothing visible to readers has changed. If a
@@ -91,7 +99,10 @@ pub async fn prepare(
         return Err(error);
     }
     failpoint("push.prepared");
-    let prepared = PreparedPush { target, refs, batches, transaction, record, identity };
+    let pushed_bytes: ByteSize = staged.iter().map(|objects| objects.bytes).sum();
+    let is_measured = request.base_version % MEASURE_EVERY == 0 || pushed_bytes >= LARGE_PUSH;
+    let prepared =
+        PreparedPush { target, refs, batches, transaction, record, identity, is_measured };
     Ok((Some(prepared), Vote { before, after, journal_version }))
 }
 
@@ -101,7 +112,12 @@ impl PreparedPush {
         abort_transaction(store, &self.target, self.transaction).await;
         RecoveryRecord::remove(store, self.target.id).await?;
         let bytes = store.inventory.bytes(self.target.id);
-        Ok(FinishResponse { committed: false, checksum: self.record.before, bytes })
+        Ok(FinishResponse {
+            committed: false,
+            checksum: self.record.before,
+            bytes,
+            pack_stats: None,
+        })
     }
 }
 

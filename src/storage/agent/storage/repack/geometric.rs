@@ -3,11 +3,13 @@
 //!
 //! Packs are merged until each is at least twice as large as all smaller ones together, so an
 //! object is rewritten only a logarithmic number of times. No object is dropped and no ref is read.
+//! The main pack is left to the repack. The merged commits are added to the commit-graph.
 //! `git repack --geometric` is not used, because it deletes packs without waiting for readers.
 
-use super::{Repacker, disk, pack_moves, replica_dir};
+use super::{Repacker, derived, disk, pack_moves, packs, replica_dir};
 use crate::store::{OperationContext, ReplicaStore};
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 use trued_model::ByteSize;
@@ -87,9 +89,39 @@ async fn merge(repacker: &Repacker<'_>, plan: MergePlan) -> Result<(), RpcError>
     repacker.install().await?;
     repacker.redirect_readers().await?;
     // If readers remain, the old packs stay and are part of the next merge.
-    let Some(_deletion) = repacker.wait_for_readers().await? else { return Ok(()) };
-    // Packs are named by content, so the new pack may be one of the old ones.
-    repacker.delete_packs(&plan.merged - &written).await
+    if let Some(_deletion) = repacker.wait_for_readers().await? {
+        // Packs are named by content, so the new pack may be one of the old ones.
+        repacker.delete_packs(&plan.merged - &written).await?;
+    }
+    extend_commit_graph(repacker, &written).await
+}
+
+/// Adds the commits of these packs and their ancestors as a layer of the commit-graph, if the
+/// replica has one. Git merges layers of similar size.
+async fn extend_commit_graph(
+    repacker: &Repacker<'_>,
+    written: &BTreeSet<String>,
+) -> Result<(), RpcError> {
+    if written.is_empty() {
+        return Ok(());
+    }
+    let Ok(_permit) = repacker.store.merge_permits.try_acquire() else { return Ok(()) };
+    let path = repacker.path();
+    let format = repacker.format;
+    let has_graph = disk::blocking(move || {
+        // Git would copy a corrupt layer into one with a valid checksum.
+        derived::remove_corrupt_graph(&path, format)?;
+        Ok(packs::has_commit_graph(&path.join("objects")))
+    });
+    if !has_graph.await? {
+        return Ok(());
+    }
+
+    let arguments = ["commit-graph", "write", "--split", "--stdin-packs", "--no-progress"];
+    let arguments = arguments.map(OsString::from).to_vec();
+    let names: Vec<String> = written.iter().map(|stem| format!("{stem}.idx\n")).collect();
+    // A failure is no sign of corruption: a rejected ref update can leave a commit without parents.
+    repacker.context.run_checked(arguments, names.concat().as_bytes(), RpcErrorCode::Failed).await
 }
 
 /// Returns `None` if there are few packs, or too few of them can be merged.
@@ -113,6 +145,10 @@ fn plan(directory: &Path) -> Result<Option<MergePlan>, RpcError> {
     };
     let mut mergeable: Vec<_> = packs.difference(&unmergeable).filter_map(with_size).collect();
     mergeable.sort_unstable();
+    // Without a bitmap, the largest pack is the main one.
+    if packs.is_disjoint(&packs_with("bitmap")) {
+        mergeable.pop();
+    }
 
     let sizes: Vec<u64> = mergeable.iter().map(|(size, _)| *size).collect();
     let count = count_to_merge(&sizes);

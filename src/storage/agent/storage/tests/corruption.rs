@@ -229,7 +229,7 @@ async fn corrupt_bitmap_does_not_disqualify_source() {
     replica.replicate_from(&source).await.unwrap();
     git(&replica.path(), &["fsck", "--full"], b"");
     let response = source.scrub().await;
-    assert!(response.problem.is_none() && !response.indexed, "{response:?}");
+    assert!(response.problem.is_none() && !response.pack_stats.indexed, "{response:?}");
 }
 
 #[tokio::test]

@@ -10,8 +10,12 @@ use trued_model::wire::RpcErrorCode;
 /// step.
 async fn assert_exact(origin: &Origin) {
     let (one, two) = pair(origin).await;
+    let three = TestFileserver::start("fs3").await;
+    if three.copy_small_from(&one).await.is_none() {
+        three.replicate_from(&one).await.unwrap();
+    }
     let expected = ref_snapshot(&origin.path);
-    for replica in [&one, &two] {
+    for replica in [&one, &two, &three] {
         assert_eq!(ref_snapshot(&replica.path()), expected);
         assert_same_fsck_result(&replica.path(), &origin.path);
         let verified = replica.verify().await;
@@ -182,6 +186,24 @@ async fn rejects_import_with_missing_objects() {
         let error = one.import_as_is(&origin).await.unwrap_err();
         assert_eq!(error.code, RpcErrorCode::BadRequest, "{error}");
         assert!(!one.path().exists());
+    }
+}
+
+#[tokio::test]
+async fn small_import_finishes_without_git_and_drops_leftover_refs() {
+    for format in [Sha1, Sha256] {
+        let one = TestFileserver::start("fs1").await;
+        let origin = Origin::new(format);
+        origin.git(&["tag", "-am", "release", "v1", "main"], b"");
+        one.stream(format, &origin.pack()).await.unwrap();
+        let staged = std::fs::read_dir(one.store.layout.staging()).unwrap().next().unwrap();
+        let leftover = staged.unwrap().path().join("refs/heads/leftover");
+        std::fs::write(leftover, "ref: refs/heads/main\n").unwrap();
+
+        let meter = std::sync::Arc::new(trued_git::UsageMeter::default());
+        meter.scope(one.finish(&origin)).await.unwrap();
+        assert_eq!(meter.total(), trued_git::ResourceUsage::default());
+        assert_eq!(ref_snapshot(&one.path()), ref_snapshot(&origin.path));
     }
 }
 

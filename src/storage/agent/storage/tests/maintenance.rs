@@ -179,9 +179,9 @@ async fn repack_writes_one_pack_cruft_pack_and_indexes() {
     let before = ref_snapshot(&fileserver.path());
     let checksum = fileserver.verify().await.checksum;
     let repacked = fileserver.repack().await;
-    assert_eq!(repacked.packs, 2, "{}", repacked.message);
-    assert_eq!(repacked.loose, 0, "{}", repacked.message);
-    assert!(repacked.indexed, "{}", repacked.message);
+    assert_eq!(repacked.pack_stats.packs, 2, "{}", repacked.message);
+    assert_eq!(repacked.pack_stats.loose, 0, "{}", repacked.message);
+    assert!(repacked.pack_stats.indexed, "{}", repacked.message);
     assert_eq!(ref_snapshot(&fileserver.path()), before);
     assert_connected(&fileserver.path());
     git(&fileserver.path(), &["cat-file", "-e", &unreachable_oid], b"");
@@ -192,9 +192,13 @@ async fn repack_writes_one_pack_cruft_pack_and_indexes() {
     let response = fileserver.scrub().await;
     assert_eq!(response.checksum, checksum);
     assert_eq!(response.problem, None);
-    assert!(response.indexed);
+    assert!(response.pack_stats.indexed);
     let again = fileserver.repack().await;
-    assert_eq!(again.packs, 2, "a well-packed replica should be unchanged: {}", again.message);
+    assert_eq!(
+        again.pack_stats.packs, 2,
+        "a well-packed replica should be unchanged: {}",
+        again.message
+    );
 }
 
 /// Moves a file's modification time back by `days`.
@@ -343,9 +347,9 @@ async fn skips_repack_while_replaced_packs_are_in_use() {
     assert_eq!(unindexed, None, "the multi-pack index should cover new packs");
     drop(pin);
     let repacked = fileserver.repack().await;
-    assert_eq!(repacked.packs, 2, "{}", repacked.message);
-    assert_eq!(repacked.loose, 0, "{}", repacked.message);
-    assert!(repacked.indexed, "{}", repacked.message);
+    assert_eq!(repacked.pack_stats.packs, 2, "{}", repacked.message);
+    assert_eq!(repacked.pack_stats.loose, 0, "{}", repacked.message);
+    assert!(repacked.pack_stats.indexed, "{}", repacked.message);
     assert_connected(&fileserver.path());
 }
 
@@ -363,7 +367,7 @@ async fn transfer_pin_prevents_deletion() {
         );
     }
     storage::release_pin(&fileserver.store, ID, &manifest.pin).unwrap();
-    assert_eq!(fileserver.repack().await.packs, 2);
+    assert_eq!(fileserver.repack().await.pack_stats.packs, 2);
 }
 
 #[tokio::test]
@@ -377,6 +381,9 @@ async fn recreates_corrupt_commit_graph() {
     fs::set_permissions(&graph, fs::Permissions::from_mode(0o644)).unwrap();
     fs::write(&graph, content).unwrap();
     let response = fileserver.scrub().await;
-    assert!(response.problem.is_none() && !response.indexed && !graph.exists(), "{response:?}");
-    assert!(fileserver.repack().await.indexed && graph.exists());
+    assert!(
+        response.problem.is_none() && !response.pack_stats.indexed && !graph.exists(),
+        "{response:?}"
+    );
+    assert!(fileserver.repack().await.pack_stats.indexed && graph.exists());
 }

@@ -2,9 +2,22 @@
 //! its target.
 
 use super::support::*;
+use crate::shared_syncs::while_stuck;
 use crate::storage;
+use futures::FutureExt as _;
+use tokio_util::sync::CancellationToken;
 use trued_model::fleet::ObjectFormat::Sha1;
-use trued_model::wire::{PurgeRequest, PurgeTarget, QuarantineRequest, RpcErrorCode};
+use trued_model::wire::{
+    PurgeRequest, PurgeTarget, QuarantineRequest, QuarantineResponse, RpcError, RpcErrorCode,
+};
+use trued_testkit::{secs, wait_until_async};
+
+async fn quarantine(
+    target: &TestFileserver,
+    request: &QuarantineRequest,
+) -> Result<QuarantineResponse, RpcError> {
+    storage::quarantine(&target.store, ID, request, &CancellationToken::new()).await
+}
 
 fn quarantine_request(reason: &str) -> QuarantineRequest {
     QuarantineRequest { reason: reason.to_owned(), version: None }
@@ -17,8 +30,7 @@ fn purge_request(path: &str) -> PurgeRequest {
 #[tokio::test]
 async fn quarantined_replica_is_intact_and_not_served() {
     let (_, target) = pair(&Origin::new(Sha1)).await;
-    let response =
-        storage::quarantine(&target.store, ID, &quarantine_request("because")).await.unwrap();
+    let response = quarantine(&target, &quarantine_request("because")).await.unwrap();
     let path = response.path.clone().unwrap();
     assert_connected(&target.root.path().join(&path));
     assert!(response.bytes.as_u64() > 0 && !target.path().exists());
@@ -37,7 +49,7 @@ async fn quarantined_replica_is_intact_and_not_served() {
     assert_eq!(verified.checksum, None);
     assert_eq!(verified.problem.as_deref(), Some("missing"));
     // A retry, as after a crash, returns the quarantine path.
-    let again = storage::quarantine(&target.store, ID, &quarantine_request("again")).await.unwrap();
+    let again = quarantine(&target, &quarantine_request("again")).await.unwrap();
     assert_eq!(again.path, response.path);
     assert_eq!(again.bytes, response.bytes);
 }
@@ -47,9 +59,7 @@ async fn lists_quarantine_in_pages_with_reasons() {
     let (source, target) = pair(&Origin::new(Sha1)).await;
     let mut paths = Vec::new();
     for reason in ["first", "second", "third"] {
-        paths.extend(
-            storage::quarantine(&target.store, ID, &quarantine_request(reason)).await.unwrap().path,
-        );
+        paths.extend(quarantine(&target, &quarantine_request(reason)).await.unwrap().path);
         target.replicate_from(&source).await.unwrap();
     }
     let page = storage::list_quarantined(&target.store, String::new(), 2).await.unwrap();
@@ -67,11 +77,7 @@ async fn lists_quarantine_in_pages_with_reasons() {
 #[tokio::test]
 async fn purge_deletes_only_target_and_is_idempotent() {
     let (source, target) = pair(&Origin::new(Sha1)).await;
-    let path = storage::quarantine(&target.store, ID, &quarantine_request("because"))
-        .await
-        .unwrap()
-        .path
-        .unwrap();
+    let path = quarantine(&target, &quarantine_request("because")).await.unwrap().path.unwrap();
     target.replicate_from(&source).await.unwrap();
     let response = storage::purge(&target.store, ID, &purge_request(&path)).await.unwrap();
     assert!(response.existed && response.bytes.as_u64() > 0);
@@ -109,7 +115,7 @@ async fn rejects_quarantine_and_purge_of_replica_ahead_of_database() {
     let (_, target) = pair(&Origin::new(Sha1)).await;
     storage::identity::write(&target.store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
     let request = QuarantineRequest { version: Some(6), ..quarantine_request("spare") };
-    let error = storage::quarantine(&target.store, ID, &request).await.unwrap_err();
+    let error = quarantine(&target, &request).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::DatabaseBehind);
     let request = PurgeRequest {
         target: PurgeTarget::Active { reason: "untracked".to_owned() },
@@ -120,4 +126,33 @@ async fn rejects_quarantine_and_purge_of_replica_ahead_of_database() {
         RpcErrorCode::DatabaseBehind
     );
     assert_connected(target.path().as_ref());
+}
+
+#[tokio::test]
+async fn checks_follow_the_sync_of_the_metadata() {
+    let (_, target) = pair(&Origin::new(Sha1)).await;
+    let store = &target.store;
+    let request = QuarantineRequest { version: Some(6), ..quarantine_request("spare") };
+    let entries = || std::fs::read_dir(store.layout.quarantine()).map_or(0, Iterator::count);
+    for expected in [RpcErrorCode::Cancelled, RpcErrorCode::DatabaseBehind] {
+        let cancel = CancellationToken::new();
+        let mut running = storage::quarantine(store, ID, &request, &cancel).boxed();
+        while_stuck(&store.syncs, async {
+            let written =
+                wait_until_async("the metadata is written", secs(60), async || entries() > 0);
+            tokio::select! {
+                result = &mut running => panic!("it should have waited: {result:?}"),
+                () = written => {}
+            }
+            if expected == RpcErrorCode::Cancelled {
+                cancel.cancel();
+            } else {
+                storage::identity::write(&store.layout.identity(ID), &identity(Sha1, 7)).unwrap();
+            }
+        })
+        .await;
+        assert_eq!(running.await.unwrap_err().code, expected);
+        assert_eq!(entries(), 0);
+        assert_connected(target.path().as_ref());
+    }
 }

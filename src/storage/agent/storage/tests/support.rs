@@ -236,12 +236,19 @@ impl TestFileserver {
             )
             .await?;
         }
-        storage::import_finish(&self.store, ID, &request).await
+        storage::import_finish(&self.store, ID, &request, None).await
     }
 
     pub(super) async fn replicate_from(&self, from: &Self) -> Result<CopyResponse, RpcError> {
         let request = ReplicateRequest { identity: from.identity(), bytes_per_second: 0 };
         storage::replicate(&self.store, ID, &from.source(), &request, &operation_context()).await
+    }
+
+    /// Tries a small copy, whereas [`Self::replicate_from`] always runs an ordinary transfer.
+    pub(super) async fn copy_small_from(&self, from: &Self) -> Option<CopyResponse> {
+        let request = ReplicateRequest { identity: from.identity(), bytes_per_second: 0 };
+        let copies = storage::SmallCopies::new(Vec::new());
+        copies.replicate(&self.store, &from.source(), &request, &operation_context()).await.unwrap()
     }
 
     pub(super) async fn resync_from(&self, from: &Self) -> Result<CopyResponse, RpcError> {
@@ -251,6 +258,7 @@ impl TestFileserver {
             bytes_per_second: 0,
             rebuild: false,
             incremental: false,
+            last_in_sync: None,
         };
         storage::resync(&self.store, ID, &from.source(), &request, &operation_context()).await
     }
@@ -296,6 +304,7 @@ pub(super) async fn pair(origin: &Origin) -> (TestFileserver, TestFileserver) {
 fn routes(state: ServerState) -> axum::Router {
     axum::Router::new()
         .route("/v1/repositories/{id}/refs", get(list_refs))
+        .route("/v1/repositories/{id}/small-replica", get(small_replica))
         .route("/v1/repositories/{id}/pins", post(pin))
         .route("/v1/repositories/{id}/pins/{pin}", delete(release))
         .route("/v1/repositories/{id}/files/{*path}", get(file))
@@ -325,6 +334,17 @@ async fn list_refs(
     check_grant(&headers)?;
     let text = storage::list_refs(&state.store, RepositoryId(id)).await.map_err(reject)?;
     Ok(Response::new(text.into()))
+}
+
+async fn small_replica(
+    State(state): State<ServerState>,
+    At(id): At<i64>,
+    headers: HeaderMap,
+) -> HandlerResult {
+    check_grant(&headers)?;
+    let copies = storage::SmallCopies::new(Vec::new());
+    let body = copies.read(&state.store, RepositoryId(id)).await.map_err(reject)?;
+    Ok(Response::new(body.into()))
 }
 
 async fn pin(
@@ -452,7 +472,7 @@ fn inflate(body: &[u8]) -> Vec<u8> {
 
 impl TestFileserver {
     pub(super) async fn finish(&self, origin: &Origin) -> Result<ImportResponse, RpcError> {
-        storage::import_finish(&self.store, ID, &origin.request(1)).await
+        storage::import_finish(&self.store, ID, &origin.request(1), None).await
     }
 
     pub(super) async fn stream(&self, format: ObjectFormat, pack: &[u8]) -> Result<(), RpcError> {

@@ -28,7 +28,7 @@ fn noise(length: usize) -> String {
     std::iter::repeat_with(next).take(length).collect()
 }
 
-fn large(bytes: usize) -> Origin {
+pub(super) fn large(bytes: usize) -> Origin {
     let origin = Origin::new(Sha1);
     origin.set_ref("refs/heads/large", &origin.commit(&noise(bytes), None));
     origin
@@ -268,8 +268,8 @@ async fn transfers_and_verifies_loose_objects() {
     target.replicate_from(&source).await.unwrap();
     assert_eq!(ref_snapshot(&target.path()), ref_snapshot(&source.path()));
     let verified = target.verify().await;
-    assert_eq!(verified.packs, 1);
-    assert_eq!(verified.loose, 3);
+    assert_eq!(verified.pack_stats.packs, 1);
+    assert_eq!(verified.pack_stats.loose, 3);
 
     // A corrupt loose object is not replicated.
     let path = source.path().join(format!("objects/{}/{}", &new_commit[..2], &new_commit[2..]));
@@ -294,6 +294,7 @@ async fn existing_replica_blocks_replicate_but_not_rebuild() {
         bytes_per_second: 0,
         rebuild: true,
         incremental: false,
+        last_in_sync: None,
     };
     let response =
         storage::resync(&target.store, ID, &source.source(), &request, &operation_context())
@@ -351,6 +352,7 @@ async fn resync_fails_before_fetch_on_full_disk() {
         bytes_per_second: 0,
         rebuild: false,
         incremental: false,
+        last_in_sync: None,
     };
     let store_with_capacity = |capacity| {
         let layout = target.store.layout.clone();

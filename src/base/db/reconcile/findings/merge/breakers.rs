@@ -124,10 +124,8 @@ async fn goal_trip_reason(
 
     let explaining_fileservers = explaining_fileservers(tx).await?;
     let recovering_fileserver = recovering_fileserver(tx).await?;
-    let adds_replicas = params.step == Some(Step::Replicate);
     let unexplained =
-        count_unexplained(tx, &explaining_fileservers, recovering_fileserver, adds_replicas)
-            .await?;
+        count_unexplained(tx, &explaining_fileservers, recovering_fileserver, params.step).await?;
     Ok((unexplained > limit).then(|| {
         format!(
             "{unexplained} unexplained findings among {population} subjects exceed the limit of \
@@ -203,12 +201,13 @@ async fn recovering_fileserver(tx: &mut Tx) -> Result<Option<i64>> {
 
 /// Counts the findings that no fileserver explains. If the repair adds replicas, a raised
 /// replication factor also explains a finding. The voter count stays below a raised factor until
-/// the new replicas exist, whereas losing a replica never lowers it.
+/// the new replicas exist, whereas losing a replica never lowers it. If the repair removes
+/// replicas, those that are already leaving are explained: moves can outpace their removal.
 async fn count_unexplained(
     tx: &mut Tx,
     explaining_fileservers: &Ids,
     recovering_fileserver: Option<i64>,
-    adds_replicas: bool,
+    step: Option<Step>,
 ) -> Result<i64> {
     // The unary plus stops SQLite from probing every fileserver for each row.
     let sql = tx.engine().sql(
@@ -227,6 +226,14 @@ async fn count_unexplained(
                    THEN (SELECT p.voter_count < p.replication_factor
                            FROM repositories p
                           WHERE p.id = i.repository_id) IS NOT TRUE
+                   ELSE TRUE
+                 END
+             AND CASE
+                   WHEN $4
+                   THEN (SELECT r.state IN ('leaving', 'removing')
+                           FROM replicas r
+                          WHERE r.repository_id = i.repository_id
+                            AND r.fileserver_id = i.fileserver_id) IS NOT TRUE
                    ELSE TRUE
                  END
              AND NOT EXISTS (SELECT 1
@@ -253,6 +260,14 @@ async fn count_unexplained(
                           WHERE p.id = i.repository_id) IS NOT TRUE
                    ELSE TRUE
                  END
+             AND CASE
+                   WHEN $4
+                   THEN (SELECT r.state IN ('leaving', 'removing')
+                           FROM replicas r
+                          WHERE r.repository_id = i.repository_id
+                            AND r.fileserver_id = i.fileserver_id) IS NOT TRUE
+                   ELSE TRUE
+                 END
              AND NOT EXISTS (SELECT 1
                                FROM replicas r
                               WHERE r.repository_id = i.repository_id
@@ -264,7 +279,8 @@ async fn count_unexplained(
     tx.query(sql)
         .bind(explaining_fileservers)
         .bind(recovering_fileserver)
-        .bind(adds_replicas)
+        .bind(step == Some(Step::Replicate))
+        .bind(step == Some(Step::Remove))
         .uncached()
         .scalar()
         .await

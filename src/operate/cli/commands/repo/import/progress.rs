@@ -1,10 +1,19 @@
 //! Shows the progress of an upload: a bar on a terminal, otherwise one line per phase.
 
 use crate::output::format_rounded_size;
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use std::io::IsTerminal as _;
+use std::sync::LazyLock;
 use trued_admin::upload::UploadProgress;
 use trued_model::ByteSize;
+
+/// The bars of all running uploads. They are drawn on stderr if that is a terminal.
+static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
+
+/// Hides the bars while `print` writes to the terminal.
+pub fn without_bars(print: impl FnOnce()) {
+    BARS.suspend(print);
+}
 
 #[derive(Debug)]
 pub struct ImportProgress {
@@ -18,9 +27,7 @@ impl ImportProgress {
     /// Starts the display. `total` is an estimate.
     pub fn new(name: &str, total: ByteSize) -> Self {
         let plain = !std::io::stderr().is_terminal();
-        let target =
-            if plain { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
-        let bar = ProgressBar::with_draw_target(Some(total.as_u64()), target);
+        let bar = BARS.add(ProgressBar::new(total.as_u64()));
         let style = ProgressStyle::with_template(
             "{prefix} {bar:24} {bytes}/{total_bytes} {bytes_per_sec} {eta} {msg}",
         );
@@ -56,7 +63,7 @@ impl UploadProgress for ImportProgress {
     }
 
     fn warn(&self, text: &str) {
-        self.bar.suspend(|| eprintln!("{}: {text}", self.name));
+        without_bars(|| eprintln!("{}: {text}", self.name));
     }
 }
 

@@ -100,7 +100,15 @@ fn check_endpoint_limits(
         entry.plan.source_id.into_iter().chain(entry.plan.destination_id).collect::<Vec<_>>()
     };
     let throttle = repair.throttle;
+    let byte_limit = throttle.bytes_per_fileserver.as_u64();
+    let charged = |is_in_scope: &dyn Fn(&FileserverId) -> bool| -> u64 {
+        let involved = attempts.iter().filter(|entry| endpoints(entry).iter().any(is_in_scope));
+        involved.map(|entry| entry.plan.bytes.as_u64().min(byte_limit / 4)).sum()
+    };
+    prop_assert!(charged(&|_| true) <= 100 * byte_limit, "bytes of {}", repair.name);
     for fileserver in fixture.fleet.fileservers.values() {
+        let bytes = charged(&|id| *id == fileserver.id);
+        prop_assert!(bytes <= byte_limit, "bytes of {} at {}", repair.name, fileserver.name);
         let count =
             attempts.iter().filter(|entry| endpoints(entry).contains(&fileserver.id)).count();
         prop_assert!(
@@ -111,6 +119,7 @@ fn check_endpoint_limits(
         );
         let in_rack =
             |id: &FileserverId| fixture.fleet.fileservers[id].rack_id == fileserver.rack_id;
+        prop_assert!(charged(&in_rack) <= 10 * byte_limit, "bytes in {}", fileserver.rack);
         let count = attempts.iter().filter(|entry| endpoints(entry).iter().any(in_rack)).count();
         prop_assert!(count <= throttle.per_rack as usize, "{} in {}", repair.name, fileserver.rack);
     }
@@ -223,12 +232,34 @@ proptest! {
     }
 
     #[test]
+    fn byte_limits_hold_for_any_mix_of_sizes(
+        racks in 1..4_i64,
+        fileservers in 3..30_i64,
+        sizes in prop::collection::vec(0..(24_u64 << 20), 1..70),
+        seed: u64,
+        ends in prop::collection::vec(any::<prop::sample::Index>(), 4),
+    ) {
+        let sizes = sizes.into_iter().map(ByteSize::new);
+        let mut fixture = copies_at_shipped_limits(racks, fileservers, sizes);
+        for index in ends {
+            let decisions = fixture.schedule(seed);
+            apply_decisions(&mut fixture, &decisions);
+            check_limits(&fixture)?;
+            prop_assert!(fixture.running.len() >= 4 || fixture.findings.is_empty());
+            if !fixture.running.is_empty() {
+                let index = index.index(fixture.running.len());
+                finish_attempt(&mut fixture, index);
+            }
+        }
+    }
+
+    #[test]
     fn drains_backlog_with_all_limits_at_one(fixture in any_fixture(), seed: u64) {
         let mut fixture = fixture.with_limits(|repair| {
             let throttle = &mut repair.throttle;
             throttle.in_flight = 1;
-throttle.per_fileserver = 1;
-throttle.per_rack = 1;
+            throttle.per_fileserver = 1;
+            throttle.per_rack = 1;
             throttle.starts_per_minute = 1;
         });
         fixture.fleet_in_flight = 1;
@@ -257,6 +288,66 @@ throttle.per_rack = 1;
             second_round.iter().filter(|entry| matches!(entry, Decision::Start { .. })).count();
         prop_assert_eq!(more, 0, "the round could have scheduled more");
     }
+}
+
+/// Builds one finding per size, in order of age, for a repository with two of three replicas.
+fn copies_at_shipped_limits(
+    racks: i64,
+    fileservers: i64,
+    sizes: impl IntoIterator<Item = ByteSize>,
+) -> SchedulerFixture {
+    let mut fixture = SchedulerFixture::new(racks, fileservers);
+    let text = include_str!("../../../../../../repairs/re-replicate.toml");
+    let shipped = Repair::parse("re-replicate", "re-replicate.toml", text).unwrap();
+    fixture.repairs.by_name = [(shipped.name.clone(), Arc::new(shipped))].into();
+    for server in fixture.fleet.fileservers.values_mut() {
+        server.capacity = ByteSize::gib(10_000);
+        server.disk_free = server.capacity;
+    }
+    for (id, bytes) in (1..).zip(sizes) {
+        let on = [1 + id % fileservers, 1 + (id + 1) % fileservers];
+        fixture = fixture.with_repository(id, &on).with_finding(under_replicated(id, id));
+        fixture.fleet.repositories.get_mut(&RepositoryId(id)).unwrap().repository.bytes = bytes;
+    }
+    fixture
+}
+
+#[test]
+fn shipped_limits_admit_many_small_copies_and_few_large_ones() {
+    let small = ByteSize::kib(20);
+    let large = ByteSize::gib(1);
+    for (racks, fileservers, bytes, expected, reason) in [
+        (3, 3, small, 128..=192, "is at its limit of 128 attempts"),
+        (3, 3, large, 4..=6, "is at its limit of 32 MiB in flight"),
+        (1, 60, large, 40..=40, "rack rack-1 is at its limit of 320"),
+        (300, 300, large, 400..=400, "repair re-replicate is at its limit of 3.1 GiB"),
+    ] {
+        let mut fixture = copies_at_shipped_limits(racks, fileservers, vec![bytes; 600]);
+        let description = fixture.describe(1);
+        assert!(description.contains(reason), "{description}");
+        let decisions = fixture.schedule(1);
+        let started = apply_decisions(&mut fixture, &decisions).len();
+        assert!(expected.contains(&started), "{started} started before {reason}");
+        check_limits(&fixture).unwrap();
+    }
+}
+
+#[test]
+fn small_copies_do_not_overtake_a_large_one() {
+    let mut sizes = vec![ByteSize::mib(1); 200];
+    sizes[60] = ByteSize::gib(1);
+    let mut fixture = copies_at_shipped_limits(3, 3, sizes);
+    // Every copy goes to the third fileserver.
+    for (id, view) in &mut fixture.fleet.repositories {
+        view.replicas = repository(id.0, &[1, 2]).replicas;
+    }
+    let mut order = Vec::new();
+    while order.len() < 70 {
+        let decisions = fixture.schedule(1);
+        order.extend(apply_decisions(&mut fixture, &decisions).iter().map(|finding| finding.id.0));
+        finish_attempt(&mut fixture, 0);
+    }
+    assert!(order.iter().copied().take(70).eq(1..=70), "{order:?}");
 }
 
 #[test]

@@ -186,6 +186,7 @@ async fn recovery_resyncs_replica_and_rejects_stale_epoch() {
         bytes_per_second: 0,
         rebuild: false,
         incremental: false,
+        last_in_sync: None,
     };
     let recovery_grant = |epoch| to_beta(&fixture, Role::Router, Action::RecoverPush, epoch);
     let resynced: CopyResponse =

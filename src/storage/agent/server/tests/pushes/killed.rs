@@ -201,8 +201,8 @@ async fn crash_during_repack_leaves_replica_intact() {
         let verified: VerifyResponse = run_operation(&fixture, Action::Verify, "verify").await;
         assert_eq!(verified.problem, None, "{point}");
         let packed: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
-        assert_eq!(packed.packs, 1, "{point}: {}", packed.message);
-        assert_eq!(packed.loose, 0, "{point}: {}", packed.message);
+        assert_eq!(packed.pack_stats.packs, 1, "{point}: {}", packed.message);
+        assert_eq!(packed.pack_stats.loose, 0, "{point}: {}", packed.message);
         let files =
             std::fs::read_dir(fixture.replica_path().join("objects/pack")).unwrap().flatten();
         let stems = files.filter_map(|file| file.path().file_stem().map(std::ffi::OsStr::to_owned));
@@ -307,7 +307,7 @@ async fn import_is_synced_before_rename_and_response() {
         assert_eq!(count(&["fsync(", "staging/7-import.git", part]), 1, "syncs of {part}");
     }
     // A search of `PATH` in the child would show up as further calls.
-    for (command, runs) in [("index-pack", 1), ("rev-list", 1), ("pack-refs", 1), ("cat-file", 0)] {
+    for (command, runs) in [("index-pack", 1), ("rev-list", 0), ("pack-refs", 0), ("cat-file", 0)] {
         assert_eq!(count(&["execve(", r#"/git", ["#, command]), runs, "runs of {command}");
     }
     for above in ["/repositories/00>", "/repositories>"] {

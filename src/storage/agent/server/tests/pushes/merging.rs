@@ -1,4 +1,4 @@
-//! Tests that pushes trigger the merging of small packs.
+//! Tests that pushes trigger the merging of small packs, and report the packs that remain.
 
 use super::*;
 use crate::testing::{add_small_packs, pack_files};
@@ -28,4 +28,18 @@ async fn push_above_pack_limit_starts_merge() {
     assert!(is_merged().await);
     fixture.assert_fsck_passes();
     assert!(!is_flagged().await);
+}
+
+#[tokio::test]
+async fn every_twentieth_version_reports_the_packs_on_disk() {
+    let fixture = PushFixture::new().await;
+    for base_version in [19, 20, 21] {
+        let old = fixture.tip();
+        let new = fixture.commit(&format!("file{base_version}"));
+        let commands = [change("refs/heads/main", Some(&old), Some(&new))];
+        let done = fixture.push(base_version, &commands, fixture.pack(&new, &old, &[])).await;
+        let on_disk = i64::try_from(pack_files(&fixture.replica_path(), "pack").len()).unwrap();
+        let expected = (base_version == 20).then_some(on_disk);
+        assert_eq!(done.pack_stats.map(|stats| stats.packs), expected, "{base_version}");
+    }
 }

@@ -41,7 +41,7 @@ async fn waiting_push_pins_packs_until_timeout_and_still_commits() {
         let (ingest, commands) = stage_push(&fixture).await;
         let packed: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
         assert_eq!(packed.message.contains("old packs stay"), retained, "{}", packed.message);
-        assert_eq!(packed.packs > 1, retained, "{}", packed.message);
+        assert_eq!(packed.pack_stats.packs > 1, retained, "{}", packed.message);
         fixture.prepare(&ingest, 2, &commands).await.unwrap();
         assert!(fixture.finish(&ingest, 2, true).await.unwrap().committed);
         fixture.assert_no_leftovers();
