@@ -324,8 +324,10 @@ on_each_engine! {
         let stats = PackStats { packs: 3, loose: 4, indexed: true, unpacked_bytes };
         let largest = ByteSize::new(3_000_002);
         push(pushes::ReplicaSizes { largest, pack_stats: vec![(on[1], stats)] }).await;
-        let reported = "SELECT count(*) FROM replicas \
-                        WHERE packs = 3 AND loose = 4 AND indexed AND unpacked_bytes = 5368709120";
+        let reported = r"
+            SELECT count(*)
+              FROM replicas
+             WHERE packs = 3 AND loose = 4 AND indexed AND unpacked_bytes = 5368709120";
         assert_eq!(query_i64(db, reported).await, 1);
         assert_eq!(replica(db, id, on[1]).await.bytes, largest, "written with the statistics");
     }
