@@ -208,6 +208,8 @@ fn assert_cancelled(fixture: &Fixture, script: &str, program: &str) {
     let mut processes = Vec::new();
     wait_until(&format!("the agent runs {program}"), secs(60), || {
         processes = descendants(&fixture.fleet.agents[0].pid().to_string());
+        // The agent keeps these for later requests.
+        processes.retain(|pid| !command_line(pid).contains("pack-checker"));
         let runs = processes.iter().any(|pid| command_line(pid).contains(program));
         if runs { Ok(()) } else { Err(client.logs() + &fixture.fleet.logs()) }
     });

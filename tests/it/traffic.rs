@@ -180,6 +180,29 @@ fn cache_hits_start_no_process_and_are_never_stale_or_unauthorized() {
 }
 
 #[test]
+fn uncached_listings_start_no_process() {
+    let fixture = Fixture::start(1, "[fetch_cache]\nmax_size = \"0\"\n");
+    let source = &fixture.source;
+    git(source, &["commit", "-q", "--allow-empty", "-m", "loose"]);
+    git(source, &["tag", "-a", "-m", "loose", "loose"]);
+    fixture.push("main");
+    fixture.push("loose");
+    let tip = git(source, &["rev-parse", "main"]);
+    for version in 0..=2 {
+        let protocol = format!("protocol.version={version}");
+        // Agents also run git for self-tests, so a single round without a process is the proof.
+        wait_until("a listing starts no process", secs(60), || {
+            let before = fixture.child_page_faults();
+            let listed = git_client(source, &["-c", &protocol, "ls-remote", &fixture.url]);
+            let refs = output_text(&listed);
+            assert!(refs.contains(&format!("{tip}\trefs/tags/loose^{{}}")), "{refs}");
+            let faults = fixture.child_page_faults() - before;
+            if faults == 0 { Ok(()) } else { Err(format!("{faults} page faults")) }
+        });
+    }
+}
+
+#[test]
 fn overload_follows_quota_overrides_and_marks_no_fileserver_offline() {
     let settings = "[fetch_cache]\nmax_size = \"0\"\n[admission]\ncpus = 1\nmax_queued = 1\n";
     let Fixture { fleet, url, metrics_address, directory, .. } = &Fixture::start(1, settings);

@@ -10,6 +10,7 @@ pub(crate) mod pool_monitor;
 pub(crate) mod postgres;
 pub mod query;
 pub(crate) mod schema;
+pub(crate) mod spare_reader;
 pub(crate) mod sqlite;
 pub(crate) mod timeouts;
 pub(crate) mod transaction;

@@ -363,7 +363,7 @@ impl Database {
     pub async fn close(&self) {
         match &self.pools {
             Pools::Sqlite(pools) => {
-                pools.read.close().await;
+                pools.spare_reader.close().await;
                 pools.write.close().await;
             }
             Pools::Postgres(server) => server.close().await,

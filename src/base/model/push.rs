@@ -64,9 +64,9 @@ pub fn checksum_after(
     Some(builder.finish())
 }
 
-/// A push's commands, split into the two transactions that a replica applies in order. Git keeps
-/// the first prepared during the vote. The second needs names that the first frees, so git cannot
-/// prepare it earlier.
+/// A push's commands, split into the two transactions that a replica applies in order. The first
+/// is prepared during the vote. The second needs names that the first frees, so its lock files
+/// cannot be written earlier.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RefTransactions {
     /// All commands that can be prepared together.

@@ -32,9 +32,9 @@ keyword_enum!(
     CacheResult, "cache result" {
         /// Served from a complete entry.
         Hit = "hit",
-        /// Served from the output of git running for an identical request.
+        /// Served from the response being produced for an identical request.
         Shared = "shared",
-        /// Git ran, and its output was offered to identical requests.
+        /// The response was produced, and offered to identical requests.
         Miss = "miss",
         /// The request cannot be cached, or the cache is disabled.
         Bypass = "bypass",

@@ -23,7 +23,7 @@ use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifie
 use tokio_rustls::rustls::server::{NoServerSessionStorage, ParsedCertificate};
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, Error,
+    CertificateError, CipherSuite, ClientConfig, DigitallySignedStruct, DistinguishedName, Error,
     PeerIncompatible, ServerConfig, SignatureScheme, version,
 };
 use trued_model::grant::Credentials;
@@ -106,7 +106,12 @@ impl Identity {
     /// Returns a client configuration that accepts only a server with one of `server_keys`.
     pub fn client_config(&self, server_keys: &[PublicKey]) -> anyhow::Result<ClientConfig> {
         let certificate = SingleCertAndKey::from(Arc::clone(&self.certified));
-        let mut config = ClientConfig::builder_with_provider(ring::default_provider().into())
+        let mut provider = ring::default_provider();
+        // Servers follow the client's order. AES-128 is the cheapest, and as strong as the keys.
+        provider
+            .cipher_suites
+            .sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
+        let mut config = ClientConfig::builder_with_provider(provider.into())
             .with_protocol_versions(&[&version::TLS13])?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(PinnedServerKeys(server_keys.to_vec())))

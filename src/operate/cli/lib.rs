@@ -42,6 +42,10 @@ use trued_runtime::telemetry;
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
+    // An agent's child needs no runtime, logging or configuration.
+    if let Some(exit) = trued_server::run_pack_checker_if_requested() {
+        return exit;
+    }
     execute(commands::parse(std::env::args_os()), commands::run)
 }
 

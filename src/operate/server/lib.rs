@@ -31,3 +31,4 @@ mod wiring;
 
 pub use error::{ErrorKind, ServerError};
 pub use settings::ProcessConfig;
+pub use trued_agent::run_pack_checker_if_requested;

@@ -25,6 +25,7 @@ impl Probe for AgentProbe {
             agent.set(&status);
             traffic.set(&status.fileserver, status.traffic);
         }
+        self.0.add_metrics_to(&registry);
         registry.text()
     }
 }

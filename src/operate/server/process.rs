@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::TryFutureExt as _;
 use tokio::io::AsyncReadExt as _;
-use trued_agent::{AgentError, AgentOptions, Listen};
+use trued_agent::{AgentError, AgentOptions, Listen, PackCheckerMode};
 use trued_config::Config;
 use trued_db::Database;
 use trued_db::fleet::FleetIdentity;
@@ -256,6 +256,7 @@ async fn router(
     run_until_stopped(shutdown, timing).await
 }
 
+/// The executable must support [`crate::run_pack_checker_if_requested`].
 pub async fn run_agent(
     process: ProcessConfig,
     options: AgentProcessOptions,
@@ -270,6 +271,7 @@ pub async fn run_agent(
         fetch_cache: config.fetch_cache,
         admission: config.admission,
         operation_log: config.operation_log,
+        pack_checker: PackCheckerMode::Processes,
         ..AgentOptions::new(credentials, root, Listen::At(listen))
     };
 

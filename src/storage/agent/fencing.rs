@@ -187,15 +187,29 @@ impl EpochRegistry {
         self: &Arc<Self>,
         id: RepositoryId,
     ) -> Result<RecordedEpochs, RpcError> {
+        let (recorded, ()) = self.recorded_after(id, || Ok(())).await?;
+        Ok(recorded)
+    }
+
+    /// Like [`Self::recorded`], and first runs `work` in the same blocking call. It must be brief,
+    /// because no epoch of the repository can be written meanwhile.
+    pub(super) async fn recorded_after<T: Send + 'static>(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        work: impl FnOnce() -> Result<T, RpcError> + Send + 'static,
+    ) -> Result<(RecordedEpochs, T), RpcError> {
         let handle = self.handle(id);
         let _journal = handle.slot.journal.lock().await;
-        let recorded = self.load(id).await?;
-        recorded.ok_or_else(|| {
+        let path = self.layout.epoch_journal(id);
+        let (value, recorded) = blocking(move || Ok((work(), read_journal(&path)?))).await?;
+        let value = value?;
+        let recorded = recorded.ok_or_else(|| {
             RpcError::new(
                 RpcErrorCode::Failed,
                 format!("the epoch journal of repository {id} is corrupt"),
             )
-        })
+        })?;
+        Ok((recorded, value))
     }
 
     /// Acquires write access under a repair epoch, or without an epoch for an import. Cancels and
@@ -398,7 +412,12 @@ impl EpochRegistry {
     /// repository on this fileserver, which still rejects stale requests. Workers and routers then
     /// raise the database's epochs to match.
     async fn read(self: &Arc<Self>, id: RepositoryId) -> Result<RecordedEpochs, RpcError> {
-        if let Some(recorded) = self.load(id).await? {
+        let epochs = Arc::clone(self);
+        blocking(move || epochs.read_blocking(id)).await
+    }
+
+    fn read_blocking(&self, id: RepositoryId) -> io::Result<RecordedEpochs> {
+        if let Some(recorded) = read_journal(&self.layout.epoch_journal(id))? {
             return Ok(recorded);
         }
         let highest = self.highest();
@@ -407,13 +426,8 @@ impl EpochRegistry {
             repository.id = id.0,
             "epoch journal is corrupt; resetting it to the fileserver's highest epochs"
         );
-        self.persist(id, recorded).await?;
+        self.persist_blocking(id, recorded)?;
         Ok(recorded)
-    }
-
-    async fn load(&self, id: RepositoryId) -> Result<Option<RecordedEpochs>, RpcError> {
-        let path = self.layout.epoch_journal(id);
-        blocking(move || read_journal(&path)).await
     }
 
     /// Durably writes a repository's epochs and raises the fileserver's highest epochs to match.
@@ -423,18 +437,19 @@ impl EpochRegistry {
         recorded: RecordedEpochs,
     ) -> Result<(), RpcError> {
         let epochs = Arc::clone(self);
-        blocking(move || {
-            // The spare file cannot provide the directories of a repository's first journal.
-            crate::space::ballast::make_room_for_record(&epochs.layout);
-            epochs.raise_highest(recorded)?;
-            let path = epochs.layout.epoch_journal(id);
-            if !path.exists() {
-                durable::create_shard(&path)?;
-                durable::shard_directories(&path).skip(1).try_for_each(durable::sync_directory)?;
-            }
-            epochs.spare.write(&path, &serde_json::to_vec(&recorded)?, Durability::Durable)
-        })
-        .await
+        blocking(move || epochs.persist_blocking(id, recorded)).await
+    }
+
+    fn persist_blocking(&self, id: RepositoryId, recorded: RecordedEpochs) -> io::Result<()> {
+        // The spare file cannot provide the directories of a repository's first journal.
+        crate::space::ballast::make_room_for_record(&self.layout);
+        self.raise_highest(recorded)?;
+        let path = self.layout.epoch_journal(id);
+        if !path.exists() {
+            durable::create_shard(&path)?;
+            durable::shard_directories(&path).skip(1).try_for_each(durable::sync_directory)?;
+        }
+        self.spare.write(&path, &serde_json::to_vec(&recorded)?, Durability::Durable)
     }
 
     /// Raises the fileserver's highest epochs. Their file is for operators and for comparison with

@@ -15,6 +15,7 @@ mod fetch_cache;
 mod inventory;
 mod operation;
 mod operation_log;
+mod pack_checker;
 mod peer_connector;
 mod pins;
 mod push;
@@ -33,6 +34,7 @@ pub(crate) mod testing;
 mod trusted_keys;
 mod upload_pack;
 
+pub use pack_checker::{PackCheckerMode, run_pack_checker_if_requested};
 pub use root::lock_exclusive;
 pub use settings::{AdmissionSettings, AgentSettings, FetchCacheSettings, OperationLogSettings};
 
@@ -43,6 +45,7 @@ use fencing::EpochRegistry;
 use inventory::scan::InventoryScanner;
 use layout::RootLayout;
 use operation_log::OperationLog;
+use pack_checker::PackChecker;
 use push::PushSessions;
 use server::AgentState;
 use status::StatusMonitor;
@@ -62,6 +65,7 @@ use trued_model::{ByteSize, Timestamp};
 use trued_runtime::fair_share::FairSemaphore;
 use trued_runtime::listener::Transport;
 use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::{MetricSet as _, Registry};
 use trusted_keys::TrustedKeys;
 use upload_pack::ReadServer;
 
@@ -94,6 +98,13 @@ impl StatusHandle {
     pub fn get(&self) -> Option<AgentStatus> {
         Some(self.0.get()?.upgrade()?.status())
     }
+
+    /// Exports the metrics that the status does not contain, if the agent is serving.
+    pub fn add_metrics_to(&self, registry: &Registry) {
+        if let Some(agent) = self.0.get().and_then(Weak::upgrade) {
+            agent.store.pack_checker.metrics.add_to(registry);
+        }
+    }
 }
 
 /// Startup options of an agent.
@@ -108,6 +119,7 @@ pub struct AgentOptions {
     pub fetch_cache: FetchCacheSettings,
     pub admission: AdmissionSettings,
     pub operation_log: OperationLogSettings,
+    pub pack_checker: PackCheckerMode,
     /// Reports the status once the agent serves.
     pub status: StatusHandle,
 }
@@ -122,6 +134,7 @@ impl AgentOptions {
             fetch_cache: FetchCacheSettings::default(),
             admission: AdmissionSettings::default(),
             operation_log: OperationLogSettings::default(),
+            pack_checker: PackCheckerMode::Threads,
             status: StatusHandle::default(),
         }
     }
@@ -206,6 +219,8 @@ pub async fn run(
     store.fsck = fsck;
     let machine = Machine::detect(&options.admission);
     store.limit_git_memory(settings.max_git_memory, machine.memory);
+    let checker = PackChecker::new(options.pack_checker, settings.max_git_memory.nonzero());
+    store.pack_checker = Arc::new(checker);
     store.cache.set_max_size(options.fetch_cache.max_size);
 
     let config = store

@@ -7,6 +7,7 @@ use super::store::OperationContext;
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use futures::future::BoxFuture;
 use futures::{FutureExt as _, StreamExt as _};
 use serde::Serialize;
 use std::marker::PhantomData;
@@ -22,6 +23,9 @@ use trued_runtime::shutdown::Shutdown;
 
 /// Interval between progress lines.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(800);
+/// How long the response to a step of a push is held back, so that a quick step needs one write.
+/// It must be well below the time that a router gives a replica that is marked offline.
+const BUFFER_TIME: Duration = Duration::from_millis(50);
 /// Lines that may wait for a slow reader.
 const MAX_QUEUED_LINES: usize = 4;
 /// Time allowed for the caller to accept the final line.
@@ -31,6 +35,27 @@ const RESULT_SEND_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct ProgressStream<T> {
     lines: Body,
     result: PhantomData<fn() -> T>,
+}
+
+impl<T> ProgressStream<T> {
+    /// Waits briefly for the operation to end. If it does, the response is sent in one piece.
+    pub(super) async fn buffered(self) -> Self {
+        let mut rest = self.lines.into_data_stream();
+        let mut start = Vec::new();
+        let read_all = async {
+            while let Some(Ok(line)) = rest.next().await {
+                start.extend_from_slice(&line);
+            }
+        };
+        let has_ended = tokio::time::timeout(BUFFER_TIME, read_all).await.is_ok();
+        let lines = if has_ended {
+            Body::from(start)
+        } else {
+            let start = (!start.is_empty()).then_some(Ok(Bytes::from(start)));
+            Body::from_stream(futures::stream::iter(start).chain(rest))
+        };
+        Self { lines, result: PhantomData }
+    }
 }
 
 impl<T> IntoResponse for ProgressStream<T> {
@@ -52,6 +77,17 @@ where
     F: FnOnce(OperationContext) -> Fut + Send + 'static,
     Fut: Future<Output = Result<T, RpcError>> + Send,
 {
+    let lines = spawn_operation(tasks, cancel, |context, _| work(context));
+    ProgressStream { lines, result: PhantomData }
+}
+
+/// Returns the operation's lines. `work` also receives a sender for lines of its own.
+fn spawn_operation<T, F, Fut>(tasks: &Shutdown, cancel: CancellationToken, work: F) -> Body
+where
+    T: Serialize + Send + 'static,
+    F: FnOnce(OperationContext, mpsc::Sender<Bytes>) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<T, RpcError>> + Send,
+{
     let (sender, receiver) = mpsc::channel::<Bytes>(MAX_QUEUED_LINES);
     let cancel_on_drop = cancel.clone().drop_guard();
     let (progress, latest) = watch::channel(OperationProgress {
@@ -65,7 +101,7 @@ where
     };
 
     let task = async move {
-        let mut running = std::pin::pin!(catch_panic(work(context)));
+        let mut running = std::pin::pin!(catch_panic(work(context, sender.clone())));
         // The response's headers already show that the operation has started.
         let first_line = tokio::time::Instant::now() + PROGRESS_INTERVAL;
         let mut ticker = tokio::time::interval_at(first_line, PROGRESS_INTERVAL);
@@ -100,8 +136,7 @@ where
             receiver.recv().await.map(|line| (line, (receiver, cancel_on_drop)))
         },
     );
-    let lines = Body::from_stream(lines.map(Ok::<_, std::convert::Infallible>));
-    ProgressStream { lines, result: PhantomData }
+    Body::from_stream(lines.map(Ok::<_, std::convert::Infallible>))
 }
 
 /// Like [`ndjson_stream`], for a step of a push. The progress lines only show that the agent is
@@ -109,11 +144,41 @@ where
 pub(super) fn push_step<T: Serialize + Send + 'static>(
     tasks: &Shutdown,
     step: impl Future<Output = Result<T, RpcError>> + Send + 'static,
-) -> ProgressStream<T> {
-    ndjson_stream(tasks, CancellationToken::new(), |context| async move {
-        let result = context.cancel.run_until_cancelled(step).await;
-        result.unwrap_or_else(|| Err(RpcError::new(RpcErrorCode::Cancelled, "the caller left")))
-    })
+) -> BoxFuture<'static, ProgressStream<T>> {
+    let stream = ndjson_stream(tasks, CancellationToken::new(), |context| async move {
+        context.cancel.run_until_cancelled(step).await.unwrap_or_else(|| Err(cancelled()))
+    });
+    stream.buffered().boxed()
+}
+
+/// Like [`push_step`]. If the step succeeds, its second value goes to the operation `next`, whose
+/// lines follow the step's result in the same response.
+pub(super) fn push_step_then<T, S, U, F, Fut>(
+    tasks: &Shutdown,
+    cancel: CancellationToken,
+    step: impl Future<Output = Result<(T, S), RpcError>> + Send + 'static,
+    next: F,
+) -> BoxFuture<'static, ProgressStream<T>>
+where
+    T: Serialize + Send + 'static,
+    S: Send + 'static,
+    U: Serialize + Send + 'static,
+    F: FnOnce(S, OperationContext) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<U, RpcError>> + Send + 'static,
+{
+    let lines = spawn_operation(tasks, cancel, |context, sender| async move {
+        let ended = context.cancel.run_until_cancelled(step).await;
+        let (result, state) = ended.ok_or_else(cancelled)??;
+        let line = encode_line(&StreamMessage::Done(result));
+        sender.send_timeout(line, RESULT_SEND_TIMEOUT).await.map_err(|_| cancelled())?;
+        next(state, context).await
+    });
+    ProgressStream::<T> { lines, result: PhantomData }.buffered().boxed()
+}
+
+/// Returns the error of a step of a push that was cancelled.
+pub(super) fn cancelled() -> RpcError {
+    RpcError::new(RpcErrorCode::Cancelled, "the caller left, or the agent is stopping")
 }
 
 /// Runs an operation that returns a single value. A disconnect cancels the token, but `tasks` still
@@ -198,6 +263,34 @@ mod tests {
         let tasks = Shutdown::new();
         let response = ndjson_stream(&tasks, CancellationToken::new(), |_| async { Ok(3_u32) });
         assert_eq!(read(response).await, [StreamMessage::Done(3)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn quick_steps_respond_in_one_piece() {
+        let tasks = Shutdown::new();
+        let step = async { Ok((1_u32, 2_u32)) };
+        let next = |state: u32, _| async move { Ok(state) };
+        let stream = push_step_then(&tasks, CancellationToken::new(), step, next).await;
+        assert!(axum::body::HttpBody::size_hint(&stream.lines).exact().is_some());
+        assert_eq!(read(stream).await, [StreamMessage::Done(1), StreamMessage::Done(2)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn result_of_a_step_does_not_wait_for_a_slow_operation() {
+        let tasks = Shutdown::new();
+        let step = async { Ok((1_u32, ())) };
+        let next = |(), work: OperationContext| async move {
+            work.cancel.cancelled().await;
+            Err::<u32, _>(cancelled())
+        };
+        let stream = push_step_then(&tasks, CancellationToken::new(), step, next).await;
+        let mut body = stream.lines.into_data_stream();
+        assert_eq!(body.next().await.unwrap().unwrap(), encode_line(&StreamMessage::Done(1)));
+        let line = body.next().await.unwrap().unwrap();
+        let line: StreamMessage<u32> = serde_json::from_slice(&line).unwrap();
+        assert!(matches!(line, StreamMessage::Progress(_)), "{line:?}");
+        drop(body);
+        assert!(tasks.finish(Duration::from_secs(10)).await);
     }
 
     #[tokio::test]

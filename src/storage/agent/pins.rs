@@ -38,7 +38,7 @@ struct ReaderCounts {
     generation: u64,
     current_readers: usize,
     earlier_readers: usize,
-    /// Number of deletions that dropped objects.
+    /// Number of deletions that dropped objects, including replacements of the whole replica.
     deletions: u64,
 }
 
@@ -79,6 +79,13 @@ impl PackPins {
         let mut counts = slot.counts.lock();
         counts.generation += 1;
         counts.earlier_readers += std::mem::take(&mut counts.current_readers);
+    }
+
+    /// Records that a new copy takes the replica's place. It may lack unreachable objects that an
+    /// uploaded push depends on.
+    pub(super) fn replica_replaced(self: &Arc<Self>, id: RepositoryId) {
+        let slot = self.slot(id);
+        slot.counts.lock().deletions += 1;
     }
 
     /// Starts a deletion. Returns `None` if an earlier reader or a prepared push prevents it.

@@ -27,7 +27,7 @@ use super::store::OperationContext;
 use sessions::ActiveBatch;
 
 pub(super) use record::PushRecord;
-pub(super) use sessions::{FinishTarget, PushDecision, PushSessions};
+pub(super) use sessions::{FinishTarget, PushDecision, PushSessions, ReceivingPush};
 
 /// How long to wait for a previous agent's git process before leaving the repository to push
 /// recovery.
@@ -51,7 +51,7 @@ pub(super) async fn prepare(
     let cancel = agent.tasks.token().child_token();
     let (vote_sender, vote_receiver) = oneshot::channel();
     let cancel_on_drop = cancel.clone().drop_guard();
-    // The first push is charged for the ref transaction.
+    // The first push is charged for any git process that the batch needs.
     let meter = batch.records.first().map(|record| Arc::clone(&record.meter)).unwrap_or_default();
 
     let push = run_push(Arc::clone(agent), batch, epoch, request, cancel, vote_sender);
@@ -67,7 +67,7 @@ pub(super) async fn prepare(
 ///
 /// # Errors
 /// Returns `NotFound` for an unknown push, or `Cancelled` if it has already ended another way. A
-/// commit also returns git's rejection and disk errors.
+/// commit also returns disk errors.
 pub(super) async fn finish(
     agent: &AgentState,
     id: RepositoryId,
@@ -179,6 +179,7 @@ async fn run_push(
 
     // A retry may only receive a response that the router asked for.
     let response = if reply.is_some() { result.clone().ok() } else { None };
+    store.pack_counts.add(id, batch.records.len());
     batch.complete(response);
     drop(writer);
     if let Some(reply) = reply {

@@ -54,7 +54,7 @@ enum Validity {
     Expired,
     /// While these files are unchanged.
     Stamped(Vec<(PathBuf, Option<FileStamp>)>),
-    /// Until the current push ends. Git's lock files change the directories meanwhile.
+    /// Until the current push ends. Its lock files change the directories meanwhile.
     Locked,
 }
 

@@ -43,7 +43,7 @@ pub use self::push::{
     prepare, recover_push, severities,
 };
 pub use self::quarantine::{list_quarantined, purge, quarantine};
-pub use self::repack::geometric::{has_too_many_packs, merge_small_packs};
+pub use self::repack::geometric::{PackCounts, has_too_many_packs, merge_small_packs};
 pub use self::repack::repack;
 pub use self::replicate::replicate;
 pub use self::resync::resync;
@@ -53,13 +53,17 @@ pub use self::small_copy::SmallCopies;
 pub use self::verify::verify;
 
 use super::fetch_cache::Scope;
+use super::ref_cache::RefSource;
 use super::store::ReplicaStore;
 use std::path::PathBuf;
 use std::sync::Arc;
 use trued_git::refs::RefSnapshot;
 use trued_model::id::RepositoryId;
-use trued_model::wire::push::RefSelection;
+use trued_model::wire::push::{RefSelection, SelectedRefs};
 use trued_model::wire::{ChecksumResponse, ReplicaIdentity, RpcError, RpcErrorCode};
+
+/// Maximum size of the ref list that is returned when a push begins.
+const MAX_SELECTED_BYTES: usize = 4096;
 
 /// Computes the checksum of a replica's refs.
 pub async fn checksum(
@@ -146,10 +150,36 @@ pub async fn select_refs(
     .await
 }
 
+/// Checks that a replica can receive a push. Returns the selected refs if the list is short and
+/// needs no scan of the loose refs. Blocks.
+pub(crate) fn open_for_push(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    selection: Option<&RefSelection>,
+) -> Result<Option<SelectedRefs>, RpcError> {
+    let source = replica_dir::open_blocking(&store.layout, id)?.ref_source(store, id);
+    Ok(selection.and_then(|selection| {
+        let view = store.refs.peek(&source)?;
+        // The later steps of the push report damaged refs.
+        let text = view.select(selection).ok()??.to_text();
+        let listing = String::from_utf8(text).ok()?;
+        (listing.len() <= MAX_SELECTED_BYTES)
+            .then(|| SelectedRefs { checksum: view.checksum(), listing })
+    }))
+}
+
 /// Returns a replica's directory after making it safe for git: checks for symlinks and replaces a
 /// modified `config`.
 pub async fn directory(store: &ReplicaStore, id: RepositoryId) -> Result<PathBuf, RpcError> {
     Ok(replica_dir::open(store, id).await?.path)
+}
+
+/// Like [`directory`], with everything else that is needed to read the replica's refs.
+pub(crate) async fn ref_source(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<RefSource, RpcError> {
+    Ok(replica_dir::open(store, id).await?.ref_source(store, id))
 }
 
 fn check_same_repository(path: RepositoryId, requested: RepositoryId) -> Result<(), RpcError> {

@@ -6,11 +6,13 @@ pub use super::space::Reservation;
 use super::fetch_cache::{FetchCache, Scope};
 use super::inventory::{ChangedFiles, Fingerprint, Inventory, TrackedChange};
 use super::layout::RootLayout;
+use super::pack_checker::{PackChecker, PackCheckerMode};
 use super::peer_connector::PeerConnector;
 use super::pins::PackPins;
 use super::ref_cache::RefCache;
 use super::shared_syncs::SharedSyncs;
 use super::space::SpaceTracker;
+use super::storage::PackCounts;
 use super::storage::pack_verifier::CheckQueue;
 use super::storage::ref_check::RefChecks;
 use std::io;
@@ -59,7 +61,10 @@ pub struct ReplicaStore {
     pub(super) pins: Arc<PackPins>,
     /// Replicas that served reads and need their pack checksums verified.
     pub(super) pack_checks: CheckQueue,
-    /// Limits the git processes that merge small packs.
+    /// Checks small pushes and merges small packs without git.
+    pub(super) pack_checker: Arc<PackChecker>,
+    pub(super) pack_counts: PackCounts,
+    /// Limits the concurrent merges of small packs.
     pub(super) merge_permits: Semaphore,
     /// Bandwidth limit shared by all transfers.
     pub(super) bandwidth: Arc<BandwidthLimiter>,
@@ -110,6 +115,8 @@ impl ReplicaStore {
             syncs: Arc::default(),
             pins: Arc::default(),
             pack_checks: CheckQueue::default(),
+            pack_checker: Arc::new(PackChecker::new(PackCheckerMode::Threads, None)),
+            pack_counts: PackCounts::default(),
             merge_permits: Semaphore::new(MAX_MERGES as usize),
             bandwidth: Arc::new(BandwidthLimiter::new(0)),
             fsck: String::new(),
@@ -189,6 +196,7 @@ impl ReplicaStore {
     ) -> i64 {
         self.cache.invalidate(id, Scope::Objects);
         self.refs.expire(id);
+        self.pack_counts.forget(id);
         match tokio::task::spawn_blocking(update).await.map_err(io::Error::other).flatten() {
             Ok(generation) => generation,
             Err(error) => {

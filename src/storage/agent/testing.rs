@@ -89,9 +89,16 @@ pub(crate) fn create_repository(path: &std::path::Path) {
 
 /// Uses the system git to add packs to a repository, each with one unreachable blob.
 pub(crate) fn add_small_packs(path: &std::path::Path, count: usize) {
-    let blobs: Vec<_> = (0..count)
-        .map(|number| format!("blob\ndata <<END\nblob {number}\nEND\ncheckpoint\n"))
-        .collect();
+    add_packs(path, count, 1);
+}
+
+/// Like [`add_small_packs`], with this many blobs in each pack.
+pub(crate) fn add_packs(path: &std::path::Path, count: usize, blobs_per_pack: usize) {
+    let blob = |number: usize| {
+        let end = if (number + 1).is_multiple_of(blobs_per_pack) { "checkpoint\n" } else { "" };
+        format!("blob\ndata <<END\nblob {number}\nEND\n{end}")
+    };
+    let blobs: Vec<_> = (0..count * blobs_per_pack).map(blob).collect();
     let import =
         ["-c", "fastimport.unpackLimit=0", "-c", "core.fsync=none", "fast-import", "--quiet"];
     let arguments = [&["--git-dir=."][..], &import].concat();

@@ -1,8 +1,8 @@
 //! Serves reads: connects `git upload-pack` or `git upload-archive` to an HTTP request and its
 //! response.
 //!
-//! A request first tries the fetch cache. Otherwise a [`producer`] runs git, under admission
-//! control. Either way, the [`response`] is read from a spool.
+//! A request first tries the fetch cache. Otherwise a [`producer`] writes a [`listing`] itself, or
+//! runs git under admission control. Either way, the [`response`] is read from a spool.
 //!
 //! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore
 //! reports the exit to the router, which compares replicas. The agent flags a replica itself only
@@ -12,6 +12,7 @@ mod archive;
 mod body;
 mod command;
 mod gate;
+mod listing;
 mod output;
 mod producer;
 mod read_test;
@@ -32,9 +33,8 @@ use tokio::time::Instant;
 use trued_git::Git;
 use trued_model::client::Client;
 use trued_model::hidden_refs::HiddenRefs;
-use trued_model::humanize::error_chain;
 use trued_model::id::RepositoryId;
-use trued_model::traffic::{AdmissionMode, CacheResult, Operation, OperationOutcome};
+use trued_model::traffic::{CacheResult, Operation, OperationOutcome};
 use trued_model::wire::read::{CloneFilter, FailureKind, Frame, GitFailure, ReadService, RefState};
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::fair_share::FairPermit;
@@ -45,10 +45,10 @@ use crate::admission::{Admission, Ticket};
 use crate::fetch_cache::{CacheKey, CacheLookup, CachedResponse, SpoolReader, SpoolWriter};
 use crate::operation_log::{OperationLog, PendingOperation};
 use crate::pins::PackPin;
+use crate::ref_cache::RefSource;
 use crate::server::memory_error;
 use crate::store::ReplicaStore;
 use body::RequestBody;
-use gate::Gate;
 use producer::{Producer, Progress};
 use read_test::ReadTests;
 use request::{CanonicalRequest, RequestSummary, Version};
@@ -77,7 +77,7 @@ pub(super) struct ReadServer {
     started: Mutex<BTreeMap<u64, Instant>>,
 }
 
-/// A permit to run git for a peer or for a client.
+/// A permit to produce a response for a peer or for a client.
 pub(super) type ReadPermit = Either<OwnedSemaphorePermit, FairPermit>;
 
 /// Registers a response until dropped.
@@ -175,7 +175,7 @@ enum Exchange {
 
 struct ParsedRead {
     id: RepositoryId,
-    path: PathBuf,
+    source: RefSource,
     options: ReadOptions,
     exchange: Exchange,
     body: RequestBody,
@@ -220,7 +220,7 @@ impl ReadServer {
         self.tests.schedule(&self.store, &self.tasks, id);
     }
 
-    /// Returns the response body for a read. `permit` is awaited only if git must run. Git stops
+    /// Returns the response body for a read. `permit` is awaited only on a cache miss. Git stops
     /// when the last body that needs its output is dropped.
     ///
     /// # Errors
@@ -294,7 +294,7 @@ impl ReadServer {
         request: GitReadRequest,
     ) -> Result<ParsedRead, RpcError> {
         // This also sanitizes the replica's configuration before git reads it.
-        let path = crate::storage::directory(&self.store, id).await?;
+        let source = crate::storage::ref_source(&self.store, id).await?;
         let memory = MemoryBudget::process().account(&options.client).empty();
         let exchange = match request {
             GitReadRequest::Advertisement => Exchange::Advertisement,
@@ -319,10 +319,10 @@ impl ReadServer {
         let log = options
             .is_client_traffic()
             .then(|| self.log.begin(id, &options.client, summary.operation));
-        Ok(ParsedRead { id, path, options, exchange, body, summary, log })
+        Ok(ParsedRead { id, source, options, exchange, body, summary, log })
     }
 
-    /// Returns a reader of the response, from the cache or from a new git process.
+    /// Returns a reader of the response, from the cache or from a new producer.
     async fn open(
         self: &Arc<Self>,
         mut read: ParsedRead,
@@ -369,7 +369,7 @@ impl ReadServer {
         Ok(reader)
     }
 
-    /// Starts git, and a task that writes its output to `spool`.
+    /// Starts a task that writes the response to `spool`.
     fn spawn_producer(
         self: &Arc<Self>,
         read: ParsedRead,
@@ -378,25 +378,11 @@ impl ReadServer {
         permit: ReadPermit,
         pin: PackPin,
     ) -> Result<(), RpcError> {
-        let ParsedRead { id, path, options, exchange, body, summary, log } = read;
-        let cannot_start =
-            |error: &dyn std::error::Error| RpcError::new(RpcErrorCode::Failed, error_chain(error));
-        let command = command::build_command(&self.store, &path, &options, exchange);
-        let is_gated = ticket.is_some()
-            && self.admission.mode() != AdmissionMode::Off
-            && !matches!(summary.operation, Operation::List | Operation::Archive);
-        let (command, gate) = if is_gated {
-            let (command, gate) = Gate::install(command).map_err(|error| cannot_start(&error))?;
-            (command, Some(gate))
-        } else {
-            (command, None)
-        };
-        let git = command.spawn().map_err(|error| cannot_start(&error))?;
-
+        let ParsedRead { id, source, options, exchange, body, summary, log } = read;
         let producer = Producer {
             server: Arc::clone(self),
             id,
-            path,
+            source,
             options,
             summary,
             exchange,
@@ -406,7 +392,12 @@ impl ReadServer {
             permit: Some(permit),
             progress: Progress::default(),
         };
-        self.tasks.spawn_once(Box::pin(producer.run(git, gate, body, pin)));
+        if summary.operation == Operation::List {
+            self.tasks.spawn_once(Box::pin(producer.list(body, pin)));
+        } else {
+            let (git, gate) = producer.start_git().map_err(to_rpc_error)?;
+            self.tasks.spawn_once(Box::pin(producer.run(git, gate, body, pin)));
+        }
         Ok(())
     }
 

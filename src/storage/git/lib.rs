@@ -6,9 +6,8 @@
 //! repository's own configuration, which git reads first.
 //!
 //! [`refs`] reads a repository's refs without running git. [`pktline`], [`pack`] and [`ssh_key`]
-//! parse what Git clients send. [`connectivity`] walks packs that are in memory.
+//! parse what Git clients send.
 
-pub mod connectivity;
 pub mod io_error;
 mod memory;
 pub mod pack;
@@ -38,7 +37,17 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
+use trued_pack::HashKind;
 use trued_runtime::subprocess;
+
+/// Names an object format for `trued_pack`, which does not depend on the model.
+pub const fn hash_kind(format: ObjectFormat) -> HashKind {
+    match format {
+        ObjectFormat::Sha1 => HashKind::Sha1,
+        ObjectFormat::Sha256 => HashKind::Sha256,
+    }
+}
 
 /// The major and minor number of the oldest supported git.
 const MIN_VERSION: (u32, u32) = (2, 39);
@@ -92,6 +101,7 @@ struct GitState {
     /// `fork` the whole process instead of using the much cheaper `posix_spawn`.
     program: PathBuf,
     running: AtomicI64,
+    started: AtomicI64,
     /// Tasks that read stderr, or that terminate dropped processes.
     reaper: TaskTracker,
 }
@@ -153,6 +163,7 @@ impl Git {
             path,
             program,
             running: AtomicI64::new(0),
+            started: AtomicI64::new(0),
             reaper: TaskTracker::new(),
         };
         Ok(Self { shared: Arc::new(shared), memory_limit: None })
@@ -182,6 +193,11 @@ impl Git {
     /// Returns the number of running git processes.
     pub fn running(&self) -> i64 {
         self.shared.running.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of git processes that have been started.
+    pub fn started(&self) -> i64 {
+        self.shared.started.load(Ordering::Relaxed)
     }
 
     /// Builds a command that runs in `repository`, or outside any repository for `None`. The

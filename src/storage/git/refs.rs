@@ -7,6 +7,8 @@
 mod packed;
 mod view;
 
+pub use packed::is_any_packed;
+pub use view::listing::{ListedRef, Peeled, RefLister};
 pub use view::{FileStamp, RefView};
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};

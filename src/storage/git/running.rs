@@ -178,6 +178,7 @@ impl RunningGit {
         let mut child = process.spawn().map_err(GitError::Start)?;
         let group = Some(Pid::from_child(&child));
         shared.running.fetch_add(1, Ordering::Relaxed);
+        shared.started.fetch_add(1, Ordering::Relaxed);
 
         let stdin = child.stdin.take().map(ChildStdin::from_std).transpose();
         let stdout = child.stdout.take().map(ChildStdout::from_std).transpose();

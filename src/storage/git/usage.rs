@@ -43,6 +43,18 @@ impl UsageMeter {
         METER.scope(Arc::clone(self), work)
     }
 
+    /// Returns the meter of the enclosing [`Self::scope`].
+    pub fn current() -> Option<Arc<Self>> {
+        METER.try_with(Arc::clone).ok()
+    }
+
+    /// Adds the usage of work that another program did instead of git.
+    pub fn add(&self, usage: ResourceUsage) {
+        let micros = u64::try_from(usage.cpu.as_micros()).unwrap_or(0);
+        self.cpu_micros.fetch_add(micros, Ordering::Relaxed);
+        self.peak_memory.fetch_max(usage.memory.as_u64(), Ordering::Relaxed);
+    }
+
     /// Returns the total CPU time, and the highest sampled memory of any one process tree.
     pub fn total(&self) -> ResourceUsage {
         ResourceUsage {

@@ -20,7 +20,7 @@ mod retry;
 pub use error_class::ErrorClass;
 pub use import::Importer;
 pub use operation::stalled;
-pub use push::PushedObjects;
+pub use push::{PushedObjects, UnreadIngest};
 pub use read::{Frames, GitReadOptions, UnreadRefs};
 
 use anyhow::Context as _;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use reqwest::Response;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use trued_model::grant::Endpoint;
 use trued_model::wire::{OperationProgress, StreamMessage};
 
@@ -16,43 +16,58 @@ use super::{CallControl, CallError};
 /// Maximum line length in bytes.
 const MAX_LINE_BYTES: usize = 1024 * 1024;
 
-/// Reads up to the result line. A stream that ends without one was truncated.
-pub(super) async fn read_result<T: DeserializeOwned>(
-    agent: &Endpoint,
+/// The unread lines of a response.
+#[derive(Debug)]
+pub(super) struct ResponseLines {
     response: Response,
-    control: &CallControl,
-) -> Result<T, CallError> {
-    let mut stream = response.bytes_stream();
-    let mut buffer: Vec<u8> = Vec::new();
-    // Only complete lines reset the idle timeout. Partial data is no evidence of progress.
-    let mut last_line_at = Instant::now();
-    loop {
-        let next =
-            tokio::time::timeout_at(last_line_at + control.idle_timeout, stream.next()).await;
-        let chunk = match next {
-            Err(_) => {
-                return Err(CallError::TimedOut {
-                    fileserver: agent.name.clone(),
-                    after: control.idle_timeout,
-                });
-            }
-            Ok(None) => return Err(truncated_error(agent)),
-            Ok(Some(Err(error))) => return Err(unreachable_error(agent, &error)),
-            Ok(Some(Ok(chunk))) => chunk,
-        };
+    buffer: Vec<u8>,
+}
 
-        buffer.extend_from_slice(&chunk);
-        while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
-            let line: Vec<u8> = buffer.drain(..=end).collect();
-            last_line_at = Instant::now();
-            if let Some(result) = handle_line::<T>(agent, &line, control) {
-                return result;
+impl ResponseLines {
+    pub(super) const fn new(response: Response) -> Self {
+        Self { response, buffer: Vec::new() }
+    }
+
+    /// Reads up to the next result line. A stream that ends without one was truncated.
+    pub(super) async fn read_result<T: DeserializeOwned>(
+        &mut self,
+        agent: &Endpoint,
+        control: &CallControl,
+    ) -> Result<T, CallError> {
+        // Only complete lines reset the idle timeout. Partial data is no evidence of progress.
+        let mut last_line_at = Instant::now();
+        loop {
+            while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.buffer.drain(..=end).collect();
+                last_line_at = Instant::now();
+                if let Some(result) = handle_line::<T>(agent, &line, control) {
+                    return result;
+                }
             }
-        }
-        if buffer.len() > MAX_LINE_BYTES {
-            return Err(invalid_response(agent, &format!("line exceeds {MAX_LINE_BYTES} bytes")));
+            if self.buffer.len() > MAX_LINE_BYTES {
+                let reason = format!("line exceeds {MAX_LINE_BYTES} bytes");
+                return Err(invalid_response(agent, &reason));
+            }
+
+            let deadline = last_line_at + control.idle_timeout;
+            match tokio::time::timeout_at(deadline, self.response.chunk()).await {
+                Err(_) => {
+                    return Err(CallError::TimedOut {
+                        fileserver: agent.name.clone(),
+                        after: control.idle_timeout,
+                    });
+                }
+                Ok(Ok(None)) => return Err(truncated_error(agent)),
+                Ok(Err(error)) => return Err(unreachable_error(agent, &error)),
+                Ok(Ok(Some(chunk))) => self.buffer.extend_from_slice(&chunk),
+            }
         }
     }
+}
+
+/// Returns a control for a call that is cancelled by dropping it, and whose progress nobody reads.
+pub(super) fn idle_control(idle_timeout: Duration) -> CallControl {
+    CallControl { cancel: CancellationToken::new(), idle_timeout, progress: watch::channel(None).0 }
 }
 
 /// Publishes a progress line and returns `None`, or returns the result in a final line.

@@ -1,12 +1,14 @@
 //! The calls of a push that wait for a disk or stream a pack.
 
+use super::operation::{ResponseLines, idle_control};
 use super::{AgentClient, CallControl, CallError};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 use trued_model::grant::{Endpoint, GRANT_HEADER, Grant};
-use trued_model::wire::push::IngestResult;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{IngestRequest, IngestResponse, IngestResult};
 use trued_model::wire::query::ServiceQuery;
 use trued_model::wire::route::{Call, Empty, Invocation, Progress, Raw};
 use trued_model::wire::{calls, scope};
@@ -27,7 +29,36 @@ pub struct PushedObjects {
     pub pinned_pubkey: String,
 }
 
+/// An agent's pending response to the pack in an [`IngestRequest`]. Dropping it cancels the check.
+#[derive(Debug)]
+pub struct UnreadIngest(ResponseLines);
+
+impl UnreadIngest {
+    /// Returns once the objects are checked, like [`AgentClient::send_pack`].
+    pub async fn read(
+        mut self,
+        agent: &Endpoint,
+        idle_timeout: Duration,
+    ) -> Result<IngestResult, CallError> {
+        self.0.read_result(agent, &idle_control(idle_timeout)).await
+    }
+}
+
 impl AgentClient {
+    /// Registers a push, as a [step](Self::push_step). If the request contains the pack, also
+    /// returns the response to that.
+    pub async fn begin_push(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        request: &IngestRequest,
+        idle_timeout: Duration,
+    ) -> Result<(IngestResponse, Option<UnreadIngest>), CallError> {
+        let agent_request = self.request(agent, &Invocation::new(calls::BeginPush, id, request));
+        let (response, rest) = agent_request.send_push_step(idle_timeout).await?;
+        Ok((response, request.pack.is_some().then_some(UnreadIngest(rest))))
+    }
+
     /// Runs a step of a push or of its recovery. While the step waits for the disk, the agent sends
     /// progress lines. `idle_timeout` limits the pause between them, so it detects a dead or frozen
     /// agent and tolerates a slow disk.
@@ -44,7 +75,8 @@ impl AgentClient {
         T: DeserializeOwned,
     {
         let agent_request = self.request(agent, &Invocation::new(call, scope, request));
-        agent_request.send_push_step(idle_timeout).await
+        let (result, _) = agent_request.send_push_step(idle_timeout).await?;
+        Ok(result)
     }
 
     /// Streams the pack of a registered push at the rate that the agent reads it. Returns once the

@@ -1,18 +1,24 @@
-//! Connections for Git reads, with a small receive buffer.
+//! Connections for Git reads, with a limited receive buffer.
 //!
 //! reqwest lets that buffer grow to 400 KiB and has no setting for it. A response to a slow client
-//! holds up to three such buffers, and a router streams thousands of responses.
+//! holds up to three such buffers, and a router streams thousands of responses. But each filling of
+//! the buffer passes between two tasks, so a small one costs CPU time. A few responses at a time
+//! therefore get a large buffer, and the others a small one.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::body::Body;
 use axum::http::{Request, Uri};
+use futures::StreamExt as _;
 use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 use tower::BoxError;
 use tower::timeout::Timeout;
 use tower::util::BoxCloneSyncService;
@@ -21,8 +27,12 @@ use trued_runtime::mtls::Identity;
 
 use crate::request::{CONNECT_TIMEOUT, MAX_IDLE_CONNECTIONS, POOL_IDLE_TIMEOUT, TCP_KEEPALIVE};
 
-/// Size of the receive buffer in bytes: one TLS record.
-const BUFFER_SIZE: usize = 16 * 1024;
+/// Size of a small receive buffer in bytes: one TLS record.
+const SMALL_BUFFER: usize = 16 * 1024;
+/// Size of a large receive buffer in bytes: one full frame.
+const LARGE_BUFFER: usize = 64 * 1024;
+/// Limit on concurrent responses with a large buffer.
+const MAX_LARGE_BUFFERS: usize = 32;
 /// Time without an acknowledgement after which a connection is closed. Same as in reqwest.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limit on cached clients, larger than any fleet.
@@ -33,8 +43,17 @@ type ReadClient = Client<Connector, reqwest::Body>;
 
 /// One connection pool for each set of agent keys, so that a connection that was verified for one
 /// agent never carries a request for another.
-#[derive(Default)]
-pub(super) struct ReadPool(Mutex<HashMap<Vec<PublicKey>, ReadClient>>);
+pub(super) struct ReadPool {
+    /// Indexed by agent keys and buffer size.
+    clients: Mutex<HashMap<(Vec<PublicKey>, usize), ReadClient>>,
+    large_buffers: Arc<Semaphore>,
+}
+
+impl Default for ReadPool {
+    fn default() -> Self {
+        Self { clients: Mutex::default(), large_buffers: Semaphore::new(MAX_LARGE_BUFFERS).into() }
+    }
+}
 
 impl ReadPool {
     /// Sends a request to an agent that has one of `keys`.
@@ -45,13 +64,29 @@ impl ReadPool {
         request: reqwest::Request,
     ) -> anyhow::Result<reqwest::Response> {
         let request = Request::<reqwest::Body>::try_from(request)?;
-        let response = self.client(identity, keys)?.request(request);
-        Ok(response.await?.map(reqwest::Body::wrap).into())
+        let permit = Arc::clone(&self.large_buffers).try_acquire_owned().ok();
+        let buffer_size = if permit.is_some() { LARGE_BUFFER } else { SMALL_BUFFER };
+        let response = self.client(identity, keys, buffer_size)?.request(request);
+        let response = response.await?.map(|body| {
+            let blocks = Body::new(body).into_data_stream();
+            reqwest::Body::wrap_stream(blocks.map(move |block| {
+                // The permit lives as long as the body.
+                let _ = permit.as_ref();
+                block
+            }))
+        });
+        Ok(response.into())
     }
 
-    fn client(&self, identity: &Identity, keys: &[PublicKey]) -> anyhow::Result<ReadClient> {
-        let mut clients = self.0.lock();
-        if let Some(client) = clients.get(keys) {
+    fn client(
+        &self,
+        identity: &Identity,
+        keys: &[PublicKey],
+        buffer_size: usize,
+    ) -> anyhow::Result<ReadClient> {
+        let index = (keys.to_vec(), buffer_size);
+        let mut clients = self.clients.lock();
+        if let Some(client) = clients.get(&index) {
             return Ok(client.clone());
         }
 
@@ -68,13 +103,13 @@ impl ReadPool {
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
-            .http1_max_buf_size(BUFFER_SIZE)
+            .http1_max_buf_size(buffer_size)
             .build(Connector::new(Timeout::new(tls, CONNECT_TIMEOUT)));
 
         if clients.len() >= MAX_CLIENTS {
             clients.clear();
         }
-        clients.insert(keys.to_vec(), client.clone());
+        clients.insert(index, client.clone());
         Ok(client)
     }
 }

@@ -1,15 +1,14 @@
 //! A single HTTP request to an agent, with time and size limits and error decoding.
 
 use super::batch::Batches;
+use super::operation::{ResponseLines, idle_control};
 use super::read_pool::ReadPool;
-use super::{CallControl, CallError, operation};
+use super::{CallControl, CallError};
 use futures::{FutureExt as _, StreamExt as _};
 use reqwest::{Method, RequestBuilder, Response};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use trued_model::grant::{Endpoint, GRANT_HEADER};
 use trued_model::humanize::error_chain;
 use trued_model::wire::push::HUNG_DISK_TIMEOUT;
@@ -138,7 +137,7 @@ impl<'a> AgentRequest<'a> {
             // The operation may have to queue on the agent or wait for a predecessor to exit.
             let response =
                 with_timeout(agent, control.idle_timeout.max(START_TIMEOUT), self.send()).await?;
-            operation::read_result(agent, response, control).await
+            ResponseLines::new(response).read_result(agent, control).await
         };
         tokio::select! {
             biased;
@@ -148,20 +147,18 @@ impl<'a> AgentRequest<'a> {
     }
 
     /// Runs a step of a push, which takes as long as the agent's disk needs. Gives up when the
-    /// agent has sent nothing for `idle_timeout`, or its disk hangs.
+    /// agent has sent nothing for `idle_timeout`, or its disk hangs. Also returns the rest of the
+    /// response.
     pub(super) async fn send_push_step<T: DeserializeOwned>(
         self,
         idle_timeout: Duration,
-    ) -> Result<T, CallError> {
+    ) -> Result<(T, ResponseLines), CallError> {
         let agent = self.agent;
-        let response = self.send_streaming(idle_timeout).await?;
-        let control = CallControl {
-            cancel: CancellationToken::new(),
-            idle_timeout,
-            progress: watch::channel(None).0,
-        };
-        let result = operation::read_result(agent, response, &control);
-        with_timeout(agent, HUNG_DISK_TIMEOUT, result).await
+        let mut lines = ResponseLines::new(self.send_streaming(idle_timeout).await?);
+        let control = idle_control(idle_timeout);
+        let read = lines.read_result(agent, &control);
+        let result = with_timeout(agent, HUNG_DISK_TIMEOUT, read).await?;
+        Ok((result, lines))
     }
 
     /// Sends the request and returns the body of a successful response.

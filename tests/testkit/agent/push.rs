@@ -29,9 +29,9 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{RefListing, checksum_after};
 use trued_model::wire::push::{
     FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
-    IngestResult, PrepareRequest, RefCommand, RefName, RefSelection, Vote,
+    IngestResult, PrepareRequest, RefCommand, RefName, RefSelection, SelectedRefs, Vote,
 };
-use trued_model::wire::{OperationProgress, RpcErrorCode, StreamMessage};
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, StreamMessage};
 use trued_rpc::AgentClient;
 
 mod catch_up;
@@ -70,6 +70,8 @@ pub struct FakeReplica {
     pub rereads: usize,
     /// The number of ref listings served.
     pub listings: usize,
+    /// The number of packs that arrived in a call of their own.
+    pub uploads: usize,
     /// The number of times that a router renewed a push.
     pub renewals: usize,
 }
@@ -87,11 +89,14 @@ pub struct FakeDisks {
     /// Each is `FILESERVER CALL KIND`, such as `fs-1 prepare refused`. The kinds are:
     ///
     /// - `refused`: rejects the call.
+    /// - `over-share`: rejects one call because the client has reached its share.
     /// - `silent`: never responds.
     /// - `unacknowledged`: performs the call, but returns an error.
     /// - `held`: performs the call, and responds once the fault is cleared.
     /// - `slow`: like `held`, but sends progress lines meanwhile.
     /// - `stuck`: for `catch-up` only; sends progress lines without advancing.
+    ///
+    /// A fault of `pack` also applies to a pack inside the `ingest` call.
     pub faults: BTreeSet<String>,
     /// Size of the last pack that each agent received.
     pub bytes: BTreeMap<String, usize>,
@@ -153,6 +158,7 @@ pub async fn start_agents(scratch: ScratchDatabase, count: u8) -> PushAgents {
             batch_sizes: Vec::new(),
             rereads: 0,
             listings: 0,
+            uploads: 0,
             renewals: 0,
         };
         disks.lock().unwrap().replicas.insert(agent.name.clone(), replica);
@@ -252,7 +258,7 @@ impl FakeAgent {
     /// Returns the fault injected for a call, if any.
     fn fault_for(&self, call: &str) -> Option<&'static str> {
         let disks = self.disks.lock().unwrap();
-        let kinds = ["unacknowledged", "refused", "silent", "stuck", "held", "slow"];
+        let kinds = ["unacknowledged", "refused", "silent", "stuck", "held", "slow", "over-share"];
         kinds
             .into_iter()
             .find(|kind| disks.faults.contains(&format!("{} {call} {kind}", self.name)))
@@ -271,6 +277,11 @@ impl FakeAgent {
         match self.fault_for(call) {
             None => self.with_replica(work),
             Some("refused") => reject(RpcErrorCode::Rejected),
+            Some("over-share") => {
+                let fault = format!("{} {call} over-share", self.name);
+                self.disks.lock().unwrap().faults.remove(&fault);
+                reject(RpcErrorCode::OverShare)
+            }
             Some("silent") => std::future::pending().await,
             Some("held") => {
                 let response = self.with_replica(work);
@@ -344,6 +355,15 @@ fn selected_names(listing: &RefListing, selection: &RefSelection) -> BTreeSet<Re
     names
 }
 
+fn selected_refs(listing: &RefListing, selection: &RefSelection) -> SelectedRefs {
+    let mut text = format!("HEAD {}\n", format_target(&listing.head));
+    let selected = selected_names(listing, selection);
+    for (name, target) in listing.refs.iter().filter(|(name, _)| selected.contains(name)) {
+        let _ = writeln!(text, "{} {name}", format_target(target));
+    }
+    SelectedRefs { checksum: checksum_of(listing), listing: text }
+}
+
 async fn select_refs(
     State(agent): State<FakeAgent>,
     axum::Json(selection): axum::Json<RefSelection>,
@@ -351,14 +371,8 @@ async fn select_refs(
     agent
         .handle("refs", |replica| {
             replica.listings += 1;
-            let listing = &replica.listing;
-            let checksum = serde_json::to_string(&checksum_of(listing)).unwrap();
-            let mut text = format!("{checksum}\nHEAD {}\n", format_target(&listing.head));
-            let selected = selected_names(listing, &selection);
-            for (name, target) in listing.refs.iter().filter(|(name, _)| selected.contains(name)) {
-                let _ = writeln!(text, "{} {name}", format_target(target));
-            }
-            text.into_response()
+            let SelectedRefs { checksum, listing } = selected_refs(&replica.listing, &selection);
+            format!("{}\n{listing}", serde_json::to_string(&checksum).unwrap()).into_response()
         })
         .await
 }
@@ -374,12 +388,33 @@ async fn ingest(
         disks.last_ingest
     };
     let ingest = format!("i{number}");
-    agent
+    // Without the refs in this response, the router makes the call that has the fault.
+    let has_refs = !agent.disks.lock().unwrap().faults.iter().any(|fault| fault.contains(" refs "));
+    let selection = RefSelection::for_commands(&request.commands);
+    let opened = agent
         .handle("ingest", |replica| {
             replica.ingests.insert(ingest.clone());
-            done_response(&IngestResponse { ingest, pushed: replica.fence })
+            let refs = has_refs.then(|| selected_refs(&replica.listing, &selection));
+            done_response(&IngestResponse { ingest: ingest.clone(), pushed: replica.fence, refs })
         })
-        .await
+        .await;
+    let Some(pack) = request.pack.filter(|_| opened.status().is_success()) else { return opened };
+
+    let staged = futures::stream::once(async move {
+        let response = stage(agent, ingest, Body::from(pack.0)).await;
+        into_lines(response).await.into_data_stream()
+    });
+    Body::from_stream(opened.into_body().into_data_stream().chain(staged.flatten())).into_response()
+}
+
+/// Returns the body of a response, or its error as a result line.
+async fn into_lines(response: Response) -> Body {
+    if response.status().is_success() {
+        return response.into_body();
+    }
+    let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap();
+    let error: RpcError = serde_json::from_slice(&body).unwrap();
+    Body::from(serde_json::to_string(&StreamMessage::<()>::Error(error)).unwrap() + "\n")
 }
 
 async fn pack(
@@ -387,6 +422,11 @@ async fn pack(
     Path((_, ingest)): Path<(i64, String)>,
     body: Body,
 ) -> Response {
+    agent.with_replica(|replica| replica.uploads += 1);
+    stage(agent, ingest, body).await
+}
+
+async fn stage(agent: FakeAgent, ingest: String, body: Body) -> Response {
     if agent.fault_for("pack") == Some("silent") {
         return std::future::pending().await;
     }

@@ -3,12 +3,15 @@
 //! [`Database::read`], [`Database::write`] and [`Tx::query`] choose the engine and the connection.
 //! Only binding and decoding are generic. The drivers' large futures are compiled once, here.
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
 use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Encode, Executor, FromRow, IntoArguments, Pool, Postgres, SqlSafeStr, Sqlite, Type};
 
 use crate::engine::postgres::PoolHandle;
+use crate::engine::spare_reader::SpareReader;
 use crate::engine::transaction::Tx;
 use crate::{Database, Pools};
 
@@ -33,7 +36,8 @@ impl<T> Row for T where T: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, 
 pub struct Query<'c>(Target<'c>);
 
 enum Target<'c> {
-    Sqlite(Statement<'c, Sqlite>),
+    /// A read outside a transaction fetches its rows through the spare reader.
+    Sqlite(Statement<'c, Sqlite>, Option<Arc<SpareReader>>),
     /// The handle fails the statement if the server is down or the pool is replaced.
     Postgres(Statement<'c, Postgres>, PoolHandle),
 }
@@ -42,7 +46,10 @@ impl Database {
     /// Starts a read-only statement. On SQLite, it does not wait for the writer.
     pub(crate) fn read(&self, sql: impl SqlSafeStr) -> Query<'static> {
         match self.pools() {
-            Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.read.clone())),
+            Pools::Sqlite(file) => {
+                let spare = Arc::clone(&file.spare_reader);
+                Query::sqlite(sql, Connection::Pooled(file.read.clone()), Some(spare))
+            }
             Pools::Postgres(_) => self.write(sql),
         }
     }
@@ -50,7 +57,7 @@ impl Database {
     /// Starts a write that commits on its own. It does not write the handle's audit entries.
     pub(crate) fn write(&self, sql: impl SqlSafeStr) -> Query<'static> {
         match self.pools() {
-            Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.write.clone())),
+            Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.write.clone()), None),
             Pools::Postgres(server) => {
                 let handle = server.pool_handle();
                 Query::postgres(sql, Connection::Pooled(handle.pool().clone()), handle)
@@ -63,8 +70,10 @@ impl Tx {
     /// Starts a statement in this transaction.
     pub(crate) fn query(&mut self, sql: impl SqlSafeStr) -> Query<'_> {
         match self {
-            Self::Sqlite(transaction) => Query::sqlite(sql, Connection::Held(&mut **transaction)),
-            Self::Dedicated(connection) => Query::sqlite(sql, Connection::Held(connection)),
+            Self::Sqlite(transaction) => {
+                Query::sqlite(sql, Connection::Held(&mut **transaction), None)
+            }
+            Self::Dedicated(connection) => Query::sqlite(sql, Connection::Held(connection), None),
             Self::Postgres(transaction, handle) => {
                 Query::postgres(sql, Connection::Held(&mut **transaction), handle.clone())
             }
@@ -73,10 +82,14 @@ impl Tx {
 }
 
 impl<'c> Query<'c> {
-    fn sqlite(sql: impl SqlSafeStr, connection: Connection<'c, Sqlite>) -> Self {
+    fn sqlite(
+        sql: impl SqlSafeStr,
+        connection: Connection<'c, Sqlite>,
+        spare: Option<Arc<SpareReader>>,
+    ) -> Self {
         #[cfg(test)]
         crate::tests::count_statement();
-        Self(Target::Sqlite(Statement { query: sqlx::query(sql), connection }))
+        Self(Target::Sqlite(Statement { query: sqlx::query(sql), connection }, spare))
     }
 
     fn postgres(
@@ -92,7 +105,7 @@ impl<'c> Query<'c> {
     /// Binds the next parameter, starting with `$1`.
     pub fn bind<'v>(self, value: impl Parameter<'v>) -> Self {
         Self(match self.0 {
-            Target::Sqlite(statement) => Target::Sqlite(statement.bind(value)),
+            Target::Sqlite(statement, spare) => Target::Sqlite(statement.bind(value), spare),
             Target::Postgres(statement, handle) => Target::Postgres(statement.bind(value), handle),
         })
     }
@@ -101,7 +114,7 @@ impl<'c> Query<'c> {
     /// plan would be wrong for a temporary table whose size varies.
     pub fn uncached(self) -> Self {
         Self(match self.0 {
-            Target::Sqlite(statement) => Target::Sqlite(statement.uncached()),
+            Target::Sqlite(statement, spare) => Target::Sqlite(statement.uncached(), spare),
             Target::Postgres(statement, handle) => Target::Postgres(statement.uncached(), handle),
         })
     }
@@ -110,7 +123,7 @@ impl<'c> Query<'c> {
     pub fn execute(self) -> BoxFuture<'c, sqlx::Result<u64>> {
         Box::pin(async move {
             Ok(match self.0 {
-                Target::Sqlite(statement) => statement.execute().await?.rows_affected(),
+                Target::Sqlite(statement, _) => statement.execute().await?.rows_affected(),
                 Target::Postgres(statement, handle) => {
                     handle.run(statement.execute()).await?.rows_affected()
                 }
@@ -166,7 +179,17 @@ impl<'c> Query<'c> {
     fn fetch(self, fetch: Fetch) -> BoxFuture<'c, sqlx::Result<Rows>> {
         Box::pin(async move {
             match self.0 {
-                Target::Sqlite(statement) => statement.fetch(fetch).await.map(Rows::Sqlite),
+                Target::Sqlite(statement, None) => statement.fetch(fetch).await.map(Rows::Sqlite),
+                Target::Sqlite(Statement { query, .. }, Some(spare)) => {
+                    let mut reader = spare.acquire().await?;
+                    let connection = &mut *reader.connection;
+                    let rows = match fetch {
+                        Fetch::First => Vec::from_iter(query.fetch_optional(connection).await?),
+                        Fetch::All => query.fetch_all(connection).await?,
+                    };
+                    spare.keep(reader);
+                    Ok(Rows::Sqlite(rows))
+                }
                 Target::Postgres(statement, handle) => {
                     handle.run(Box::pin(statement.fetch(fetch))).await.map(Rows::Postgres)
                 }

@@ -49,6 +49,7 @@ pub(crate) async fn migrate_with(db: &Database, migrator: &Migrator) -> Result<u
             let context = "migrating the database file";
             let mut transaction =
                 pools.write.begin_with("BEGIN IMMEDIATE").await.sql_context(context)?;
+            pools.reset_writer_after_use();
             timeouts::limit_sqlite(&mut transaction, timeouts::BULK).await.sql_context(context)?;
             let skip = false;
             migrator.run_direct(None, &mut *transaction, skip).await.map_err(map_migrate_error)?;

@@ -7,7 +7,7 @@
 use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::{Arc, Once};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use sqlx::sqlite::{
     SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqlitePool, SqlitePoolOptions,
@@ -19,11 +19,13 @@ use tokio_util::sync::CancellationToken;
 use trued_runtime::clock;
 use trued_runtime::periodic::Ticker;
 
+use crate::engine::spare_reader::SpareReader;
 use crate::engine::timeouts;
 use crate::health::{DatabaseHealth, DatabaseState};
 use crate::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext};
 
-const READ_POOL_SIZE: u32 = 8;
+/// Includes the connection that the [`SpareReader`] keeps.
+const READ_POOL_SIZE: u32 = 9;
 /// Timeout for acquiring the write connection. Writers queue in order, so a long wait means high
 /// load rather than failure, and a caller that timed out would only retry.
 const WRITE_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,12 +48,17 @@ const SQLITE_FULL: i32 = 13;
 const SQLITE_CANTOPEN: i32 = 14;
 const SQLITE_NOTADB: i32 = 26;
 
+/// When the write connection last got its default settings, or `None` if they may have changed.
+type WriterReset = Arc<parking_lot::Mutex<Option<Instant>>>;
+
 /// An open SQLite database. SQLite allows one writer at a time, so this process's writers queue in
 /// the pool rather than on the file lock.
 #[derive(Debug, Clone)]
 pub(crate) struct SqliteBackend {
     pub(crate) read: SqlitePool,
+    pub(crate) spare_reader: Arc<SpareReader>,
     pub(crate) write: SqlitePool,
+    writer_reset: WriterReset,
     options: Arc<SqliteConnectOptions>,
     health: Arc<watch::Sender<DatabaseHealth>>,
 }
@@ -81,11 +88,15 @@ impl SqliteBackend {
         create_private_file(path);
         initialize_file(&options).await?;
 
-        let write = write_pool_options();
-        let read = read_pool_options();
+        let writer_reset = WriterReset::default();
+        let write = write_pool_options(Arc::clone(&writer_reset));
+        let read =
+            read_pool_options().connect_lazy_with(options.clone().pragma("query_only", "ON"));
         Ok(Self {
-            read: read.connect_lazy_with(options.clone().pragma("query_only", "ON")),
+            spare_reader: Arc::new(SpareReader::new(read.clone())),
+            read,
             write: write.connect_lazy_with(options.clone()),
+            writer_reset,
             options: Arc::new(options),
             health: Arc::default(),
         })
@@ -97,9 +108,12 @@ impl SqliteBackend {
         let Self { options, health, .. } = Self::open(path).await?;
         let options = (*options).clone().synchronous(SqliteSynchronous::Off).foreign_keys(false);
         let pool = |size| SqlitePoolOptions::new().test_before_acquire(false).max_connections(size);
+        let read = pool(3).connect_lazy_with(options.clone());
         Ok(Self {
-            read: pool(2).connect_lazy_with(options.clone()),
+            spare_reader: Arc::new(SpareReader::new(read.clone())),
+            read,
             write: pool(1).connect_lazy_with(options.clone()),
+            writer_reset: WriterReset::default(),
             options: Arc::new(options),
             health,
         })
@@ -108,6 +122,12 @@ impl SqliteBackend {
     /// Opens a connection outside the pools, for long-running work.
     pub(crate) async fn connect(&self) -> std::result::Result<SqliteConnection, sqlx::Error> {
         self.options.connect().await
+    }
+
+    /// Makes the pool restore durable commits and the default timeout for the next writer. Call it
+    /// while holding the write connection, before changing either.
+    pub(crate) fn reset_writer_after_use(&self) {
+        *self.writer_reset.lock() = None;
     }
 
     pub(crate) fn health(&self) -> DatabaseHealth {
@@ -185,25 +205,28 @@ impl SqliteBackend {
 
 /// Returns the options that both pools share.
 fn pool_options() -> SqlitePoolOptions {
-    // Renewing the deadline is a round trip to the connection's thread, so it replaces the pool's
-    // ping.
+    // The pool pings a connection when it returns, and an idle one cannot break.
     SqlitePoolOptions::new().test_before_acquire(false).after_connect(|connection, _| {
         Box::pin(timeouts::limit_sqlite(connection, timeouts::DEFAULT))
     })
 }
 
-fn write_pool_options() -> SqlitePoolOptions {
+fn write_pool_options(reset: WriterReset) -> SqlitePoolOptions {
     let options = pool_options().acquire_timeout(WRITE_ACQUIRE_TIMEOUT).max_connections(1);
-    options.before_acquire(|connection, _| {
+    options.before_acquire(move |connection, _| {
+        let reset = Arc::clone(&reset);
         Box::pin(async move {
-            timeouts::limit_sqlite(connection, timeouts::DEFAULT).await?;
             // Discard a connection whose transaction SQLite may have rolled back by itself.
             if connection.is_in_transaction() {
                 return Ok(false);
             }
-            // The previous user may have disabled durable commits. SQLite applies this pragma when
-            // parsing it, so it must not be a cached statement.
-            connection.execute(sqlx::raw_sql("PRAGMA synchronous = FULL")).await?;
+            let reset_at = *reset.lock();
+            if reset_at.is_none_or(|at| at.elapsed() >= timeouts::RENEWAL_INTERVAL) {
+                timeouts::limit_sqlite(connection, timeouts::DEFAULT).await?;
+                // SQLite applies this pragma when parsing it, so it must not be a cached statement.
+                connection.execute(sqlx::raw_sql("PRAGMA synchronous = FULL")).await?;
+                *reset.lock() = Some(Instant::now());
+            }
             Ok(true)
         })
     })
@@ -367,6 +390,20 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(single, FULL);
+        scratch.close().await;
+    }
+
+    #[tokio::test]
+    async fn failed_non_durable_begin_leaves_commits_durable() {
+        const FULL: i64 = 2;
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        let db = scratch.database();
+        sqlx::query("PRAGMA busy_timeout = 0").execute(&file(&scratch).write).await.unwrap();
+        let mut other = file(&scratch).connect().await.unwrap();
+        sqlx::query("BEGIN IMMEDIATE").execute(&mut other).await.unwrap();
+        assert!(Tx::begin_non_durable(db).await.unwrap_err().is_conflict());
+        other.close().await.unwrap();
+        assert_eq!(synchronous_level(Tx::begin(db).await).await, FULL);
         scratch.close().await;
     }
 

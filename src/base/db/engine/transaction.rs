@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use sqlx::sqlite::SqliteConnection;
-use sqlx::{Connection, Postgres, Sqlite, Transaction};
+use sqlx::{Connection, Postgres, SqlStr, Sqlite, Transaction};
 
 use crate::engine::postgres::{PoolHandle, PostgresBackend};
 use crate::engine::sqlite::SqliteBackend;
@@ -76,7 +76,7 @@ impl Tx {
     /// commit atomically with the change.
     pub(crate) async fn begin(db: &Database) -> Result<Self> {
         let mut tx = match db.pools() {
-            Pools::Sqlite(pools) => Self::begin_sqlite(pools, "BEGIN IMMEDIATE").await?,
+            Pools::Sqlite(pools) => Self::begin_sqlite(pools).await?,
             Pools::Postgres(server) => Self::begin_postgres(server, BEGIN).await?,
         };
         for entry in db.audit_entries() {
@@ -91,10 +91,7 @@ impl Tx {
     /// be recomputed and has no effects outside the database.
     pub(crate) async fn begin_non_durable(db: &Database) -> Result<Self> {
         match db.pools() {
-            // The pool restores `synchronous = FULL` for the next user.
-            Pools::Sqlite(pools) => {
-                Self::begin_sqlite(pools, "PRAGMA synchronous = NORMAL; BEGIN IMMEDIATE").await
-            }
+            Pools::Sqlite(pools) => retry_conflicts(|| Self::begin_unsynced_sqlite(pools)).await,
             Pools::Postgres(server) => Self::begin_postgres(server, BEGIN_NON_DURABLE).await,
         }
     }
@@ -113,10 +110,21 @@ impl Tx {
         }
     }
 
-    async fn begin_sqlite(file: &SqliteBackend, begin: &'static str) -> Result<Self> {
-        let try_begin =
-            || async { file.write.begin_with(begin).await.sql_context("beginning a transaction") };
+    async fn begin_sqlite(file: &SqliteBackend) -> Result<Self> {
+        let try_begin = || async {
+            file.write.begin_with("BEGIN IMMEDIATE").await.sql_context("beginning a transaction")
+        };
         retry_conflicts(try_begin).await.map(Self::Sqlite)
+    }
+
+    async fn begin_unsynced_sqlite(file: &SqliteBackend) -> Result<Self> {
+        let context = "beginning a transaction";
+        let connection = file.write.acquire().await.sql_context(context)?;
+        // This precedes the pragma, which takes effect even if `BEGIN` fails or is cancelled.
+        file.reset_writer_after_use();
+        let begin = SqlStr::from_static("PRAGMA synchronous = NORMAL; BEGIN IMMEDIATE");
+        let transaction = Transaction::<Sqlite>::begin(connection, Some(begin)).await;
+        transaction.sql_context(context).map(Self::Sqlite)
     }
 
     async fn begin_postgres(server: &PostgresBackend, begin: &'static str) -> Result<Self> {

@@ -17,19 +17,19 @@ use std::time::Duration;
 
 use sqlx::types::Json;
 use trued_model::checksum::Checksum;
-use trued_model::fleet::{DiskState, Health, Intent, ReplicaState, Repository};
+use trued_model::fleet::{DiskState, Health, Intent, ReplicaState};
 use trued_model::grant::Endpoint;
 use trued_model::id::{FileserverId, RackId, RepositoryId};
 use trued_model::push::{PotentialVoter, QuorumUnavailable, VoterSelection, select_voters};
-use trued_model::sql::{AgentKeys, EngineRow};
 use trued_model::wire::PackStats;
 use trued_model::wire::push::RefCommand;
-use trued_model::{ByteSize, MAX_LEASE_DURATION, Millis, Timestamp};
+use trued_model::{ByteSize, Millis};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::repositories::{lock, lock_live};
+use crate::repositories::lock;
 use crate::{Database, Result, SqlContext, webhook_events};
+use state::locked_state;
 
 pub(crate) use adopt::make_authoritative;
 pub use adopt::{
@@ -43,11 +43,13 @@ pub use history::{
     search_fleet_log, search_log,
 };
 pub use recovery::{ClaimedPush, OwnPush, close_recovered, expired, mark_undecided, take_over};
+pub use state::{BlockingPush, PushBlockers, PushState, WriteLock, blockers, replicas, state};
 
 mod adopt;
 pub mod barrier;
 mod history;
 mod recovery;
+mod state;
 pub mod turn;
 
 /// Epochs that agents report at or above this value are ignored as invalid.
@@ -73,26 +75,6 @@ pub struct PushReplica {
     pub root_replaced: bool,
     /// The last reported condition of the fileserver's disk.
     pub disk_state: DiskState,
-}
-
-impl<R: EngineRow> sqlx::FromRow<'_, R> for PushReplica {
-    fn from_row(row: &R) -> sqlx::Result<Self> {
-        let AgentKeys(keys) = AgentKeys::from_row(row)?;
-        let empty_since: Option<Timestamp> = row.read("empty_since")?;
-        Ok(Self {
-            id: row.read("fileserver_id")?,
-            endpoint: Endpoint { name: row.read("name")?, url: row.read("url")?, keys },
-            rack: row.read("rack_id")?,
-            zone: row.read("zone")?,
-            state: row.read("state")?,
-            in_sync: row.read("in_sync")?,
-            intent: row.read("intent")?,
-            health: row.read("health")?,
-            counts: row.read("counts_for_replication")?,
-            root_replaced: empty_since.is_some(),
-            disk_state: row.read("disk_state")?,
-        })
-    }
 }
 
 impl PushReplica {
@@ -123,157 +105,6 @@ impl PushReplica {
             ready: ready.contains(&self.id),
         }
     }
-}
-
-/// Returns a repository's replicas in every state, ordered by fileserver.
-pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<PushReplica>> {
-    db.read(
-        r"/* pushes::replicas */
-          SELECT r.fileserver_id, f.name, f.url, f.rack_id, k.zone, r.state, r.in_sync, f.intent,
-                 f.health, f.counts_for_replication, f.empty_since, f.disk_state, c.public_key,
-                 c.next_public_key
-            FROM replicas r
-            JOIN fileservers f ON f.id = r.fileserver_id
-            LEFT JOIN racks k ON k.id = f.rack_id
-            LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
-           WHERE r.repository_id = $1
-           ORDER BY r.fileserver_id",
-    )
-    .bind(repository)
-    .fetch_all()
-    .await
-    .sql_context("reading a repository's replicas")
-}
-
-async fn replicas_in_tx(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<PushReplica>> {
-    tx.query(
-        r"/* pushes::replicas_in_tx */
-          SELECT r.fileserver_id, f.name, f.url, f.rack_id, k.zone, r.state, r.in_sync, f.intent,
-                 f.health, f.counts_for_replication, f.empty_since, f.disk_state, c.public_key,
-                 c.next_public_key
-            FROM replicas r
-            JOIN fileservers f ON f.id = r.fileserver_id
-            LEFT JOIN racks k ON k.id = f.rack_id
-            LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
-           WHERE r.repository_id = $1
-           ORDER BY r.fileserver_id",
-    )
-    .bind(repository)
-    .fetch_all()
-    .await
-    .sql_context("reading a repository's replicas")
-}
-
-/// An active write lock, which rejects pushes.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WriteLock {
-    /// Reason shown to the client.
-    pub reason: String,
-    /// Time until the lock expires unless renewed.
-    pub remaining: Duration,
-}
-
-/// Remaining lifetimes of a repository's write lock, write barrier and reservation; zero or
-/// negative if unset.
-#[derive(Default, sqlx_macros::FromRow)]
-struct WriteGates {
-    reason: String,
-    lock_ms: Millis,
-    barrier_ms: Millis,
-    next_router: Option<String>,
-    turn_ms: Millis,
-    upstream: Option<String>,
-}
-
-const WRITE_GATES: &str = r"/* pushes::write_gates */
-    SELECT COALESCE(write_lock_reason, '') AS reason,
-           COALESCE(write_lock_until - (SELECT now FROM clock), 0) AS lock_ms,
-           COALESCE(write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms,
-           next_router,
-           COALESCE(next_router_until - (SELECT now FROM clock), 0) AS turn_ms,
-           (SELECT url FROM mirrors WHERE repository_id = $1) AS upstream
-      FROM repositories
-     WHERE id = $1";
-
-impl WriteGates {
-    fn lock(&self) -> Option<WriteLock> {
-        let remaining = self.lock_ms.to_duration();
-        (!remaining.is_zero()).then(|| WriteLock { reason: self.reason.clone(), remaining })
-    }
-
-    /// A barrier far beyond its lifetime predates a backward clock step and is ignored.
-    fn is_paused(&self) -> bool {
-        let remaining = self.barrier_ms.to_duration();
-        !remaining.is_zero() && remaining < 2 * barrier::LIFETIME
-    }
-
-    /// A reservation beyond its lifetime predates a backward clock step and is ignored.
-    fn is_reserved(&self) -> bool {
-        let remaining = self.turn_ms.to_duration();
-        !remaining.is_zero() && remaining <= turn::LIFETIME
-    }
-}
-
-/// An open push that blocks later pushes.
-#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
-pub struct BlockingPush {
-    pub id: i64,
-    /// The push's epoch, which every takeover raises.
-    pub epoch: i64,
-    /// Remaining lease time. If negative, any process may recover the push.
-    pub left_ms: Millis,
-    /// Why automatic recovery is impossible, if it is.
-    pub undecided: Option<String>,
-}
-
-impl BlockingPush {
-    /// Treats a lease that predates a backward clock step as expired.
-    fn expire_if_implausible(mut self) -> Self {
-        if self.left_ms.to_duration() > MAX_LEASE_DURATION {
-            self.left_ms = Millis(-1);
-        }
-        self
-    }
-}
-
-/// Conditions that currently block pushes to a repository.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PushBlockers {
-    pub lock: Option<WriteLock>,
-    /// Whether a repair holds the write barrier.
-    pub paused: bool,
-    pub open_push: Option<BlockingPush>,
-    /// The router that has reserved the next push, if any. See [`turn`].
-    pub next_router: Option<String>,
-    /// The upstream URL if the repository is a mirror, which only the server may update.
-    pub upstream: Option<String>,
-}
-
-/// Returns the conditions that would block a new push.
-pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlockers> {
-    let context = "checking for push blockers";
-    let gates: Option<WriteGates> =
-        db.read(WRITE_GATES).bind(repository).fetch_optional().await.sql_context(context)?;
-    let gates = gates.unwrap_or_default();
-    let open_push: Option<BlockingPush> = db
-        .read(
-            r"/* pushes::blocking_push */
-              SELECT id, epoch, lease_until - (SELECT now FROM clock) AS left_ms, undecided
-                FROM pushes
-               WHERE repository_id = $1 AND state = 'open'",
-        )
-        .bind(repository)
-        .fetch_optional()
-        .await
-        .sql_context(context)?;
-    let is_reserved = gates.is_reserved();
-    Ok(PushBlockers {
-        lock: gates.lock(),
-        paused: gates.is_paused(),
-        upstream: gates.upstream,
-        open_push: open_push.map(BlockingPush::expire_if_implausible),
-        next_router: gates.next_router.filter(|_| is_reserved),
-    })
 }
 
 /// One push of a batch, as recorded in the push log.
@@ -345,23 +176,30 @@ pub async fn open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOu
 
 async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOutcome> {
     let mut tx = Tx::begin(db).await?;
-    let Some(row) = lock_live(&mut tx, request.repository).await? else {
+    // Returning early rolls the epoch back.
+    let Some(epoch) = next_epoch(&mut tx, request.repository, request.min_epoch).await? else {
         return Ok(OpenOutcome::Removed);
     };
-    if let Some(outcome) = check_blockers(&mut tx, &row, request.base_version).await? {
+    let Some(PushState { repository: row, blockers, replicas, .. }) =
+        locked_state(&mut tx, request.repository).await?
+    else {
+        return Ok(OpenOutcome::Removed);
+    };
+    if let Some(outcome) = blocked_outcome(blockers) {
         return Ok(outcome);
+    }
+    if row.version != request.base_version {
+        return Ok(OpenOutcome::VersionChanged);
     }
     let Some(base) = row.checksum.filter(|base| base.key == request.new.key) else {
         return Ok(OpenOutcome::VersionChanged);
     };
-    let replicas = replicas_in_tx(&mut tx, row.id).await?;
     let potential_voters: Vec<PotentialVoter> =
         replicas.iter().map(|replica| replica.potential_voter(request.ready)).collect();
     let participants = match select_voters(&potential_voters, row.voter_count) {
         Ok(participants) => participants,
         Err(shortfall) => return Ok(OpenOutcome::NoQuorum(shortfall)),
     };
-    let epoch = next_epoch(&mut tx, row.id, request.min_epoch).await?;
     let id = insert(&mut tx, request, epoch, &participants.voters).await?;
     if !request.batched.is_empty() {
         insert_batched(&mut tx, id, request.batched).await?;
@@ -379,53 +217,29 @@ async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOu
 }
 
 /// Returns the outcome that prevents a push from opening, if any.
-async fn check_blockers(
-    tx: &mut Tx,
-    row: &Repository,
-    base_version: i64,
-) -> Result<Option<OpenOutcome>> {
-    let context = "checking for push blockers";
-    let gates: WriteGates =
-        tx.query(WRITE_GATES).bind(row.id).fetch_one().await.sql_context(context)?;
-    if let Some(lock) = gates.lock() {
-        return Ok(Some(OpenOutcome::Locked(lock)));
+fn blocked_outcome(blockers: PushBlockers) -> Option<OpenOutcome> {
+    match (blockers.lock, blockers.open_push) {
+        (Some(write_lock), _) => Some(OpenOutcome::Locked(write_lock)),
+        (None, Some(open_push)) => Some(OpenOutcome::Busy(open_push)),
+        (None, None) => blockers.paused.then_some(OpenOutcome::Paused),
     }
-
-    let open_push: Option<BlockingPush> = tx
-        .query(
-            r"/* pushes::blocking_push_in_tx */
-              SELECT id, epoch, lease_until - (SELECT now FROM clock) AS left_ms, undecided
-                FROM pushes
-               WHERE repository_id = $1 AND state = 'open'",
-        )
-        .bind(row.id)
-        .fetch_optional()
-        .await
-        .sql_context(context)?;
-    if let Some(open_push) = open_push {
-        return Ok(Some(OpenOutcome::Busy(open_push.expire_if_implausible())));
-    }
-    if gates.is_paused() {
-        return Ok(Some(OpenOutcome::Paused));
-    }
-    Ok((row.version != base_version).then_some(OpenOutcome::VersionChanged))
 }
 
-/// Allocates the next push epoch, greater than `min_epoch`, and ends any reservation (see
-/// [`turn`]). The repository row must be locked.
-async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Result<i64> {
+/// Locks the repository row, allocates the next push epoch, greater than `min_epoch`, and ends any
+/// reservation (see [`turn`]). Returns `None` if the repository is missing or removed.
+async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Result<Option<i64>> {
     tx.query(
         r"/* pushes::next_epoch */
           UPDATE repositories
              SET push_epoch = 1 + CASE WHEN push_epoch < $2 AND $2 < $3 THEN $2 ELSE push_epoch END,
                  next_router_until = NULL
-           WHERE id = $1
+           WHERE id = $1 AND removed_at IS NULL
           RETURNING push_epoch",
     )
     .bind(repository)
     .bind(min_epoch)
     .bind(MAX_EPOCH)
-    .scalar()
+    .optional_scalar()
     .await
     .sql_context("allocating a push epoch")
 }
@@ -582,13 +396,12 @@ async fn try_commit(
     sizes: &ReplicaSizes,
 ) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
-    if lock(&mut tx, push.repository).await?.is_none()
-        || !close(&mut tx, push, ClosedState::Committed, None).await?
-    {
-        return Ok(false);
-    }
     let version = push.base_version + 1;
     advance_version(&mut tx, push.repository, version, new, matching, sizes.largest, true).await?;
+    // Returning early rolls the version back.
+    if !close(&mut tx, push, ClosedState::Committed, None).await? {
+        return Ok(false);
+    }
     if !sizes.pack_stats.is_empty() {
         Box::pin(record_pack_stats(&mut tx, push.repository, sizes)).await?;
     }
@@ -715,8 +528,8 @@ async fn close(
     state: ClosedState,
     recovered_by: Option<&str>,
 ) -> Result<bool> {
-    // Returning the flag saves a round trip in a fleet without subscribers.
-    let has_subscribers: Option<bool> = tx
+    // Each flag saves a round trip in the usual case that it is false.
+    let flags: Option<(bool, bool)> = tx
         .query(
             r"/* pushes::close */
               UPDATE pushes
@@ -728,21 +541,26 @@ async fn close(
                  AND repository_id = $2
                  AND epoch = $3
                  AND state = 'open'
-              RETURNING EXISTS (SELECT 1 FROM webhook_subscriptions WHERE event = 'push')",
+              RETURNING EXISTS (SELECT 1 FROM webhook_subscriptions WHERE event = 'push'),
+                        EXISTS (SELECT 1
+                                  FROM pushes b
+                                 WHERE b.repository_id = $2 AND b.state = 'batched')",
         )
         .bind(push.id)
         .bind(push.repository)
         .bind(push.epoch)
         .bind(state.as_str())
         .bind(recovered_by)
-        .optional_scalar()
+        .fetch_optional()
         .await
         .sql_context("closing a push")?;
-    let Some(has_subscribers) = has_subscribers else { return Ok(false) };
+    let Some((has_subscribers, is_batch)) = flags else { return Ok(false) };
     if has_subscribers && state == ClosedState::Committed {
         Box::pin(webhook_events::add_batch(tx, push)).await?;
     }
-    close_batched(tx, push.repository, state, recovered_by).await?;
+    if is_batch {
+        close_batched(tx, push.repository, state, recovered_by).await?;
+    }
     Ok(true)
 }
 
@@ -770,8 +588,8 @@ async fn close_batched(
     Ok(())
 }
 
-/// Advances the repository to `version` with `checksum`. In-sync replicas in `matching`
-/// advance with it; all others are marked out of sync.
+/// Locks the repository row and advances it to `version` with `checksum`. In-sync replicas in
+/// `matching` advance with it; all others are marked out of sync.
 ///
 /// With `is_push`, the change counts as use, unless the repository is a mirror: a mirror is pulled
 /// whether or not anyone needs it.
@@ -818,46 +636,65 @@ async fn advance_version(
     .await
     .sql_context(context)?;
 
+    // The size is indexed, so changing it rewrites the row's entry in every index. To limit this,
+    // it is written only when it is off by more than 1/32.
     let sql = tx.engine().sql(
-        r"/* pushes::mark_stale, sqlite */
+        r"/* pushes::advance_replicas, sqlite */
           UPDATE replicas
-             SET in_sync = FALSE,
-                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
-           WHERE repository_id = $1
-             AND state <> 'creating'
-             AND in_sync
-             AND (corruption IS NOT NULL
-                  OR fileserver_id NOT IN (SELECT value FROM json_each($2)))",
-        r"/* pushes::mark_stale, postgres */
-          UPDATE replicas
-             SET in_sync = FALSE,
-                 out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock))
-           WHERE repository_id = $1
-             AND state <> 'creating'
-             AND in_sync
-             AND (corruption IS NOT NULL OR fileserver_id <> ALL($2))",
-    );
-    tx.query(sql).bind(repository).bind(matching).execute().await.sql_context(context)?;
-    // All replicas still in sync match. The size is indexed, so changing it rewrites the row's
-    // entry in every index. To limit this, it is written only when it is off by more than 1/32.
-    tx.query(
-        r"/* pushes::mark_in_sync */
-          UPDATE replicas
-             SET version = $2,
-                 checksum = $3,
-                 checksum_key = $4,
-                 bytes = CASE WHEN $5 > 0 AND abs(bytes - $5) > bytes / 32 THEN $5 ELSE bytes END
-           WHERE repository_id = $1
+             SET in_sync = t.advances,
+                 out_of_sync_since = CASE
+                                       WHEN t.advances THEN out_of_sync_since
+                                       ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock))
+                                     END,
+                 version = CASE WHEN t.advances THEN $2 ELSE version END,
+                 checksum = CASE WHEN t.advances THEN $3 ELSE checksum END,
+                 checksum_key = CASE WHEN t.advances THEN $4 ELSE checksum_key END,
+                 bytes = CASE
+                           WHEN t.advances AND $5 > 0 AND abs(bytes - $5) > bytes / 32 THEN $5
+                           ELSE bytes
+                         END
+            FROM (SELECT r.fileserver_id,
+                         r.corruption IS NULL
+                           AND r.fileserver_id IN (SELECT value FROM json_each($6)) AS advances
+                    FROM replicas r
+                   WHERE r.repository_id = $1) t
+           WHERE replicas.repository_id = $1
+             AND replicas.fileserver_id = t.fileserver_id
              AND state <> 'creating'
              AND in_sync",
-    )
-    .bind(repository)
-    .bind(version)
-    .bind(checksum.sum.to_vec())
-    .bind(checksum.key)
-    .bind(bytes)
-    .execute()
-    .await
-    .sql_context(context)?;
+        r"/* pushes::advance_replicas, postgres */
+          UPDATE replicas
+             SET in_sync = t.advances,
+                 out_of_sync_since = CASE
+                                       WHEN t.advances THEN out_of_sync_since
+                                       ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock))
+                                     END,
+                 version = CASE WHEN t.advances THEN $2 ELSE version END,
+                 checksum = CASE WHEN t.advances THEN $3 ELSE checksum END,
+                 checksum_key = CASE WHEN t.advances THEN $4 ELSE checksum_key END,
+                 bytes = CASE
+                           WHEN t.advances AND $5 > 0 AND abs(bytes - $5) > bytes / 32 THEN $5
+                           ELSE bytes
+                         END
+            FROM (SELECT r.fileserver_id,
+                         r.corruption IS NULL
+                           AND r.fileserver_id = ANY($6) AS advances
+                    FROM replicas r
+                   WHERE r.repository_id = $1) t
+           WHERE replicas.repository_id = $1
+             AND replicas.fileserver_id = t.fileserver_id
+             AND state <> 'creating'
+             AND in_sync",
+    );
+    tx.query(sql)
+        .bind(repository)
+        .bind(version)
+        .bind(checksum.sum.to_vec())
+        .bind(checksum.key)
+        .bind(bytes)
+        .bind(matching)
+        .execute()
+        .await
+        .sql_context(context)?;
     Ok(())
 }

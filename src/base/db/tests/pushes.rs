@@ -9,7 +9,8 @@ use trued_model::wire::push::{RefCommand, RefName};
 use trued_model::{ByteSize, Millis, Timestamp};
 
 use super::{
-    execute, fileservers, next_tick, on_each_engine, query_i64, repository, test_checksum,
+    STATEMENTS, execute, fileservers, next_tick, on_each_engine, query_i64, repository,
+    test_checksum,
 };
 use crate::history::{HistoryTable, expire};
 use crate::pushes::{
@@ -17,7 +18,7 @@ use crate::pushes::{
     turn,
 };
 use crate::replicas::{ReplicaMeasurement, WriteOutcome, record};
-use crate::{Database, repositories};
+use crate::{Database, repositories, route_leases};
 
 const LEASE: Duration = Duration::from_mins(1);
 
@@ -95,6 +96,53 @@ async fn version(db: &Database, id: RepositoryId) -> i64 {
 }
 
 on_each_engine! {
+    async fn lone_push_needs_few_statements(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        STATEMENTS.set(0);
+        pushes::state(db, id).await.unwrap().unwrap();
+        assert_eq!(STATEMENTS.take(), 1);
+        let push = closing(id, &opened(db, id, 1, &on).await);
+        assert_eq!(STATEMENTS.take(), 3);
+        assert!(pushes::commit(db, push, &test_checksum(2), &on, ByteSize::ZERO).await.unwrap());
+        assert_eq!(STATEMENTS.take(), 3);
+    }
+
+    async fn state_has_the_repository_its_open_push_and_its_replicas(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        let open = opened(db, id, 1, &on).await;
+        let state = pushes::state(db, id).await.unwrap().unwrap();
+        assert_eq!(Some(state.repository), repositories::by_id(db, id).await.unwrap());
+        assert_eq!(state.blockers.open_push.unwrap().id, open.id);
+        assert_eq!(state.replicas.iter().map(|replica| replica.id).collect::<Vec<_>>(), on);
+        assert_eq!(state.replicas[0].endpoint.name, "fs1");
+        assert!(!state.has_route_leases);
+
+        route_leases::record(db, "r", "r").await.unwrap();
+        execute(db, "DELETE FROM replicas").await;
+        let state = pushes::state(db, id).await.unwrap().unwrap();
+        assert!(state.has_route_leases && state.replicas.is_empty());
+        assert!(pushes::state(db, RepositoryId(id.0 + 1)).await.unwrap().is_none());
+    }
+
+    async fn refused_open_and_stale_commit_change_nothing(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        let push = closing(id, &opened(db, id, 1, &on).await);
+        let before = repositories::by_id(db, id).await.unwrap();
+
+        assert!(matches!(try_open(db, id, 1, &on).await, OpenOutcome::Busy(_)));
+        let stale = PushHandle { epoch: push.epoch - 1, ..push };
+        let new = test_checksum(2);
+        assert!(!pushes::commit(db, stale, &new, &on[..1], ByteSize::ZERO).await.unwrap());
+        let closed = pushes::close_recovered(db, stale, ClosedState::Aborted, &new, &[], "w").await;
+        assert!(!closed.unwrap());
+
+        assert_eq!(repositories::by_id(db, id).await.unwrap(), before);
+        assert_eq!(in_sync(db, id, &on).await, [true; 3]);
+    }
+
     async fn push_counts_as_use_unless_it_updates_a_mirror(db) {
         let on = fileservers(db, 3).await;
         for (name, is_mirror) in [("pushed", false), ("mirror", true)] {

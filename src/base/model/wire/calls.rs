@@ -332,7 +332,8 @@ impl Call for FinishImport {
 
 // Pushes and their recovery
 
-/// Registers a push and its commands.
+/// Registers a push and its commands. If the request contains the pack, a successful result is
+/// followed by the lines of an [`UploadPushPack`] response.
 #[derive(Debug)]
 pub struct BeginPush;
 

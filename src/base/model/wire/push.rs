@@ -3,7 +3,7 @@
 //!
 //! An **ingest** holds the objects that a router streams to an agent before the push is opened.
 //! They are checked in a private directory that readers cannot see. Prepare moves them into the
-//! repository and holds git's ref transaction open, and finish commits or aborts it. A fence
+//! repository and writes the refs' lock files, and finish commits or aborts the update. A fence
 //! cancels any of these phases.
 
 use super::PackStats;
@@ -13,6 +13,7 @@ use crate::client::Client;
 use crate::hidden_refs::HiddenRefs;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::time::Duration;
@@ -120,6 +121,26 @@ pub struct IngestRequest {
     /// Limits on the cost of the pack.
     #[serde(default)]
     pub limits: IngestLimits,
+    /// The whole pack, if it is small. Otherwise a separate call uploads it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pack: Option<InlinePack>,
+}
+
+/// A pack inside an [`IngestRequest`], in base64. It is empty if the push has no pack.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct InlinePack(pub Bytes);
+
+impl Serialize for InlinePack {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for InlinePack {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        STANDARD.decode(text).map(|pack| Self(pack.into())).map_err(serde::de::Error::custom)
+    }
 }
 
 /// Limits that the router sets, so that all replicas apply the same ones. All values are in bytes,
@@ -149,6 +170,18 @@ pub struct IngestResponse {
     /// exceed it, even if the database was rolled back.
     #[serde(default)]
     pub pushed: i64,
+    /// The refs of [`RefSelection::for_commands`], if they are few and the agent has them at hand.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refs: Option<SelectedRefs>,
+}
+
+/// Some refs of a replica. They are authoritative whenever the checksum is, whatever their age.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SelectedRefs {
+    /// Checksum of all refs.
+    pub checksum: Checksum,
+    /// `HEAD` and the selected refs, in the text format of [`wire`](super).
+    pub listing: String,
 }
 
 /// The result of a pack upload whose objects are complete and connected.

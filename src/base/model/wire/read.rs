@@ -94,15 +94,19 @@ impl Frame {
     /// Maximum payload length in bytes.
     pub const MAX_PAYLOAD: usize = 4 << 20;
 
-    /// Encodes the frame as its header and its payload.
-    pub fn encode(self) -> [Bytes; 2] {
+    /// The payload length that is cheapest to relay. With the frame's header and HTTP's chunk
+    /// framing it fits in 64 KiB: four TLS records, one write and one read.
+    pub const FULL_PAYLOAD: usize = (64 << 10) - 64;
+
+    /// Encodes the frame in one piece. Each piece of a body becomes an HTTP chunk, and each chunk
+    /// wakes a task in the router, which costs more than this copy.
+    pub fn encode(self) -> Bytes {
         let (tag, payload) = match self {
             Self::Data(data) => (b'D', data),
             Self::Exit(result) => (b'X', serde_json::to_vec(&result).unwrap_or_default().into()),
         };
         let length = (payload.len() as u64).to_be_bytes();
-        let header = std::iter::once(tag).chain(length).collect();
-        [header, payload]
+        [&[tag][..], &length[..], &payload[..]].concat().into()
     }
 
     /// Decodes a frame. Returns `None` for an unknown tag or an invalid payload.
@@ -209,6 +213,11 @@ impl CloneFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn frame_is_a_tag_a_length_and_a_payload() {
+        assert_eq!(Frame::Data("NAK".into()).encode(), "D\0\0\0\0\0\0\0\x03NAK");
+    }
 
     #[test]
     fn filter_header_round_trips_and_ignores_unknown_values() {

@@ -42,6 +42,8 @@ const TRUSTED_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 const SEND_BUFFER: usize = 256 * 1024;
 /// Encrypted bytes that may wait for room in the socket. Every slow reader holds this much memory.
 const TLS_SEND_BUFFER: usize = 32 * 1024;
+/// The same for a peer with a trusted key, so that a full frame of a read takes one write.
+const TRUSTED_TLS_SEND_BUFFER: usize = 64 * 1024;
 /// Memory of a connection in bytes: its task, a request's headers and a small response.
 const CONNECTION_MEMORY: usize = 2 * MAX_HEADER_BYTES;
 /// Further memory of a TLS connection in bytes. A handshake message may have 64 KiB.
@@ -136,11 +138,12 @@ impl Connection {
                 self.serve_requests(stream, None).await
             }
             Transport::MutualTls { config, trusted } => {
-                let stream = self.handshake(Arc::clone(config), stream).await?;
+                let mut stream = self.handshake(Arc::clone(config), stream).await?;
                 let key = peer_key(&stream).map_err(ConnectionError::Handshake)?;
                 let mut trusted = trusted.clone();
                 if trusted.borrow_and_update().contains(&key) {
                     self.trust(key);
+                    stream.get_mut().1.set_buffer_limit(Some(TRUSTED_TLS_SEND_BUFFER));
                 }
                 tokio::select! {
                     biased;

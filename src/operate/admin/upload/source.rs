@@ -10,11 +10,12 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use trued_git::{Git, RunningGit, connectivity, refs};
+use trued_git::{Git, RunningGit, hash_kind, refs};
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
 use trued_model::push::INITIAL_HEAD;
+use trued_pack::connectivity;
 
 /// Levels below `objects` that count towards the size of a source.
 const MAX_OBJECTS_DEPTH: usize = 4;
@@ -128,8 +129,14 @@ impl ImportSource {
     /// Returns `false` if the pack that was sent plainly contains no Git LFS pointer.
     pub fn may_use_lfs(&self) -> bool {
         self.small_pack.get().is_none_or(|pack| {
-            connectivity::has_blob_with_prefix(pack, LFS_POINTER_PREFIX, self.format, MAX_INFLATED)
-                .unwrap_or(true)
+            let hash = hash_kind(self.format);
+            connectivity::has_blob_with_prefix(
+                pack,
+                LFS_POINTER_PREFIX,
+                hash,
+                MAX_INFLATED.as_u64(),
+            )
+            .unwrap_or(true)
         })
     }
 

@@ -3,9 +3,10 @@
 //! Setting a fence and starting a push are mutually exclusive. A push is therefore either rejected,
 //! or registered so that the fence cancels and awaits it.
 
+use super::shared_lock::{SharedLock, lock_shared};
 use super::{
     Access, CANCEL_TIMEOUT, EpochRegistry, OwnedGuard, RecordedEpochs, SlotHandle, WriteGuard,
-    busy, reject_stale, wait_for,
+    blocking, busy, reject_stale, wait_for,
 };
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -87,7 +88,21 @@ impl EpochRegistry {
     ) -> Result<WriteGuard, RpcError> {
         let mut handle = self.urgent_handle(id);
         let cancel = parent.child_token();
-        self.begin_push(&mut handle, epoch, purpose, &cancel).await?;
+        let early_lock = self.begin_push(&mut handle, epoch, purpose, &cancel).await?;
+        // A lock taken before a wait says nothing about the git processes of the writer ahead.
+        if let Some(lock) = early_lock
+            && purpose == PushPurpose::Prepare
+            && let Ok(ref_lock) = Arc::clone(&handle.slot.ref_lock).try_lock_owned()
+        {
+            return Ok(WriteGuard {
+                cancel,
+                _lock: lock,
+                _ref_lock: Some(ref_lock),
+                _gate: None,
+                _handle: handle,
+            });
+        }
+
         // Lock the gate before the refs, as repairs do, to avoid a deadlock.
         let gate = match purpose {
             PushPurpose::Prepare => None,
@@ -158,37 +173,59 @@ impl EpochRegistry {
         wait_for_fenced_pushes(&handle, stale_epoch, HUNG_DISK_TIMEOUT).await
     }
 
-    /// Validates and records the push epoch, cancels earlier pushes and registers this one.
+    /// Validates and records the push epoch, cancels earlier pushes and registers this one. Also
+    /// tries to take the lock file, which usually saves another blocking call.
     async fn begin_push(
         self: &Arc<Self>,
         handle: &mut SlotHandle,
         epoch: i64,
         purpose: PushPurpose,
         cancel: &CancellationToken,
-    ) -> Result<(), RpcError> {
-        let slot = Arc::clone(&handle.slot);
-        let _journal = slot.journal.lock().await;
-        let recorded = self.read(handle.id).await?;
-        reject_stale("push epoch", epoch, recorded.highest_push())?;
-        if purpose == PushPurpose::Prepare && epoch <= recorded.push {
-            return Err(RpcError::new(
-                RpcErrorCode::StaleEpoch,
-                format!("push epoch {epoch} is stale: it was fenced"),
-            ));
-        }
-        if slot.pushes.holders.lock().iter().any(|holder| holder.epoch >= epoch) {
-            return Err(busy("the same push is already running"));
-        }
+    ) -> Result<Option<SharedLock>, RpcError> {
+        let id = handle.id;
+        let journal = Arc::clone(&handle.slot.journal).lock_owned().await;
+        // If the caller is dropped, this handle and the guard keep the journal locked.
+        let own = self.handle(id);
+        let (_journal, lock) = blocking(move || {
+            let SlotHandle { epochs, slot, .. } = &own;
+            let recorded = epochs.read_blocking(id)?;
+            if let Err(error) = check_push(&slot.pushes, recorded, epoch, purpose) {
+                return Ok(Err(error));
+            }
+            if epoch > recorded.pushed {
+                epochs.persist_blocking(id, RecordedEpochs { pushed: epoch, ..recorded })?;
+            }
+            Ok(Ok((journal, lock_shared(slot, &epochs.layout.lock(id), None).ok().flatten())))
+        })
+        .await??;
 
-        if epoch > recorded.pushed {
-            self.persist(handle.id, RecordedEpochs { pushed: epoch, ..recorded }).await?;
-        }
+        let slot = &handle.slot;
         slot.pushes.cancel_up_to(epoch);
         let holder_id = self.next_holder_id.fetch_add(1, Ordering::Relaxed);
         slot.pushes.holders.lock().push(PushHolder { holder_id, epoch, cancel: cancel.clone() });
         handle.push_holder_id = Some(holder_id);
-        Ok(())
+        Ok(lock)
     }
+}
+
+/// Rejects a push that is superseded, fenced or already running.
+fn check_push(
+    pushes: &ActivePushes,
+    recorded: RecordedEpochs,
+    epoch: i64,
+    purpose: PushPurpose,
+) -> Result<(), RpcError> {
+    reject_stale("push epoch", epoch, recorded.highest_push())?;
+    if purpose == PushPurpose::Prepare && epoch <= recorded.push {
+        return Err(RpcError::new(
+            RpcErrorCode::StaleEpoch,
+            format!("push epoch {epoch} is stale: it was fenced"),
+        ));
+    }
+    if pushes.holders.lock().iter().any(|holder| holder.epoch >= epoch) {
+        return Err(busy("the same push is already running"));
+    }
+    Ok(())
 }
 
 /// Cancels and awaits work that runs concurrently with pushes. No such work starts while the

@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSliceMut};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,16 +14,20 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rustix::io::{ReadWriteFlags, preadv2};
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use trued_model::wire::read::{FailureKind, GitFailure};
+use trued_model::wire::read::{FailureKind, Frame, GitFailure};
 
 use super::CacheFill;
 
 /// Bytes in the window above which the writer must write to disk or wait.
 pub(super) const WINDOW_SIZE: u64 = 256 * 1024;
 /// Bytes read from the file at a time.
-const READ_SIZE: u64 = 32 * 1024;
+pub(super) const READ_SIZE: u64 = Frame::FULL_PAYLOAD as u64;
+/// With more readers than this, each reads half as much. A slow client keeps a block in the
+/// router's memory, and the cache lets thousands of them read at once.
+pub(super) const FEW_READERS: usize = 4;
 /// How long the readers of a bounded buffer may keep one that has caught up waiting.
 pub(super) const LAG_TIMEOUT: Duration = Duration::from_secs(20);
 /// A stalled reader wakes nobody, so a waiting writer checks its timeouts this often.
@@ -215,18 +219,21 @@ impl SpoolWriter {
         if block.is_empty() {
             return;
         }
-        let mut offset = 0;
-        let mut size = 0;
+        let mut unwritten = 0;
         self.spool.update(|state| {
-            offset = state.len;
+            let offset = state.len;
             state.len += block.len() as u64;
             state.window.push_back(Block { offset, bytes: block });
-            size = state.window_size();
+            unwritten = state.len - state.file_len;
         });
-        // The newest block stays in memory for readers that keep up.
-        if size > WINDOW_SIZE && self.write_to_disk().await {
-            self.spool.state.lock().discard_until(offset);
+        if unwritten > WINDOW_SIZE {
+            self.write_to_disk().await;
         }
+        // Written blocks leave one at a time. Readers that keep up then never need the file, and
+        // the allocator reuses the memory instead of returning it to the kernel.
+        let mut state = self.spool.state.lock();
+        let unneeded = state.file_len.min(state.len.saturating_sub(WINDOW_SIZE));
+        state.discard_until(unneeded);
     }
 
     /// Waits until the readers of a bounded buffer have caught up. Readers that block another for
@@ -447,7 +454,8 @@ impl SpoolReader {
         if position < state.file_len
             && let Some(file) = state.file.clone()
         {
-            let len = READ_SIZE.min(state.file_len - position);
+            let size = if state.readers.len() > FEW_READERS { READ_SIZE / 2 } else { READ_SIZE };
+            let len = size.min(state.file_len - position);
             self.move_to(&mut state, position + len);
             return ReadStep::FromFile { file, offset: position, len };
         }
@@ -483,6 +491,11 @@ impl Drop for SpoolReader {
 
 async fn read_at(file: Arc<SpoolFile>, offset: u64, len: u64) -> io::Result<Bytes> {
     let mut block = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+    // The data was written recently, so it is usually in the page cache and needs no other thread.
+    let flags = ReadWriteFlags::NOWAIT;
+    if preadv2(file.get()?, &mut [IoSliceMut::new(&mut block)], offset, flags) == Ok(block.len()) {
+        return Ok(block.into());
+    }
     tokio::task::spawn_blocking(move || {
         file.get()?.read_exact_at(&mut block, offset)?;
         Ok(block.into())

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use trued_model::wire::read::{FailureKind, GitFailure};
 
-use super::spool::{LAG_TIMEOUT, WINDOW_SIZE};
+use super::spool::{FEW_READERS, LAG_TIMEOUT, READ_SIZE, WINDOW_SIZE};
 use super::*;
 
 const ID: RepositoryId = RepositoryId(7);
@@ -118,6 +118,17 @@ async fn write_removes_and_bypasses_only_the_responses_that_it_affects() {
         drop(second);
         assert_eq!(bypassed(), [false; 3]);
         assert!(cache.index.lock().writes.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_crowd_reads_a_file_in_smaller_blocks() {
+    let cache = cache(LARGE);
+    fill(&cache, key(0), &response(LARGE)).await;
+    let mut readers: Vec<_> = (0..=FEW_READERS).map(|_| follow(&cache, key(0))).collect();
+    for size in [READ_SIZE / 2, READ_SIZE] {
+        let mut reader = readers.pop().unwrap();
+        assert_eq!(reader.next().await, SpoolItem::Data(response(size).into()));
     }
 }
 

@@ -34,6 +34,8 @@ pub(crate) struct TrackedChange {
     lock: FileLock,
     files: ChangedFiles,
     before: FileSummary,
+    /// The replica's version after the change, if the identity file need not be read for it.
+    version: Option<i64>,
 }
 
 impl Inventory {
@@ -46,7 +48,7 @@ impl Inventory {
         let lock = self.lock_files(id);
         self.load_if_unknown(id)?;
         let before = self.summarize(id, &files)?;
-        Ok(TrackedChange { lock, files, before })
+        Ok(TrackedChange { lock, files, before, version: None })
     }
 
     /// Blocks until no other change or inspection of the replica is running.
@@ -81,6 +83,11 @@ impl Inventory {
 }
 
 impl TrackedChange {
+    /// Reports the version that the caller has written to the identity file.
+    pub(crate) fn set_version(&mut self, version: i64) {
+        self.version = Some(version);
+    }
+
     fn record(&self) -> io::Result<()> {
         let FileLock { inventory, id } = &self.lock;
         let before = &self.before;
@@ -88,7 +95,7 @@ impl TrackedChange {
         let difference = fingerprint::xor(before.digest, after.digest);
         let pack_growth = after.pack_bytes.as_i64() - before.pack_bytes.as_i64();
         let other_growth = after.other_bytes.as_i64() - before.other_bytes.as_i64();
-        let version = inventory.committed_version(*id);
+        let version = self.version.unwrap_or_else(|| inventory.committed_version(*id));
 
         inventory.update_and_persist(*id, |entry| {
             for digest in entry.expected.iter_mut().chain(&mut entry.observed) {

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::OperationOutcome;
-use trued_model::wire::push::{FinishRequest, FinishResponse, IngestRequest, IngestResponse};
+use trued_model::wire::push::{FinishRequest, FinishResponse, IngestRequest};
 use trued_model::wire::{RpcError, RpcErrorCode};
 use trued_runtime::fair_share::{FairPermit, FairSemaphore};
 use trued_runtime::memory::{MemoryBudget, Reservation};
@@ -132,7 +132,7 @@ impl PushSessions {
         }
     }
 
-    /// Opens a session. `pushed` is the repository's highest known push epoch.
+    /// Opens a session and returns its ingest ID.
     ///
     /// # Errors
     /// Returns `Busy` at the session limit, or `OverShare` if the client has reached its share of
@@ -141,9 +141,8 @@ impl PushSessions {
         &self,
         id: RepositoryId,
         request: IngestRequest,
-        pushed: i64,
         record: Arc<PushRecord>,
-    ) -> Result<IngestResponse, RpcError> {
+    ) -> Result<String, RpcError> {
         drop(self.take_expired());
         // An upload that waited for its share would miss the push and leave this replica out of
         // sync. At this stage the router can still delay the push on all replicas.
@@ -156,8 +155,9 @@ impl PushSessions {
 
         let commands = request.commands.iter();
         let needed = commands.map(|command| COMMAND_MEMORY + NAME_COPIES * command.name.0.len());
+        let pack_size = request.pack.as_ref().map_or(0, |pack| pack.0.len());
         let memory = MemoryBudget::process()
-            .reserve(&request.client, needed.sum())
+            .reserve(&request.client, needed.sum::<usize>() + pack_size)
             .inspect_err(|_| record.set_outcome(OperationOutcome::Shed))
             .map_err(|error| memory_error(&error))?;
 
@@ -174,7 +174,7 @@ impl PushSessions {
             _memory: memory,
         };
         self.sessions.lock().insert(ingest.clone(), session);
-        Ok(IngestResponse { ingest, pushed })
+        Ok(ingest)
     }
 
     /// Starts the pack upload of an announced push. The session is removed if the upload fails.
@@ -522,8 +522,7 @@ mod tests {
     const ID: RepositoryId = RepositoryId(7);
 
     fn begin(pushes: &PushSessions) -> Result<String, RpcErrorCode> {
-        let opened = pushes.begin(ID, IngestRequest::default(), 0, Arc::default());
-        opened.map(|response| response.ingest).map_err(|error| error.code)
+        pushes.begin(ID, IngestRequest::default(), Arc::default()).map_err(|error| error.code)
     }
 
     #[test]
@@ -558,8 +557,8 @@ mod tests {
         let upload = async |user: &str| {
             let client = Client::new(user, [10, 0, 0, 1].into());
             let request = IngestRequest { client, ..IngestRequest::default() };
-            let opened = pushes.begin(ID, request, 0, Arc::default())?;
-            let receiving = pushes.receive(ID, &opened.ingest, &CancellationToken::new())?;
+            let ingest = pushes.begin(ID, request, Arc::default())?;
+            let receiving = pushes.receive(ID, &ingest, &CancellationToken::new())?;
             Ok::<_, RpcError>((receiving.acquire_permit().await?, receiving))
         };
         let mut stalled = Vec::new();

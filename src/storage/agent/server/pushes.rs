@@ -7,8 +7,12 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::response::{IntoResponse as _, NoContent, Response};
+use tokio::io::AsyncRead;
 use tokio_util::io::{InspectReader, ReaderStream, StreamReader};
-use trued_model::wire::push::{FenceResponse, FinishResponse, IngestResponse, IngestResult, Vote};
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{
+    FenceResponse, FinishResponse, IngestRequest, IngestResponse, IngestResult, RefSelection, Vote,
+};
 use trued_model::wire::{CopyResponse, RpcError, RpcErrorCode, calls};
 use trued_runtime::body::with_idle_timeout;
 
@@ -19,8 +23,12 @@ use super::objects::FILE_CHUNK_SIZE;
 use super::{AgentState, acquire_permit};
 use crate::fencing::PushPurpose;
 use crate::operation::{self, ProgressStream};
-use crate::push::{self, PushRecord};
+use crate::push::{self, PushRecord, ReceivingPush};
 use crate::storage;
+use crate::store::{OperationContext, ReplicaStore};
+
+/// The most commands whose refs are returned when a push begins.
+const MAX_SELECTED_COMMANDS: usize = 16;
 
 pub(super) async fn begin(
     agent: Arc<AgentState>,
@@ -28,13 +36,44 @@ pub(super) async fn begin(
 ) -> Result<ProgressStream<IngestResponse>, RpcError> {
     let id = call.repository()?;
     let request = call.json().await?;
-    Ok(operation::push_step(&agent.tasks.clone(), async move {
-        storage::directory(&agent.store, id).await?;
-        // This waits while another push syncs its epoch.
-        let pushed = agent.epochs.recorded(id).await?.highest_push();
-        let record = PushRecord::begin(&agent.operation_log, &agent.admission, id, &request.client);
-        agent.pushes.begin(id, request, pushed, record)
-    }))
+    let tasks = agent.tasks.clone();
+    let Some(pack) = request.pack.clone() else {
+        let step = async move { open_session(&agent, id, request).await };
+        return Ok(operation::push_step(&tasks, step).await);
+    };
+
+    let store = Arc::clone(&agent.store);
+    let cancel = tasks.token().child_token();
+    let session_cancel = cancel.clone();
+    let step = async move {
+        let response = open_session(&agent, id, request).await?;
+        let receiving = agent.pushes.receive(id, &response.ingest, &session_cancel)?;
+        Ok((response, receiving))
+    };
+    let next = move |receiving: ReceivingPush, work: OperationContext| async move {
+        let permit = work.cancel.run_until_cancelled(receiving.acquire_permit()).await;
+        let _permit = permit.ok_or_else(operation::cancelled)??;
+        receiving.record.add_bytes(pack.0.len());
+        stage(&store, id, receiving, io::Cursor::new(pack.0), &work).await
+    };
+    Ok(operation::push_step_then(&tasks, cancel, step, next).await)
+}
+
+async fn open_session(
+    agent: &AgentState,
+    id: RepositoryId,
+    request: IngestRequest,
+) -> Result<IngestResponse, RpcError> {
+    let selection = (request.commands.len() <= MAX_SELECTED_COMMANDS)
+        .then(|| RefSelection::for_commands(&request.commands));
+    let store = Arc::clone(&agent.store);
+    let open = move || storage::open_for_push(&store, id, selection.as_ref());
+    // This waits while another push syncs its epoch.
+    let (epochs, refs) = agent.epochs.recorded_after(id, open).await?;
+
+    let record = PushRecord::begin(&agent.operation_log, &agent.admission, id, &request.client);
+    let ingest = agent.pushes.begin(id, request, record)?;
+    Ok(IngestResponse { ingest, pushed: epochs.highest_push(), refs })
 }
 
 pub(super) async fn pack(
@@ -50,29 +89,37 @@ pub(super) async fn pack(
     let blocks = with_idle_timeout(call.body.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
     let store = Arc::clone(&agent.store);
     let record = Arc::clone(&receiving.record);
-    let counted = Arc::clone(&receiving.record);
-    let count = move |bytes: &[u8]| counted.add_bytes(bytes.len());
-    Ok(operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
+    let count = move |bytes: &[u8]| record.add_bytes(bytes.len());
+    let stream = operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
         let _permit = permit;
         let mut pack = InspectReader::new(StreamReader::new(blocks), count);
-        let name = &receiving.ingest;
-        let request = &receiving.request;
-        let result =
-            record.meter.scope(storage::ingest(&store, id, name, request, &mut pack, &work)).await;
-        match result {
-            Ok((staged, ready)) => {
-                receiving.ready(staged);
-                Ok(ready)
-            }
-            Err(error) => {
-                record.set_error(&error);
-                drop(receiving);
-                // Otherwise the sender would see a broken connection instead of the error.
-                drain_body(&mut pack).await;
-                Err(error)
-            }
+        let result = stage(&store, id, receiving, &mut pack, &work).await;
+        if result.is_err() {
+            // Otherwise the sender would see a broken connection instead of the error.
+            drain_body(&mut pack).await;
         }
-    }))
+        result
+    });
+    Ok(stream.buffered().await)
+}
+
+/// Checks and stages a pack. On failure, the push's session ends.
+async fn stage(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    receiving: ReceivingPush,
+    pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<IngestResult, RpcError> {
+    let ingest = storage::ingest(store, id, &receiving.ingest, &receiving.request, pack, work);
+    let result = receiving.record.meter.scope(Box::pin(ingest)).await;
+    let (staged, ready) = result.inspect_err(|error| receiving.record.set_error(error))?;
+    // A caller that has left may not know the ingest ID, so it cannot discard the objects.
+    if work.cancel.is_cancelled() {
+        return Err(operation::cancelled());
+    }
+    receiving.ready(staged);
+    Ok(ready)
 }
 
 /// Streams the staged pack of a push, for a replica that joins the push late.
@@ -112,9 +159,9 @@ pub(super) async fn prepare(
     let ingest = call.item()?;
     let epoch = call.push_epoch()?;
     let request = call.json().await?;
-    Ok(operation::push_step(&agent.tasks.clone(), async move {
-        push::prepare(&agent, id, &ingest, epoch, request).await
-    }))
+    let tasks = agent.tasks.clone();
+    let step = async move { push::prepare(&agent, id, &ingest, epoch, request).await };
+    Ok(operation::push_step(&tasks, step).await)
 }
 
 pub(super) async fn renew(
@@ -135,9 +182,9 @@ pub(super) async fn finish(
     let ingest = call.item()?;
     let epoch = call.push_epoch()?;
     let request = call.json().await?;
-    Ok(operation::push_step(&agent.tasks.clone(), async move {
-        push::finish(&agent, id, &ingest, epoch, &request).await
-    }))
+    let tasks = agent.tasks.clone();
+    let step = async move { push::finish(&agent, id, &ingest, epoch, &request).await };
+    Ok(operation::push_step(&tasks, step).await)
 }
 
 pub(super) async fn discard(
@@ -157,12 +204,14 @@ pub(super) async fn fence(
     let id = call.repository()?;
     let epoch = call.push_epoch()?;
     let request = call.json().await?;
-    Ok(operation::push_step(&agent.tasks.clone(), async move {
+    let tasks = agent.tasks.clone();
+    let step = async move {
         agent.epochs.fence_for_recovery(id, epoch, request.epoch).await?;
         let _permit = acquire_permit(&agent.check_permits, "checks").await?;
         let found = storage::checksum(&agent.store, id).await?;
         Ok(FenceResponse { checksum: found.checksum, journal_version: found.journal_version })
-    }))
+    };
+    Ok(operation::push_step(&tasks, step).await)
 }
 
 pub(super) async fn catch_up(

@@ -54,7 +54,7 @@ impl SpaceTracker {
     }
 }
 
-/// Releases what git needs to lock this many refs and to rewrite `packed_refs`. Blocks.
+/// Releases what a push needs to delete this many refs and to rewrite `packed_refs`. Blocks.
 pub(crate) fn make_room_for_deletion(layout: &RootLayout, refs: usize, packed_refs: &Path) {
     let rewritten = fs::metadata(packed_refs).map_or(0, |file| file.len());
     let bytes = ByteSize::new(rewritten + RECORD_BYTES_PER_REF * refs as u64);

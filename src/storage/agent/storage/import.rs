@@ -14,9 +14,8 @@ use std::path::Path;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
-use trued_git::RunningGit;
-use trued_git::connectivity::{self, IndexedPack, PeeledTags};
 use trued_git::refs::RefSnapshot;
+use trued_git::{RunningGit, hash_kind};
 use trued_model::ByteSize;
 use trued_model::attempt::SMALL_REPOSITORY;
 use trued_model::checksum::Checksum;
@@ -24,6 +23,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::grant::Receipt;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{ImportRequest, ImportResponse, PackResponse, RpcError, RpcErrorCode};
+use trued_pack::connectivity::{self, IndexedPack, PeeledTags};
 use trued_runtime::clock;
 
 /// Suffix of an import's staging directory.
@@ -210,14 +210,15 @@ fn walk_small_pack(staged: &Path, tips: &[String], format: ObjectFormat) -> Opti
     }
     let objects = packs::scan(staged).ok().filter(|objects| objects.bytes() <= SMALL_REPOSITORY)?;
     let stem = objects.packs.first()?;
+    let hash = hash_kind(format);
     let read = |extension: &str| {
         let file = std::fs::read(staged.join(format!("objects/pack/{stem}.{extension}")));
-        file.ok().filter(|file| connectivity::has_valid_checksum(file, format))
+        file.ok().filter(|file| connectivity::has_valid_checksum(file, hash))
     };
     let pack = read("pack")?;
     let index = read("idx")?;
     let indexed = IndexedPack { pack: &pack, index: &index };
-    connectivity::check(&[indexed], tips, format, MAX_INFLATED).ok()
+    connectivity::check(&[indexed], tips, hash, MAX_INFLATED.as_u64()).ok()
 }
 
 async fn check_and_write_refs(

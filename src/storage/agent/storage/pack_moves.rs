@@ -5,7 +5,7 @@
 //! a marker is ignored; one without a marker is corruption.
 
 use super::disk;
-use crate::inventory::ChangedFiles;
+use crate::inventory::{ChangedFiles, Inventory};
 use crate::store::ReplicaStore;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -36,17 +36,26 @@ pub(super) async fn install(
     let inventory = Arc::clone(&store.inventory);
     let to = pack_directory(store, id);
     disk::blocking(move || {
-        let mut packs = BTreeSet::new();
-        for from in &sources {
-            packs.append(&mut stems_with_extension(&disk::list_names(from)?, "pack"));
-        }
-        let _change = inventory
-            .begin_change(id, changed_files(&packs))
-            .map_err(|error| disk::io_error("cannot inspect", &to, &error))?;
-        sources.iter().try_for_each(|from| move_packs(from, &to))?;
+        install_unsynced(&inventory, id, &sources, &to)?;
         disk::sync_directory(&to)
     })
     .await
+}
+
+/// Like [`install`], for a caller that syncs the pack directory `to` itself. Blocks.
+pub(super) fn install_unsynced(
+    inventory: &Arc<Inventory>,
+    id: RepositoryId,
+    sources: &[PathBuf],
+    to: &Path,
+) -> Result<(), RpcError> {
+    let listings: Vec<_> =
+        sources.iter().map(|from| disk::list_names(from)).collect::<Result<_, _>>()?;
+    let packs = listings.iter().flat_map(|files| stems_with_extension(files, "pack")).collect();
+    let _change = inventory
+        .begin_change(id, changed_files(&packs))
+        .map_err(|error| disk::io_error("cannot inspect", to, &error))?;
+    sources.iter().zip(listings).try_for_each(|(from, files)| move_packs(from, files, to))
 }
 
 /// Deletes packs of a replica that are no longer read or needed, and records the change in the
@@ -75,8 +84,7 @@ fn changed_files(packs: &BTreeSet<String>) -> ChangedFiles {
     ChangedFiles::Listed(packs.iter().flat_map(files).map(PathBuf::from).collect())
 }
 
-fn move_packs(from: &Path, to: &Path) -> Result<(), RpcError> {
-    let mut files = disk::list_names(from)?;
+fn move_packs(from: &Path, mut files: Vec<String>, to: &Path) -> Result<(), RpcError> {
     // Git discovers packs by their indexes, so move those last.
     files.sort_by_key(|name| match name.rsplit_once('.') {
         Some((_, "pack")) => 0,
@@ -231,7 +239,7 @@ mod tests {
         let packs = BTreeSet::from([stem]);
         mark_replaced(&to, &packs).unwrap();
         assert_eq!(replaced(&to).unwrap(), packs);
-        move_packs(&from, &to).unwrap();
+        move_packs(&from, disk::list_names(&from).unwrap(), &to).unwrap();
         assert_eq!(replaced(&to).unwrap(), BTreeSet::new());
     }
 }

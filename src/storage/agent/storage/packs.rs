@@ -7,13 +7,15 @@
 use super::{derived, disk, pack_moves};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{Read as _, Seek as _, SeekFrom};
+use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use trued_git::io_error::read_error;
 use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::{ManifestFile, PackStats, RpcError, RpcErrorCode};
+use trued_pack::NewPack;
 
 /// Extensions of the files that belong to a pack and are transferred with it.
 const PACK_EXTENSIONS: &[&str] = &["pack", "idx", "rev", "bitmap", "mtimes"];
@@ -243,6 +245,23 @@ fn check_pack_against_index(
         ));
     }
     Ok(())
+}
+
+/// Creates a temporary directory with a pack and its index, read-only like those that git writes.
+/// Syncs only the files, because they must still be installed.
+pub(super) fn write_synced(directory: &Path, new: &NewPack) -> Result<(), RpcError> {
+    let create = |extension: &str, content: &[u8]| -> std::io::Result<File> {
+        let path = directory.join(format!("{}.{extension}", new.name));
+        let mut file = File::options().write(true).create_new(true).mode(0o444).open(path)?;
+        file.write_all(content)?;
+        Ok(file)
+    };
+    let write = || -> std::io::Result<()> {
+        crate::durable::private_directory().recursive(true).create(directory)?;
+        // Both are written first, so that one commit of the file system's journal covers them.
+        [create("pack", &new.pack)?, create("idx", &new.index)?].iter().try_for_each(File::sync_all)
+    };
+    write().map_err(|error| disk::io_error("cannot write a pack to", directory, &error))
 }
 
 /// What an index records about its pack.

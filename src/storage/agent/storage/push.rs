@@ -8,8 +8,10 @@
 
 mod commit;
 mod connectivity;
+mod fast_path;
 mod fsck;
 mod ingest;
+mod install;
 mod object_sizes;
 mod prepare;
 mod transaction;

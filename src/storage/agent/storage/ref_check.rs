@@ -1,28 +1,30 @@
-//! Checks a replica's refs before git lists them, and reports the version that they belong to.
+//! Checks a replica's refs before they are listed, and reports the version that they belong to.
 //!
 //! Git lists a broken ref as zeros and cannot notice a lost one, and in both cases it succeeds. The
 //! router therefore sends the authoritative checksum with each read. Pushes can move the replica
 //! beyond it at any time, so the agent also remembers the checksums of its last commit.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hashlink::LruCache;
 use parking_lot::Mutex;
+use trued_git::refs::RefView;
 use trued_model::checksum::Checksum;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::RefState;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 use super::{disk, identity, replica_dir};
-use crate::ref_cache::{RefSource, Reread};
+use crate::ref_cache::{RefCache, RefSource, Reread};
 use crate::store::ReplicaStore;
 
 /// Maximum number of remembered commits, at about 150 bytes each.
 const MAX_COMMITS: usize = 20_000;
 /// Maximum number of reads of the refs, if a push updates them each time.
 const MAX_TRIES: u32 = 3;
-/// Pause between those reads. Git needs less to update a few refs.
+/// Pause between those reads. A commit needs less to update a few refs.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// Maximum number of `packed-refs` files that checks parse at the same time.
 const PARSER_COUNT: usize = 16;
@@ -81,6 +83,21 @@ impl RefChecks {
         self.remove_if(id, |phase| phase == CommitPhase::Complete);
     }
 
+    /// Reads HEAD and every loose ref, and `packed-refs` if it has changed. Blocks.
+    pub(crate) fn read_refs(
+        &self,
+        cache: &RefCache,
+        source: &RefSource,
+    ) -> Result<Arc<RefView>, RpcError> {
+        // `load` would expire a valid entry, and make the next push read the loose refs too.
+        if let Some(view) = cache.peek(source) {
+            return view.refresh(&source.key);
+        }
+        let index = usize::try_from(source.id.0).unwrap_or(0) % PARSER_COUNT;
+        let _parser = self.parsers[index].lock();
+        cache.load(source, Reread::Always)
+    }
+
     fn remove_if(&self, id: RepositoryId, condition: impl Fn(CommitPhase) -> bool) {
         let mut commits = self.commits.lock();
         if commits.peek(&id).is_some_and(|commit| condition(commit.phase)) {
@@ -117,49 +134,56 @@ impl Drop for CommitProgress {
     }
 }
 
-/// Checks that the refs on disk are the `expected` ones or result from a later push. Otherwise
-/// flags the replica for verification.
+/// Returns the refs on disk, if they are the `expected` ones or result from a later push. Otherwise
+/// flags the replica for verification. Blocks.
 ///
 /// # Errors
-/// Returns `Corrupt` if the refs must not be listed. Also `NotFound`, `Busy` and `Failed`.
-pub(crate) async fn check(
+/// Returns `Corrupt` if the refs must not be listed. Also `Busy` and `Failed`.
+pub(crate) fn check(
     store: &ReplicaStore,
-    id: RepositoryId,
+    source: &RefSource,
     expected: RefState,
-) -> Result<(), RpcError> {
-    let source = replica_dir::open(store, id).await?.ref_source(store, id);
+) -> Result<Arc<RefView>, RpcError> {
+    let id = source.id;
     let mut tries = 1;
     let error = loop {
         let commit_at_start = store.ref_checks.last_commit(id);
-        let found = read_checksum(store, source.clone()).await;
+        let found = store.ref_checks.read_refs(&store.refs, source);
         let commit = store.ref_checks.last_commit(id);
 
         let later = commit.filter(|commit| commit.before.version >= expected.version);
-        let is_known = |found: &Checksum| {
-            *found == expected.checksum
-                || later.is_some_and(|push| *found == push.before.checksum || *found == push.after)
+        let is_known = |view: &Arc<RefView>| {
+            let found = view.checksum();
+            found == expected.checksum
+                || later.is_some_and(|push| found == push.before.checksum || found == push.after)
         };
         if found.as_ref().is_ok_and(is_known) {
-            return Ok(());
+            return found;
         }
 
         let overlaps_push = commit != commit_at_start
             || commit.is_some_and(|commit| commit.phase == CommitPhase::UpdatingRefs);
         match found {
             _ if overlaps_push && tries < MAX_TRIES => tries += 1,
-            // A mixture has no known checksum, and continuous pushes must not starve reads.
-            found if overlaps_push => return found.map(drop),
+            // A mixture has no known checksum, and continuous pushes must not starve reads. The
+            // cache has the refs from just before or after the latest push.
+            found if overlaps_push => {
+                return found.map(|mixture| store.refs.peek(source).unwrap_or(mixture));
+            }
             Err(error) => break error,
             // After a restart or a resync, the agent does not know the checksum of a later version.
-            Ok(_) if later.is_none() && read_version(store, id).await? > expected.version => {
-                return Ok(());
+            Ok(view)
+                if later.is_none()
+                    && read_version(&store.layout.identity(id))? > expected.version =>
+            {
+                return Ok(view);
             }
             Ok(_) => {
                 let reason = "the refs do not match the authoritative checksum";
                 break RpcError::new(RpcErrorCode::Corrupt, reason);
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        std::thread::sleep(RETRY_PAUSE);
     };
 
     if error.code == RpcErrorCode::Corrupt && !store.inventory.is_being_written(id) {
@@ -175,7 +199,8 @@ pub(crate) async fn committed_state(
     id: RepositoryId,
 ) -> Result<RefState, RpcError> {
     let source = replica_dir::open(store, id).await?.ref_source(store, id);
-    let version = read_version(store, id).await?;
+    let identity_path = store.layout.identity(id);
+    let version = disk::blocking(move || read_version(&identity_path)).await?;
     // The version is written after the refs, so those on disk may already belong to the next one.
     Ok(match store.ref_checks.last_commit(id) {
         Some(commit) if version == commit.before.version + 1 => {
@@ -186,28 +211,15 @@ pub(crate) async fn committed_state(
     })
 }
 
-async fn read_version(store: &ReplicaStore, id: RepositoryId) -> Result<i64, RpcError> {
-    let path = store.layout.identity(id);
-    let identity = disk::blocking(move || identity::try_read(&path)).await?;
+fn read_version(identity_path: &Path) -> Result<i64, RpcError> {
+    let identity = identity::try_read(identity_path)?;
     identity.map(|identity| identity.version).ok_or_else(|| {
         RpcError::new(RpcErrorCode::Corrupt, "the identity file is missing or corrupt")
     })
 }
 
-/// Reads HEAD and every loose ref, and `packed-refs` if it has changed.
 async fn read_checksum(store: &ReplicaStore, source: RefSource) -> Result<Checksum, RpcError> {
     let cache = Arc::clone(&store.refs);
     let checks = Arc::clone(&store.ref_checks);
-    disk::blocking(move || {
-        // `load` would expire a valid entry, and make the next push read the loose refs too.
-        let view = if let Some(view) = cache.peek(&source) {
-            view.refresh(&source.key)?
-        } else {
-            let index = usize::try_from(source.id.0).unwrap_or(0) % PARSER_COUNT;
-            let _parser = checks.parsers[index].lock();
-            cache.load(&source, Reread::Always)?
-        };
-        Ok(view.checksum())
-    })
-    .await
+    disk::blocking(move || Ok(checks.read_refs(&cache, &source)?.checksum())).await
 }

@@ -8,11 +8,11 @@ use std::fs;
 use std::io::Write as _;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::Path;
-use trued_git::connectivity::PeeledTags;
 use trued_git::refs::{RefEntry, RefSnapshot};
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_pack::connectivity::PeeledTags;
 
 /// Maximum commands per transaction, which limits how long git holds its locks.
 const MAX_TRANSACTION_SIZE: usize = 10_000;

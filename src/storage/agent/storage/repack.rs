@@ -394,9 +394,13 @@ impl<'a> Repacker<'a> {
     /// Syncs and installs the new packs.
     async fn install(&self) -> Result<(), RpcError> {
         let temp_dir = self.path().join(pack_moves::REPACK_TMP_DIR);
-        let written = temp_dir.clone();
+        disk::blocking(move || disk::sync_tree(&temp_dir)).await?;
+        self.install_synced().await
+    }
+
+    async fn install_synced(&self) -> Result<(), RpcError> {
+        let temp_dir = self.path().join(pack_moves::REPACK_TMP_DIR);
         let packs = temp_dir.join("pack");
-        disk::blocking(move || disk::sync_tree(&written)).await?;
         pack_moves::install(self.store, self.id, vec![packs]).await?;
         // Files that already existed stay behind. Installing them again without their `.mtimes`
         // file would discard the object timestamps.
@@ -515,14 +519,9 @@ fn files_without_mtimes(objects: &ObjectListing) -> Vec<String> {
 }
 
 fn remove_multi_pack_index(directory: &Path) -> Result<(), RpcError> {
-    for name in disk::list_names(directory)? {
-        if name.starts_with("multi-pack-index") {
-            let path = directory.join(name);
-            fs::remove_file(&path)
-                .map_err(|error| disk::io_error("cannot remove", &path, &error))?;
-        }
-    }
-    disk::sync_directory(directory)
+    let names = disk::list_names(directory)?;
+    let indexes = names.iter().filter(|name| name.starts_with("multi-pack-index"));
+    disk::remove_files(&indexes.map(|name| directory.join(name)).collect::<Vec<_>>())
 }
 
 fn format_summary(packs: usize, loose: i64, after: &ObjectListing, retained: usize) -> String {

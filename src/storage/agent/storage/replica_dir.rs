@@ -8,7 +8,7 @@ use crate::store::ReplicaStore;
 use std::path::PathBuf;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
-use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 
 /// A replica that is safe to pass to git.
 #[derive(Debug)]
@@ -18,6 +18,8 @@ pub(super) struct OpenReplica {
     pub(super) format: ObjectFormat,
     /// The last committed version, or 0 if the identity file is missing or corrupt.
     pub(super) version: i64,
+    /// `None` if the identity file is missing or corrupt.
+    pub(super) identity: Option<ReplicaIdentity>,
     /// Description of any fix applied while opening.
     pub(super) fix_applied: Option<String>,
 }
@@ -61,7 +63,7 @@ pub(super) fn open_blocking(
 
     let identity = identity::try_read(&layout.identity(id))?;
     let version = identity.as_ref().map_or(0, |identity| identity.version);
-    let format = if let Some(identity) = identity {
+    let format = if let Some(identity) = &identity {
         identity.object_format
     } else {
         // Guessing the format after a transient error would overwrite the only record of it.
@@ -72,5 +74,5 @@ pub(super) fn open_blocking(
         sanitize::parse_object_format(&String::from_utf8_lossy(&config))
     };
     let fix_applied = sanitize::restore_config(&path, format)?;
-    Ok(OpenReplica { path, format, version, fix_applied })
+    Ok(OpenReplica { path, format, version, identity, fix_applied })
 }

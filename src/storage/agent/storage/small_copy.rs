@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-use trued_git::connectivity::{self, IndexedPack, PeeledTags};
+use trued_git::hash_kind;
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
 use trued_model::attempt::SMALL_REPOSITORY;
@@ -26,6 +26,7 @@ use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::wire::route::{Empty, Invocation};
 use trued_model::wire::{CopyResponse, PackStats, ReplicateRequest, RpcError, RpcErrorCode, calls};
+use trued_pack::connectivity::{self, IndexedPack, PeeledTags};
 use trued_runtime::fair_share::FairSemaphore;
 
 use super::peer::{self, PeerClient};
@@ -316,10 +317,11 @@ fn verify(
         return Err("the replica has too many files or refs".into());
     }
 
+    let hash = hash_kind(format);
     let mut indexed_packs = Vec::new();
     for (&path, &content) in &files {
         let is_pack_file = path.starts_with("objects/pack/") && packs::is_object_path(path);
-        if !is_pack_file || !connectivity::has_valid_checksum(content, format) {
+        if !is_pack_file || !connectivity::has_valid_checksum(content, hash) {
             return Err(format!("cannot verify {path:?}").into());
         }
         if let Some((stem, extension @ ("pack" | "idx"))) = path.rsplit_once('.') {
@@ -332,7 +334,7 @@ fn verify(
             }
         }
     }
-    let peeled = connectivity::check(&indexed_packs, &refs.tips(), format, MAX_INFLATED)?;
+    let peeled = connectivity::check(&indexed_packs, &refs.tips(), hash, MAX_INFLATED.as_u64())?;
     Ok(VerifiedReplica { refs, peeled, files })
 }
 

@@ -137,6 +137,7 @@ impl StagingDir {
         identity: &ReplicaIdentity,
     ) -> Result<(), RpcError> {
         let publication = self.publication(store, identity);
+        store.pins.replica_replaced(identity.repository);
         self.remove_on_drop = true;
         // The thread owns the tree, so that a dropped caller cannot remove it during the rename.
         disk::blocking(move || {
@@ -155,6 +156,7 @@ impl StagingDir {
     ) -> Result<(), RpcError> {
         let id = identity.repository;
         let publication = self.publication(store, identity);
+        store.pins.replica_replaced(identity.repository);
         self.remove_on_drop = true;
         let (paths, publication) =
             disk::blocking(move || Ok((publication.prepare()?, publication))).await?;

@@ -1,6 +1,7 @@
 //! Storage tests with real repositories, git processes and small HTTP servers.
 
 mod corruption;
+mod fast_path;
 mod fidelity;
 mod large_repositories;
 mod maintenance;

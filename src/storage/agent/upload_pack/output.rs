@@ -40,6 +40,8 @@ pub(super) struct OutputScanner {
     in_message: bool,
     /// The end of the messages. Git relays the errors of its children only here.
     messages: Vec<u8>,
+    /// Whether `messages` report a failed allocation. Asked once per block of a pack.
+    failed_allocation: bool,
     /// Bytes scanned since the start of git's error packet.
     since_error: usize,
 }
@@ -53,9 +55,11 @@ impl OutputScanner {
         while self.phase != Phase::RawPack {
             let skipped = self.skip.min(block.len());
             self.skip -= skipped;
-            if self.in_message {
+            if self.in_message && self.prefix.is_empty() {
                 self.messages.extend_from_slice(&block[..skipped]);
                 self.messages.drain(..self.messages.len().saturating_sub(MAX_MESSAGES));
+                self.failed_allocation =
+                    trued_git::reports_failed_allocation(&String::from_utf8_lossy(&self.messages));
             }
 
             let Some((byte, rest)) = block[skipped..].split_first() else { return };
@@ -102,7 +106,7 @@ impl OutputScanner {
 
     /// Returns whether a child of git has reported that it could not allocate memory.
     pub(super) fn reports_failed_allocation(&self) -> bool {
-        trued_git::reports_failed_allocation(&String::from_utf8_lossy(&self.messages))
+        self.failed_allocation
     }
 
     /// Removes git's error packet from `unsent`, the end of the scanned output, so that another

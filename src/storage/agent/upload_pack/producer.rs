@@ -1,8 +1,10 @@
 //! Runs git for one read: feeds it the request, waits for admission, and writes its output to a
-//! spool, from which one or more responses are served.
+//! spool, from which one or more responses are served. Most listings need no git; see [`direct`].
+
+mod direct;
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,11 +21,12 @@ use trued_model::ByteSize;
 use trued_model::humanize::error_chain;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::{AdmissionMode, Operation};
-use trued_model::wire::RpcErrorCode;
 use trued_model::wire::push::LIMIT_EXCEEDED;
-use trued_model::wire::read::{FailureKind, GitFailure};
+use trued_model::wire::read::{FailureKind, Frame, GitFailure};
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 use super::body::RequestBody;
+use super::command::build_command;
 use super::gate::{self, Gate};
 use super::output::OutputScanner;
 use super::request::RequestSummary;
@@ -34,7 +37,8 @@ use crate::admission::{Decision, Ticket};
 use crate::fetch_cache::SpoolWriter;
 use crate::operation_log::PendingOperation;
 use crate::pins::PackPin;
-use crate::storage::ref_check;
+use crate::ref_cache::RefSource;
+use crate::storage::{disk, ref_check};
 
 /// How long a peer or a hook may accept no data.
 const DIRECT_SEND_TIMEOUT: Duration = Duration::from_secs(8);
@@ -44,7 +48,10 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_mins(10);
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum bytes of output of that check, which prints at most one object ID.
 const MAX_VALIDATION_OUTPUT: usize = 1024;
-const BLOCK_SIZE: usize = 64 * 1024;
+const BLOCK_SIZE: usize = Frame::FULL_PAYLOAD;
+/// How long output may wait for more to fill its block, once the pack has started. Git writes a
+/// pack in small pieces, and relaying a block costs about the same whatever its size.
+const FILL_TIME: Duration = Duration::from_millis(10);
 /// Bytes of output buffered while the request is still arriving: about 18,000 acknowledgements.
 const MAX_EARLY_OUTPUT: usize = 1024 * 1024;
 /// Interval between samples of git's CPU time and memory.
@@ -59,11 +66,11 @@ const MESSAGE_EVERY: u32 = 5;
 /// Length of the `ACK` and flush that `upload-archive` writes before it reads the request.
 const ARCHIVE_PREAMBLE: u64 = 12;
 
-/// One git process and everything that it holds.
+/// The work on one response and everything that it holds.
 pub(super) struct Producer {
     pub(super) server: Arc<ReadServer>,
     pub(super) id: RepositoryId,
-    pub(super) path: PathBuf,
+    pub(super) source: RefSource,
     pub(super) options: ReadOptions,
     pub(super) summary: RequestSummary,
     pub(super) exchange: Exchange,
@@ -89,6 +96,23 @@ pub(super) struct Progress {
 }
 
 impl Producer {
+    /// Starts git, with a gate if admission control can delay it.
+    pub(super) fn start_git(&self) -> Result<(RunningGit, Option<Gate>), GitFailure> {
+        let cannot_start = |error: &dyn std::error::Error| interrupted(error_chain(error));
+        let path = &self.source.repository;
+        let command = build_command(&self.server.store, path, &self.options, self.exchange);
+        let is_gated = self.ticket.is_some()
+            && self.server.admission.mode() != AdmissionMode::Off
+            && !matches!(self.summary.operation, Operation::List | Operation::Archive);
+        let (command, gate) = if is_gated {
+            let (command, gate) = Gate::install(command).map_err(|error| cannot_start(&error))?;
+            (command, Some(gate))
+        } else {
+            (command, None)
+        };
+        Ok((command.spawn().map_err(|error| cannot_start(&error))?, gate))
+    }
+
     /// Runs until git exits, the last reader leaves or the agent stops.
     pub(super) async fn run(
         mut self,
@@ -106,8 +130,10 @@ impl Producer {
             () = shutdown.cancelled() => None,
         };
 
-        // This is the last sample if git does not exit by itself.
-        self.sample(&git);
+        if !matches!(forwarded, Some(Ok(()))) {
+            // Git is about to be terminated, so it will not report its usage.
+            self.sample(&git);
+        }
         let result = match forwarded {
             Some(Ok(())) => self.wait_for_exit(git, request.as_deref()).await,
             Some(Err(failure)) => {
@@ -116,9 +142,13 @@ impl Producer {
             }
             None => return,
         };
-        self.permit = None;
         drop(pin);
+        self.finish(result).await;
+    }
 
+    /// Ends the response.
+    async fn finish(mut self, result: Result<(), GitFailure>) {
+        self.permit = None;
         if let Some(ticket) = self.ticket.take().filter(|_| result.is_ok()) {
             ticket.complete();
         }
@@ -156,7 +186,7 @@ impl Producer {
             return Err(failure);
         }
 
-        let mut block = Vec::new();
+        let mut block = Vec::with_capacity(BLOCK_SIZE);
         if self.summary.operation == Operation::Archive {
             // `upload-archive` has no hook, but it opens the side band before it reads its input.
             self.admit(git, &mut stdout, ARCHIVE_PREAMBLE, &mut block).await?;
@@ -168,9 +198,13 @@ impl Producer {
         samples.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stdout_open = true;
         let mut last_output = Instant::now();
+        let mut fill_timer = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
 
         while stdout_open || !feeding.is_terminated() {
-            block.reserve(BLOCK_SIZE);
+            if block.len() == block.capacity() {
+                block.reserve(BLOCK_SIZE);
+            }
+            let mut is_overdue = false;
             tokio::select! {
                 fed = &mut feeding, if !feeding.is_terminated() => {
                     let kind = FailureKind::BadBody;
@@ -189,6 +223,9 @@ impl Producer {
                         last_output = Instant::now();
                     }
                 }
+                () = &mut fill_timer, if feeding.is_terminated() && !block.is_empty() => {
+                    is_overdue = true;
+                }
                 _ = samples.tick() => {
                     self.sample(git);
                     if stdout_open && last_output.elapsed() > OUTPUT_TIMEOUT {
@@ -197,11 +234,14 @@ impl Producer {
                 }
             }
 
+            let is_filling = stdout_open && self.progress.output.has_data() && !is_overdue;
+            let is_ready = block.len() >= if is_filling { BLOCK_SIZE } else { 1 };
             // Clients send the whole request before reading, but protocols 0 and 1 acknowledge each
             // `have` at once.
-            if block.len() >= MAX_EARLY_OUTPUT || (feeding.is_terminated() && !block.is_empty()) {
+            if block.len() >= MAX_EARLY_OUTPUT || (feeding.is_terminated() && is_ready) {
                 self.emit(git, &mut block).await?;
                 last_output = Instant::now();
+                fill_timer.as_mut().reset(last_output + FILL_TIME);
             }
         }
         Ok(())
@@ -211,15 +251,28 @@ impl Producer {
     async fn check_refs(&self) -> Result<(), GitFailure> {
         let expected = self.options.expected_refs.filter(|_| self.summary.reads_refs());
         let Some(expected) = expected else { return Ok(()) };
-        // The error can name hidden refs, so it is only logged.
-        ref_check::check(&self.server.store, self.id, expected).await.map_err(|error| {
-            if error.code == RpcErrorCode::Corrupt {
-                let reason = "the replica's refs are damaged".to_owned();
-                return GitFailure { kind: FailureKind::WrongRefs, reason };
-            }
-            tracing::warn!(repository.id = self.id.0, %error, "cannot check refs");
-            interrupted("cannot check the replica's refs; try again")
-        })
+        let store = Arc::clone(&self.server.store);
+        let source = self.source.clone();
+        let checked = disk::blocking(move || ref_check::check(&store, &source, expected).map(drop));
+        checked.await.map_err(|error| self.ref_check_failure(&error))
+    }
+
+    /// The error can name hidden refs, so it is only logged.
+    fn ref_check_failure(&self, error: &RpcError) -> GitFailure {
+        if error.code == RpcErrorCode::Corrupt {
+            let reason = "the replica's refs are damaged".to_owned();
+            return GitFailure { kind: FailureKind::WrongRefs, reason };
+        }
+        tracing::warn!(repository.id = self.id.0, %error, "cannot check refs");
+        interrupted("cannot check the replica's refs; try again")
+    }
+
+    /// Returns how long the caller may accept no data.
+    const fn send_timeout(&self) -> Duration {
+        match self.options.caller {
+            ReadCaller::Router | ReadCaller::Worker => ROUTER_SEND_TIMEOUT,
+            ReadCaller::Peer | ReadCaller::Direct => DIRECT_SEND_TIMEOUT,
+        }
     }
 
     /// Moves `block` to the spool and waits until there is room for more.
@@ -239,14 +292,16 @@ impl Producer {
             return Ok(());
         }
         self.spool.append(std::mem::take(withheld).into()).await;
-        // Copy, because a cached block must not keep the unused capacity.
-        self.spool.append(Bytes::copy_from_slice(block)).await;
-        block.clear();
-
-        let timeout = match self.options.caller {
-            ReadCaller::Router | ReadCaller::Worker => ROUTER_SEND_TIMEOUT,
-            ReadCaller::Peer | ReadCaller::Direct => DIRECT_SEND_TIMEOUT,
+        let output = if block.len() == block.capacity() {
+            std::mem::replace(block, Vec::with_capacity(BLOCK_SIZE)).into()
+        } else {
+            // Copy, because a cached block must not keep the unused capacity.
+            Bytes::copy_from_slice(block)
         };
+        block.clear();
+        self.spool.append(output).await;
+
+        let timeout = self.send_timeout();
         let started = Instant::now();
         let grace = SLOT_GRACE.saturating_sub(self.progress.blocked);
         let mut room = std::pin::pin!(self.spool.wait_for_room(timeout));
@@ -425,7 +480,7 @@ impl Producer {
         let git = &self.server.store.client_git;
         let cancel = self.server.tasks.token();
         if let Some(request) = request
-            && is_invalid(git, &self.path, request, &cancel).await
+            && is_invalid(git, &self.source.repository, request, &cancel).await
         {
             return FailureKind::InvalidRequest;
         }

@@ -1,7 +1,7 @@
 //! Parses an `upload-pack` request, to classify it and to recognize identical requests.
 //!
-//! Git receives the original bytes and alone decides what is valid. A request that this
-//! parser does not fully understand is served without the cache.
+//! Git receives the original bytes and alone rejects a request. A request that this parser does not
+//! fully understand is served without the cache.
 
 use std::collections::BTreeSet;
 

@@ -89,7 +89,7 @@ pub(super) fn framed_body(frames: impl Stream<Item = Frame> + Send + 'static) ->
         let size = if let Frame::Data(data) = &frame { data.len() } else { 0 };
         Some((frame, (frames, sent.saturating_add(size))))
     });
-    frames.flat_map(|frame| stream::iter(frame.encode().map(Ok))).boxed()
+    frames.map(|frame| Ok(frame.encode())).boxed()
 }
 
 /// Builds a body that ends cleanly only if git succeeded or the output ends with a rejection. An

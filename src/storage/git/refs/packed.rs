@@ -1,5 +1,6 @@
 //! Reads `packed-refs`, either whole or by binary search.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read as _, Seek as _, SeekFrom};
 use std::path::{Path, PathBuf};
@@ -7,7 +8,7 @@ use std::path::{Path, PathBuf};
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat;
 use trued_model::refname;
-use trued_model::wire::RpcError;
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 use super::{FileStamp, RefEntry, corrupt_error, parse_oid, unreadable_error};
 
@@ -19,6 +20,13 @@ const BLOCK_SIZE: u16 = 4096;
 const MAX_QUOTED_LEN: usize = 120;
 
 type Entries<'a> = Box<dyn Iterator<Item = Result<RefEntry, RpcError>> + 'a>;
+
+/// An entry with the peeled value that follows it.
+pub(super) struct PackedRecord {
+    pub(super) name: Vec<u8>,
+    pub(super) id: String,
+    pub(super) peeled: Option<String>,
+}
 
 /// An open `packed-refs`. Git only replaces the file, so its contents stay the same.
 pub(super) struct PackedRefs {
@@ -69,10 +77,7 @@ impl PackedRefs {
     /// Prepares for about `lookups` searches. Loads the file if that is faster, or if it is not
     /// sorted.
     pub(super) fn prepare_lookups(&mut self, lookups: usize) -> Result<(), RpcError> {
-        let mut header = Vec::new();
-        if let Some(mut reader) = self.reader_at(0)? {
-            reader.read_until(b'\n', &mut header).map_err(|error| self.unreadable(&error))?;
-        }
+        let header = self.first_line()?;
         let blocks = self.len / u64::from(BLOCK_SIZE);
         if !has_sorted_header(&header) || lookups as u64 > blocks {
             self.loaded = Some(self.read_all()?);
@@ -95,17 +100,65 @@ impl PackedRefs {
             return Ok(Box::new(entries[first..].iter().cloned().map(Ok)));
         }
 
+        let entries = self.entries_after(self.offset_before(start)?)?;
+        Ok(Box::new(entries.skip_while(move |entry| entry.as_ref().is_ok_and(is_before))))
+    }
+
+    /// Returns whether every tag is followed by its peeled value.
+    ///
+    /// # Errors
+    /// Fails unless the file is empty or starts with git's header for sorted entries.
+    pub(super) fn is_fully_peeled(&self) -> Result<bool, RpcError> {
+        let header = self.first_line()?;
+        let traits = header.strip_prefix(b"# pack-refs with: ").unwrap_or_default();
+        let has = |name: &[u8]| traits.split(|byte| b" \n".contains(byte)).any(|word| word == name);
+        if !header.is_empty() && !has(b"sorted") {
+            return Err(RpcError::new(RpcErrorCode::Failed, "packed-refs is not marked as sorted"));
+        }
+        Ok(has(b"fully-peeled"))
+    }
+
+    /// Like [`Self::starting_at`], with peeled values. Call [`Self::is_fully_peeled`] first.
+    pub(super) fn records_from<'a>(
+        &'a mut self,
+        start: &'a [u8],
+    ) -> Result<impl Iterator<Item = Result<PackedRecord, RpcError>> + 'a, RpcError> {
+        let packed: &'a Self = self;
+        let reader = packed.reader_at(packed.offset_before(start)?)?;
+        let is_peeled =
+            |line: &io::Result<Vec<u8>>| line.as_ref().is_ok_and(|line| line.starts_with(b"^"));
+        let lines = reader.into_iter().flat_map(|reader| reader.split(b'\n'));
+        let mut lines = lines.skip(1).skip_while(is_peeled).peekable();
+        let records = std::iter::from_fn(move || {
+            let line = lines.next()?.map_err(|error| packed.unreadable(&error));
+            let peeled = lines.next_if(is_peeled).and_then(Result::ok);
+            Some(line.and_then(|line| parse_record(&line, peeled.as_deref(), packed.format)))
+        });
+        Ok(records.skip_while(move |record| {
+            record.as_ref().is_ok_and(|record| record.name.as_slice() < start)
+        }))
+    }
+
+    fn first_line(&self) -> Result<Vec<u8>, RpcError> {
+        let mut line = Vec::new();
+        if let Some(mut reader) = self.reader_at(0)? {
+            reader.read_until(b'\n', &mut line).map_err(|error| self.unreadable(&error))?;
+        }
+        Ok(line)
+    }
+
+    /// Returns an offset in a line shortly before the first name that is `start` or greater.
+    fn offset_before(&self, start: &[u8]) -> Result<u64, RpcError> {
         let mut low = 0;
         let mut high = self.len;
         while high - low > u64::from(BLOCK_SIZE) {
             let middle = low.midpoint(high);
             match self.entries_after(middle)?.next().transpose()? {
-                Some(entry) if is_before(&entry) => low = middle,
+                Some((name, _)) if name.as_slice() < start => low = middle,
                 _ => high = middle,
             }
         }
-        let entries = self.entries_after(low)?;
-        Ok(Box::new(entries.skip_while(move |entry| entry.as_ref().is_ok_and(is_before))))
+        Ok(low)
     }
 
     /// Returns the entries after the line that contains `offset`. The first line is the header.
@@ -130,6 +183,25 @@ impl PackedRefs {
     fn unreadable(&self, error: &io::Error) -> RpcError {
         unreadable_error(&self.path, error)
     }
+}
+
+/// Returns whether `packed-refs` contains any of these names. Blocks.
+pub fn is_any_packed(
+    repository: &Path,
+    format: ObjectFormat,
+    names: &BTreeSet<Vec<u8>>,
+) -> Result<bool, RpcError> {
+    if names.is_empty() {
+        return Ok(false);
+    }
+    let mut packed = PackedRefs::open(repository, format)?;
+    packed.prepare_lookups(names.len())?;
+    for name in names {
+        if packed.get(name)?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 fn corrupt_file(reason: &str) -> RpcError {
@@ -168,12 +240,29 @@ fn has_sorted_header(packed: &[u8]) -> bool {
         && first.split(|byte| b": ".contains(byte)).any(|word| word == b"sorted")
 }
 
+/// Parses an entry, and the line after it if that starts with `^`.
+fn parse_record(
+    line: &[u8],
+    peeled: Option<&[u8]>,
+    format: ObjectFormat,
+) -> Result<PackedRecord, RpcError> {
+    let (name, id) = parse_name_and_id(line, format).map_err(|error| corrupt_file(&error))?;
+    let peeled = peeled.map(|line| {
+        parse_oid(&line[1..], format).ok_or_else(|| corrupt_file("a peeled value is invalid"))
+    });
+    Ok(PackedRecord { name, id, peeled: peeled.transpose()? })
+}
+
 fn parse_packed_line(line: &[u8], format: ObjectFormat) -> Result<RefEntry, String> {
+    parse_name_and_id(line, format).map(|(name, id)| (name, RefTarget::Object(id)))
+}
+
+fn parse_name_and_id(line: &[u8], format: ObjectFormat) -> Result<(Vec<u8>, String), String> {
     let invalid =
         || format!("invalid line \"{}\"", line[..line.len().min(MAX_QUOTED_LEN)].escape_ascii());
     let (oid, name) = line.split_at_checked(format.hex_len()).ok_or_else(invalid)?;
     let name =
         name.strip_prefix(b" ").filter(|name| refname::is_valid_ref(name)).ok_or_else(invalid)?;
     let oid = parse_oid(oid, format).ok_or_else(invalid)?;
-    Ok((name.to_vec(), RefTarget::Object(oid)))
+    Ok((name.to_vec(), oid))
 }

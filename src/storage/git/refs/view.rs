@@ -4,6 +4,8 @@
 //! as that file is unchanged. Whatever it returns therefore matches its checksum, even after the
 //! loose refs on disk have changed.
 
+pub(super) mod listing;
+
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs::{self, Metadata};
@@ -100,6 +102,16 @@ impl RefView {
     /// Returns the number of refs held in memory.
     pub fn loose_count(&self) -> usize {
         self.loose.len()
+    }
+
+    /// Returns the objects that loose branches point to. These are the recently updated branches.
+    pub fn loose_branch_tips(&self) -> impl Iterator<Item = &str> {
+        // `0` is the byte after `/`.
+        let branches = self.loose.range(b"refs/heads/".to_vec()..b"refs/heads0".to_vec());
+        branches.filter_map(|(_, target)| match target {
+            RefTarget::Object(oid) => Some(oid.as_str()),
+            RefTarget::Symbolic(_) => None,
+        })
     }
 
     /// Returns whether `packed-refs` is unchanged, so that [`Self::refresh`] need not read it.

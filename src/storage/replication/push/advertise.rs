@@ -88,7 +88,10 @@ async fn build_advertisement(
         let listed = listed.map_err(|error| PushError::Unavailable(error.to_string()))?;
         if let Some(advertised) = listed {
             // Git reports "Everything up-to-date" from this alone, which acknowledges the refs.
-            route_leases::wait_for_outdated(&coordinator.database, repository).await;
+            // A snapshot without leases rules out outdated routes only for its own version.
+            if snapshot.has_route_leases || advertised.version != snapshot.repository.version {
+                route_leases::wait_for_outdated(&coordinator.database, repository).await;
+            }
             let format = snapshot.repository.object_format;
             let hidden_refs = &coordinator.settings.hidden_refs;
             return Ok(encode_advertisement(&advertised.listing, format, version, hidden_refs));

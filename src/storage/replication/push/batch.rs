@@ -18,8 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use trued_db::pushes::{
-    self, BlockingPush, OpenOutcome, OpenPush, OpenPushRequest, PushBlockers, PushEntry, WriteLock,
-    turn,
+    self, BlockingPush, OpenOutcome, OpenPush, OpenPushRequest, PushEntry, WriteLock, turn,
 };
 use trued_db::{DatabaseError, repositories};
 use trued_model::Millis;
@@ -115,11 +114,16 @@ struct Member {
 /// Runs one batch. Every push taken from the queue gets a reply or is put back. Returns whether
 /// any push had something to commit.
 pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -> bool {
-    let blockers = wait_for_turn(coordinator, queue.id).await;
+    let snapshot = wait_for_turn(coordinator, queue.id).await;
     let waiters = queue.take();
-    let inputs = match &blockers {
-        Ok(_) => read_inputs(coordinator, queue.id, &waiters).await,
-        Err(step) => Err(step.clone()),
+    let snapshot = match snapshot {
+        // A snapshot must be newer than the pushes, and only the first was surely queued before it.
+        Ok(_) if waiters.len() > 1 => read_snapshot(coordinator, queue.id).await,
+        result => result,
+    };
+    let inputs = match snapshot {
+        Ok(snapshot) => read_inputs(coordinator, snapshot, &waiters).await,
+        Err(step) => Err(step),
     };
     let (snapshot, current) = match inputs {
         Ok(inputs) => inputs,
@@ -159,22 +163,31 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
     let has_members = !members.is_empty();
     if has_members {
         open_and_commit(coordinator, queue, &current, &batch, members).await;
-    } else if blockers.is_ok_and(|blockers| blockers.next_router.is_some()) {
+    } else if snapshot.blockers.next_router.is_some() {
         // On failure, the reservation expires.
         let _ = turn::release(&coordinator.database, queue.id, &coordinator.router).await;
     }
     has_members
 }
 
-/// Waits briefly until no push is open and no other router is next.
+async fn read_snapshot(
+    coordinator: &PushCoordinator,
+    id: RepositoryId,
+) -> Result<Arc<PushSnapshot>, QueueStep> {
+    PushSnapshot::read(coordinator, id).await?.map(Arc::new).ok_or_else(QueueStep::removed)
+}
+
+/// Waits briefly until no push is open and no other router is next. Returns the snapshot that shows
+/// this.
 async fn wait_for_turn(
     coordinator: &PushCoordinator,
     id: RepositoryId,
-) -> Result<PushBlockers, QueueStep> {
+) -> Result<Arc<PushSnapshot>, QueueStep> {
     let db = &coordinator.database;
     let until = Instant::now() + TURN_TIMEOUT;
     loop {
-        let blockers = pushes::blockers(db, id).await?;
+        let snapshot = read_snapshot(coordinator, id).await?;
+        let blockers = &snapshot.blockers;
         if let Some(lock) = &blockers.lock {
             return Err(QueueStep::locked(lock));
         }
@@ -191,7 +204,7 @@ async fn wait_for_turn(
             }
             (None, _) if blockers.paused => return Err(QueueStep::Paused),
             (None, Some(next)) if *next != coordinator.router => QueueStep::behind_other_pushes(),
-            (None, _) => return Ok(blockers),
+            (None, _) => return Ok(snapshot),
         };
         if Instant::now() >= until {
             return Err(step);
@@ -200,20 +213,25 @@ async fn wait_for_turn(
     }
 }
 
-/// Reads the repository's replicas, and the refs that the pushes depend on.
+/// Reads the refs that the pushes depend on.
 async fn read_inputs(
     coordinator: &PushCoordinator,
-    id: RepositoryId,
+    snapshot: Arc<PushSnapshot>,
     waiters: &[Waiter],
 ) -> Result<(Arc<PushSnapshot>, AuthoritativeRefs), QueueStep> {
+    if let [waiter] = waiters
+        && let Some(current) = snapshot.known_refs(&waiter.push)
+    {
+        return Ok((snapshot, current));
+    }
+
     let client = waiters.first().ok_or_else(QueueStep::behind_other_pushes)?.push.staged.client();
-    let snapshot = PushSnapshot::read(coordinator, id).await?.ok_or_else(QueueStep::removed)?;
     let selection =
         RefSelection::for_commands(waiters.iter().flat_map(|waiter| &waiter.push.request.commands));
     // The list may be far larger than the commands, because it includes conflicting refs.
     let account = coordinator.memory.account(client);
     match snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await {
-        Ok(Some(current)) => Ok((Arc::new(snapshot), current)),
+        Ok(Some(current)) => Ok((snapshot, current)),
         Ok(None) => Err(QueueStep::WaitFor("a replica with the authoritative refs".to_owned())),
         Err(_) if waiters.len() > 1 => Err(QueueStep::RetryAlone),
         Err(error) => Err(QueueStep::Done(QueueOutcome::Unavailable(error.to_string()))),

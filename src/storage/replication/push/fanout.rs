@@ -4,12 +4,13 @@
 //! without it. Its request is aborted, so its agent never mistakes a partial pack for a complete
 //! one. Only a few chunks are buffered per replica.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::io;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_model::ByteSize;
 use trued_model::id::FileserverId;
@@ -20,6 +21,16 @@ use trued_runtime::body::{ByteStream, drain_up_to};
 const CHUNK_SIZE: usize = 64 * 1024;
 /// Chunks buffered per replica.
 const BUFFERED_CHUNKS: usize = 8;
+/// Maximum size of a pack that travels inside the request that begins a push.
+const MAX_INLINE_PACK: ByteSize = ByteSize::kib(64);
+/// How long to wait for the end of a pack that may be that small.
+const READ_AHEAD_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Returns the bytes that the requests with an inline pack need: for each replica, the pack in
+/// base64 and its TLS records.
+pub(super) const fn memory_for_inline(pack_size: usize, replicas: usize) -> usize {
+    (1 + 3 * replicas) * pack_size
+}
 
 /// Returns the bytes that a fan-out buffers. Replicas share the chunks, including those that wait
 /// in the HTTP client, but each connection has its own TLS buffers.
@@ -74,6 +85,32 @@ pub(super) fn replica_sink(id: FileserverId) -> (ReplicaSink, ByteStream) {
 /// Returns the error that tells a reader that the pack is incomplete.
 fn aborted_error() -> io::Error {
     io::Error::new(io::ErrorKind::ConnectionAborted, "upload aborted")
+}
+
+/// Returns the whole pack, if it is small and arrives promptly, and the unread stream. Otherwise
+/// the stream is unchanged, so [`fan_out`] finds an error, an excess over `max_size` or no data.
+pub(super) async fn read_ahead(
+    mut body: ByteStream,
+    max_size: ByteSize,
+) -> (Option<Bytes>, ByteStream) {
+    let limit = max_size.nonzero().map_or(MAX_INLINE_PACK, |size| size.min(MAX_INLINE_PACK));
+    let deadline = Instant::now() + READ_AHEAD_TIMEOUT;
+    let mut start = BytesMut::new();
+    let next = loop {
+        match tokio::time::timeout_at(deadline, body.next()).await {
+            Ok(Some(Ok(chunk))) if ByteSize::from_usize(start.len() + chunk.len()) <= limit => {
+                start.extend_from_slice(&chunk);
+            }
+            Ok(None) => {
+                let pack = (!start.is_empty()).then(|| start.freeze());
+                return (pack, futures::stream::empty().boxed());
+            }
+            Ok(next) => break next,
+            Err(_) => break None,
+        }
+    };
+    let read = std::iter::once(Ok(start.freeze())).chain(next);
+    (None, futures::stream::iter(read).chain(body).boxed())
 }
 
 /// Copies a stream to all sinks and returns its size. The sinks are closed on success and
@@ -175,6 +212,32 @@ mod tests {
 
     fn chunk(size: usize) -> Bytes {
         Bytes::from(vec![7; size])
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reads_ahead_only_a_small_and_complete_pack() {
+        let pieces = |sizes: &[usize]| body(sizes.iter().map(|size| Ok(chunk(*size))).collect());
+        let late = futures::stream::once(async {
+            tokio::time::sleep(2 * READ_AHEAD_TIMEOUT).await;
+            Ok(chunk(1))
+        });
+        for (stream, max_size, whole_size, unread_size) in [
+            (pieces(&[65_535, 1]), 0, Some(65_536), 0),
+            (pieces(&[65_535, 2, 3]), 0, None, 65_540),
+            (pieces(&[10, 10]), 15, None, 20),
+            (pieces(&[]), 0, None, 0),
+            (pieces(&[10]).chain(late).boxed(), 0, None, 11),
+        ] {
+            let (whole, unread) = read_ahead(stream, ByteSize::new(max_size)).await;
+            assert_eq!(whole, whole_size.map(chunk));
+            let unread: Vec<Bytes> = unread.map(Result::unwrap).collect().await;
+            assert_eq!(unread.concat().len(), unread_size);
+        }
+
+        let broken = body(vec![Ok(chunk(10)), Err(io::Error::other("gone"))]);
+        let (whole, unread) = read_ahead(broken, ByteSize::ZERO).await;
+        assert_eq!(whole, None);
+        assert!(unread.collect::<Vec<_>>().await[1].is_err());
     }
 
     #[tokio::test]

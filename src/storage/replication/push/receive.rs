@@ -11,17 +11,16 @@ use super::upload::{PackChecks, PackUpload};
 use super::{
     DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, batch, policy,
 };
-use futures::StreamExt as _;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
-use trued_db::{mirrors, pushes};
+use trued_db::mirrors;
 use trued_git::pktline::{FLUSH, PacketError, PktLineReader};
 use trued_model::ByteSize;
 use trued_model::client::Client;
-use trued_model::push::quorum;
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_runtime::body::{ByteStream, drain, drain_up_to};
 use trued_runtime::memory::{Reservation, hold};
@@ -221,7 +220,15 @@ async fn push(
         return Ok(reject_by_policy(coordinator, rest, &request, &rejected, started).await);
     }
 
-    let (sinks, upload) = match begin_upload(coordinator, snapshot, client, &permitted).await {
+    // The parser's memory covers what is read ahead.
+    let (whole_pack, rest) = if request.has_pack() {
+        fanout::read_ahead(rest, coordinator.settings.max_pack_size).await
+    } else {
+        (Some(Bytes::new()), rest)
+    };
+    let whole_size = whole_pack.as_ref().map(|pack| ByteSize::from_usize(pack.len()));
+    let begun = begin_upload(coordinator, snapshot, client, &permitted, whole_pack).await;
+    let (sinks, upload) = match begun {
         Ok(begun) => begun,
         Err(refusal) => {
             return Ok(drain_and_reject(coordinator, rest, &request, refusal, started).await);
@@ -229,15 +236,20 @@ async fn push(
     };
     drop(permitted);
 
-    let _buffers = match coordinator.memory.reserve(client, fanout::memory_for(sinks.len())) {
-        Ok(buffers) => buffers,
-        Err(error) => {
-            upload.abort(coordinator);
-            let refusal = Refusal::overloaded(error.to_string());
-            return Ok(drain_and_reject(coordinator, rest, &request, refusal, started).await);
-        }
+    let forwarded = if let Some(size) = whole_size {
+        Ok(size)
+    } else {
+        let _buffers = match coordinator.memory.reserve(client, fanout::memory_for(sinks.len())) {
+            Ok(buffers) => buffers,
+            Err(error) => {
+                upload.abort(coordinator);
+                let refusal = Refusal::overloaded(error.to_string());
+                return Ok(drain_and_reject(coordinator, rest, &request, refusal, started).await);
+            }
+        };
+        forward_pack(coordinator, rest, sinks, upload.needed).await
     };
-    let pack_size = match forward_pack(coordinator, &request, rest, sinks, upload.needed).await {
+    let pack_size = match forwarded {
         Ok(size) => size,
         Err(failure) => {
             upload.abort(coordinator);
@@ -277,7 +289,7 @@ async fn apply_policy(
     client: &Client,
     request: &ReceivePackRequest,
 ) -> Result<BTreeMap<RefName, String>, Refusal> {
-    check_writable(coordinator, snapshot, Pusher::Client).await?;
+    check_writable(coordinator, snapshot, Pusher::Client)?;
     let mut rejected = policy::reject_by_name(&request.commands, &coordinator.settings);
     if let Some(hook) = &coordinator.pre_receive_hook
         && !hook.needs_objects
@@ -288,19 +300,17 @@ async fn apply_policy(
     Ok(rejected)
 }
 
-/// Copies the client's pack, if it has one, to the replicas. Returns its size.
+/// Copies the client's pack to the replicas. Returns its size.
 async fn forward_pack(
     coordinator: &PushCoordinator,
-    request: &ReceivePackRequest,
-    rest: ByteStream,
+    pack: ByteStream,
     sinks: Vec<ReplicaSink>,
     needed: usize,
 ) -> Result<ByteSize, PackFailure> {
     let settings = &coordinator.settings;
-    let pack = if request.has_pack() { rest } else { futures::stream::empty().boxed() };
     match fan_out(pack, sinks, needed, settings.stall_timeout, settings.max_pack_size).await {
         // Git sends an empty pack rather than none, so zero bytes is an error.
-        Ok(ByteSize::ZERO) if request.has_pack() => {
+        Ok(ByteSize::ZERO) => {
             Err(PackFailure::Invalid("eof before pack header was fully read".to_owned()))
         }
         Ok(size) => Ok(size),
@@ -317,25 +327,31 @@ async fn begin_upload(
     snapshot: &PushSnapshot,
     client: &Client,
     commands: &[RefCommand],
+    whole_pack: Option<Bytes>,
 ) -> Result<(Vec<ReplicaSink>, PackUpload), Refusal> {
+    let inline_size = whole_pack.as_ref().map_or(0, Bytes::len);
+    let _requests = coordinator
+        .memory
+        .reserve(client, fanout::memory_for_inline(inline_size, snapshot.writable.len()))
+        .map_err(|error| Refusal::overloaded(error.to_string()))?;
     let (sinks, upload) =
-        PackUpload::begin(coordinator, snapshot, client, commands, PackChecks::Strict)
+        PackUpload::begin(coordinator, snapshot, client, commands, PackChecks::Strict, whole_pack)
             .await
             .map_err(Refusal::overloaded)?;
-    if sinks.len() >= quorum(snapshot.repository.voter_count) as usize {
+    let count = upload.replica_count();
+    if count >= upload.needed {
         return Ok((sinks, upload));
     }
 
     let cause = if upload.found_busy { " (agent.max_open_pushes is reached)" } else { "" };
     upload.abort(coordinator);
-    let count = sinks.len();
     let reason =
         format!("{count} replicas can accept a push{cause}, too few for a write quorum: try again");
     Err(Refusal::unavailable(reason))
 }
 
 /// Fails if the repository cannot accept any push now.
-pub(super) async fn check_writable(
+pub(super) fn check_writable(
     coordinator: &PushCoordinator,
     snapshot: &PushSnapshot,
     pusher: Pusher,
@@ -343,13 +359,7 @@ pub(super) async fn check_writable(
     if let Some(reason) = coordinator.database_unavailable() {
         return Err(Refusal::unavailable(reason));
     }
-    let blockers = match pushes::blockers(&coordinator.database, snapshot.repository.id).await {
-        Ok(blockers) => blockers,
-        Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
-            return Err(Refusal::unavailable(DATABASE_DOWN_MESSAGE));
-        }
-    };
+    let blockers = &snapshot.blockers;
     if pusher == Pusher::Client
         && let Some(url) = &blockers.upstream
     {

@@ -22,7 +22,7 @@ use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
-use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, RefUpdateError, RejectReason, quorum};
+use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, RefUpdateError, RejectReason};
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
 use trued_runtime::body::{ByteStream, drain};
 
@@ -203,7 +203,7 @@ async fn push_commands(
 ) -> Result<RefUpdateResults, RefUpdateError> {
     let ServerPush { actor, commands, atomic, pack } = push;
     let started = Instant::now();
-    if let Err(refusal) = check_writable(coordinator, snapshot, Pusher::Server).await {
+    if let Err(refusal) = check_writable(coordinator, snapshot, Pusher::Server) {
         return drain_and_reject(pack, RefUpdateError::Push(refusal.reason)).await;
     }
 
@@ -225,14 +225,17 @@ async fn push_commands(
     };
     let client = Client::new(actor, Client::default().address);
     let checks = if pack.is_some() { PackChecks::Lenient } else { PackChecks::Strict };
-    let (sinks, upload) =
-        match PackUpload::begin(coordinator, snapshot, &client, &request.commands, checks).await {
-            Ok(begun) => begun,
-            Err(reason) => return drain_and_reject(pack, RefUpdateError::Push(reason)).await,
-        };
-    if sinks.len() < quorum(snapshot.repository.voter_count) as usize {
+    let whole_pack = pack.is_none().then(bytes::Bytes::new);
+    let begun =
+        PackUpload::begin(coordinator, snapshot, &client, &request.commands, checks, whole_pack);
+    let (sinks, upload) = match begun.await {
+        Ok(begun) => begun,
+        Err(reason) => return drain_and_reject(pack, RefUpdateError::Push(reason)).await,
+    };
+    let count = upload.replica_count();
+    if count < upload.needed {
         upload.abort(coordinator);
-        return drain_and_reject(pack, RefUpdateError::NoQuorum(sinks.len())).await;
+        return drain_and_reject(pack, RefUpdateError::NoQuorum(count)).await;
     }
 
     let pack_size = match send_pack(coordinator, sinks, upload.needed, pack).await {
@@ -266,8 +269,7 @@ async fn push_commands(
     }
 }
 
-/// Sends the pack to all sinks, or just closes them if there is none. As with an import, the size
-/// is unlimited.
+/// Sends the pack, if there is one, to all sinks. As with an import, the size is unlimited.
 async fn send_pack(
     coordinator: &PushCoordinator,
     sinks: Vec<ReplicaSink>,

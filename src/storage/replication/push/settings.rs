@@ -36,8 +36,8 @@ settings_section! {
         #[format(boolean())]
         pre_receive_objects: bool = false,
 
-        /// Maximum pack size of a push; 0 means no limit other than disk space. The pack is never
-        /// held in memory, but every replica must store, verify and sync it.
+        /// Maximum pack size of a push; 0 means no limit other than disk space. Only a small pack
+        /// is held in memory, but every replica must store, verify and sync it.
         #[format(size())]
         max_pack_size: ByteSize = ByteSize::gib(10),
 

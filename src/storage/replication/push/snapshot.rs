@@ -1,10 +1,11 @@
 //! The inputs for validating a push: the repository, its replicas and the authoritative refs.
 
+use super::queue::QueuedPush;
 use super::{PushCoordinator, quorum_advice};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::time::Duration;
-use trued_db::pushes::{self, PushReplica};
+use trued_db::pushes::{self, PushBlockers, PushReplica, PushState};
 use trued_db::repositories;
 use trued_model::checksum::Checksum;
 use trued_model::client::Client;
@@ -24,10 +25,13 @@ const COMMIT_WAIT: Duration = Duration::from_millis(500);
 /// Bytes of memory per byte of a ref list: the parsed list, and its text or its advertisement.
 const LISTING_OVERHEAD: usize = 5;
 
-/// A repository and its replicas, as currently recorded in the database.
+/// A repository, its blockers and its replicas, as currently recorded in the database.
 #[derive(Debug, Clone)]
 pub(super) struct PushSnapshot {
     pub(super) repository: Repository,
+    pub(super) blockers: PushBlockers,
+    /// See [`PushState::has_route_leases`].
+    pub(super) has_route_leases: bool,
     /// Replicas that accept pushes.
     pub(super) writable: Vec<PushReplica>,
     /// Number of replicas that serve reads, including those on offline fileservers.
@@ -52,15 +56,23 @@ impl PushSnapshot {
         coordinator: &PushCoordinator,
         id: RepositoryId,
     ) -> trued_db::Result<Option<Self>> {
-        let db = &coordinator.database;
-        let row = repositories::by_id(db, id).await?.filter(|row| row.removed_at.is_none());
-        let Some(repository) = row else { return Ok(None) };
+        let state = pushes::state(&coordinator.database, id).await?;
+        let Some(state) = state.filter(|state| state.repository.removed_at.is_none()) else {
+            return Ok(None);
+        };
 
-        let mut writable = pushes::replicas(db, id).await?;
+        let PushState { repository, blockers, replicas: mut writable, has_route_leases } = state;
         let readable_count = writable.iter().filter(|replica| replica.is_readable()).count();
         let excluded = writable.extract_if(.., |replica| !replica.accepts_pushes());
         let excluded_disks = excluded.map(|replica| replica.disk_state).collect();
-        Ok(Some(Self { repository, writable, readable_count, excluded_disks }))
+        Ok(Some(Self {
+            repository,
+            blockers,
+            has_route_leases,
+            writable,
+            readable_count,
+            excluded_disks,
+        }))
     }
 
     /// Returns an error message if too few replicas accept pushes.
@@ -80,6 +92,14 @@ impl PushSnapshot {
                  {needed}: {advice}"
             )
         })
+    }
+
+    /// Returns the refs that the replicas reported when `push` began, if they are authoritative.
+    pub(super) fn known_refs(&self, push: &QueuedPush) -> Option<AuthoritativeRefs> {
+        let base = self.repository.checksum?;
+        let text = &push.staged.selected_refs(&push.request.commands, base)?.listing;
+        let listing = RefListing::parse(text.as_bytes(), self.repository.object_format).ok()?;
+        Some(AuthoritativeRefs { version: self.repository.version, base, listing, _memory: None })
     }
 
     /// Returns the selected refs from a replica that matches the authoritative checksum, if any.

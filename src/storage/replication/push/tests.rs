@@ -19,6 +19,7 @@ use trued_testkit::agent::push::{name, oid};
 use trued_testkit::on_each_engine;
 
 mod batches;
+mod calls;
 mod failure_detection;
 mod pre_receive;
 mod recovery;

@@ -4,6 +4,9 @@
 //! with git's message. If too few replicas remain because some lack objects that another has, those
 //! are flagged for verification.
 //!
+//! A small pack travels in the request that begins the push, and its result follows in the same
+//! response. The two results are handled as if they came from separate calls.
+//!
 //! If the client has reached its share on any replica, the whole push waits or is rejected.
 //! Otherwise a client could put replicas out of sync by overloading them.
 
@@ -11,9 +14,10 @@ use super::fanout::{ReplicaSink, replica_sink};
 use super::snapshot::PushSnapshot;
 use super::{PushCoordinator, PushSettings, quorum_advice};
 use crate::failure_detector::RequestOutcome;
-use futures::StreamExt as _;
+use bytes::Bytes;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,16 +29,18 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_db::inventory;
 use trued_db::pushes::PushReplica;
+use trued_model::checksum::Checksum;
 use trued_model::client::Client;
 use trued_model::fleet::quorum;
 use trued_model::goal::GoalEvent;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::push::{
-    IngestLimits, IngestRequest, IngestResult, LIMIT_EXCEEDED, RefCommand, RefName,
+    IngestLimits, IngestRequest, IngestResult, InlinePack, LIMIT_EXCEEDED, RefCommand, RefName,
+    SelectedRefs,
 };
 use trued_model::wire::route::Empty;
 use trued_model::wire::{RpcErrorCode, calls, scope};
-use trued_rpc::{CallControl, CallError};
+use trued_rpc::{CallControl, CallError, UnreadIngest};
 use trued_runtime::body::ByteStream;
 
 /// Extra time given to a replica marked offline after a quorum has responded. The mark may be out
@@ -52,6 +58,8 @@ pub(super) struct PushParticipant {
     pub(super) ingest: String,
     /// The highest push epoch that the agent has seen.
     pub(super) highest_epoch: i64,
+    /// The refs of the push's commands when it began on this replica.
+    refs: Option<Arc<SelectedRefs>>,
 }
 
 impl PushParticipant {
@@ -68,6 +76,8 @@ type UploadResult = (FileserverId, Result<IngestResult, CallError>);
 pub(super) struct PackUpload {
     repository: RepositoryId,
     participants: BTreeMap<FileserverId, PushParticipant>,
+    /// The results that arrived with the response that began the push.
+    finished: Vec<UploadResult>,
     calls: JoinSet<UploadResult>,
     /// The write quorum.
     pub(super) needed: usize,
@@ -115,9 +125,30 @@ pub(super) enum PackChecks {
 
 /// The replicas that have accepted the start of a push.
 struct OpenedIngests {
-    participants: Vec<PushParticipant>,
+    ingests: Vec<OpenedIngest>,
     /// Whether a replica declined for lack of capacity.
     found_busy: bool,
+}
+
+/// A replica that has accepted the start of a push.
+struct OpenedIngest {
+    participant: PushParticipant,
+    /// Its response to the pack, if the request contained one.
+    unread: Option<UnreadIngest>,
+}
+
+/// Discards the objects of its replicas when it is dropped, as on a client disconnect.
+struct DiscardGuard<'a> {
+    coordinator: &'a Arc<PushCoordinator>,
+    repository: RepositoryId,
+    participants: Mutex<Vec<PushParticipant>>,
+}
+
+impl Drop for DiscardGuard<'_> {
+    fn drop(&mut self) {
+        let participants = std::mem::take(self.participants.get_mut());
+        discard_staged(self.coordinator, self.repository, participants);
+    }
 }
 
 /// A quorum of replicas that have staged the objects and reject the same commands.
@@ -135,50 +166,70 @@ struct QuorumResponses<T> {
 }
 
 impl PackUpload {
-    /// Starts an upload to each replica and returns the sinks that feed them. Fails with a message
-    /// if the client stays at its share on a replica.
+    /// Starts an upload to each replica and returns the sinks that feed them, or none if
+    /// `whole_pack` is given. Fails with a message if the client stays at its share on a replica.
     pub(super) async fn begin(
         coordinator: &Arc<PushCoordinator>,
         snapshot: &PushSnapshot,
         client: &Client,
         commands: &[RefCommand],
         checks: PackChecks,
+        whole_pack: Option<Bytes>,
     ) -> Result<(Vec<ReplicaSink>, Self), String> {
         let repository = snapshot.repository.id;
         let commands = commands.to_vec();
-        let request = match checks {
+        let mut request = match checks {
             PackChecks::Strict => {
                 checked_request(&coordinator.settings, snapshot, client, commands)
             }
             PackChecks::Lenient => unchecked_request(client, commands),
         };
         let needed = quorum(snapshot.repository.voter_count) as usize;
-        let OpenedIngests { participants, found_busy } =
-            begin_ingests(coordinator, snapshot, &request, needed).await?;
-        if participants.len() < needed {
+        request.pack = whole_pack.clone().map(InlinePack);
+        let OpenedIngests { ingests, found_busy } =
+            begin_ingests(coordinator, snapshot, &mut request, needed).await?;
+        request.pack = None;
+        if ingests.len() < needed {
             coordinator.metrics.quorum_missed();
         }
 
         let mut sinks = Vec::new();
+        let mut finished = Vec::new();
         let mut calls = JoinSet::new();
-        for participant in &participants {
-            let (sink, pack) = replica_sink(participant.replica.id);
-            let control = upload_control(coordinator.settings.idle_timeout, sink.abort_token());
-            sinks.push(sink);
-            let sending =
-                upload_to(Arc::clone(coordinator), repository, participant.clone(), pack, control);
+        let mut participants = BTreeMap::new();
+        for OpenedIngest { participant, unread } in ingests {
+            let id = participant.replica.id;
+            participants.insert(id, participant.clone());
+            let shared = Arc::clone(coordinator);
+            if let Some(unread) = unread {
+                let mut reading = read_result(shared, participant.replica, unread).boxed();
+                if let Some(result) = (&mut reading).now_or_never() {
+                    finished.push(result);
+                } else {
+                    calls.spawn(reading.in_current_span());
+                }
+                continue;
+            }
+
+            let (pack, cancel) = if let Some(pack) = &whole_pack {
+                (futures::stream::iter([Ok(pack.clone())]).boxed(), CancellationToken::new())
+            } else {
+                let (sink, pack) = replica_sink(id);
+                let cancel = sink.abort_token();
+                sinks.push(sink);
+                (pack, cancel)
+            };
+            let control = upload_control(coordinator.settings.idle_timeout, cancel);
+            let sending = upload_to(shared, repository, participant, pack, control);
             calls.spawn(sending.in_current_span());
         }
 
-        let participants = participants
-            .into_iter()
-            .map(|participant| (participant.replica.id, participant))
-            .collect();
         let targets = snapshot.writable.iter().map(|replica| replica.id).collect();
         let readable_count = snapshot.readable_count;
         let upload = Self {
             repository,
             participants,
+            finished,
             calls,
             needed,
             request,
@@ -187,6 +238,11 @@ impl PackUpload {
             found_busy,
         };
         Ok((sinks, upload))
+    }
+
+    /// Returns the number of replicas that have accepted the start of the push.
+    pub(super) fn replica_count(&self) -> usize {
+        self.participants.len()
     }
 
     /// Aborts the upload and tells each replica to discard its objects.
@@ -208,6 +264,9 @@ impl PackUpload {
         let mut straggler_deadline = None;
         loop {
             let next = async {
+                if let Some(result) = self.finished.pop() {
+                    return Some(Ok(result));
+                }
                 match straggler_deadline {
                     Some(until) => {
                         tokio::time::timeout_at(until, self.calls.join_next()).await.ok().flatten()
@@ -301,6 +360,20 @@ impl StagedReplicas {
         ids
     }
 
+    /// Returns the refs for `commands` that a replica has reported together with `checksum`.
+    pub(super) fn selected_refs(
+        &self,
+        commands: &[RefCommand],
+        checksum: Checksum,
+    ) -> Option<&SelectedRefs> {
+        // The replicas did not receive the commands that the policy rejected.
+        if self.request.commands != commands {
+            return None;
+        }
+        let mut reported = self.ready.iter().filter_map(|participant| participant.refs.as_deref());
+        reported.find(|refs| refs.checksum == checksum)
+    }
+
     /// Stages the objects on replicas that caught up after the upload began. Otherwise this push
     /// would leave them behind again at once. Each replica gets one try of at most
     /// `push.stall_timeout`.
@@ -318,9 +391,8 @@ impl StagedReplicas {
             self.readable_count = snapshot.readable_count.max(self.targets.len());
             // A quorum has validated the pack already, and completing a thin pack has enlarged it.
             let request = unchecked_request(self.client(), self.request.commands.clone());
-            let Ok(participant) = begin_ingest(coordinator, id, replica, &request).await else {
-                continue;
-            };
+            let opened = begin_ingest(coordinator, id, replica, &request).await;
+            let Ok(OpenedIngest { participant, .. }) = opened else { continue };
 
             let forwarded = self.forward_pack(coordinator, id, &participant);
             match tokio::time::timeout(coordinator.settings.stall_timeout, forwarded).await {
@@ -372,17 +444,37 @@ async fn upload_to(
         .agents
         .send_pack(&replica.endpoint, participant.scope(id), pack, &control)
         .await;
-    match &sent {
-        // Count success only now: an agent that responds but cannot run git has not recovered.
+    if sent.is_err() {
+        // The connection to a frozen agent may outlive the call.
+        control.cancel.cancel();
+    }
+    record_result(&coordinator, replica, sent)
+}
+
+/// Waits for a replica to check the pack that began the push, and records the result.
+async fn read_result(
+    coordinator: Arc<PushCoordinator>,
+    replica: PushReplica,
+    unread: UnreadIngest,
+) -> UploadResult {
+    let result = unread.read(&replica.endpoint, coordinator.settings.idle_timeout).await;
+    record_result(&coordinator, &replica, result)
+}
+
+fn record_result(
+    coordinator: &PushCoordinator,
+    replica: &PushReplica,
+    result: Result<IngestResult, CallError>,
+) -> UploadResult {
+    match &result {
+        // Count success only now: an agent that responds but cannot store a pack has not recovered.
         Ok(_) => coordinator.record_try(replica, "ready", RequestOutcome::Success),
+        // A client disconnect is indistinguishable from a fileserver failure here.
         Err(error) => {
-            // The connection to a frozen agent may outlive the call.
-            control.cancel.cancel();
-            // A client disconnect is indistinguishable from a fileserver failure here.
             coordinator.record_try(replica, error.metric_label(), RequestOutcome::Inconclusive);
         }
     }
-    (replica.id, sent)
+    (replica.id, result)
 }
 
 fn checked_request(
@@ -402,6 +494,7 @@ fn checked_request(
             max_repository_size: settings.max_repository_size,
             repository_size: snapshot.repository.bytes,
         },
+        pack: None,
     }
 }
 
@@ -453,13 +546,14 @@ async fn await_quorum<T>(
 async fn begin_ingests(
     coordinator: &Arc<PushCoordinator>,
     snapshot: &PushSnapshot,
-    request: &IngestRequest,
+    request: &mut IngestRequest,
     needed: usize,
 ) -> Result<OpenedIngests, String> {
     let id = snapshot.repository.id;
     let until = Instant::now() + coordinator.settings.queue_timeout;
     loop {
         let errors = Mutex::new(Vec::new());
+        let guard = DiscardGuard { coordinator, repository: id, participants: Mutex::default() };
         let mut requests = Vec::new();
         for replica in &snapshot.writable {
             let straggler_timeout = if coordinator.is_offline(replica) {
@@ -468,13 +562,16 @@ async fn begin_ingests(
                 coordinator.settings.straggler_timeout
             };
             let errors = &errors;
+            let guard = &guard;
+            let request = &*request;
             requests.push((straggler_timeout, async move {
                 let result = begin_ingest(coordinator, id, replica, request).await;
-                result.map_err(|error| errors.lock().push(error)).ok()
+                let opened = result.map_err(|error| errors.lock().push(error)).ok()?;
+                guard.participants.lock().push(opened.participant.clone());
+                Some(opened)
             }));
         }
-        let QuorumResponses { successes: participants, late } =
-            await_quorum(requests, needed).await;
+        let QuorumResponses { successes: ingests, late } = await_quorum(requests, needed).await;
         for replica in late.into_iter().filter_map(|index| snapshot.writable.get(index)) {
             coordinator.record_try(replica, "late", RequestOutcome::Failure);
         }
@@ -482,9 +579,13 @@ async fn begin_ingests(
         let errors = std::mem::take(&mut *errors.lock());
         let Some(message) = errors.iter().find_map(CallError::over_share_message) else {
             let found_busy = errors.iter().any(CallError::is_busy);
-            return Ok(OpenedIngests { participants, found_busy });
+            guard.participants.lock().clear();
+            return Ok(OpenedIngests { ingests, found_busy });
         };
-        discard_staged(coordinator, id, participants);
+        drop(ingests);
+        drop(guard);
+        // Otherwise the other replicas would check the pack again at every retry.
+        request.pack = None;
         let retry_at = Instant::now() + coordinator.rng.jitter(SHARE_RETRY_INTERVAL);
         if retry_at >= until {
             return Err(message.to_owned());
@@ -499,18 +600,18 @@ async fn begin_ingest(
     id: RepositoryId,
     replica: &PushReplica,
     request: &IngestRequest,
-) -> Result<PushParticipant, CallError> {
+) -> Result<OpenedIngest, CallError> {
     let timeout = coordinator.settings.rpc_timeout;
-    match coordinator
-        .agents
-        .push_step(calls::BeginPush, &replica.endpoint, id, request, timeout)
-        .await
-    {
-        Ok(response) => Ok(PushParticipant {
-            replica: replica.clone(),
-            ingest: response.ingest,
-            highest_epoch: response.pushed,
-        }),
+    match coordinator.agents.begin_push(&replica.endpoint, id, request, timeout).await {
+        Ok((response, unread)) => {
+            let participant = PushParticipant {
+                replica: replica.clone(),
+                ingest: response.ingest,
+                highest_epoch: response.pushed,
+                refs: response.refs.map(Arc::new),
+            };
+            Ok(OpenedIngest { participant, unread })
+        }
         Err(error) => {
             let outcome = if error.is_fileserver_fault() {
                 RequestOutcome::Failure
@@ -694,7 +795,8 @@ mod tests {
                 root_replaced: false,
                 disk_state: DiskState::Ok,
             };
-            (replica.id, PushParticipant { replica, ingest: "i".to_owned(), highest_epoch: 0 })
+            let ingest = "i".to_owned();
+            (replica.id, PushParticipant { replica, ingest, highest_epoch: 0, refs: None })
         };
         (1..=3).map(participant).collect()
     }

@@ -31,7 +31,7 @@ fn done(result: impl serde::Serialize) -> Response<Body> {
 
 fn respond(path: &str, request: Request) -> Response<Body> {
     match path.rsplit('/').next().unwrap() {
-        "pushes" => done(IngestResponse { ingest: "5-1".to_owned(), pushed: 0 }),
+        "pushes" => done(IngestResponse { ingest: "5-1".to_owned(), pushed: 0, refs: None }),
         "prepare" => done(Vote { before: sum(), after: sum(), journal_version: 3 }),
         "finish" => done(FinishResponse {
             committed: true,
@@ -110,10 +110,9 @@ async fn push_grants_are_scoped_to_each_call() {
     let timeout = Duration::from_secs(20);
     let other = super::endpoint("fs2", "https://fs2");
     let request = IngestRequest::default();
-    assert_eq!(
-        agents.push_step(calls::BeginPush, endpoint, ID, &request, timeout).await.unwrap().ingest,
-        "5-1"
-    );
+    let (opened, unread) = agents.begin_push(endpoint, ID, &request, timeout).await.unwrap();
+    assert_eq!(opened.ingest, "5-1");
+    assert!(unread.is_none());
     let open = scope::OpenPush { repository: ID, ingest: "5-1".into(), epoch: 8 };
     let request = PrepareRequest { base_version: 3, ..PrepareRequest::default() };
     assert_eq!(

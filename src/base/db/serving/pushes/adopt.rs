@@ -163,10 +163,7 @@ pub async fn fence_all(db: &Database, repository: RepositoryId) -> Result<Option
 
 async fn try_fence_all(db: &Database, repository: RepositoryId) -> Result<Option<i64>> {
     let mut tx = Tx::begin(db).await?;
-    if lock_live(&mut tx, repository).await?.is_none() {
-        return Ok(None);
-    }
-    let epoch = next_epoch(&mut tx, repository, 0).await?;
+    let Some(epoch) = next_epoch(&mut tx, repository, 0).await? else { return Ok(None) };
     tx.query(
         r"/* pushes::fence_all */
           UPDATE pushes

@@ -14,11 +14,11 @@ use trued_model::sql::EngineRow;
 use trued_model::{ByteSize, MAX_LEASE_DURATION, Millis};
 
 use super::{
-    ClosedState, PushHandle, PushReplica, advance_version, close, next_epoch, replicas_in_tx,
+    ClosedState, PushHandle, PushReplica, advance_version, close, locked_state, next_epoch,
 };
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
-use crate::repositories::{lock, lock_live};
+use crate::repositories::lock_live;
 use crate::{Database, DatabaseError, Result, SqlContext};
 
 /// An open push that the caller has taken over.
@@ -118,7 +118,7 @@ async fn try_take_over(
         .sql_context(context)?;
     let Some(open) = open else { return Ok(None) };
 
-    let epoch = next_epoch(&mut tx, repository, 0).await?;
+    let Some(epoch) = next_epoch(&mut tx, repository, 0).await? else { return Ok(None) };
     tx.query(
         r"/* pushes::take_over */
           UPDATE pushes
@@ -135,7 +135,8 @@ async fn try_take_over(
     .await
     .sql_context(context)?;
 
-    let replicas = replicas_in_tx(&mut tx, repository).await?;
+    let Some(state) = locked_state(&mut tx, repository).await? else { return Ok(None) };
+    let replicas = state.replicas;
     let new = open.new_checksum.ok_or_else(|| {
         DatabaseError::InvalidData(format!("push {} has no new checksum", open.id))
     })?;
@@ -168,11 +169,6 @@ async fn try_close(
     owner: &str,
 ) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
-    if lock(&mut tx, push.repository).await?.is_none()
-        || !close(&mut tx, push, state, Some(owner)).await?
-    {
-        return Ok(false);
-    }
     let version = push.base_version + 1;
     let matching = Ids::of(matching);
     let is_push = matches!(state, ClosedState::Committed);
@@ -186,6 +182,10 @@ async fn try_close(
         is_push,
     )
     .await?;
+    // Returning early rolls the version back.
+    if !close(&mut tx, push, state, Some(owner)).await? {
+        return Ok(false);
+    }
     tx.commit().await?;
     Ok(true)
 }

@@ -4,6 +4,7 @@ mod batches;
 mod fenced;
 mod finish;
 mod ingest;
+mod inline;
 mod killed;
 mod limits;
 mod listings;

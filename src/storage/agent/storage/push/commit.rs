@@ -1,30 +1,30 @@
 //! Commits a prepared push and recovers from crashes during the commit.
 //!
-//! A push is committed once git's files, their directories and the version in the identity file are
+//! A push is committed once its refs, their directories and the version in the identity file are
 //! on disk. An interrupted commit is always rolled forward, because it only starts after a quorum
 //! has agreed.
 //!
 //! Refs that pushes left loose are packed here too, because loose refs are held in memory and are
 //! read again whenever the ref cache has expired.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 use trued_git::refs::RefSnapshot;
 use trued_model::checksum::Checksum;
-use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
-use trued_model::push::{self, RefTransactions};
+use trued_model::push;
 use trued_model::wire::push::{FinishResponse, RefCommand, RefSelection};
 use trued_model::wire::read::RefState;
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
 use super::prepare::{PreparedPush, RecoveryRecord};
-use super::transaction::{self, RefUpdateTarget};
+use super::transaction::{self, RefTransaction, RefUpdateTarget};
 use crate::fetch_cache::Scope;
 use crate::inventory::ChangedFiles;
 use crate::storage::objects::{self, GitContext};
@@ -36,150 +36,148 @@ impl PreparedPush {
     /// partially updated.
     ///
     /// # Errors
-    /// Returns `Failed`, `DiskFull`, or `Rejected` with git's message.
-    pub async fn commit(mut self, store: &ReplicaStore) -> Result<FinishResponse, RpcError> {
+    /// Returns a disk error, or `Corrupt` if the refs are not the expected ones afterwards.
+    pub async fn commit(self, store: &Arc<ReplicaStore>) -> Result<FinishResponse, RpcError> {
+        let store = Arc::clone(store);
+        disk::blocking(move || self.commit_blocking(&store)).await
+    }
+
+    fn commit_blocking(self, store: &ReplicaStore) -> Result<FinishResponse, RpcError> {
+        let id = self.target.id;
         let commands = &self.record.commands;
         let moves_tag = commands.iter().any(|command| command.name.0.starts_with(b"refs/tags/"));
         let scope = if moves_tag { Scope::Tags } else { Scope::Refs };
-        let _uncached = store.cache.begin_write(self.target.id, scope);
+        let _uncached = store.cache.begin_write(id, scope);
 
         let names = commands.iter().map(|command| OsStr::from_bytes(&command.name.0));
-        let files = names.map(PathBuf::from).chain(["packed-refs".into()]).collect();
-        let change = match store.begin_change(self.target.id, ChangedFiles::Listed(files)).await {
+        let deletes = commands.iter().any(|command| command.new.is_none());
+        let packed = deletes.then(|| PathBuf::from("packed-refs"));
+        let files = ChangedFiles::Listed(names.map(PathBuf::from).chain(packed).collect());
+        let mut change = match store.inventory.begin_change(id, files) {
             Ok(change) => change,
             Err(error) => {
-                self.abort(store).await?;
+                let error = disk::io_error("cannot inspect", &self.target.repository, &error);
+                self.abort_blocking(store)?;
                 return Err(error);
             }
         };
 
-        let before = RefState { version: self.record.base_version, checksum: self.record.before };
-        let progress = store.ref_checks.begin_commit(self.target.id, before, self.record.after);
+        let Self { target, refs, transaction, record, identity, is_measured } = self;
+        let before = RefState { version: record.base_version, checksum: record.before };
+        let progress = store.ref_checks.begin_commit(id, before, record.after);
         failpoint("push.committing");
-        if let Err(error) = self.update_refs(store).await {
-            tracing::warn!(
-                repository.id = self.target.id.0,
-                reason = error.message,
-                "push commit was interrupted"
-            );
-            let format = self.refs.source.format;
-            if roll_forward(store, &self.target, format, &self.record).await? != self.record.after {
-                RecoveryRecord::remove(store, self.target.id).await?;
-                return Err(error);
+        let directories = match transaction.commit() {
+            Ok(directories) => directories,
+            Err(error) => {
+                tracing::warn!(
+                    repository.id = id.0,
+                    reason = error.message,
+                    "push commit was interrupted"
+                );
+                if roll_forward(store, &target, &record)? != record.after {
+                    RecoveryRecord::remove(&store.layout, id)?;
+                    return Err(error);
+                }
+                target.directories(&record.commands)
             }
-        }
+        };
         progress.refs_updated();
         failpoint("push.committed");
 
-        let Self { target, refs, record, identity, is_measured, .. } = self;
-        let id = target.id;
-        let checksum = record.after;
-        let identity_path = store.layout.identity(target.id);
-        let pack_stats = disk::blocking(move || {
-            let _change = change;
-            if refs.publish(&record.commands)? != record.after {
-                let message = "the refs do not match the expected result of the push";
-                return Err(RpcError::new(RpcErrorCode::Corrupt, message));
-            }
-            finalize(&target, &record, identity, &identity_path)?;
-            // The push is committed even if the replica cannot be measured.
-            Ok(if is_measured { packs::stats(&target.repository).ok() } else { None })
-        })
-        .await?;
-        progress.complete();
-        RecoveryRecord::remove(store, id).await?;
-        Ok(FinishResponse {
-            committed: true,
-            checksum,
-            bytes: store.inventory.bytes(id),
-            pack_stats,
-        })
-    }
-
-    async fn update_refs(&mut self, store: &ReplicaStore) -> Result<(), RpcError> {
-        if let Some(transaction) = self.transaction.take() {
-            transaction.commit().await?;
+        if refs.publish(&record.commands)? != record.after {
+            let message = "the refs do not match the expected result of the push";
+            return Err(RpcError::new(RpcErrorCode::Corrupt, message));
         }
-        failpoint("push.between-transactions");
-        transaction::run(store, &self.target, &self.batches.second).await?;
-        transaction::write_symbolic_refs(store, &self.target, &self.record.commands).await
+        finalize(store, id, &directories, &record, identity)?;
+        change.set_version(record.base_version + 1);
+        drop(change);
+        progress.complete();
+        RecoveryRecord::remove(&store.layout, id)?;
+
+        // The push is committed even if the replica cannot be measured.
+        let pack_stats = if is_measured { packs::stats(&target.repository).ok() } else { None };
+        let bytes = store.inventory.bytes(id);
+        Ok(FinishResponse { committed: true, checksum: record.after, bytes, pack_stats })
     }
 }
 
-/// Completes a commit whose refs have the expected checksum: syncs them and records the version.
-/// Blocks.
+/// Completes a commit whose refs have the expected checksum: syncs their directories and records
+/// the version. Blocks.
 fn finalize(
-    target: &RefUpdateTarget,
+    store: &ReplicaStore,
+    id: RepositoryId,
+    directories: &BTreeSet<PathBuf>,
     record: &RecoveryRecord,
     identity: ReplicaIdentity,
-    identity_path: &Path,
 ) -> Result<(), RpcError> {
-    transaction::sync(&target.repository, &record.commands)?;
+    transaction::sync_directories(directories)?;
     failpoint("push.synced");
     let identity = ReplicaIdentity { version: record.base_version + 1, ..identity };
-    identity::write(identity_path, &identity)?;
+    identity::write(&store.layout.identity(id), &identity)?;
     failpoint("push.journalled");
     Ok(())
 }
 
 /// Recovers a replica that had a prepared push when the agent crashed. The caller has exclusive
 /// access to the refs, and no git process is running.
-///
-/// # Errors
-/// Returns `Failed`, or `NotFound` if the repository no longer exists.
-pub async fn recover_push(store: &ReplicaStore, id: RepositoryId) -> Result<(), RpcError> {
-    let Some(record) = RecoveryRecord::load(store, id).await? else {
-        return RecoveryRecord::remove(store, id).await;
-    };
-    let replica = match replica_dir::open(store, id).await {
-        Err(error) if error.code == RpcErrorCode::NotFound => {
-            return RecoveryRecord::remove(store, id).await;
-        }
+pub async fn recover_push(store: &Arc<ReplicaStore>, id: RepositoryId) -> Result<(), RpcError> {
+    let store = Arc::clone(store);
+    disk::blocking(move || {
+        recover_blocking(&store, id)?;
+        RecoveryRecord::remove(&store.layout, id)
+    })
+    .await
+}
+
+fn recover_blocking(store: &ReplicaStore, id: RepositoryId) -> Result<(), RpcError> {
+    let record = RecoveryRecord::load(&store.layout, id)?;
+    let replica = match replica_dir::open_blocking(&store.layout, id) {
+        Err(error) if error.code == RpcErrorCode::NotFound || record.is_none() => return Ok(()),
         opened => opened?,
     };
-
-    let target = RefUpdateTarget { id, repository: replica.path, lock: store.layout.lock(id) };
-    let identity_path = store.layout.identity(id);
-    let identity = disk::blocking(move || identity::try_read(&identity_path)).await?;
+    let target = RefUpdateTarget::new(store, id, &replica);
+    // The lock files may belong to a later push that had not yet replaced the record.
+    target.clear_locks()?;
+    // A torn record belongs to a push that wrote only its lock files.
+    let Some(record) = record else { return Ok(()) };
     // The push had completed and only its record remained.
-    let Some(identity) = identity.filter(|identity| identity.version <= record.base_version) else {
-        return RecoveryRecord::remove(store, id).await;
+    let Some(identity) = replica.identity.filter(|found| found.version <= record.base_version)
+    else {
+        return Ok(());
     };
 
-    let final_checksum = roll_forward(store, &target, replica.format, &record).await?;
-    if final_checksum == record.after {
+    if roll_forward(store, &target, &record)? == record.after {
         tracing::info!(
             repository.id = id.0,
             push.epoch = record.epoch,
             "completed interrupted push commit"
         );
-        let identity_path = store.layout.identity(id);
-        disk::blocking(move || finalize(&target, &record, identity, &identity_path)).await?;
+        finalize(store, id, &target.directories(&record.commands), &record, identity)?;
     }
-    RecoveryRecord::remove(store, id).await
+    Ok(())
 }
 
-/// Removes stale locks and finishes a partially applied update. Returns the resulting checksum.
-async fn roll_forward(
+/// Finishes a partially applied update, without syncing the directories. Returns the resulting
+/// checksum. Blocks.
+fn roll_forward(
     store: &ReplicaStore,
     target: &RefUpdateTarget,
-    format: ObjectFormat,
     record: &RecoveryRecord,
 ) -> Result<Checksum, RpcError> {
     let _uncached = store.cache.begin_write(target.id, Scope::Tags);
-    transaction::clear_locks(store, target).await?;
-    let repository = target.repository.clone();
-    let refs = disk::blocking(move || RefSnapshot::read(&repository, format)).await?;
-    let found = refs.checksum(&store.key, format);
+    let refs = RefSnapshot::read(&target.repository, target.format)?;
+    let found = refs.checksum(&store.key, target.format);
     let Some(remaining) = remaining_commands(store, &refs, &found, record) else {
         return Ok(found);
     };
 
-    let RefTransactions { first, second } = push::split_transactions(&remaining);
-    transaction::run(store, target, &first).await?;
-    transaction::run(store, target, &second).await?;
-    transaction::write_symbolic_refs(store, target, &remaining).await?;
-    read_checksum(store, target, format).await
+    // The interrupted commit may have replaced `packed-refs` without syncing the directory.
+    disk::sync_directory(&target.repository)?;
+    let mut transaction = RefTransaction::lock(target, &remaining)?;
+    transaction.sync()?;
+    transaction.commit()?;
+    let refs = RefSnapshot::read(&target.repository, target.format)?;
+    Ok(refs.checksum(&store.key, target.format))
 }
 
 /// Returns the commands still to be applied, or `None` if none or all were applied or the refs are
@@ -198,16 +196,6 @@ fn remaining_commands(
         record.commands.iter().cloned().partition(|command| value(command) == command.new.as_ref());
     (push::checksum_after(&store.key, &record.before, &applied).as_ref() == Some(found))
         .then_some(remaining)
-}
-
-async fn read_checksum(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    format: ObjectFormat,
-) -> Result<Checksum, RpcError> {
-    let repository = target.repository.clone();
-    let refs = disk::blocking(move || RefSnapshot::read(&repository, format)).await?;
-    Ok(refs.checksum(&store.key, format))
 }
 
 /// Packs a replica's refs. The caller must have exclusive access to them.

@@ -92,14 +92,14 @@ async fn current_tips(
     .await
 }
 
-fn new_object(command: &RefCommand) -> Option<&str> {
+pub(super) fn new_object(command: &RefCommand) -> Option<&str> {
     match &command.new {
         Some(RefTarget::Object(oid)) => Some(oid),
         _ => None,
     }
 }
 
-fn is_branch(command: &RefCommand) -> bool {
+pub(super) fn is_branch(command: &RefCommand) -> bool {
     command.name.0 == b"HEAD" || command.name.0.starts_with(b"refs/heads/")
 }
 

@@ -1,7 +1,9 @@
 //! Receives a push's objects into a private staging directory and validates them as untrusted
 //! input.
 //!
-//! Even small packs are not unpacked: a pack is atomic, git syncs only two files, and small
+//! A plainly well-formed small pack takes the [fast path](super::fast_path). Git checks all others.
+//!
+//! Even small packs are not unpacked: a pack is atomic, only two files are synced, and small
 //! packs are merged later. If a repack may have deleted objects since the connectivity check, the
 //! check is repeated before the push is prepared.
 //!
@@ -11,30 +13,32 @@
 //! Only client pushes are checked. Replication and import accept objects unchanged, because old
 //! histories would otherwise be rejected.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
-use tokio_util::sync::CancellationToken;
 use trued_git::pack::PackHeader;
 use trued_git::{GitCommand, GitOutput, RunningGit};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::humanize::format_size;
 use trued_model::id::RepositoryId;
-use trued_model::wire::push::{IngestLimits, IngestRequest, IngestResult, RefCommand, RefName};
+use trued_model::wire::push::{IngestLimits, IngestRequest, IngestResult};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
+use super::fast_path::{FastPath, PackStart, StagedPack};
 use super::fsck::{strict_option, with_setting_hint};
+use super::install::CheckedValues;
 use super::object_sizes::ObjectSizeCheck;
 use super::{connectivity, limit_exceeded, rejected};
 use crate::durable;
 use crate::pins::PackPin;
+use crate::ref_cache::RefSource;
 use crate::space::ballast;
 use crate::storage::objects::{GIT_TIMEOUT, exit_error, process_error};
-use crate::storage::{disk, pack_moves, peer, replica_dir};
+use crate::storage::{disk, peer, replica_dir};
 use crate::store::{OperationContext, ReplicaStore, Reservation};
 
 const RECEIVE_BUFFER_SIZE: usize = 128 * 1024;
@@ -43,11 +47,10 @@ const RECEIVE_BUFFER_SIZE: usize = 128 * 1024;
 #[derive(Debug)]
 pub struct StagedObjects {
     pub(super) repository: PathBuf,
-    /// The staging directory, or `None` once the objects are installed.
+    /// The staging directory, or `None` if there are no objects or they are installed.
     pub(super) objects: Option<PathBuf>,
     pub(super) bytes: ByteSize,
-    /// The refs of the push.
-    names: BTreeSet<RefName>,
+    pub(super) checked: CheckedValues,
     pub(super) format: ObjectFormat,
     limits: IngestLimits,
     /// Whether the objects come from an import or were checked by other replicas, so that the
@@ -56,7 +59,7 @@ pub struct StagedObjects {
     reservation: Reservation,
     /// `None` if the pin was released, so that objects that the push depends on may have been
     /// deleted.
-    pin: Option<PackPin>,
+    pub(super) pin: Option<PackPin>,
 }
 
 impl Drop for StagedObjects {
@@ -78,17 +81,34 @@ pub async fn ingest(
     id: RepositoryId,
     name: &str,
     request: &IngestRequest,
-    pack: impl AsyncRead + Send + Unpin,
+    mut pack: impl AsyncRead + Send + Unpin,
     work: &OperationContext,
 ) -> Result<(StagedObjects, IngestResult), RpcError> {
-    let mut staged = begin(store, id, name, request).await?;
-    let object_count = staged.receive_pack(store, request, pack, work).await?;
+    let begun = work.cancel.run_until_cancelled(async {
+        let start = PackStart::read(&mut pack, request, work).await;
+        begin(store, id, name, request, start.map_err(|error| upload_error(&error))?).await
+    });
+    let Begun { mut staged, start, is_accepted } = begun.await.ok_or_else(peer::cancelled)??;
+    if is_accepted {
+        staged.checked = CheckedValues::new(&request.commands, &[]);
+        staged.bytes = ByteSize::from_usize(start.bytes.len());
+        let objects = PackHeader::parse(&start.bytes).map_or(0, |header| header.objects.into());
+        let result = IngestResult { bytes: staged.bytes, objects, rejected: Vec::new() };
+        return Ok((staged, result));
+    }
+
+    // A stream must not be read again after its end.
+    let rest = pack.take(if start.is_complete { 0 } else { u64::MAX });
+    let pack = start.bytes.as_slice().chain(rest);
+    let directory = store.layout.ingest(id, name);
+    let object_count = staged.receive_pack(store, request, directory, pack, work).await?;
 
     work.report_bytes("checking connectivity", staged.bytes, ByteSize::ZERO);
     let rejected =
         connectivity::rejected_commands(store, id, &staged, &request.commands, &work.cancel)
             .await?;
 
+    staged.checked = CheckedValues::new(&request.commands, &rejected);
     if object_count == 0 {
         staged.discard().await?;
     }
@@ -96,41 +116,59 @@ pub async fn ingest(
     Ok((staged, result))
 }
 
+/// A push that has been offered to the fast path.
+struct Begun {
+    staged: StagedObjects,
+    start: PackStart,
+    /// Whether the push is staged and checked. Otherwise, git must do that.
+    is_accepted: bool,
+}
+
+/// Opens the replica and tries the fast path, in one blocking call.
 async fn begin(
     store: &ReplicaStore,
     id: RepositoryId,
     name: &str,
     request: &IngestRequest,
-) -> Result<StagedObjects, RpcError> {
+    mut start: PackStart,
+) -> Result<Begun, RpcError> {
     let pin = store.pins.read(id).await;
-    let replica = replica_dir::open(store, id).await?;
-    let objects = store.layout.ingest(id, name);
-    let staged = StagedObjects {
-        repository: replica.path,
-        objects: Some(objects.clone()),
-        bytes: ByteSize::ZERO,
-        names: request.commands.iter().map(|command| command.name.clone()).collect(),
-        format: replica.format,
-        limits: request.limits,
-        is_trusted: request.skip_fsck,
-        reservation: store.reserve(ByteSize::ZERO)?,
-        pin: Some(pin),
-    };
-
+    let fast_path = FastPath::new(store, request, &start);
+    let directory = store.layout.ingest(id, name);
     let deletes_only = request.commands.iter().all(|command| command.new.is_none());
     let deleted_refs = deletes_only.then_some(request.commands.len());
-    let packed_refs = staged.repository.join("packed-refs");
+    let limits = request.limits;
+    let is_trusted = request.skip_fsck;
     let layout = store.layout.clone();
+    let key = store.key.clone();
+    let space = Arc::clone(&store.space);
     disk::blocking(move || {
+        let replica = replica_dir::open_blocking(&layout, id)?;
+        let source = RefSource { id, repository: replica.path, format: replica.format, key };
         if let Some(refs) = deleted_refs {
-            ballast::make_room_for_deletion(&layout, refs, &packed_refs);
+            ballast::make_room_for_deletion(&layout, refs, &source.repository.join("packed-refs"));
         }
-        // The directories need no sync, because the files are moved out of them before the vote.
-        let created = durable::private_directory().recursive(true).create(objects.join("pack"));
-        created.map_err(|error| disk::io_error("cannot create", &objects, &error))
+
+        let accepted = fast_path.and_then(|path| path.stage(&source, &mut start, &directory));
+        let is_accepted = accepted.is_some();
+        let pack = match accepted {
+            Some(pack) => pack,
+            None => StagedPack { directory: None, reservation: space.reserve(ByteSize::ZERO)? },
+        };
+        let staged = StagedObjects {
+            repository: source.repository,
+            objects: pack.directory,
+            bytes: ByteSize::ZERO,
+            checked: CheckedValues::default(),
+            format: source.format,
+            limits,
+            is_trusted,
+            reservation: pack.reservation,
+            pin: Some(pin),
+        };
+        Ok(Begun { staged, start, is_accepted })
     })
-    .await?;
-    Ok(staged)
+    .await
 }
 
 impl StagedObjects {
@@ -144,7 +182,7 @@ impl StagedObjects {
         self.pin = None;
     }
 
-    fn may_lack_objects(&self) -> bool {
+    pub(super) fn may_lack_objects(&self) -> bool {
         self.pin.as_ref().is_none_or(PackPin::objects_were_dropped)
     }
 
@@ -194,11 +232,12 @@ impl StagedObjects {
         )))
     }
 
-    /// Streams the pack into git and returns its object count.
+    /// Streams the pack into git, which stages it in `directory`. Returns its object count.
     async fn receive_pack(
         &mut self,
         store: &ReplicaStore,
         request: &IngestRequest,
+        directory: PathBuf,
         mut pack: impl AsyncRead + Send + Unpin,
         work: &OperationContext,
     ) -> Result<i64, RpcError> {
@@ -208,6 +247,17 @@ impl StagedObjects {
             header = read_pack_header(&mut pack) => header?,
         };
         let Some(header) = header else { return Ok(0) };
+
+        let packs = directory.join("pack");
+        self.objects = Some(directory.clone());
+        disk::blocking(move || {
+            // Git would trust a partial pack of the same name that the fast path failed to remove.
+            disk::remove_tree(&directory)?;
+            // The directories need no sync, because the files leave them before the vote.
+            let created = durable::private_directory().recursive(true).create(&packs);
+            created.map_err(|error| disk::io_error("cannot create", &packs, &error))
+        })
+        .await?;
 
         let max_bytes = request.max_bytes;
         let size_limit = format!("--max-input-size={}", max_bytes.as_i64());
@@ -299,54 +349,6 @@ impl StagedObjects {
         let Some(objects) = self.objects.take() else { return Ok(()) };
         disk::blocking(move || disk::remove_tree(&objects)).await
     }
-}
-
-/// Moves the objects of a batch into the replica, and blocks pack deletion until the batch ends.
-/// Rechecks connectivity first if a repack may have deleted objects.
-///
-/// # Errors
-/// Returns `Rejected` if objects are missing, or `Corrupt`, `Cancelled` or `Failed`.
-pub(super) async fn install(
-    store: &ReplicaStore,
-    id: RepositoryId,
-    batch: &mut [StagedObjects],
-    commands: &[RefCommand],
-    cancel: &CancellationToken,
-) -> Result<(), RpcError> {
-    let blocked = async {
-        let mut pin = store.pins.read(id).await;
-        pin.block_deletion().await;
-        pin
-    };
-    let pin = cancel.run_until_cancelled(blocked).await.ok_or_else(peer::cancelled)?;
-
-    for staged in batch.iter().filter(|staged| staged.may_lack_objects()) {
-        // An update through a symbolic ref has another name than the client's command.
-        let is_own = |command: &&RefCommand| {
-            staged.names.contains(&command.name)
-                || batch.iter().all(|other| !other.names.contains(&command.name))
-        };
-        let own: Vec<_> = commands.iter().filter(is_own).cloned().collect();
-        let missing = connectivity::rejected_commands(store, id, staged, &own, cancel).await?;
-        if let Some(command) = missing.first() {
-            return Err(rejected(format!("{}: {}", command.name, command.reason)));
-        }
-    }
-
-    let directories: Vec<_> = batch.iter().filter_map(|staged| staged.objects.clone()).collect();
-    if !directories.is_empty() {
-        let packs = directories.iter().map(|objects| objects.join("pack")).collect();
-        pack_moves::install(store, id, packs).await?;
-    }
-
-    // One pin is enough for the whole batch.
-    let mut pin = Some(pin);
-    for staged in batch {
-        staged.objects = None;
-        staged.pin = pin.take();
-    }
-    disk::blocking(move || directories.iter().try_for_each(|objects| disk::remove_tree(objects)))
-        .await
 }
 
 /// Reads the pack header. Returns `None` if the stream is empty.

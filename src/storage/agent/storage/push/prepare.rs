@@ -1,11 +1,13 @@
-//! Prepares a push: installs its objects, opens git's ref transaction, persists a record and
-//! computes the vote.
+//! Prepares a push: installs its objects, locks its refs, persists a record and computes the vote.
 //!
 //! The record is persisted before the vote and used to recover from a crash during the commit.
+//! Everything is written before the first sync, so that the syncs share the file system's commits.
 
 use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::path::PathBuf;
 use std::sync::Arc;
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -13,16 +15,19 @@ use trued_model::ByteSize;
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
-use trued_model::push::{self, HEAD, RefTransactions};
+use trued_model::push::{self, HEAD};
 use trued_model::refname;
 use trued_model::wire::push::{FinishResponse, PrepareRequest, RefCommand, RefSelection, Vote};
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
 
-use super::ingest::{self, StagedObjects};
+use super::ingest::StagedObjects;
+use super::install;
 use super::transaction::{self, RefTransaction, RefUpdateTarget};
+use crate::layout::RootLayout;
 use crate::ref_cache::LockedRefs;
-use crate::storage::{disk, identity, replica_dir};
+use crate::storage::replica_dir::{self, OpenReplica};
+use crate::storage::{disk, peer};
 use crate::store::ReplicaStore;
 
 /// A commit reports the pack statistics if its base version is a multiple of this number, or if its
@@ -31,18 +36,20 @@ const MEASURE_EVERY: i64 = 20;
 const LARGE_PUSH: ByteSize = ByteSize::kib(256);
 
 /// A ref update that awaits a decision. End it with [`PreparedPush::commit`] or
-/// [`PreparedPush::abort`]. Dropping it also aborts, asynchronously.
+/// [`PreparedPush::abort`]. Dropping it also releases the refs, but blocks.
 #[derive(Debug)]
 pub struct PreparedPush {
     pub(super) target: RefUpdateTarget,
     pub(super) refs: LockedRefs,
-    pub(super) batches: RefTransactions,
-    pub(super) transaction: Option<RefTransaction>,
+    pub(super) transaction: RefTransaction,
     pub(super) record: RecoveryRecord,
     pub(super) identity: ReplicaIdentity,
     /// Whether the commit reports the pack statistics.
     pub(super) is_measured: bool,
 }
+
+/// A push whose lock files and record are written but not synced, with the record's open file.
+type UnsyncedPush = (PreparedPush, File);
 
 /// Prepares a batch and returns the vote. On failure, nothing visible to readers has changed. If a
 /// ref does not have its expected old value, nothing is prepared, and the vote reports the
@@ -50,96 +57,169 @@ pub struct PreparedPush {
 ///
 /// # Errors
 /// Returns `DatabaseBehind` if the replica has committed a higher version than the caller's, or
-/// `Rejected` with git's message. Also `NotFound`, `Corrupt`, `BadRequest`, `Cancelled` and
-/// `Failed`.
+/// `Rejected` if a ref cannot get its new value. Also `NotFound`, `Corrupt`, `BadRequest`,
+/// `Cancelled` and disk errors.
 pub async fn prepare(
-    store: &ReplicaStore,
+    store: &Arc<ReplicaStore>,
     id: RepositoryId,
     staged: &mut [StagedObjects],
     epoch: i64,
     request: &PrepareRequest,
     cancel: &CancellationToken,
 ) -> Result<(Option<PreparedPush>, Vote), RpcError> {
-    let replica = replica_dir::open(store, id).await?;
-    validate_commands(&request.commands, replica.format)?;
-    let identity = checked_identity(store, id, request.base_version).await?;
+    let format = staged.first().map(|objects| objects.format);
+    validate_commands(&request.commands, format.ok_or_else(nothing_to_prepare)?)?;
+    let pin = install::check_values(store, id, staged, &request.commands, cancel).await?;
 
-    ingest::install(store, id, staged, &request.commands, cancel).await?;
-    failpoint("push.objects-installed");
-
-    if request.reread_refs {
-        store.refs.expire(id);
-    }
-    let cache = Arc::clone(&store.refs);
-    let source = replica.ref_source(store, id);
-    let commands = request.commands.clone();
-    let (refs, matches, commands) = disk::blocking(move || {
-        let refs = cache.lock(source, &commands)?;
-        let matches = has_old_values(&refs, &commands)?;
-        Ok((refs, matches, commands))
-    })
-    .await?;
-
-    let before = refs.view.checksum();
-    let journal_version = identity.version;
-    if !matches {
-        return Ok((None, Vote { before, after: before, journal_version }));
-    }
-    let after = push::checksum_after(&store.key, &before, &commands).ok_or_else(|| {
-        RpcError::new(RpcErrorCode::Failed, "the checksum key changed during the push")
-    })?;
-
-    let target = RefUpdateTarget { id, repository: replica.path, lock: store.layout.lock(id) };
-    let batches = push::split_transactions(&commands);
-    let transaction = transaction::prepare(store, &target, &batches.first, cancel).await?;
-    let record =
-        RecoveryRecord { epoch, base_version: request.base_version, before, after, commands };
-    if let Err(error) = record.save(store, id).await {
-        abort_transaction(store, &target, transaction).await;
-        return Err(error);
-    }
-    failpoint("push.prepared");
+    let staging: Vec<_> = staged.iter().filter_map(|objects| objects.objects.clone()).collect();
     let pushed_bytes: ByteSize = staged.iter().map(|objects| objects.bytes).sum();
-    let is_measured = request.base_version % MEASURE_EVERY == 0 || pushed_bytes >= LARGE_PUSH;
-    let prepared =
-        PreparedPush { target, refs, batches, transaction, record, identity, is_measured };
-    Ok((Some(prepared), Vote { before, after, journal_version }))
+    let preparation = Preparation {
+        store: Arc::clone(store),
+        id,
+        epoch,
+        request: request.clone(),
+        is_measured: request.base_version % MEASURE_EVERY == 0 || pushed_bytes >= LARGE_PUSH,
+        cancel: cancel.clone(),
+    };
+    let result = disk::blocking(move || preparation.run(&staging)).await?;
+
+    // One pin is enough for the whole batch.
+    let mut pin = Some(pin);
+    for objects in staged {
+        objects.objects = None;
+        objects.pin = pin.take();
+    }
+    result
+}
+
+/// The part of [`prepare`] that runs in one blocking call.
+struct Preparation {
+    store: Arc<ReplicaStore>,
+    id: RepositoryId,
+    epoch: i64,
+    request: PrepareRequest,
+    is_measured: bool,
+    cancel: CancellationToken,
+}
+
+type PrepareResult = Result<(Option<PreparedPush>, Vote), RpcError>;
+
+impl Preparation {
+    /// After an outer error the objects count as staged, and after an inner one as installed.
+    fn run(&self, staging: &[PathBuf]) -> Result<PrepareResult, RpcError> {
+        let store = &self.store;
+        let replica = replica_dir::open_blocking(&store.layout, self.id)?;
+        let identity = checked_identity(&replica, self.id, self.request.base_version)?;
+        install::move_packs(store, self.id, staging)?;
+        failpoint("push.objects-installed");
+
+        let written = self.write(&replica, identity);
+        // Even if this push fails, a later one may depend on its objects.
+        let installed = install::finish(store, self.id, staging);
+        let result = match written {
+            Ok((Some((mut prepared, record)), vote)) => {
+                let synced = installed.clone().and_then(|()| self.sync(&mut prepared, &record));
+                if synced.is_ok() {
+                    failpoint("push.prepared");
+                } else {
+                    self.discard_record();
+                }
+                synced.map(|()| (Some(prepared), vote))
+            }
+            Ok((None, vote)) => Ok((None, vote)),
+            Err(error) => Err(error),
+        };
+        installed.map(|()| result)
+    }
+
+    /// Compares the old values and, if they match, writes the lock files and the record.
+    fn write(
+        &self,
+        replica: &OpenReplica,
+        identity: ReplicaIdentity,
+    ) -> Result<(Option<UnsyncedPush>, Vote), RpcError> {
+        let store = &self.store;
+        let id = self.id;
+        let commands = &self.request.commands;
+        if self.request.reread_refs {
+            store.refs.expire(id);
+        }
+        let refs = store.refs.lock(replica.ref_source(store, id), commands)?;
+        let current =
+            refs.view.select(&RefSelection::for_commands(commands))?.ok_or_else(|| {
+                RpcError::new(RpcErrorCode::Busy, "packed-refs changed during the push")
+            })?;
+
+        let before = refs.view.checksum();
+        let journal_version = identity.version;
+        if !transaction::has_old_values(&current, commands) {
+            return Ok((None, Vote { before, after: before, journal_version }));
+        }
+        let after = push::checksum_after(&store.key, &before, commands).ok_or_else(|| {
+            RpcError::new(RpcErrorCode::Failed, "the checksum key changed during the push")
+        })?;
+
+        transaction::check_conflicts(&current, commands)?;
+        self.check_cancelled()?;
+        let target = RefUpdateTarget::new(store, id, replica);
+        let transaction = RefTransaction::lock(&target, commands)?;
+        let record = RecoveryRecord {
+            epoch: self.epoch,
+            base_version: self.request.base_version,
+            before,
+            after,
+            commands: commands.clone(),
+        };
+        let file = record.create(&store.layout, id).inspect_err(|_| self.discard_record())?;
+        let is_measured = self.is_measured;
+        let prepared = PreparedPush { target, refs, transaction, record, identity, is_measured };
+        Ok((Some((prepared, file)), Vote { before, after, journal_version }))
+    }
+
+    fn sync(&self, prepared: &mut PreparedPush, record: &File) -> Result<(), RpcError> {
+        self.check_cancelled()?;
+        prepared.transaction.sync()?;
+        let layout = &self.store.layout;
+        record.sync_all().map_err(|error| {
+            disk::io_error("cannot sync", &layout.prepared_push(self.id), &error)
+        })?;
+        disk::sync_directory(&layout.prepared_pushes())
+    }
+
+    fn check_cancelled(&self) -> Result<(), RpcError> {
+        if self.cancel.is_cancelled() { Err(peer::cancelled()) } else { Ok(()) }
+    }
+
+    /// Ignores errors, because recovering a push that changed no ref has no effect.
+    fn discard_record(&self) {
+        let _ = RecoveryRecord::remove(&self.store.layout, self.id);
+    }
 }
 
 impl PreparedPush {
     /// Aborts the push. The only remaining change is the new unreachable objects.
-    pub async fn abort(self, store: &ReplicaStore) -> Result<FinishResponse, RpcError> {
-        abort_transaction(store, &self.target, self.transaction).await;
-        RecoveryRecord::remove(store, self.target.id).await?;
-        let bytes = store.inventory.bytes(self.target.id);
-        Ok(FinishResponse {
-            committed: false,
-            checksum: self.record.before,
-            bytes,
-            pack_stats: None,
-        })
+    pub async fn abort(self, store: &Arc<ReplicaStore>) -> Result<FinishResponse, RpcError> {
+        let store = Arc::clone(store);
+        disk::blocking(move || self.abort_blocking(&store)).await
+    }
+
+    pub(super) fn abort_blocking(self, store: &ReplicaStore) -> Result<FinishResponse, RpcError> {
+        let id = self.target.id;
+        let checksum = self.record.before;
+        drop(self);
+        RecoveryRecord::remove(&store.layout, id)?;
+        let bytes = store.inventory.bytes(id);
+        Ok(FinishResponse { committed: false, checksum, bytes, pack_stats: None })
     }
 }
 
-async fn abort_transaction(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    transaction: Option<RefTransaction>,
-) {
-    if let Some(transaction) = transaction {
-        transaction.abort(store, target).await;
-    }
-}
-
-/// Reads the replica's identity and checks that its version does not exceed the caller's.
-async fn checked_identity(
-    store: &ReplicaStore,
+/// Returns the replica's identity, after checking that its version does not exceed the caller's.
+fn checked_identity(
+    replica: &OpenReplica,
     id: RepositoryId,
     base_version: i64,
 ) -> Result<ReplicaIdentity, RpcError> {
-    let identity_path = store.layout.identity(id);
-    let found = disk::blocking(move || identity::try_read(&identity_path)).await?;
-    let identity = found.ok_or_else(|| {
+    let identity = replica.identity.clone().ok_or_else(|| {
         RpcError::new(
             RpcErrorCode::Corrupt,
             format!("the identity file of repository {id} is missing or corrupt"),
@@ -155,23 +235,20 @@ async fn checked_identity(
     Ok(identity)
 }
 
-/// Whether each ref has its expected old value. Git repeats this for direct refs once it has locked
-/// them, but reports a mismatch only as text.
-fn has_old_values(refs: &LockedRefs, commands: &[RefCommand]) -> Result<bool, RpcError> {
-    let current = refs.view.select(&RefSelection::for_commands(commands))?;
-    let current = current
-        .ok_or_else(|| RpcError::new(RpcErrorCode::Busy, "packed-refs changed during the push"))?;
-    Ok(commands.iter().all(|command| current.get(&command.name.0) == command.old.as_ref()))
+fn nothing_to_prepare() -> RpcError {
+    RpcError::new(RpcErrorCode::BadRequest, "there is nothing to prepare")
 }
 
-/// Validates ref names and values before they reach git.
+/// Validates ref names and values before they become paths and file contents.
 fn validate_commands(commands: &[RefCommand], format: ObjectFormat) -> Result<(), RpcError> {
     let invalid = |command: &RefCommand, reason| {
         Err(RpcError::new(RpcErrorCode::BadRequest, format!("{}: {reason}", command.name)))
     };
     let is_valid_value = |value: &RefTarget| match value {
         RefTarget::Object(oid) => {
-            oid.len() == format.hex_len() && oid.bytes().all(|byte| byte.is_ascii_hexdigit())
+            oid.len() == format.hex_len()
+                && oid.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+                && oid.bytes().any(|byte| byte != b'0')
         }
         RefTarget::Symbolic(to) => refname::is_valid_symref_target(to.as_bytes()),
     };
@@ -185,12 +262,18 @@ fn validate_commands(commands: &[RefCommand], format: ObjectFormat) -> Result<()
         if !command.old.iter().chain(&command.new).all(is_valid_value) {
             return invalid(command, "invalid ref value");
         }
+        // Git does not recognize a repository whose HEAD points outside `refs/`.
+        if is_head
+            && matches!(&command.new, Some(RefTarget::Symbolic(to)) if !to.starts_with("refs/"))
+        {
+            return invalid(command, "invalid ref value");
+        }
         if !names.insert(&command.name) {
             return invalid(command, "the ref is updated twice");
         }
     }
     if commands.is_empty() {
-        return Err(RpcError::new(RpcErrorCode::BadRequest, "there is nothing to prepare"));
+        return Err(nothing_to_prepare());
     }
     Ok(())
 }
@@ -209,56 +292,51 @@ pub(super) struct RecoveryRecord {
 }
 
 impl RecoveryRecord {
-    /// Writes the record and syncs it and its directory.
-    pub(super) async fn save(
-        &self,
-        store: &ReplicaStore,
-        id: RepositoryId,
-    ) -> Result<(), RpcError> {
+    /// Writes the record in place, without syncing it. The vote follows the sync, so a torn record
+    /// belongs to a push that changed no ref. Blocks.
+    fn create(&self, layout: &RootLayout, id: RepositoryId) -> Result<File, RpcError> {
         let text = serde_json::to_vec(self).map_err(|error| {
             RpcError::new(RpcErrorCode::Failed, format!("cannot encode the push record: {error}"))
         })?;
-        let root = store.layout.root().to_path_buf();
-        let directory = store.layout.prepared_pushes();
-        let path = store.layout.prepared_push(id);
-        disk::blocking(move || {
-            disk::create_directories(&root, &directory)?;
-            disk::write_atomic(&path, &text)
-        })
-        .await
+        let path = layout.prepared_push(id);
+        let created = match File::create(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                disk::create_directories(layout.root(), &layout.prepared_pushes())?;
+                File::create(&path)
+            }
+            created => created,
+        };
+        created
+            .and_then(|mut file| file.write_all(&text).map(|()| file))
+            .map_err(|error| disk::io_error("cannot write", &path, &error))
     }
 
     /// Reads a repository's record. Returns `None` if it is missing or malformed. A read error is
-    /// returned, because the record may still be needed to finish a commit.
-    pub(super) async fn load(
-        store: &ReplicaStore,
-        id: RepositoryId,
-    ) -> Result<Option<Self>, RpcError> {
-        let path = store.layout.prepared_push(id);
-        disk::blocking(move || match fs::read(&path) {
+    /// returned, because the record may still be needed to finish a commit. Blocks.
+    pub(super) fn load(layout: &RootLayout, id: RepositoryId) -> Result<Option<Self>, RpcError> {
+        let path = layout.prepared_push(id);
+        match fs::read(&path) {
             Ok(text) => Ok(serde_json::from_slice(&text).ok()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(disk::io_error("cannot read", &path, &error)),
-        })
-        .await
+        }
     }
 
     /// Deletes the record after the push has ended. Not synced, because recovering a finished push
-    /// has no effect.
-    pub(super) async fn remove(store: &ReplicaStore, id: RepositoryId) -> Result<(), RpcError> {
-        let path = store.layout.prepared_push(id);
-        disk::blocking(move || match fs::remove_file(&path) {
+    /// has no effect. Blocks.
+    pub(super) fn remove(layout: &RootLayout, id: RepositoryId) -> Result<(), RpcError> {
+        let path = layout.prepared_push(id);
+        match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(disk::io_error("cannot remove", &path, &error))
             }
             _ => Ok(()),
-        })
-        .await
+        }
     }
 }
 
-/// Lists the repositories in which a previous agent left a prepared push. Deletes partially written
-/// records.
+/// Lists the repositories in which a previous agent left a prepared push. Deletes files that are
+/// not records.
 pub async fn interrupted_pushes(store: &ReplicaStore) -> Result<Vec<RepositoryId>, RpcError> {
     let directory = store.layout.prepared_pushes();
     disk::blocking(move || {

@@ -1,333 +1,384 @@
-//! Git's ref transaction, held open between `prepare` and `commit`.
+//! Updates refs in the same files and order as git, so that git can read them at any time.
 //!
-//! Git aborts when its stdin closes, so a crashed agent's locks disappear once git exits. The
-//! caller has exclusive access to the refs, so any conflicting lock file is stale.
-//!
-//! Files are on disk before the commit renames them: git syncs each one or, for large transactions,
-//! the file system is synced once. Git never syncs symbolic refs or directories, so this module
-//! does that after the commit.
+//! Each new value is written to `NAME.lock` and synced before the vote. The commit renames those
+//! files. The caller has exclusive access to the refs, so any other lock file is stale, and a
+//! deletion needs none. Everything here blocks.
 
-use crate::storage::objects::{exit_error, process_error};
-use crate::storage::{disk, peer, sanitize};
-use crate::store::ReplicaStore;
 use std::collections::BTreeSet;
-use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, BufRead as _, BufReader, BufWriter, ErrorKind, Write as _};
+use std::ops::Bound;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::process::{ChildStdin, ChildStdout};
-use tokio_util::sync::CancellationToken;
-use trued_git::{GitError, GitOutput, RunningGit};
+use std::sync::Arc;
+
+use trued_git::io_error::write_error_code;
+use trued_git::refs::{RefSnapshot, is_any_packed};
 use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
-use trued_model::push::HEAD;
+use trued_model::push::{self, RefTransactions};
 use trued_model::refname;
-use trued_model::wire::push::{HUNG_DISK_TIMEOUT, RefCommand};
+use trued_model::wire::push::RefCommand;
 use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::shutdown::failpoint;
+
+use super::rejected;
+use crate::inventory::Inventory;
+use crate::storage::replica_dir::OpenReplica;
+use crate::storage::{disk, sanitize};
+use crate::store::ReplicaStore;
 
 /// Above this many written refs, the file system is synced once instead of each file. On a slow
 /// disk, 10,000 files took half a minute and one `syncfs` took under a second. Smaller pushes avoid
 /// `syncfs`, because it also waits for every unrelated write to the file system.
 const SYNCFS_THRESHOLD: usize = 64;
-/// Time allowed for git to abort a transaction.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum bytes of output of `git symbolic-ref`.
-const MAX_SYMBOLIC_REF_OUTPUT: usize = 64 * 1024;
+/// Like git, keep this many levels of directories, such as `refs/heads`, even if they are empty.
+const KEPT_LEVELS: usize = 2;
+const PACKED_REFS: &[u8] = b"packed-refs";
 
 /// The replica that a ref update applies to.
 #[derive(Debug, Clone)]
 pub(super) struct RefUpdateTarget {
     pub(super) id: RepositoryId,
     pub(super) repository: PathBuf,
-    pub(super) lock: PathBuf,
+    pub(super) format: ObjectFormat,
+    /// Counts stale lock files.
+    pub(super) inventory: Arc<Inventory>,
 }
 
-/// A git process with a prepared transaction that awaits commit or abort.
+impl RefUpdateTarget {
+    pub(super) fn new(store: &ReplicaStore, id: RepositoryId, replica: &OpenReplica) -> Self {
+        let inventory = Arc::clone(&store.inventory);
+        Self { id, repository: replica.path.clone(), format: replica.format, inventory }
+    }
+
+    /// Removes and logs stale lock files. Returns whether there were any.
+    pub(super) fn clear_locks(&self) -> Result<bool, RpcError> {
+        let removed = sanitize::remove_stale_locks(&self.repository)?;
+        for path in &removed {
+            tracing::warn!(repository.id = self.id.0, path, "removed stale git lock file");
+        }
+        self.inventory.record_removed_locks(removed.len());
+        Ok(!removed.is_empty())
+    }
+
+    /// Returns every directory whose entries the commands may change.
+    pub(super) fn directories(&self, commands: &[RefCommand]) -> BTreeSet<PathBuf> {
+        let ancestors = commands.iter().flat_map(|command| refname::ancestors(&command.name.0));
+        ancestors.map(|name| self.path(name)).chain([self.repository.clone()]).collect()
+    }
+
+    fn path(&self, name: &[u8]) -> PathBuf {
+        self.repository.join(OsStr::from_bytes(name))
+    }
+
+    fn lock_path(&self, name: &[u8]) -> PathBuf {
+        self.path(&[name, b".lock"].concat())
+    }
+}
+
+/// Whether each ref has its expected old value.
+pub(super) fn has_old_values(current: &RefSnapshot, commands: &[RefCommand]) -> bool {
+    commands.iter().all(|command| current.get(&command.name.0) == command.old.as_ref())
+}
+
+/// Rejects commands after which both `a` and `a/b` would exist. `current` must contain the refs of
+/// `RefSelection::for_commands`.
+pub(super) fn check_conflicts(
+    current: &RefSnapshot,
+    commands: &[RefCommand],
+) -> Result<(), RpcError> {
+    let mut names: BTreeSet<&[u8]> = current.list.iter().map(|(name, _)| name.as_slice()).collect();
+    for command in commands.iter().filter(|command| command.new.is_none()) {
+        names.remove(command.name.0.as_slice());
+    }
+    for command in commands.iter().filter(|command| command.old.is_none() && command.new.is_some())
+    {
+        let name = command.name.0.as_slice();
+        let prefix = [name, b"/"].concat();
+        let from_prefix = (Bound::Included(prefix.as_slice()), Bound::Unbounded);
+        let next = names.range::<[u8], _>(from_prefix).next().copied();
+        let below = next.filter(|next| next.starts_with(&prefix));
+        let above = refname::ancestors(name).find(|ancestor| names.contains(ancestor));
+        if let Some(other) = above.or(below) {
+            return Err(rejected(format!(
+                "cannot lock ref '{0}': '{1}' exists; cannot create '{0}'",
+                command.name,
+                String::from_utf8_lossy(other)
+            )));
+        }
+        names.insert(name);
+    }
+    Ok(())
+}
+
+/// Ref updates that readers cannot see yet. Dropping this aborts them.
 #[derive(Debug)]
 pub(super) struct RefTransaction {
-    git: RunningGit,
-    stdin: ChildStdin,
-    stdout: BufReader<ChildStdout>,
-}
-
-/// Whether `update-ref` can apply the command. Before git 2.46 it cannot write symbolic refs.
-fn is_direct(command: &RefCommand) -> bool {
-    !matches!(command.new, Some(RefTarget::Symbolic(_)))
-}
-
-/// Prepares the commands. Returns `None` if none of them needs `update-ref`.
-pub(super) async fn prepare(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    commands: &[RefCommand],
-    cancel: &CancellationToken,
-) -> Result<Option<RefTransaction>, RpcError> {
-    let direct: Vec<&RefCommand> = commands.iter().filter(|command| is_direct(command)).collect();
-    if direct.is_empty() {
-        return Ok(None);
-    }
-    match begin(store, target, &direct, cancel).await {
-        Err(error) if error.message.contains(".lock': File exists") => {
-            clear_locks(store, target).await?;
-            begin(store, target, &direct, cancel).await.map(Some)
-        }
-        result => result.map(Some),
-    }
-}
-
-/// Prepares and immediately commits the commands.
-pub(super) async fn run(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    commands: &[RefCommand],
-) -> Result<(), RpcError> {
-    let never = CancellationToken::new();
-    match prepare(store, target, commands, &never).await? {
-        Some(transaction) => transaction.commit().await,
-        None => Ok(()),
-    }
-}
-
-/// Writes symbolic refs, including HEAD. Runs after the transaction, under the same lock.
-pub(super) async fn write_symbolic_refs(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    commands: &[RefCommand],
-) -> Result<(), RpcError> {
-    for command in commands {
-        let Some(RefTarget::Symbolic(to)) = &command.new else { continue };
-        let name = OsString::from_vec(command.name.0.clone());
-        let git = store
-            .git
-            .command(Some(&target.repository), vec!["symbolic-ref".into(), name, to.into()]);
-        let never = CancellationToken::new();
-        let output = git
-            .inherit_lock(target.lock.clone())
-            .run(b"", MAX_SYMBOLIC_REF_OUTPUT, HUNG_DISK_TIMEOUT, &never)
-            .await;
-        let output = output.map_err(|error| process_error(&error))?;
-        if !output.ok() {
-            return Err(exit_error(RpcErrorCode::Failed, &output));
-        }
-    }
-    Ok(())
-}
-
-/// Removes and logs stale git lock files.
-pub(super) async fn clear_locks(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-) -> Result<(), RpcError> {
-    let repository = target.repository.clone();
-    let removed = disk::blocking(move || sanitize::remove_stale_locks(&repository)).await?;
-    for path in &removed {
-        tracing::warn!(repository.id = target.id.0, path, "removed stale git lock file");
-    }
-    store.inventory.record_removed_locks(removed.len());
-    Ok(())
-}
-
-async fn begin(
-    store: &ReplicaStore,
-    target: &RefUpdateTarget,
-    commands: &[&RefCommand],
-    cancel: &CancellationToken,
-) -> Result<RefTransaction, RpcError> {
-    // Deletions write only `packed-refs`, however many there are.
-    let written = commands.iter().filter(|command| command.new.is_some()).count();
-    let use_syncfs = written > SYNCFS_THRESHOLD;
-    // A conflicting lock file is stale, so waiting for it is pointless.
-    let no_lock_wait = ["-c", "core.filesRefLockTimeout=0", "-c", "core.packedRefsTimeout=0"];
-    let unsynced: &[&str] = if use_syncfs { &["-c", "core.fsync=none"] } else { &[] };
-    let verb = ["update-ref", "--no-deref", "--stdin", "-z"];
-    let arguments = no_lock_wait.iter().chain(unsynced).chain(&verb).map(OsString::from).collect();
-
-    let command = store.git.command(Some(&target.repository), arguments);
-    let mut git =
-        command.inherit_lock(target.lock.clone()).spawn().map_err(|error| process_error(&error))?;
-    let (Some(stdin), Some(stdout)) = (git.stdin.take(), git.stdout.take()) else {
-        return Err(process_error(&GitError::Start(std::io::Error::other("git has no pipes"))));
-    };
-    let mut transaction = RefTransaction { git, stdin, stdout: BufReader::new(stdout) };
-
-    let input = format_input(commands);
-    let exchange = transaction.send_and_expect(&input, "prepare: ok");
-    let acknowledged = tokio::select! {
-        biased;
-        () = cancel.cancelled() => Err(peer::cancelled()),
-        result = tokio::time::timeout(HUNG_DISK_TIMEOUT, exchange) => {
-            result.map_err(|_| process_error(&GitError::TimedOut))
-        }
-    };
-
-    let synced = match acknowledged {
-        Ok(true) if use_syncfs => sync_file_system(&target.repository).await.map(|()| true),
-        acknowledged => acknowledged,
-    };
-    match synced {
-        Ok(true) => Ok(transaction),
-        Ok(false) => Err(transaction.into_error().await),
-        Err(failure) => {
-            transaction.terminate(store, target).await;
-            Err(failure)
-        }
-    }
-}
-
-async fn sync_file_system(path: &Path) -> Result<(), RpcError> {
-    let path = path.to_path_buf();
-    disk::blocking(move || {
-        let synced =
-            std::fs::File::open(&path).and_then(|directory| Ok(rustix::fs::syncfs(directory)?));
-        synced.map_err(|error| disk::io_error("cannot sync the file system of", &path, &error))
-    })
-    .await
+    target: RefUpdateTarget,
+    /// The names whose lock files the commit renames, in order.
+    locked: Vec<Vec<u8>>,
+    deleted: BTreeSet<Vec<u8>>,
+    /// Whether a `packed-refs` without the deleted refs is in its lock file.
+    is_packed_locked: bool,
+    /// Commands that need a name that a deletion frees, so that only the commit can lock them.
+    deferred: Vec<RefCommand>,
+    /// Lock files that are not synced yet.
+    unsynced: Vec<File>,
+    needs_syncfs: bool,
+    /// The directories that were created for lock files, parents first.
+    created: Vec<PathBuf>,
+    /// The directories that make the commit durable.
+    changed: BTreeSet<PathBuf>,
 }
 
 impl RefTransaction {
-    /// Commits the transaction. On error it may be partially applied. This cannot be cancelled; a
-    /// fence waits for it.
-    pub(super) async fn commit(mut self) -> Result<(), RpcError> {
-        let exchange = self.send_and_expect(b"commit\0", "commit: ok");
-        match tokio::time::timeout(HUNG_DISK_TIMEOUT, exchange).await {
-            Ok(true) => {}
-            Ok(false) => return Err(self.into_error().await),
-            Err(_) => {
-                self.git.terminate().await;
-                return Err(process_error(&GitError::TimedOut));
+    /// Writes the lock files, without syncing them. The caller has checked the names, the values
+    /// and [`check_conflicts`].
+    ///
+    /// # Errors
+    /// Returns `Rejected` if a name is too long or a file is in the way, or a disk error.
+    pub(super) fn lock(
+        target: &RefUpdateTarget,
+        commands: &[RefCommand],
+    ) -> Result<Self, RpcError> {
+        match Self::try_lock(target, commands) {
+            Err(error) if error.code == RpcErrorCode::Rejected && target.clear_locks()? => {
+                Self::try_lock(target, commands)
+            }
+            result => result,
+        }
+    }
+
+    fn try_lock(target: &RefUpdateTarget, commands: &[RefCommand]) -> Result<Self, RpcError> {
+        let RefTransactions { mut first, second } = push::split_transactions(commands);
+        // A symbolic ref must not appear before the ref that it points to.
+        first.sort_by_key(|command| matches!(command.new, Some(RefTarget::Symbolic(_))));
+        let written = first.iter().filter(|command| command.new.is_some()).count();
+        let mut transaction = Self {
+            target: target.clone(),
+            locked: Vec::new(),
+            deleted: BTreeSet::new(),
+            is_packed_locked: false,
+            deferred: second,
+            unsynced: Vec::new(),
+            needs_syncfs: written > SYNCFS_THRESHOLD,
+            created: Vec::new(),
+            changed: BTreeSet::new(),
+        };
+
+        for command in &first {
+            let name = command.name.0.as_slice();
+            if let Some(value) = &command.new {
+                transaction.lock_ref(name, value).map_err(|error| lock_error(name, &error))?;
+            } else {
+                transaction.deleted.insert(name.to_vec());
+                transaction.changed.extend(refname::ancestors(name).map(|name| target.path(name)));
             }
         }
-        let output = self.wait_for_exit(HUNG_DISK_TIMEOUT).await?;
-        if output.ok() { Ok(()) } else { Err(exit_error(RpcErrorCode::Failed, &output)) }
+        if is_any_packed(&target.repository, target.format, &transaction.deleted)? {
+            transaction.lock_packed_refs().map_err(|error| lock_error(PACKED_REFS, &error))?;
+        }
+        Ok(transaction)
     }
 
-    /// Aborts the transaction and waits for git to exit.
-    pub(super) async fn abort(mut self, store: &ReplicaStore, target: &RefUpdateTarget) {
-        let aborted =
-            tokio::time::timeout(ABORT_TIMEOUT, self.send_and_expect(b"abort\0", "abort: ok"))
-                .await;
-        if aborted.unwrap_or(false) && self.wait_for_exit(ABORT_TIMEOUT).await.is_ok() {
-            return;
+    fn lock_ref(&mut self, name: &[u8], value: &RefTarget) -> io::Result<()> {
+        let path = self.target.path(name);
+        let is_replaced = match fs::symlink_metadata(&path) {
+            Ok(metadata) if metadata.is_dir() => {
+                remove_empty_directories(&path)?;
+                false
+            }
+            Ok(_) => true,
+            Err(error) if error.kind() == ErrorKind::NotFound => false,
+            Err(error) => return Err(error),
+        };
+        self.changed.extend(path.parent().map(Path::to_owned));
+        if !is_replaced {
+            // An ancestor that exists may have been left by a crash before it was synced.
+            self.changed.extend(refname::ancestors(name).map(|name| self.target.path(name)));
         }
-        if let Err(error) = clear_locks(store, target).await {
-            tracing::warn!(repository.id = target.id.0, %error, "cannot remove git lock files");
+
+        let lock = self.target.lock_path(name);
+        let mut file = match File::create_new(&lock) {
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                self.create_ancestors(name)?;
+                File::create_new(&lock)?
+            }
+            created => created?,
+        };
+        self.locked.push(name.to_vec());
+        let text = match value {
+            RefTarget::Object(oid) => format!("{oid}\n"),
+            RefTarget::Symbolic(to) => format!("ref: {to}\n"),
+        };
+        file.write_all(text.as_bytes())?;
+        if !self.needs_syncfs {
+            self.unsynced.push(file);
         }
+        Ok(())
     }
 
-    /// Terminates git and removes its lock files.
-    async fn terminate(self, store: &ReplicaStore, target: &RefUpdateTarget) {
-        drop(self.stdin);
-        self.git.terminate().await;
-        if let Err(error) = clear_locks(store, target).await {
-            tracing::warn!(repository.id = target.id.0, %error, "cannot remove git lock files");
+    fn create_ancestors(&mut self, name: &[u8]) -> io::Result<()> {
+        for ancestor in refname::ancestors(name) {
+            let directory = self.target.path(ancestor);
+            match fs::create_dir(&directory) {
+                Ok(()) => self.created.push(directory),
+                Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
+                Err(error) => return Err(error),
+            }
         }
+        Ok(())
     }
 
-    /// Sends input and reads until the acknowledgement line. Returns `false` if git exits first.
-    async fn send_and_expect(&mut self, input: &[u8], acknowledgement: &str) -> bool {
-        // A write fails if git has exited. Its exit status carries the reason.
-        let _ = self.stdin.write_all(input).await;
-        let _ = self.stdin.flush().await;
-        let mut line = String::new();
-        while matches!(self.stdout.read_line(&mut line).await, Ok(1..)) {
-            if line.trim_end() == acknowledgement {
-                return true;
+    /// Copies `packed-refs` to its lock file, without the deleted refs and their peeled values.
+    fn lock_packed_refs(&mut self) -> io::Result<()> {
+        let mut reader = BufReader::new(File::open(self.target.path(PACKED_REFS))?);
+        let mut writer = BufWriter::new(File::create_new(self.target.lock_path(PACKED_REFS))?);
+        self.is_packed_locked = true;
+
+        let name_start = self.target.format.hex_len() + 1;
+        let mut line = Vec::new();
+        let mut is_kept = true;
+        while reader.read_until(b'\n', &mut line)? > 0 {
+            if !matches!(line.first(), Some(b'#' | b'^')) {
+                let name = line.get(name_start..line.len() - 1).unwrap_or_default();
+                is_kept = !self.deleted.contains(name);
+            }
+            if is_kept {
+                writer.write_all(&line)?;
             }
             line.clear();
         }
-        false
+        self.unsynced.push(writer.into_inner().map_err(io::IntoInnerError::into_error)?);
+        Ok(())
     }
 
-    async fn into_error(self) -> RpcError {
-        match self.wait_for_exit(ABORT_TIMEOUT).await {
-            Ok(output) => exit_error(RpcErrorCode::Rejected, &output),
-            Err(error) => error,
+    /// Syncs the lock files. Must precede the commit, or a power failure could leave empty refs.
+    pub(super) fn sync(&mut self) -> Result<(), RpcError> {
+        let repository = &self.target.repository;
+        let failed = |error: io::Error| disk::io_error("cannot sync refs in", repository, &error);
+        if self.needs_syncfs {
+            let directory = File::open(repository).map_err(failed)?;
+            rustix::fs::syncfs(directory).map_err(|errno| failed(errno.into()))?;
         }
+        self.unsynced.drain(..).try_for_each(|file| file.sync_all()).map_err(failed)
     }
 
-    async fn wait_for_exit(self, timeout: Duration) -> Result<GitOutput, RpcError> {
-        drop(self.stdin);
-        let never = CancellationToken::new();
-        self.git.finish(timeout, &never).await.map_err(|error| process_error(&error))
+    /// Makes the updates visible, and returns the argument for [`sync_directories`]. On error they
+    /// may be partially applied.
+    pub(super) fn commit(mut self) -> Result<BTreeSet<PathBuf>, RpcError> {
+        self.apply()?;
+        failpoint("push.between-transactions");
+        let mut changed = std::mem::take(&mut self.changed);
+        if !self.deferred.is_empty() {
+            let mut second = Self::lock(&self.target, &self.deferred)?;
+            second.sync()?;
+            second.apply()?;
+            changed.append(&mut second.changed);
+        }
+        Ok(changed)
     }
-}
 
-/// Builds the input for `update-ref --stdin -z`, up to and including `prepare`.
-fn format_input(commands: &[&RefCommand]) -> Vec<u8> {
-    let mut text = b"start\0".to_vec();
-    for command in commands {
-        let name = &command.name.0[..];
-        // Git does not compare the old values of symbolic refs. The lock holder has done that.
-        let old = match &command.old {
-            Some(RefTarget::Object(oid)) => oid.as_bytes(),
-            _ => b"",
+    fn apply(&mut self) -> Result<(), RpcError> {
+        let target = &self.target;
+        let rename = |name: &[u8]| {
+            let path = target.path(name);
+            let renamed = fs::rename(target.lock_path(name), &path);
+            renamed.map_err(|error| disk::io_error("cannot update", &path, &error))
         };
-        match (&command.old, &command.new) {
-            (None, Some(RefTarget::Object(new))) if name != HEAD => {
-                append_command(&mut text, b"create ", &[name, new.as_bytes()]);
-            }
-            (_, Some(RefTarget::Object(new))) => {
-                append_command(&mut text, b"update ", &[name, new.as_bytes(), old]);
-            }
-            _ => append_command(&mut text, b"delete ", &[name, old]),
+        for name in &self.locked {
+            rename(name)?;
         }
-    }
-    text.extend_from_slice(b"prepare\0");
-    text
-}
+        self.locked.clear();
+        self.created.clear();
 
-fn append_command(text: &mut Vec<u8>, verb: &[u8], fields: &[&[u8]]) {
-    text.extend_from_slice(verb);
-    for field in fields {
-        text.extend_from_slice(field);
-        text.push(0);
+        // A loose ref hides an older packed value, which must be gone for good first.
+        if self.is_packed_locked {
+            rename(PACKED_REFS)?;
+            self.is_packed_locked = false;
+            disk::sync_directory(&target.repository)?;
+        }
+        self.deleted.iter().try_for_each(|name| delete_loose(target, name))
     }
 }
 
-/// Syncs the files and directories that git does not sync for these commands.
-pub(super) fn sync(repository: &Path, commands: &[RefCommand]) -> Result<(), RpcError> {
-    for path in unsynced_paths(repository, commands) {
-        // Git removes empty directories.
-        if path.exists() {
-            disk::sync(&path)?;
+impl Drop for RefTransaction {
+    fn drop(&mut self) {
+        // On failure, the next push or the scan removes the lock files.
+        let packed = self.is_packed_locked.then_some(PACKED_REFS);
+        for name in self.locked.iter().map(Vec::as_slice).chain(packed) {
+            let _ = fs::remove_file(self.target.lock_path(name));
+        }
+        for directory in self.created.iter().rev() {
+            let _ = fs::remove_dir(directory);
         }
     }
-    // `HEAD` and `packed-refs` are in the top directory.
-    if commands.iter().any(|command| command.name.0 == HEAD || command.new.is_none()) {
-        disk::sync_directory(repository)?;
+}
+
+/// Syncs those of the directories that still exist, deepest first.
+pub(super) fn sync_directories(directories: &BTreeSet<PathBuf>) -> Result<(), RpcError> {
+    for path in directories.iter().rev() {
+        if let Err(error) = File::open(path).and_then(|directory| directory.sync_all())
+            && !is_absent(&error)
+        {
+            return Err(disk::io_error("cannot sync", path, &error));
+        }
     }
     Ok(())
 }
 
-/// Returns the symbolic refs that the commands write, then the modified directories, deepest first.
-fn unsynced_paths(repository: &Path, commands: &[RefCommand]) -> Vec<PathBuf> {
-    let path = |name: &[u8]| repository.join(OsStr::from_bytes(name));
-    let symbolic = commands.iter().filter(|command| !is_direct(command));
-    let mut paths: Vec<PathBuf> = symbolic.map(|command| path(&command.name.0)).collect();
-    let ancestors = commands.iter().flat_map(|command| refname::ancestors(&command.name.0));
-    let directories: BTreeSet<PathBuf> = ancestors.map(path).collect();
-    paths.extend(directories.into_iter().rev());
-    paths
+/// Removes a ref's file if it has one, and the directories that become empty.
+fn delete_loose(target: &RefUpdateTarget, name: &[u8]) -> Result<(), RpcError> {
+    let path = target.path(name);
+    if let Err(error) = fs::remove_file(&path)
+        && !is_absent(&error)
+        && error.kind() != ErrorKind::IsADirectory
+    {
+        return Err(disk::io_error("cannot remove", &path, &error));
+    }
+    let removable = refname::ancestors(name).count().saturating_sub(KEPT_LEVELS);
+    // This stops at the first directory that is not empty.
+    let _ = path.ancestors().skip(1).take(removable).try_for_each(fs::remove_dir);
+    Ok(())
+}
+
+/// Removes a tree of directories. Fails with `DirectoryNotEmpty` if it contains a file.
+fn remove_empty_directories(root: &Path) -> io::Result<()> {
+    let mut found = Vec::new();
+    let mut pending = vec![root.to_owned()];
+    while let Some(directory) = pending.pop() {
+        for entry in fs::read_dir(&directory)? {
+            let entry = entry?;
+            if !entry.file_type()?.is_dir() {
+                return Err(ErrorKind::DirectoryNotEmpty.into());
+            }
+            pending.push(entry.path());
+        }
+        found.push(directory);
+    }
+    found.iter().rev().try_for_each(fs::remove_dir)
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename
+    )
+}
+
+fn lock_error(name: &[u8], error: &io::Error) -> RpcError {
+    let code = match error.kind() {
+        ErrorKind::AlreadyExists
+        | ErrorKind::DirectoryNotEmpty
+        | ErrorKind::NotADirectory
+        | ErrorKind::InvalidFilename => RpcErrorCode::Rejected,
+        _ => write_error_code(error),
+    };
+    RpcError::new(code, format!("cannot lock ref '{}': {error}", String::from_utf8_lossy(name)))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use trued_model::wire::push::RefName;
-
-    #[test]
-    fn syncs_symbolic_refs_before_their_directories() {
-        let command =
-            |name: &str, new| RefCommand { name: RefName(name.into()), old: None, new: Some(new) };
-        let to = || RefTarget::Symbolic("refs/heads/a/b".to_owned());
-        let commands = [
-            command("refs/heads/a/b", RefTarget::Object("1".repeat(40))),
-            command("refs/heads/same", to()),
-            command("HEAD", to()),
-        ];
-        let paths = unsynced_paths(Path::new("r"), &commands);
-        let expected = ["r/refs/heads/same", "r/HEAD", "r/refs/heads/a", "r/refs/heads", "r/refs"];
-        assert_eq!(paths, expected.map(PathBuf::from));
-    }
-}
+mod tests;

@@ -3,18 +3,24 @@
 //!
 //! Packs are merged until each is at least twice as large as all smaller ones together, so an
 //! object is rewritten only a logarithmic number of times. No object is dropped and no ref is read.
-//! The main pack is left to the repack. The merged commits are added to the commit-graph.
+//! The main pack is left to the repack. The pack checker concatenates small packs, and git merges
+//! the others. The commits of a large merge are added to the commit-graph.
+//!
 //! `git repack --geometric` is not used, because it deletes packs without waiting for readers.
 
 use super::{Repacker, derived, disk, pack_moves, packs, replica_dir};
 use crate::store::{OperationContext, ReplicaStore};
+use hashlink::LruCache;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 use trued_model::ByteSize;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_pack::{MAX_MERGE_BYTES, NewPack};
 
 /// Number of packs above which a merge starts.
 const MAX_PACKS: usize = 12;
@@ -25,20 +31,60 @@ const MAX_MERGED_PACKS: usize = 1_000;
 /// Most bytes in one merge. Larger packs are left to the throttled repack.
 const MAX_MERGED_BYTES: u64 = 256 << 20;
 const MERGE_TIMEOUT: Duration = Duration::from_mins(5);
+/// Fewest objects of a concatenated pack that are worth a git process for the commit-graph.
+const MIN_GRAPH_OBJECTS: u32 = 1_000;
+/// Most replicas whose pack count is remembered.
+const MAX_COUNTED_REPLICAS: usize = 10_000;
 
 /// The packs to merge.
 #[derive(Debug)]
 struct MergePlan {
-    merged: BTreeSet<String>,
+    /// Oldest first.
+    merged: Vec<String>,
     bytes: ByteSize,
     /// Packs that stay, and whose objects the new pack may therefore omit.
     kept: Vec<String>,
 }
 
+/// How many packs recently pushed replicas have at most, so that few pushes need to list them.
+#[derive(Debug)]
+pub struct PackCounts(Mutex<LruCache<RepositoryId, usize>>);
+
+impl Default for PackCounts {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::new(MAX_COUNTED_REPLICAS)))
+    }
+}
+
+impl PackCounts {
+    /// Records that pushes added up to this many packs.
+    pub fn add(&self, id: RepositoryId, packs: usize) {
+        if let Some(count) = self.0.lock().get_mut(&id) {
+            *count += packs;
+        }
+    }
+
+    /// Records that something other than a push may have added packs.
+    pub fn forget(&self, id: RepositoryId) {
+        self.0.lock().remove(&id);
+    }
+}
+
 /// Whether [`merge_small_packs`] has work to do.
 pub async fn has_too_many_packs(store: &ReplicaStore, id: RepositoryId) -> Result<bool, RpcError> {
+    let counts = &store.pack_counts.0;
+    if counts.lock().get(&id).is_some_and(|count| *count <= MAX_PACKS) {
+        return Ok(false);
+    }
     let directory = pack_moves::pack_directory(store, id);
-    disk::blocking(move || Ok(plan(&directory)?.is_some())).await
+    let (count, is_due) = disk::blocking(move || {
+        let names = disk::list_names(&directory)?;
+        let count = pack_moves::stems_with_extension(&names, "pack").len();
+        Ok((count, plan(&directory, &names).is_some()))
+    })
+    .await?;
+    counts.lock().insert(id, count);
+    Ok(is_due)
 }
 
 /// Merges a replica's smallest packs. Pushes and reads continue, but the caller must exclude
@@ -49,24 +95,23 @@ pub async fn merge_small_packs(
     id: RepositoryId,
     work: &OperationContext,
 ) -> Result<(), RpcError> {
-    let replica = replica_dir::open(store, id).await?;
+    let layout = store.layout.clone();
+    let directory = pack_moves::pack_directory(store, id);
+    let planned = disk::blocking(move || {
+        let replica = replica_dir::open_blocking(&layout, id)?;
+        disk::remove_tree(&replica.path.join(pack_moves::REPACK_TMP_DIR))?;
+        Ok(plan(&directory, &disk::list_names(&directory)?).map(|plan| (replica, plan)))
+    });
+    let Some((replica, plan)) = planned.await? else { return Ok(()) };
+
     let lock = store.layout.lock(id);
     let repacker = Repacker::new(store, id, &replica, &lock, work);
-
-    let directory = repacker.pack_dir();
-    let temp_dir = replica.path.join(pack_moves::REPACK_TMP_DIR);
-    let leftovers = temp_dir.clone();
-    let planned = disk::blocking(move || {
-        disk::remove_tree(&leftovers)?;
-        plan(&directory)
-    });
-    let Some(plan) = planned.await? else { return Ok(()) };
-
     let result = merge(&repacker, plan).await;
     if let Err(error) = &result {
         if error.code == RpcErrorCode::Corrupt {
             store.inventory.flag(id);
         }
+        let temp_dir = replica.path.join(pack_moves::REPACK_TMP_DIR);
         // On failure, the next merge removes the directory.
         let _ = disk::blocking(move || disk::remove_tree(&temp_dir)).await;
     }
@@ -78,22 +123,63 @@ async fn merge(repacker: &Repacker<'_>, plan: MergePlan) -> Result<(), RpcError>
     let Ok(permit) = repacker.store.merge_permits.try_acquire() else { return Ok(()) };
     let _reservation = repacker.store.reserve(plan.bytes)?;
 
-    let included = plan.merged.iter().map(|stem| format!("{stem}.pack\n"));
-    let excluded = plan.kept.iter().map(|stem| format!("^{stem}.pack\n"));
-    let input: String = included.chain(excluded).collect();
-    let arguments = vec!["--stdin-packs".to_owned()];
-    let written =
-        repacker.pack_objects(arguments, &input, "merging packs", Some(MERGE_TIMEOUT)).await?;
-    drop(permit);
+    let (written, extends_graph) = if let Some(pack) = concatenate(repacker, &plan).await? {
+        drop(permit);
+        repacker.install_synced().await?;
+        (BTreeSet::from([pack.name]), pack.objects >= MIN_GRAPH_OBJECTS)
+    } else {
+        let written = merge_with_git(repacker, &plan).await?;
+        drop(permit);
+        repacker.install().await?;
+        (written, true)
+    };
 
-    repacker.install().await?;
     repacker.redirect_readers().await?;
     // If readers remain, the old packs stay and are part of the next merge.
     if let Some(_deletion) = repacker.wait_for_readers().await? {
         // Packs are named by content, so the new pack may be one of the old ones.
-        repacker.delete_packs(&plan.merged - &written).await?;
+        let old = plan.merged.into_iter().filter(|stem| !written.contains(stem));
+        repacker.delete_packs(old.collect()).await?;
     }
-    extend_commit_graph(repacker, &written).await
+    if extends_graph { extend_commit_graph(repacker, &written).await } else { Ok(()) }
+}
+
+/// Writes and syncs the merged pack without git. Returns `None` if git must merge the packs.
+async fn concatenate(
+    repacker: &Repacker<'_>,
+    plan: &MergePlan,
+) -> Result<Option<NewPack>, RpcError> {
+    if plan.bytes.as_u64() > MAX_MERGE_BYTES {
+        return Ok(None);
+    }
+    let checker = Arc::clone(&repacker.store.pack_checker);
+    let path = repacker.path();
+    let format = repacker.format;
+    let merged = plan.merged.clone();
+    disk::blocking(move || {
+        let Some(new) = checker.merge(&path, format, &merged) else { return Ok(None) };
+        packs::write_synced(&path.join(pack_moves::REPACK_TMP_DIR).join("pack"), &new)?;
+        Ok(Some(new))
+    })
+    .await
+}
+
+/// Returns the names of the new packs, which are not synced yet.
+async fn merge_with_git(
+    repacker: &Repacker<'_>,
+    plan: &MergePlan,
+) -> Result<BTreeSet<String>, RpcError> {
+    // Git would copy a damaged object ID into an index with a valid checksum.
+    let path = repacker.path();
+    let format = repacker.format;
+    let merged: BTreeSet<_> = plan.merged.iter().cloned().collect();
+    disk::blocking(move || packs::check_trailers(&path, &merged, format)).await?;
+
+    let included = plan.merged.iter().map(|stem| format!("{stem}.pack\n"));
+    let excluded = plan.kept.iter().map(|stem| format!("^{stem}.pack\n"));
+    let input: String = included.chain(excluded).collect();
+    let arguments = vec!["--stdin-packs".to_owned()];
+    repacker.pack_objects(arguments, &input, "merging packs", Some(MERGE_TIMEOUT)).await
 }
 
 /// Adds the commits of these packs and their ancestors as a layer of the commit-graph, if the
@@ -124,13 +210,13 @@ async fn extend_commit_graph(
     repacker.context.run_checked(arguments, names.concat().as_bytes(), RpcErrorCode::Failed).await
 }
 
-/// Returns `None` if there are few packs, or too few of them can be merged.
-fn plan(directory: &Path) -> Result<Option<MergePlan>, RpcError> {
-    let names = disk::list_names(directory)?;
-    let packs_with = |extension| pack_moves::stems_with_extension(&names, extension);
+/// Returns `None` if there are few packs, or too few of them can be merged. `names` is the listing
+/// of the directory.
+fn plan(directory: &Path, names: &[String]) -> Option<MergePlan> {
+    let packs_with = |extension| pack_moves::stems_with_extension(names, extension);
     let mut packs = &packs_with("pack") & &packs_with("idx");
     if packs.len() <= MAX_PACKS {
-        return Ok(None);
+        return None;
     }
 
     // The objects of these packs expire, or the packs are about to be deleted.
@@ -141,7 +227,7 @@ fn plan(directory: &Path) -> Result<Option<MergePlan>, RpcError> {
     let unmergeable = &packs_with("bitmap") | &packs_with("keep");
     let with_size = |stem: &String| {
         let metadata = std::fs::metadata(directory.join(format!("{stem}.pack"))).ok()?;
-        Some((metadata.len(), stem.clone()))
+        Some((metadata.len(), metadata.modified().ok()?, stem.clone()))
     };
     let mut mergeable: Vec<_> = packs.difference(&unmergeable).filter_map(with_size).collect();
     mergeable.sort_unstable();
@@ -150,12 +236,17 @@ fn plan(directory: &Path) -> Result<Option<MergePlan>, RpcError> {
         mergeable.pop();
     }
 
-    let sizes: Vec<u64> = mergeable.iter().map(|(size, _)| *size).collect();
+    let sizes: Vec<u64> = mergeable.iter().map(|(size, ..)| *size).collect();
     let count = count_to_merge(&sizes);
-    let merged: BTreeSet<_> = mergeable.into_iter().take(count).map(|(_, stem)| stem).collect();
-    let kept = packs.difference(&merged).cloned().collect();
+    mergeable.truncate(count);
+    mergeable.sort_by_key(|(_, modified, _)| *modified);
+    let merged: Vec<_> = mergeable.into_iter().map(|(.., stem)| stem).collect();
+    for stem in &merged {
+        packs.remove(stem);
+    }
+    let kept = packs.into_iter().collect();
     let bytes = ByteSize::new(sizes[..count].iter().sum());
-    Ok((count >= MIN_MERGED_PACKS).then_some(MergePlan { merged, bytes, kept }))
+    (count >= MIN_MERGED_PACKS).then_some(MergePlan { merged, bytes, kept })
 }
 
 /// Returns how many of the smallest packs to merge, given their sizes in ascending order.

@@ -2,7 +2,7 @@
 
 use super::support::{ID, Origin, TestFileserver, assert_connected, git, operation_context, pair};
 use crate::storage;
-use crate::testing::{add_small_packs, pack_files};
+use crate::testing::{add_packs, add_small_packs, pack_files};
 use std::fs;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
@@ -37,9 +37,12 @@ async fn imported() -> TestFileserver {
     fileserver
 }
 
-async fn push_and_merge(fileserver: &TestFileserver) {
+/// Blobs per pack with which a merge is large enough to extend the commit-graph.
+const MANY_BLOBS: usize = 80;
+
+async fn push_and_merge(fileserver: &TestFileserver, blobs_per_pack: usize) {
     push(&fileserver.path());
-    add_small_packs(&fileserver.path(), 13);
+    add_packs(&fileserver.path(), 13, blobs_per_pack);
     storage::merge_small_packs(&fileserver.store, ID, &operation_context()).await.unwrap();
 }
 
@@ -47,19 +50,30 @@ async fn push_and_merge(fileserver: &TestFileserver) {
 async fn merge_leaves_the_largest_pack_alone() {
     let fileserver = imported().await;
     let main = pack_files(&fileserver.path(), "pack").remove(0);
-    push_and_merge(&fileserver).await;
+    push_and_merge(&fileserver, 1).await;
     assert!(main.is_file());
     assert_eq!(fileserver.verify().await.pack_stats.packs, 2);
 }
 
 #[tokio::test]
-async fn merge_extends_the_commit_graph_and_repack_replaces_it() {
+async fn small_merge_starts_no_git() {
+    let fileserver = imported().await;
+    fileserver.repack().await;
+    let started = fileserver.store.git.started();
+    push_and_merge(&fileserver, 1).await;
+    assert_eq!(fileserver.store.git.started(), started);
+    assert_eq!(pack_files(&fileserver.path(), "pack").len(), 2);
+    git(&fileserver.path(), &["fsck", "--full", "--strict"], b"");
+}
+
+#[tokio::test]
+async fn large_merge_extends_the_commit_graph_and_repack_replaces_it() {
     let fileserver = imported().await;
     let path = fileserver.path();
     assert_eq!(fileserver.repack().await.pack_stats.unpacked_bytes, ByteSize::ZERO);
     assert!(pack_files(&path, "bitmap")[0].with_extension("rev").is_file());
 
-    push_and_merge(&fileserver).await;
+    push_and_merge(&fileserver, MANY_BLOBS).await;
     assert_eq!(fs::read_to_string(path.join(GRAPH_CHAIN)).unwrap().lines().count(), 2);
     let stats = fileserver.scrub().await.pack_stats;
     assert!(
@@ -85,7 +99,7 @@ async fn copy_has_the_indexes_of_its_source() {
             assert_eq!(copied.unwrap(), original.unwrap(), "{index}");
         }
         assert!(pack_files(&copy.path(), "bitmap")[0].with_extension("rev").is_file());
-        push_and_merge(&source).await;
+        push_and_merge(&source, MANY_BLOBS).await;
     }
 }
 

@@ -41,6 +41,18 @@ async fn merge_is_skipped_at_the_concurrency_limit() {
 }
 
 #[tokio::test]
+async fn packs_are_listed_only_when_pushes_may_have_added_too_many() {
+    let fileserver = replica().await;
+    let store = &fileserver.store;
+    assert!(!storage::has_too_many_packs(store, ID).await.unwrap());
+    add_small_packs(&fileserver.path(), 13);
+    store.pack_counts.add(ID, 11);
+    assert!(!storage::has_too_many_packs(store, ID).await.unwrap());
+    store.pack_counts.add(ID, 1);
+    assert!(storage::has_too_many_packs(store, ID).await.unwrap());
+}
+
+#[tokio::test]
 async fn merge_keeps_every_object() {
     let fileserver = replica().await;
     let store = &fileserver.store;
@@ -112,16 +124,28 @@ async fn merge_waits_for_readers_and_transfers_until_cancelled() {
 
 #[tokio::test]
 async fn merge_flags_corrupt_pack_and_deletes_nothing() {
+    // The blob's zlib checksum precedes the pack trailer.
+    assert_merge_finds_flipped_bit("pack", 21).await;
+}
+
+#[tokio::test]
+async fn merge_flags_corrupt_index_and_deletes_nothing() {
+    // The only object ID precedes a CRC, an offset and two checksums.
+    assert_merge_finds_flipped_bit("idx", 1 + 4 + 4 + 2 * 20).await;
+}
+
+/// Flips a bit in a file of the smallest pack, this many bytes before its end.
+async fn assert_merge_finds_flipped_bit(extension: &str, from_end: usize) {
     let fileserver = replica().await;
     fragment(&fileserver).await;
     let packs = pack_files(&fileserver.path(), "pack");
     let smallest = packs.iter().min_by_key(|pack| fs::metadata(pack).unwrap().len()).unwrap();
-    let mut bytes = fs::read(smallest).unwrap();
-    // The blob's zlib checksum precedes the pack trailer.
-    let last = bytes.len() - 21;
-    bytes[last] ^= 1;
-    fs::remove_file(smallest).unwrap();
-    fs::write(smallest, bytes).unwrap();
+    let file = smallest.with_extension(extension);
+    let mut bytes = fs::read(&file).unwrap();
+    let position = bytes.len() - from_end;
+    bytes[position] ^= 1;
+    fs::remove_file(&file).unwrap();
+    fs::write(&file, bytes).unwrap();
     assert_eq!(merge(&fileserver).await.unwrap_err().code, RpcErrorCode::Corrupt);
     assert!(fileserver.store.inventory.is_flagged(ID));
     assert_eq!(pack_files(&fileserver.path(), "pack"), packs);

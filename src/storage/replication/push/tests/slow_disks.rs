@@ -39,7 +39,7 @@ async fn slow_quorum_delays_a_push_and_those_behind_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_slow_replica_is_left_behind() {
-    for step in ["ingest", "prepare", "finish"] {
+    for step in ["ingest", "pack", "prepare", "finish"] {
         let fleet = fleet(ScratchDatabase::sqlite().await.unwrap(), 3).await;
         fleet.inject_fault(&format!("fs-2 {step} slow"));
         assert_eq!(push(&fleet, &[create("refs/heads/x")]).await[1], "ok refs/heads/x", "{step}");

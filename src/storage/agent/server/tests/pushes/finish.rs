@@ -16,7 +16,7 @@ async fn abort_changes_nothing_and_allows_next_push() {
     let fixture = PushFixture::new().await;
     let before = fixture.listing().await;
     let (ingest, commands, vote) = prepared(&fixture, 1).await;
-    assert!(!locks(&fixture.replica_path()).is_empty(), "git should hold the ref lock");
+    assert!(!locks(&fixture.replica_path()).is_empty(), "the ref should be locked");
     assert_eq!(fixture.listing().await, before, "the update must not be visible yet");
     let done = fixture.finish(&ingest, 1, false).await.unwrap();
     assert!(!done.committed && done.checksum == vote.before);
@@ -173,6 +173,43 @@ async fn stale_lock_does_not_block_push() {
 }
 
 #[tokio::test]
+async fn prepare_checks_values_that_the_upload_did_not_accept_for_the_ref() {
+    let fixture = PushFixture::new().await;
+    let tree = fixture.git(&["rev-parse", "HEAD^{tree}"], b"");
+    let missing = "1".repeat(40);
+    let uploaded =
+        [change("refs/tags/tree", None, Some(&tree)), change("refs/tags/x", None, Some(&missing))];
+    let (ingest, ready) = fixture.ready(&uploaded, Vec::new()).await;
+    assert_eq!(ready.rejected.len(), 1);
+    for (name, new, code, reason) in [
+        // The router does this if `refs/tags/tree` is a symbolic ref.
+        ("refs/heads/x", tree, RpcErrorCode::Rejected, "non-commit object"),
+        ("refs/tags/x", missing, RpcErrorCode::Rejected, "missing necessary objects"),
+        ("refs/tags/x", "0".repeat(40), RpcErrorCode::BadRequest, "invalid ref value"),
+        ("refs/heads/main/x", fixture.tip(), RpcErrorCode::Rejected, "'refs/heads/main' exists"),
+    ] {
+        let commands = [change(name, None, Some(&new))];
+        let error = fixture.prepare(&ingest, 1, &commands).await.unwrap_err();
+        assert!(error.code == code && error.message.contains(reason), "{name}: {error}");
+        fixture.assert_no_leftovers();
+    }
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
+async fn torn_record_is_discarded_with_its_locks_at_startup() {
+    let fixture = PushFixture::new().await;
+    let before = fixture.listing().await;
+    std::fs::create_dir_all(fixture.layout().prepared_pushes()).unwrap();
+    std::fs::write(fixture.layout().prepared_push(ID), r#"{"epoch":1,"base"#).unwrap();
+    std::fs::write(fixture.replica_path().join("HEAD.lock"), "").unwrap();
+    let fixture = fixture.restart().await;
+    assert_eq!(fixture.listing().await, before);
+    fixture.assert_no_leftovers();
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
 async fn rejects_base_version_behind_replica() {
     let fixture = PushFixture::new().await;
     let (ingest, ..) = prepared(&fixture, 4).await;
@@ -221,11 +258,15 @@ async fn staged_objects_are_removed_on_request_and_at_startup() {
 async fn disconnect_during_upload_leaves_nothing() {
     let fixture = PushFixture::new().await;
     let first = fixture.tip();
+    // Git starts only once the pack is too large for the fast path.
+    let mut noise = vec![0; 2 * trued_pack::MAX_PUSH_BYTES];
+    blake3::Hasher::new().finalize_xof().fill(&mut noise);
+    std::fs::write(fixture.work.path().join("noise"), noise).unwrap();
     let second = fixture.commit("second");
     let pack = fixture.pack(&second, &first, &[]);
     let ingest = fixture.begin(&[change("refs/heads/main", Some(&first), Some(&second))]).await;
     let (more, blocks) = mpsc::channel::<std::io::Result<Vec<u8>>>(1);
-    more.send(Ok(pack[..40].to_vec())).await.unwrap();
+    more.send(Ok(pack[..pack.len() - 100].to_vec())).await.unwrap();
     let body = futures::stream::unfold(blocks, async |mut blocks: mpsc::Receiver<_>| {
         let block = blocks.recv().await?;
         Some((block, blocks))

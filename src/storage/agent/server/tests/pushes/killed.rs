@@ -239,7 +239,7 @@ async fn traced_agent(fixture: &mut PushFixture, trace: &Path) -> ChildAgent {
     let mut program = Command::new("strace");
     // `-D` detaches strace, so that the child process that gets killed is the agent.
     program.args(["-D", "-f", "-y", "-s", "400", "-o"]).arg(trace);
-    program.args(["-e", "trace=/sync,/^rename,/^write,sendto,execve,openat,read,pread64"]);
+    program.args(["-e", "trace=/sync,/^rename,/^write,pwrite64,sendto,execve,openat,read,pread64"]);
     program.arg(std::env::current_exe().unwrap());
     let traced_agent =
         ChildAgent::run(program, fixture, Path::new("/dev/null"), &address_file).await;
@@ -328,12 +328,12 @@ fn started_processes<'a>(trace: &[&'a str]) -> Vec<&'a str> {
 }
 
 /// Asserts that a batch was synced in order, and returns the position of the ref transaction's
-/// commit and of the sync of the version.
+/// commit and of the write of the version.
 fn assert_sync_order(trace: &[&str], ingests: &[String], refs: &[&str]) -> (usize, usize) {
     let installed = ingests.iter().flat_map(|ingest| {
         ["pack", "idx"].map(|kind| {
             let staging = format!("{ingest}-push/pack/");
-            let synced = find_after(trace, 0, &["fsync(", &format!("{staging}tmp_{kind}_")]);
+            let synced = find_after(trace, 0, &["fsync(", &staging, &format!(".{kind}>")]);
             let target = format!(".{kind}\"");
             find_after(trace, synced, &["rename", &staging, "7.git/objects/pack/", &target])
         })
@@ -347,17 +347,15 @@ fn assert_sync_order(trace: &[&str], ingests: &[String], refs: &[&str]) -> (usiz
         refs.iter().map(position).max().unwrap()
     };
     let written = last_lock(named, "fsync(");
-    let record = find_after(trace, written, &["fsync(", "journal/pushes/"]);
-    let recorded = find_after(trace, record, &["rename", "journal/pushes/7.json"]);
+    let recorded = find_after(trace, written, &["fsync(", "journal/pushes/7.json>"]);
     let voted = find_after(trace, recorded, &["fsync(", "journal/pushes>"]);
     let changed = last_lock(voted, "rename");
     let directories = refs.iter().flat_map(|name| Path::new(name).ancestors().skip(1));
     let synced = directories
         .filter(|path| !path.as_os_str().is_empty())
         .map(|path| find_after(trace, changed, &["fsync(", &format!("7.git/{}>", path.display())]));
-    let identity = find_after(trace, synced.max().unwrap(), &["fsync(", "00/07/.new-"]);
-    let version = find_after(trace, identity, &["rename", "00/07/7.json"]);
-    let version_synced = find_after(trace, version, &["fsync(", "repositories/00/07>"]);
+    let version = find_after(trace, synced.max().unwrap(), &["pwrite64(", "00/07/7.json>"]);
+    let version_synced = find_after(trace, version, &["fdatasync(", "00/07/7.json>"]);
     assert!(version_synced < last_response(trace), "the response must follow the fsync");
     (changed, version)
 }
@@ -393,8 +391,8 @@ async fn commit_is_synced_before_response() {
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
     let (changed, version) = assert_sync_order(&trace, &[ingest], &["refs/heads/main"]);
     let pointed = find_after(&trace, changed, &["rename", "HEAD.lock"]);
-    let head = find_after(&trace, pointed, &["fsync(", "7.git/HEAD>"]);
-    assert!(find_after(&trace, head, &["fsync(", "7.git>"]) < version);
+    assert!(find_after(&trace, 0, &["fsync(", "7.git/HEAD.lock>"]) < changed);
+    assert!(find_after(&trace, pointed, &["fsync(", "7.git>"]) < version);
 }
 
 #[tokio::test]
@@ -412,9 +410,12 @@ async fn batch_uses_one_transaction_and_is_synced_before_response() {
     let text = finish_trace(traced_agent, &trace).await;
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
     assert_sync_order(&trace, &ingests, &refs);
+    for file in ["journal/pushes/7.json>", "7.git/objects/pack>", "repositories/00/07/7.json>"] {
+        let syncs = trace.iter().filter(|line| line.contains("sync(") && line.contains(file));
+        assert_eq!(syncs.count(), 1, "{file}");
+    }
     let processes = started_processes(&trace);
-    let transactions = processes.iter().filter(|line| line.contains("update-ref"));
-    assert_eq!(transactions.count(), 1, "{processes:#?}");
+    assert!(!processes.iter().any(|line| line.contains("update-ref")), "{processes:#?}");
 }
 
 /// Returns the number of bytes that were read from files with this name.
@@ -462,19 +463,18 @@ async fn lone_push_needs_few_syncs_and_processes_and_reads_few_refs() {
     }
     let text = finish_trace(traced_agent, &trace).await;
     let trace: Vec<&str> = text.lines().collect();
-    let version = find_after(&trace, 0, &["rename", "repositories/00/07/7.json"]);
-    let (first_push, trace) =
-        trace.split_at(find_after(&trace, version, &["fsync(", "00/07>"]) + 1);
+    let version = find_after(&trace, 0, &["fdatasync(", "repositories/00/07/7.json>"]);
+    let (first_push, trace) = trace.split_at(version + 1);
     let is_sync = |line: &&&str| {
         let call = line.split('(').next().unwrap();
         call.contains("sync") && !call.contains("resumed>") && !line.contains("self-test")
     };
     let syncs: Vec<_> = trace.iter().filter(is_sync).collect();
-    assert!(syncs.len() <= 11, "{syncs:#?}");
+    assert!(syncs.len() <= 9, "{syncs:#?}");
     let mut processes = started_processes(trace);
     // The agent's self-test may run at any time.
     processes.retain(|line| !line.contains("\"init\"") && !line.contains("\"hash-object\""));
-    assert!(processes.len() <= 3, "{processes:#?}");
+    assert!(processes.is_empty(), "{processes:#?}");
     assert_eq!(trace.iter().find(|line| line.contains("7.git/refs/pull")), None);
     assert!(bytes_read(first_push, "/packed-refs>") >= packed.len());
     let read = bytes_read(trace, "/packed-refs>");

@@ -62,7 +62,6 @@ async fn each_push_is_logged_once_with_its_outcome() {
     let committed = &pushes[1];
     assert_eq!(committed.repository, ID);
     assert_eq!(committed.address, request("").client.address);
-    // A process can exit before its memory is sampled, but not all of them do.
     assert!(pushes.iter().any(|push| push.peak_memory_bytes.as_u64() > 0), "{pushes:?}");
 
     let traffic = fixture.agent.status().await.traffic;

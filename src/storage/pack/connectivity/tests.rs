@@ -1,15 +1,9 @@
 //! Tests of the walk on packs that git wrote.
 
-use super::{IndexedPack, PeeledTags, Unconfirmed, check, has_valid_checksum};
-use trued_model::ByteSize;
-use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
-use trued_testkit::git::git_command;
-use trued_testkit::process::output_with_input;
-
-struct Repository {
-    directory: tempfile::TempDir,
-    format: ObjectFormat,
-}
+use super::{IndexedPack, PeeledTags, check, has_valid_checksum};
+use crate::Declined;
+use crate::HashKind::{Sha1, Sha256};
+use crate::tests::Repository;
 
 struct PackFiles {
     pack: Vec<u8>,
@@ -18,22 +12,9 @@ struct PackFiles {
 }
 
 impl Repository {
-    fn new(format: ObjectFormat) -> Self {
-        let repository = Self { directory: tempfile::tempdir().unwrap(), format };
-        repository.git(&format!("init -q --bare --object-format={format}"), "");
-        repository
-    }
-
-    fn git(&self, arguments: &str, input: &str) -> String {
-        let mut command = git_command(self.directory.path());
-        let output = output_with_input(command.args(arguments.split(' ')), input.as_bytes());
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).unwrap().trim().to_owned()
-    }
-
     /// Adds ten commits whose trees are similar enough for deltas, and returns the last.
     fn history(&self) -> String {
-        let submodule = "1".repeat(self.format.hex_len());
+        let submodule = "1".repeat(2 * self.hash.id_len());
         let commits = (0..10).map(|commit| {
             let files = (0..if commit == 0 { 20 } else { 1 })
                 .map(|file| format!("M 644 inline d/{file}\ndata <<END\n{commit} {file}\nEND\n"));
@@ -61,7 +42,7 @@ impl Repository {
         let arguments = format!("pack-objects -q --no-reuse-delta {option} out");
         let name = self.git(&arguments, &format!("{}\n", objects.join("\n")));
         let [pack, index] = ["pack", "idx"].map(|extension| {
-            std::fs::read(self.directory.path().join(format!("out-{name}.{extension}"))).unwrap()
+            std::fs::read(self.path().join(format!("out-{name}.{extension}"))).unwrap()
         });
         // The line of a delta ends with its depth and its base.
         let entries = self.git(&format!("verify-pack -v out-{name}.idx"), "");
@@ -69,9 +50,9 @@ impl Repository {
         PackFiles { pack, index, deltas }
     }
 
-    fn check(&self, packs: &[&PackFiles], tip: &str) -> Result<PeeledTags, Unconfirmed> {
+    fn check(&self, packs: &[&PackFiles], tip: &str) -> Result<PeeledTags, Declined> {
         let packs: Vec<_> = packs.iter().copied().map(PackFiles::borrowed).collect();
-        check(&packs, &[tip.to_owned()], self.format, ByteSize::mib(1))
+        check(&packs, &[tip.to_owned()], self.hash, 1 << 20)
     }
 }
 
@@ -83,15 +64,15 @@ impl PackFiles {
 
 #[test]
 fn follows_both_kinds_of_delta_peels_nested_tags_and_skips_submodules() {
-    for format in [Sha1, Sha256] {
-        let repository = Repository::new(format);
+    for hash in [Sha1, Sha256] {
+        let repository = Repository::new(hash);
         let commit = repository.history();
         let tag = repository.tag(&repository.tag(&commit, "commit"), "tag");
         for option in ["--delta-base-offset", "--no-delta-base-offset"] {
             let pack = repository.pack(&repository.reachable(&tag), option);
             assert!(pack.deltas >= 9, "{} deltas", pack.deltas);
-            assert!(has_valid_checksum(&pack.pack, format));
-            assert!(has_valid_checksum(&pack.index, format));
+            assert!(has_valid_checksum(&pack.pack, hash));
+            assert!(has_valid_checksum(&pack.index, hash));
             let peeled = repository.check(&[&pack], &tag).unwrap();
             assert_eq!(peeled, PeeledTags::from([(tag.clone(), commit.clone())]));
             assert_eq!(repository.check(&[&pack], &commit).unwrap(), PeeledTags::new());
@@ -110,7 +91,7 @@ fn finds_a_missing_object_of_each_type_unless_another_pack_has_it() {
         let (one, others): (Vec<_>, Vec<_>) = all.iter().cloned().partition(|id| *id == missing);
         let [one, others] = [one, others].map(|objects| repository.pack(&objects, "-q"));
         let error = repository.check(&[&others], &tip).unwrap_err();
-        assert!(matches!(&error, Unconfirmed::Missing(id) if *id == missing), "{name}: {error}");
+        assert!(matches!(&error, Declined::Missing(id) if *id == missing), "{name}: {error}");
         repository.check(&[&others, &one], &tip).unwrap();
     }
 }
@@ -122,8 +103,8 @@ fn does_not_confirm_a_wrong_type_a_foreign_index_or_too_much_data() {
     let mut objects = repository.reachable(&commit);
     let smaller = repository.pack(&objects, "-q");
     let tips = [commit];
-    let error = check(&[smaller.borrowed()], &tips, Sha1, ByteSize::kib(2)).unwrap_err();
-    assert!(matches!(error, Unconfirmed::Limit(_)), "{error}");
+    let error = check(&[smaller.borrowed()], &tips, Sha1, 2 << 10).unwrap_err();
+    assert!(matches!(error, Declined::Limit(_)), "{error}");
 
     let tag = repository.tag(&tips[0], "blob");
     objects.push(tag.clone());
@@ -169,8 +150,8 @@ fn damage_anywhere_fails_the_checksum_and_never_panics() {
 
 #[test]
 fn finds_the_prefix_of_whole_blobs_and_of_deltas() {
-    for format in [Sha1, Sha256] {
-        let repository = Repository::new(format);
+    for hash in [Sha1, Sha256] {
+        let repository = Repository::new(hash);
         let common = (0..200).map(|line| line.to_string()).collect::<Vec<_>>().join("\n");
         let blobs = ["first", "second"]
             .map(|start| repository.git("hash-object -w --stdin", &format!("{start}\n{common}")));
@@ -180,11 +161,11 @@ fn finds_the_prefix_of_whole_blobs_and_of_deltas() {
         let pack = repository.pack(&objects, "--delta-base-offset").pack;
 
         let search = |prefix: &str, limit| {
-            super::has_blob_with_prefix(&pack, prefix.as_bytes(), format, limit)
+            super::has_blob_with_prefix(&pack, prefix.as_bytes(), hash, limit)
         };
         for (prefix, expected) in [("first", true), ("second", true), ("tree ", false)] {
-            assert_eq!(search(prefix, ByteSize::mib(1)).unwrap(), expected, "{prefix}");
+            assert_eq!(search(prefix, 1 << 20).unwrap(), expected, "{prefix}");
         }
-        assert!(matches!(search("none", ByteSize::new(100)), Err(Unconfirmed::Limit(_))));
+        assert!(matches!(search("none", 100), Err(Declined::Limit(_))));
     }
 }

@@ -1,0 +1,255 @@
+//! Runs [`trued_pack`] in a pool of long-lived child processes, so that small pushes, merges and
+//! ref listings start no git.
+//!
+//! That code parses untrusted input and maps packs into memory, where a bad sector or a truncated
+//! file raises SIGBUS. A child only reads, so it can be killed at any time. Whenever it gives no
+//! result, the caller lets git do the work.
+
+mod child;
+mod message;
+
+pub use child::run_pack_checker_if_requested;
+
+use std::io::{self, BufReader, ErrorKind, Write as _};
+use std::num::NonZero;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Child;
+use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
+use trued_git::{ResourceUsage, UsageMeter};
+use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
+use trued_pack::{NewPack, Push};
+
+use message::{Answer, Request, Response, Task};
+
+/// Bounds of the number of children, which is otherwise that of the CPUs.
+const MIN_CHILDREN: usize = 2;
+const MAX_CHILDREN: usize = 8;
+/// Maximum heap of a child. Mapped packs do not count.
+const MAX_MEMORY: ByteSize = ByteSize::mib(256);
+/// How long a request waits for a free child.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a child may be silent. Its work is bounded, so only a slow disk takes this long.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+trued_runtime::metrics! {
+    pub(crate) struct PackCheckerMetrics {
+        #[metric("agent_pack_checker_requests", "Work that was offered to the pack checker")]
+        requests: Counter[task, outcome],
+    }
+}
+
+/// Where an agent checks small packs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PackCheckerMode {
+    /// In child processes of the running executable, whose `main` must first call
+    /// [`run_pack_checker_if_requested`].
+    Processes,
+    /// On threads, without isolation or a memory limit. For agents inside a test executable.
+    Threads,
+}
+
+/// The pool of children. All requests block, and return `None` if git must do the work.
+#[derive(Debug)]
+pub(crate) struct PackChecker {
+    mode: PackCheckerMode,
+    max_memory: ByteSize,
+    /// The slots that serve no request, with the most recently used one last. An empty slot starts
+    /// a child when it is used.
+    free: Mutex<Vec<Option<Connection>>>,
+    freed: Condvar,
+    pub(crate) metrics: PackCheckerMetrics,
+}
+
+/// The agent's end of the socket to one child. Dropping this kills and reaps the child.
+#[derive(Debug)]
+struct Connection {
+    socket: BufReader<UnixStream>,
+    /// `None` for a thread, which ends when the socket closes.
+    process: Option<Child>,
+}
+
+impl PackChecker {
+    /// `max_git_memory` lowers the memory limit of each child.
+    pub(crate) fn new(mode: PackCheckerMode, max_git_memory: Option<ByteSize>) -> Self {
+        let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let slots = (0..cpus.clamp(MIN_CHILDREN, MAX_CHILDREN)).map(|_| None);
+        Self {
+            mode,
+            max_memory: max_git_memory.map_or(MAX_MEMORY, |limit| limit.min(MAX_MEMORY)),
+            free: Mutex::new(slots.collect()),
+            freed: Condvar::new(),
+            metrics: PackCheckerMetrics::default(),
+        }
+    }
+
+    /// Runs [`trued_pack::accept`] and charges it to `meter`.
+    pub(crate) fn accept(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        push: Push,
+        pack: &[u8],
+        meter: &UsageMeter,
+    ) -> Option<AcceptedPush> {
+        let (response, body) = self.call(repository, format, Task::Accept(push), pack)?;
+        meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
+        match response.answer {
+            Answer::NoObjects => Some(AcceptedPush { pack: None }),
+            answer => Some(AcceptedPush { pack: Some(answer.into_pack(body)?) }),
+        }
+    }
+
+    /// Runs [`trued_pack::merge`].
+    pub(crate) fn merge(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        packs: &[String],
+    ) -> Option<NewPack> {
+        let (response, body) = self.call(repository, format, Task::Merge(packs.to_vec()), &[])?;
+        response.answer.into_pack(body)
+    }
+
+    /// Runs [`trued_pack::peel`].
+    pub(crate) fn peel(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        ids: &[String],
+    ) -> Option<Vec<Option<String>>> {
+        let (response, _) = self.call(repository, format, Task::Peel(ids.to_vec()), &[])?;
+        match response.answer {
+            Answer::Peeled(peeled) if peeled.len() == ids.len() => Some(peeled),
+            _ => None,
+        }
+    }
+
+    fn call(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        task: Task,
+        body: &[u8],
+    ) -> Option<(Response, Vec<u8>)> {
+        let name = task.name();
+        let count = |outcome: &str| self.metrics.requests.with([name, outcome]).inc();
+        let Some(FreeSlot(mut slot)) = self.take_slot() else {
+            count("busy");
+            return None;
+        };
+        let objects = repository.join("objects");
+        let request = Request { objects, hash: trued_git::hash_kind(format), task };
+        let result = message::encode(&request, &[body])
+            .and_then(|encoded| self.exchange(&mut slot, &encoded));
+        self.free.lock().push(slot);
+        self.freed.notify_one();
+
+        let path = repository.display();
+        match &result {
+            Ok((Response { answer: Answer::Declined(reason), .. }, _)) => {
+                tracing::debug!(%path, task = name, %reason, "the pack checker declined");
+                count("declined")
+            }
+            Ok(_) => count("done"),
+            Err(error) => {
+                tracing::warn!(%path, task = name, %error, "the pack checker failed; using git");
+                count("failed")
+            }
+        };
+        result.ok()
+    }
+
+    fn take_slot(&self) -> Option<FreeSlot> {
+        let mut free = self.free.lock();
+        self.freed.wait_while_for(&mut free, |free| free.is_empty(), QUEUE_TIMEOUT);
+        free.pop().map(FreeSlot)
+    }
+
+    /// Sends a request to the slot's child or a new one. Empties the slot on failure.
+    fn exchange(
+        &self,
+        slot: &mut Option<Connection>,
+        request: &[u8],
+    ) -> io::Result<(Response, Vec<u8>)> {
+        let was_idle = slot.is_some();
+        let mut connection = match slot.take() {
+            Some(connection) => connection,
+            None => self.start()?,
+        };
+        let sent = connection.socket.get_mut().write_all(request);
+        match sent.and_then(|()| message::read(&mut connection.socket)) {
+            Ok(response) => {
+                *slot = Some(connection);
+                Ok(response)
+            }
+            // The child never read the request, so the request did not kill it.
+            Err(error)
+                if was_idle
+                    && matches!(
+                        error.kind(),
+                        ErrorKind::BrokenPipe | ErrorKind::ConnectionReset
+                    ) =>
+            {
+                drop(connection);
+                self.exchange(slot, request)
+            }
+            Err(error) => Err(connection.explain(error)),
+        }
+    }
+
+    fn start(&self) -> io::Result<Connection> {
+        let (ours, theirs) = UnixStream::pair()?;
+        ours.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
+        ours.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
+        let process = match self.mode {
+            PackCheckerMode::Processes => Some(child::spawn(theirs, self.max_memory)?),
+            PackCheckerMode::Threads => {
+                std::thread::Builder::new().spawn(move || child::serve(&theirs))?;
+                None
+            }
+        };
+        Ok(Connection { socket: BufReader::new(ours), process })
+    }
+}
+
+/// A slot that was taken from the pool, and must be returned to it.
+struct FreeSlot(Option<Connection>);
+
+/// A push whose objects are valid and whose new values are connected.
+#[derive(Debug)]
+pub(crate) struct AcceptedPush {
+    /// `None` if the push has no objects.
+    pub(crate) pack: Option<NewPack>,
+}
+
+impl Connection {
+    /// Ends the child, and describes why it gave no response.
+    fn explain(mut self, error: io::Error) -> io::Error {
+        match (error.kind(), self.terminate()) {
+            (ErrorKind::WouldBlock, _) => ErrorKind::TimedOut.into(),
+            (ErrorKind::UnexpectedEof, Some(status)) => {
+                io::Error::other(format!("the process ended with {status}"))
+            }
+            _ => error,
+        }
+    }
+
+    fn terminate(&mut self) -> Option<std::process::ExitStatus> {
+        let mut process = self.process.take()?;
+        let _ = process.kill();
+        process.wait().ok()
+    }
+}
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.terminate();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,109 @@
+//! The pack checker's process: how it starts, limits itself and answers requests.
+
+use std::fs::File;
+use std::io::{self, BufReader, Write as _};
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::fs::FileExt as _;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use trued_model::ByteSize;
+use trued_pack::{Declined, NewPack, ObjectStore};
+
+use super::message::{self, Answer, Request, Response, Task};
+
+/// The first argument of a child. The second is its memory limit in bytes.
+const SUBCOMMAND: &str = "pack-checker";
+/// The name that `ps` and `top` show, which would otherwise be `exe`.
+const PROCESS_NAME: &str = "trued-pack";
+
+/// Starts a child that serves `socket`. It exits when the agent closes the other end or dies.
+pub(super) fn spawn(socket: UnixStream, max_memory: ByteSize) -> io::Result<Child> {
+    // This path names the agent's own version even after an upgrade has replaced the file.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("trued").arg(SUBCOMMAND).arg(max_memory.as_u64().to_string()).env_clear();
+    command.stdin(OwnedFd::from(socket)).stdout(Stdio::null()).stderr(Stdio::null());
+    // Ctrl-C must reach only the agent, which may still have pushes to finish.
+    command.process_group(0).spawn()
+}
+
+/// If an agent started this process as its pack checker, serves it and returns the exit code. Call
+/// this before starting any thread.
+pub fn run_pack_checker_if_requested() -> Option<ExitCode> {
+    let mut arguments = std::env::args_os().skip(1);
+    if arguments.next()? != SUBCOMMAND {
+        return None;
+    }
+    let max_memory = arguments.next()?.to_str()?.parse().ok()?;
+    Some(if run(max_memory).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn run(max_memory: u64) -> io::Result<()> {
+    let _ = std::fs::write("/proc/self/comm", PROCESS_NAME);
+    // A core dump would contain repository data.
+    for (resource, limit) in [(Resource::Data, max_memory), (Resource::Core, 0)] {
+        let limit = Some(limit.min(getrlimit(resource).current.unwrap_or(u64::MAX)));
+        setrlimit(resource, Rlimit { current: limit, maximum: limit })?;
+    }
+    serve(&UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?))
+}
+
+/// Answers requests until the agent closes the socket. No file of a replica stays open between
+/// them, so an idle child keeps no deleted pack alive.
+pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
+    let mut requests = BufReader::new(socket);
+    // The first number is the CPU time in nanoseconds. It can lag by one tick of the scheduler.
+    let schedstat = File::open("/proc/thread-self/schedstat").ok();
+    // The second and third numbers are the resident pages, and the shared ones among them.
+    let statm = File::open("/proc/self/statm").ok();
+    let mut reported_nanos = 0;
+    loop {
+        let (request, body) = match message::read::<Request>(&mut requests) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+            result => result?,
+        };
+        let (answer, new) = perform(&request, &body)
+            .unwrap_or_else(|reason| (Answer::Declined(reason.to_string()), None));
+
+        let [nanos, ..] = read_numbers(schedstat.as_ref());
+        let cpu = Duration::from_nanos(nanos.saturating_sub(reported_nanos));
+        reported_nanos = reported_nanos.max(nanos);
+        let [_, resident, shared] = read_numbers(statm.as_ref());
+        let memory = resident.saturating_sub(shared) * rustix::param::page_size() as u64;
+
+        let files: Vec<&[u8]> =
+            new.iter().flat_map(|new| [new.pack.as_slice(), new.index.as_slice()]).collect();
+        socket.write_all(&message::encode(&Response { answer, cpu, memory }, &files)?)?;
+    }
+}
+
+fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Option<NewPack>), Declined> {
+    let Request { objects, hash, task } = request;
+    let new = match task {
+        Task::Accept(push) => {
+            trued_pack::accept(&mut ObjectStore::open(objects, *hash)?, push, body)?
+        }
+        Task::Merge(packs) => Some(trued_pack::merge(objects, *hash, packs)?),
+        Task::Peel(ids) => {
+            let peeled = trued_pack::peel(&mut ObjectStore::open(objects, *hash)?, ids)?;
+            return Ok((Answer::Peeled(peeled), None));
+        }
+    };
+    let answer = new.as_ref().map_or(Answer::NoObjects, |new| Answer::Pack {
+        name: new.name.clone(),
+        pack_bytes: new.pack.len(),
+        objects: new.objects,
+    });
+    Ok((answer, new))
+}
+
+/// Returns the first numbers of a file in `/proc`, or zeros if the kernel does not provide it.
+fn read_numbers(file: Option<&File>) -> [u64; 3] {
+    let mut buffer = [0; 128];
+    let length = file.and_then(|file| file.read_at(&mut buffer, 0).ok()).unwrap_or(0);
+    let mut words = str::from_utf8(&buffer[..length]).unwrap_or_default().split_whitespace();
+    std::array::from_fn(|_| words.next().and_then(|word| word.parse().ok()).unwrap_or(0))
+}

@@ -1,0 +1,112 @@
+//! The messages between an agent and its pack checker. Both run the same executable, so the format
+//! has no version.
+//!
+//! A message consists of the lengths of its header and body as big-endian `u32`, a JSON header, and
+//! a binary body. Each request has one response.
+
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use trued_pack::{HashKind, NewPack, Push};
+
+const MAX_HEADER_BYTES: usize = 1 << 20;
+/// Exceeds the largest pack that [`trued_pack`] writes, with its index.
+const MAX_BODY_BYTES: usize = 32 << 20;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Request {
+    /// The absolute path of a replica's `objects` directory.
+    pub(super) objects: PathBuf,
+    pub(super) hash: HashKind,
+    pub(super) task: Task,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Task {
+    /// The body is the pushed pack.
+    Accept(Push),
+    /// The stems of the packs, oldest first.
+    Merge(Vec<String>),
+    Peel(Vec<String>),
+}
+
+impl Task {
+    pub(super) const fn name(&self) -> &'static str {
+        match self {
+            Self::Accept(_) => "push",
+            Self::Merge(_) => "merge",
+            Self::Peel(_) => "peel",
+        }
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Response {
+    pub(super) answer: Answer,
+    /// The child's CPU time since its previous response.
+    pub(super) cpu: Duration,
+    /// The child's private resident memory, in bytes.
+    pub(super) memory: u64,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Answer {
+    Declined(String),
+    /// The push is accepted and needs no pack.
+    NoObjects,
+    /// The body is the pack, followed by its index.
+    Pack {
+        name: String,
+        pack_bytes: usize,
+        objects: u32,
+    },
+    Peeled(Vec<Option<String>>),
+}
+
+impl Answer {
+    /// Returns `None` unless this is a well-formed [`Answer::Pack`].
+    pub(super) fn into_pack(self, mut body: Vec<u8>) -> Option<NewPack> {
+        let Self::Pack { name, pack_bytes, objects } = self else { return None };
+        // The name becomes part of a path.
+        let is_safe = name.strip_prefix("pack-")?.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_safe || pack_bytes > body.len() {
+            return None;
+        }
+        let index = body.split_off(pack_bytes);
+        Some(NewPack { name, pack: body, index, objects })
+    }
+}
+
+/// Builds a message in one buffer, so that one write wakes the receiver once.
+pub(super) fn encode(header: &impl Serialize, body: &[&[u8]]) -> io::Result<Vec<u8>> {
+    let header = serde_json::to_vec(header)?;
+    let body_bytes: usize = body.iter().map(|part| part.len()).sum();
+    let mut message = Vec::with_capacity(2 * size_of::<u32>() + header.len() + body_bytes);
+    for length in [header.len(), body_bytes] {
+        message.extend(u32::try_from(length).map_err(io::Error::other)?.to_be_bytes());
+    }
+    message.extend(header);
+    for part in body {
+        message.extend_from_slice(part);
+    }
+    Ok(message)
+}
+
+/// Reads the header and body of a message.
+pub(super) fn read<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<(T, Vec<u8>)> {
+    let mut header = vec![0; read_length(from, MAX_HEADER_BYTES)?];
+    let mut body = vec![0; read_length(from, MAX_BODY_BYTES)?];
+    from.read_exact(&mut header)?;
+    from.read_exact(&mut body)?;
+    Ok((serde_json::from_slice(&header)?, body))
+}
+
+fn read_length(from: &mut impl Read, max: usize) -> io::Result<usize> {
+    let mut bytes = [0; size_of::<u32>()];
+    from.read_exact(&mut bytes)?;
+    let length = usize::try_from(u32::from_be_bytes(bytes)).ok().filter(|length| *length <= max);
+    length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the message is too long"))
+}

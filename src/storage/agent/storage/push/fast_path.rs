@@ -1,0 +1,174 @@
+//! Stages a small push without git, through the [pack checker](crate::pack_checker).
+//!
+//! This path never rejects a push. If a limit may be exceeded or any step fails, git receives the
+//! same bytes, so its checks and messages apply.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use trued_git::UsageMeter;
+use trued_git::pack::PackHeader;
+use trued_git::refs::RefSnapshot;
+use trued_model::ByteSize;
+use trued_model::checksum::RefTarget;
+use trued_model::wire::push::{IngestLimits, IngestRequest, RefCommand, RefSelection};
+use trued_pack::{MAX_PUSH_BYTES, Push, Update};
+use trued_runtime::memory::{self, MemoryBudget};
+
+use super::connectivity::{is_branch, new_object};
+use crate::pack_checker::PackChecker;
+use crate::ref_cache::{RefCache, RefSource, Reread};
+use crate::space::SpaceTracker;
+use crate::storage::{disk, packs};
+use crate::store::{OperationContext, ReplicaStore, Reservation};
+
+/// Git checks a push that has more commands than this.
+const MAX_COMMANDS: usize = 1_000;
+/// Maximum number of other branches whose tips the checker receives as known to be connected.
+const MAX_OTHER_TIPS: usize = 64;
+/// First capacity of the buffer, which holds most pushes.
+const INITIAL_BUFFER_SIZE: usize = 8 * 1024;
+
+/// The first bytes of an uploaded pack.
+#[derive(Debug)]
+pub(super) struct PackStart {
+    pub(super) bytes: Vec<u8>,
+    /// Whether the upload has ended within the size limits.
+    pub(super) is_complete: bool,
+    memory: memory::Reservation,
+}
+
+impl PackStart {
+    /// Reads until the upload ends, or until it is clear that git must receive it.
+    pub(super) async fn read(
+        pack: &mut (impl AsyncRead + Unpin),
+        request: &IngestRequest,
+        work: &OperationContext,
+    ) -> std::io::Result<Self> {
+        let max_bytes = max_pack_bytes(request);
+        let mut memory = MemoryBudget::process().account(&request.client).empty();
+        let mut bytes = Vec::new();
+        let is_complete = loop {
+            if bytes.len() == bytes.capacity() {
+                // The extra byte reveals a pack above the limit.
+                let capacity = (2 * bytes.len()).clamp(INITIAL_BUFFER_SIZE, MAX_PUSH_BYTES + 1);
+                if memory.grow_to(capacity).is_err() {
+                    break false;
+                }
+                bytes.reserve_exact(capacity - bytes.len());
+            }
+            if pack.read_buf(&mut bytes).await? == 0 {
+                break true;
+            }
+            let received = ByteSize::from_usize(bytes.len());
+            let is_no_pack = bytes.len() >= PackHeader::LEN && PackHeader::parse(&bytes).is_none();
+            if received > max_bytes || is_no_pack {
+                break false;
+            }
+            work.report_bytes("receiving", received, ByteSize::ZERO);
+        };
+        Ok(Self { bytes, is_complete, memory })
+    }
+}
+
+/// Returns the size up to which a pack is small and exceeds no limit.
+fn max_pack_bytes(request: &IngestRequest) -> ByteSize {
+    let IngestLimits { max_repository_size, repository_size, .. } = request.limits;
+    let room = max_repository_size.nonzero().map(|max| max.saturating_sub(repository_size));
+    let limits = room.into_iter().chain(request.max_bytes.nonzero());
+    limits.fold(ByteSize::from_usize(MAX_PUSH_BYTES), Ord::min)
+}
+
+/// What a blocking thread needs to stage one push.
+pub(super) struct FastPath {
+    checker: Arc<PackChecker>,
+    refs: Arc<RefCache>,
+    space: Arc<SpaceTracker>,
+    meter: Arc<UsageMeter>,
+    commands: Vec<RefCommand>,
+    limits: IngestLimits,
+}
+
+/// A push whose objects are checked and synced.
+pub(super) struct StagedPack {
+    /// The staging directory, or `None` if the push has no objects.
+    pub(super) directory: Option<PathBuf>,
+    pub(super) reservation: Reservation,
+}
+
+impl FastPath {
+    /// Returns `None` if the push is too large.
+    pub(super) fn new(
+        store: &ReplicaStore,
+        request: &IngestRequest,
+        start: &PackStart,
+    ) -> Option<Self> {
+        (start.is_complete && request.commands.len() <= MAX_COMMANDS).then(|| Self {
+            checker: Arc::clone(&store.pack_checker),
+            refs: Arc::clone(&store.refs),
+            space: Arc::clone(&store.space),
+            meter: UsageMeter::current().unwrap_or_default(),
+            commands: request.commands.clone(),
+            limits: request.limits,
+        })
+    }
+
+    /// Checks the push and writes its pack to `directory`. Blocks. Returns `None`, and leaves no
+    /// files, if git must decide. The caller must hold a pack pin.
+    pub(super) fn stage(
+        &self,
+        source: &RefSource,
+        pack: &mut PackStart,
+        directory: &Path,
+    ) -> Option<StagedPack> {
+        let sets_objects = self.commands.iter().any(|command| new_object(command).is_some());
+        let new = if sets_objects || !pack.bytes.is_empty() {
+            let push = self.describe(source)?;
+            let repository = &source.repository;
+            self.checker.accept(repository, source.format, push, &pack.bytes, &self.meter)?.pack
+        } else {
+            None
+        };
+        let Some(new) = new else {
+            // As with git, a full disk refuses even an empty pack.
+            let reservation = self.space.reserve(ByteSize::from_usize(pack.bytes.len())).ok()?;
+            return Some(StagedPack { directory: None, reservation });
+        };
+
+        let size = new.pack.len() + new.index.len();
+        pack.memory.grow(size).ok()?;
+        let reservation = self.space.reserve(ByteSize::from_usize(size)).ok()?;
+        if packs::write_synced(&directory.join("pack"), &new).is_err() {
+            let _ = disk::remove_tree(directory);
+            return None;
+        }
+        reservation.record_written(ByteSize::from_usize(size));
+        Some(StagedPack { directory: Some(directory.to_owned()), reservation })
+    }
+
+    fn describe(&self, source: &RefSource) -> Option<Push> {
+        let view = self.refs.load(source, Reread::IfExpired).ok()?;
+        let refs = view.select(&RefSelection::for_commands(&self.commands)).ok()??;
+        // A push may merge another branch, or start from one.
+        let others: BTreeSet<&str> = view.loose_branch_tips().take(MAX_OTHER_TIPS).collect();
+        Some(Push {
+            updates: self.updates(&refs),
+            tips: refs.tips(),
+            other_tips: others.into_iter().map(str::to_owned).collect(),
+            max_object_size: self.limits.max_object_size.as_u64(),
+            max_inflated_size: self.limits.max_inflated_size.as_u64(),
+        })
+    }
+
+    fn updates(&self, refs: &RefSnapshot) -> Vec<Update> {
+        let update = |command: &RefCommand| {
+            // A symbolic ref may lead to a branch.
+            let is_symbolic = matches!(refs.get(&command.name.0), Some(RefTarget::Symbolic(_)));
+            let new = new_object(command)?.to_owned();
+            Some(Update { new, is_branch: is_symbolic || is_branch(command) })
+        };
+        self.commands.iter().filter_map(update).collect()
+    }
+}

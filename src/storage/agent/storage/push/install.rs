@@ -1,0 +1,116 @@
+//! Moves the staged objects of a batch into the replica, once its new ref values are known to be
+//! connected.
+//!
+//! The ref transaction writes whatever it is given, so this is the last check of those values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+
+use tokio_util::sync::CancellationToken;
+use trued_model::id::RepositoryId;
+use trued_model::wire::RpcError;
+use trued_model::wire::push::{RefCommand, RejectedCommand};
+
+use super::connectivity::{self, is_branch, new_object};
+use super::ingest::StagedObjects;
+use super::rejected;
+use crate::pins::PackPin;
+use crate::storage::{disk, pack_moves, peer, replica_dir};
+use crate::store::ReplicaStore;
+
+/// The new ref values that passed the checks of an upload, and whether each must be a commit.
+#[derive(Debug, Default)]
+pub(super) struct CheckedValues(BTreeMap<String, bool>);
+
+impl CheckedValues {
+    pub(super) fn new(commands: &[RefCommand], rejected: &[RejectedCommand]) -> Self {
+        let rejected: BTreeSet<_> = rejected.iter().map(|command| &command.name).collect();
+        let mut values = BTreeMap::new();
+        for command in commands.iter().filter(|command| !rejected.contains(&command.name)) {
+            if let Some(oid) = new_object(command) {
+                *values.entry(oid.to_owned()).or_insert(false) |= is_branch(command);
+            }
+        }
+        Self(values)
+    }
+}
+
+/// Checks the values that no upload has checked for their ref, or whose objects a repack or a new
+/// copy may have dropped since. The former occur if a symbolic ref redirects a command to a branch,
+/// or if only this replica rejected it. Returns a pin that blocks the deletion of packs.
+///
+/// # Errors
+/// Returns `Rejected` for a missing object or a wrong type, or `Corrupt`, `Cancelled` or `Failed`.
+pub(super) async fn check_values(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    batch: &[StagedObjects],
+    commands: &[RefCommand],
+    cancel: &CancellationToken,
+) -> Result<PackPin, RpcError> {
+    let blocked = async {
+        let mut pin = store.pins.read(id).await;
+        pin.block_deletion().await;
+        pin
+    };
+    let pin = cancel.run_until_cancelled(blocked).await.ok_or_else(peer::cancelled)?;
+
+    let mut unchecked: BTreeMap<usize, Vec<RefCommand>> = BTreeMap::new();
+    for command in commands {
+        let Some(oid) = new_object(command) else { continue };
+        let owner = batch.iter().position(|staged| staged.checked.0.contains_key(oid)).unwrap_or(0);
+        let is_checked = batch.get(owner).is_some_and(|staged| {
+            let is_commit = staged.checked.0.get(oid);
+            is_commit.is_some_and(|is_commit| *is_commit || !is_branch(command))
+                && !staged.may_lack_objects()
+        });
+        if !is_checked {
+            unchecked.entry(owner).or_default().push(command.clone());
+        }
+    }
+
+    for (index, staged) in batch.iter().enumerate() {
+        let Some(own) = unchecked.get(&index) else { continue };
+        replica_dir::open(store, id).await?;
+        let invalid = connectivity::rejected_commands(store, id, staged, own, cancel).await?;
+        if let Some(command) = invalid.first() {
+            return Err(rejected(format!("{}: {}", command.name, command.reason)));
+        }
+    }
+    Ok(pin)
+}
+
+/// Moves the packs of these staging directories into the replica. Blocks.
+pub(super) fn move_packs(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    staging: &[PathBuf],
+) -> Result<(), RpcError> {
+    if staging.is_empty() {
+        return Ok(());
+    }
+    let sources: Vec<_> = staging.iter().map(|objects| objects.join("pack")).collect();
+    let to = pack_moves::pack_directory(store, id);
+    pack_moves::install_unsynced(&store.inventory, id, &sources, &to)
+}
+
+/// Makes the moved packs durable and removes their staging directories. Blocks.
+pub(super) fn finish(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    staging: &[PathBuf],
+) -> Result<(), RpcError> {
+    if staging.is_empty() {
+        return Ok(());
+    }
+    disk::sync_directory(&pack_moves::pack_directory(store, id))?;
+    for objects in staging {
+        // Files remain if the replica already had the pack.
+        if fs::remove_dir(objects.join("pack")).and_then(|()| fs::remove_dir(objects)).is_err() {
+            // The packs are installed, so the push goes on. The next startup tries again.
+            let _ = disk::remove_tree(objects);
+        }
+    }
+    Ok(())
+}

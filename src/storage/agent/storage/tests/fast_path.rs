@@ -1,0 +1,154 @@
+//! Tests for which pushes are staged without git, and for when their checks are repeated.
+
+use super::support::{ID, Origin, TestFileserver, git, operation_context};
+use crate::storage::{self, StagedObjects};
+use std::fs;
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
+use trued_model::wire::RpcErrorCode;
+use trued_model::wire::push::{IngestRequest, IngestResult, PrepareRequest, RefCommand, RefName};
+
+struct Fixture {
+    origin: Origin,
+    fileserver: TestFileserver,
+    main: String,
+}
+
+impl Fixture {
+    async fn new(format: ObjectFormat) -> Self {
+        let origin = Origin::new(format);
+        let fileserver = TestFileserver::start("fs1").await;
+        fileserver.import(&origin).await.unwrap();
+        let main = origin.git(&["rev-parse", "main"], b"");
+        Self { origin, fileserver, main }
+    }
+
+    fn pack(&self, new: &str, old: &str) -> Vec<u8> {
+        let arguments = ["pack-objects", "-q", "--revs", "--thin", "--stdout"];
+        git(&self.origin.path, &arguments, format!("{new}\n^{old}\n").as_bytes())
+    }
+
+    /// Stages an update of one ref, and asserts whether that starts git.
+    async fn ingest(
+        &self,
+        new: Option<&str>,
+        pack: &[u8],
+        needs_git: bool,
+    ) -> (StagedObjects, IngestResult) {
+        let store = &self.fileserver.store;
+        let command = RefCommand {
+            name: RefName(b"refs/heads/main".to_vec()),
+            old: Some(RefTarget::Object(self.main.clone())),
+            new: new.map(|oid| RefTarget::Object(oid.to_owned())),
+        };
+        let request = IngestRequest { commands: vec![command], ..IngestRequest::default() };
+        let started = store.git.started();
+        let work = operation_context();
+        let (staged, result) =
+            storage::ingest(store, ID, "1-1", &request, pack, &work).await.unwrap();
+        assert_eq!(store.git.started() > started, needs_git);
+        assert_eq!(result.bytes.as_usize(), pack.len());
+        (staged, result)
+    }
+}
+
+#[tokio::test]
+async fn small_push_is_staged_without_git() {
+    for format in [Sha1, Sha256] {
+        let fixture = Fixture::new(format).await;
+        let new = fixture.origin.commit("three", Some(&fixture.main));
+        let pack = fixture.pack(&new, &fixture.main);
+        let (staged, result) = fixture.ingest(Some(&new), &pack, false).await;
+        assert!(result.objects == 3 && result.rejected.is_empty(), "{result:?}");
+
+        let files = fs::read_dir(staged.objects().unwrap().join("pack")).unwrap();
+        let files: Vec<_> = files.map(|file| file.unwrap().path()).collect();
+        assert_eq!(files.len(), 2);
+        for file in files {
+            assert!(fs::metadata(&file).unwrap().permissions().readonly());
+            git(&fixture.origin.path, &["verify-pack", file.to_str().unwrap()], b"");
+        }
+        drop(staged);
+        assert!(fixture.fileserver.staging_is_empty());
+    }
+}
+
+#[tokio::test]
+async fn push_without_objects_needs_neither_git_nor_a_directory() {
+    let fixture = Fixture::new(Sha1).await;
+    let parent = fixture.origin.git(&["rev-parse", "main^"], b"");
+    let empty = fixture.pack(&parent, &parent);
+    for (new, pack) in [(None, Vec::new()), (Some(parent.as_str()), empty)] {
+        let (staged, result) = fixture.ingest(new, &pack, false).await;
+        assert!(result.objects == 0 && result.rejected.is_empty(), "{result:?}");
+        assert!(staged.objects().is_none() && fixture.fileserver.staging_is_empty());
+    }
+}
+
+#[tokio::test]
+async fn push_that_builds_on_another_branch_needs_no_git() {
+    let fixture = Fixture::new(Sha1).await;
+    let replica = fixture.fileserver.path();
+    let topic = fixture.origin.commit("topic", Some(&fixture.main));
+    git(&replica, &["index-pack", "--stdin", "--fix-thin"], &fixture.pack(&topic, &fixture.main));
+    git(&replica, &["update-ref", "refs/heads/topic", &topic], b"");
+    fixture.fileserver.store.record_write(ID).await;
+    let new = fixture.origin.commit("stacked", Some(&topic));
+    let (_, result) = fixture.ingest(Some(&new), &fixture.pack(&new, &topic), false).await;
+    assert_eq!(result.rejected, []);
+}
+
+#[tokio::test]
+async fn git_receives_the_same_bytes_if_a_pack_is_large_or_declined() {
+    let fixture = Fixture::new(Sha1).await;
+    let origin = &fixture.origin;
+    let mut noise = vec![0; 2 * trued_pack::MAX_PUSH_BYTES];
+    blake3::Hasher::new().finalize_xof().fill(&mut noise);
+    let blob = origin.git(&["hash-object", "-w", "--stdin"], &noise);
+    let tree = origin.git(&["mktree"], format!("100644 blob {blob}\tnoise\n").as_bytes());
+    let large = origin.git(&["commit-tree", "-m", "large", "-p", &fixture.main, &tree], b"");
+    let (_, result) =
+        fixture.ingest(Some(&large), &fixture.pack(&large, &fixture.main), true).await;
+    assert!(result.objects == 3 && result.rejected.is_empty(), "{result:?}");
+
+    let small = origin.commit("small", Some(&fixture.main));
+    let missing = "1".repeat(40);
+    let pack = fixture.pack(&small, &fixture.main);
+    let (_, result) = fixture.ingest(Some(&missing), &pack, true).await;
+    assert_eq!(result.objects, 3);
+    assert_eq!(result.rejected[0].reason, "missing necessary objects");
+}
+
+#[tokio::test]
+async fn prepare_rejects_an_object_that_a_replaced_replica_lacks() {
+    let fixture = Fixture::new(Sha1).await;
+    let origin = &fixture.origin;
+    let store = &fixture.fileserver.store;
+    let replica = fixture.fileserver.path();
+    let new = origin.git(&["commit-tree", "-m", "loose", "-p", &fixture.main, "main^{tree}"], b"");
+    let commit = git(&origin.path, &["cat-file", "commit", &new], b"");
+    git(&replica, &["hash-object", "-w", "-t", "commit", "--stdin"], &commit);
+
+    let commands = vec![RefCommand {
+        name: RefName(b"refs/heads/main".to_vec()),
+        old: Some(RefTarget::Object(fixture.main.clone())),
+        new: Some(RefTarget::Object(new.clone())),
+    }];
+    let request = IngestRequest { commands: commands.clone(), ..IngestRequest::default() };
+    let work = operation_context();
+    let (staged, result) =
+        storage::ingest(store, ID, "1-1", &request, tokio::io::empty(), &work).await.unwrap();
+    assert_eq!(result.rejected, []);
+
+    // A new copy need not have the unreachable commit.
+    let (directory, file) = new.split_at(2);
+    fs::remove_file(replica.join("objects").join(directory).join(file)).unwrap();
+    store.pins.replica_replaced(ID);
+
+    let request = PrepareRequest { base_version: 1, commands, ..PrepareRequest::default() };
+    let mut batch = [staged];
+    let prepared = storage::prepare(store, ID, &mut batch, 1, &request, &work.cancel).await;
+    let error = prepared.unwrap_err();
+    assert_eq!(error.code, RpcErrorCode::Rejected);
+    assert!(error.message.contains("missing necessary objects"), "{error}");
+}

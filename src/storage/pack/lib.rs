@@ -1,0 +1,89 @@
+//! Checks, indexes and merges small Git packs without running Git.
+//!
+//! Only success is conclusive. Git accepts some malformed objects and has no limits on its work, so
+//! after [`Declined`] the caller must let git decide. Nothing here writes to a repository.
+//!
+//! [`accept`], [`merge`] and [`peel`] serve pushes and ref listings. [`connectivity`] walks packs
+//! that are in memory. The formats are described in `gitformat-pack(5)`.
+
+use serde::{Deserialize, Serialize};
+
+mod accept;
+pub mod connectivity;
+mod decode;
+mod encode;
+mod fsck;
+mod index;
+mod merge;
+mod object;
+mod store;
+
+pub use accept::{MAX_PUSH_BYTES, Push, Update, accept};
+pub use merge::{MAX_MERGE_BYTES, merge};
+pub use store::{ObjectStore, peel};
+
+/// The hash function that names a repository's objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum HashKind {
+    Sha1,
+    Sha256,
+}
+
+impl HashKind {
+    const fn gix(self) -> gix_hash::Kind {
+        match self {
+            Self::Sha1 => gix_hash::Kind::Sha1,
+            Self::Sha256 => gix_hash::Kind::Sha256,
+        }
+    }
+
+    /// The length of an object ID in bytes.
+    const fn id_len(self) -> usize {
+        self.gix().len_in_bytes()
+    }
+}
+
+/// Why git must decide. This is never a verdict.
+#[derive(Debug, thiserror::Error)]
+pub enum Declined {
+    #[error("object {0} is missing")]
+    Missing(String),
+    #[error("the objects exceed the limit on {0}")]
+    Limit(&'static str),
+    /// The data is malformed, or valid in a way that only git handles.
+    #[error("found {0}")]
+    Unusual(&'static str),
+    #[error("cannot read the objects: {0}")]
+    Unreadable(String),
+}
+
+impl Declined {
+    fn unreadable(reason: impl std::fmt::Display) -> Self {
+        Self::Unreadable(reason.to_string())
+    }
+}
+
+impl From<std::io::Error> for Declined {
+    fn from(error: std::io::Error) -> Self {
+        Self::unreadable(error)
+    }
+}
+
+/// Declines unless `condition` holds. `found` describes the data that violates it.
+fn require(condition: bool, found: &'static str) -> Result<(), Declined> {
+    if condition { Ok(()) } else { Err(Declined::Unusual(found)) }
+}
+
+/// A pack that contains the bases of all its deltas.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NewPack {
+    /// The stem of both file names: `pack-` and the pack's checksum.
+    pub name: String,
+    pub pack: Vec<u8>,
+    /// The index in version 2, as `git index-pack` writes it.
+    pub index: Vec<u8>,
+    pub objects: u32,
+}
+
+#[cfg(test)]
+mod tests;
