@@ -113,19 +113,41 @@ pub(crate) fn read_memory_bytes(pid: &str, key: &str) -> ByteSize {
     ByteSize::kib(line.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(0))
 }
 
-/// IDs of a process's running children.
-pub(crate) fn children(parent: u32) -> Vec<u32> {
+/// A running process, as `/proc` shows it.
+struct Process {
+    pid: u32,
+    parent: u32,
+    /// Includes exited threads and reaped descendants.
+    cpu_time: Duration,
+}
+
+fn processes() -> Vec<Process> {
     let entries = std::fs::read_dir("/proc").into_iter().flatten();
     let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<u32>().ok());
-    let parent_of = |pid: u32| read_stat(&pid.to_string(), "")?.get(PARENT_PID).copied();
-    pids.filter(|pid| parent_of(*pid) == Some(u64::from(parent))).collect()
+    let read = |pid: u32| {
+        let fields = read_stat(&pid.to_string(), "")?;
+        let parent = u32::try_from(*fields.get(PARENT_PID)?).ok()?;
+        let cpu_time = sum_ticks(&fields, OWN_TICKS) + sum_ticks(&fields, REAPED_TICKS);
+        Some(Process { pid, parent, cpu_time })
+    };
+    pids.filter_map(read).collect()
+}
+
+/// IDs of a process's running children.
+pub(crate) fn children(parent: u32) -> Vec<u32> {
+    processes().iter().filter(|child| child.parent == parent).map(|child| child.pid).collect()
 }
 
 /// CPU time of a process and of its running and reaped descendants.
-pub(crate) fn tree_cpu_time(pid: u32) -> Duration {
-    let fields = read_stat(&pid.to_string(), "").unwrap_or_default();
-    let running: Duration = children(pid).into_iter().map(tree_cpu_time).sum();
-    sum_ticks(&fields, OWN_TICKS) + sum_ticks(&fields, REAPED_TICKS) + running
+pub(crate) fn tree_cpu_time(root: u32) -> Duration {
+    let mut others = processes();
+    let mut pending: Vec<_> = others.extract_if(.., |process| process.pid == root).collect();
+    let mut total = Duration::ZERO;
+    while let Some(process) = pending.pop() {
+        total += process.cpu_time;
+        pending.extend(others.extract_if(.., |child| child.parent == process.pid));
+    }
+    total
 }
 
 /// CPU time of this process and of the children that it has reaped.

@@ -17,7 +17,10 @@ pub struct IsolatedRuntime {
 impl IsolatedRuntime {
     /// Starts a runtime whose threads have this name. The kernel truncates it to 15 bytes.
     pub fn new(name: &'static str) -> std::io::Result<Self> {
-        let runtime = Builder::new_multi_thread().thread_name(name).enable_all().build()?;
+        let mut builder = Builder::new_multi_thread();
+        // The CPU time of a thread that has exited could no longer be read.
+        builder.thread_name(name).thread_keep_alive(Duration::from_hours(24));
+        let runtime = builder.enable_all().build()?;
         Ok(Self { name, handle: runtime.handle().clone(), runtime: Some(runtime) })
     }
 

@@ -1,4 +1,4 @@
-//! Measures the rate and latency of `git push` on three replicas, beside one stock Git server.
+//! Measures pushes, fetches and clones on three replicas, beside one stock Git server.
 //!
 //! Each scenario starts a new fleet with `trued up` and a new stock server. Both receive the same
 //! commits from the same clients. Clients and servers share the machine's CPUs.
@@ -9,7 +9,7 @@ pub(crate) mod writers;
 
 use crate::herd::fleet::{LocalFleet, NAME, stdout_of};
 use crate::herd::percentile;
-use crate::{cpu, ms};
+use crate::ms;
 use anyhow::ensure;
 use delay::DelayProxy;
 use futures::future::try_join_all;
@@ -18,12 +18,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use stock::StockServer;
 use tempfile::TempDir;
-use writers::{Remote, Writers, create_repository, git};
+use trued_model::ByteSize;
+use trued_model::settings::value;
+use writers::{Remote, Writers, add_data, create_repository, git};
 
 const FILESERVERS: u8 = 3;
 const WRITERS: u32 = 16;
-/// The `writers` scenario alternates between the servers, so that drift affects both equally.
+/// Turns that each server gets in a scenario that measures pushes.
 const ROUNDS: u32 = 4;
+/// Time for the work that a server does after its last response, such as merging packs.
+const SETTLE_TIME: Duration = Duration::from_millis(50);
+/// Limit on the samples of the `clone` scenario.
+const MAX_CLONES: u32 = 9;
 const FEW_REFS: u32 = 10;
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 /// Time after which latency sampling stops early, once it has [`MIN_SAMPLES`].
@@ -34,10 +40,16 @@ const TMPFS: rustix::fs::FsWord = 0x0102_1994;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Scenario {
-    /// Rate and server CPU time of 16 writers on their own branches.
-    Writers,
-    /// Median latency of one writer.
+    /// Median latency and server CPU time of one writer.
     Latency,
+    /// Rate and server CPU time of 16 writers on their own branches of one repository.
+    Writers,
+    /// Rate and server CPU time of 16 writers on their own repositories.
+    Spread,
+    /// Median latency and server CPU time of fetching a commit that was just pushed.
+    Fetch,
+    /// Median latency and server CPU time of a clone that the fetch cache cannot serve.
+    Clone,
     /// Median latency with many hidden refs and with ten.
     HiddenRefs,
     /// Rates of 16 writers and of one, with a 20 ms round trip to the agents.
@@ -50,14 +62,17 @@ pub enum Scenario {
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub struct Sizes {
-    /// Pushes by 16 writers in the `writers` and `round-trip` scenarios.
+    /// Pushes by 16 writers in the `writers`, `spread` and `round-trip` scenarios.
     #[arg(long, default_value_t = 320, value_parser = clap::value_parser!(u32).range(64..=100_000))]
     #[arg(value_name = "N")]
     pub pushes: u32,
-    /// Pushes by a single writer. Latency sampling stops early after 30 seconds.
-    #[arg(long, default_value_t = 40, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    /// Pushes by a single writer, and fetches. The `hidden-refs` scenario stops after 30 seconds.
+    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     #[arg(value_name = "N")]
     pub samples: u32,
+    /// Incompressible data in the repository of the `clone` scenario.
+    #[arg(long, default_value = "10MB", value_parser = value::size, value_name = "SIZE")]
+    pub clone_size: ByteSize,
     /// Hidden refs in the `hidden-refs` scenario.
     #[arg(long, default_value_t = 1_000_000)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=10_000_000), value_name = "N")]
@@ -80,17 +95,6 @@ pub struct Figure {
     pub trued: f64,
     /// The value for stock git, where the scenario applies to it.
     pub stock: Option<f64>,
-    /// The target, such as `trued/stock >= 0.5`.
-    pub target: Option<String>,
-    /// Whether the target is met. `None` without a target.
-    pub met: Option<bool>,
-}
-
-/// The limit that a target sets.
-#[derive(Debug, Clone, Copy)]
-enum Bound {
-    AtLeast(f64),
-    AtMost(f64),
 }
 
 impl Figure {
@@ -99,27 +103,7 @@ impl Figure {
     }
 
     pub(crate) fn without_stock(name: &str, trued: f64) -> Self {
-        Self { name: name.to_owned(), trued, stock: None, target: None, met: None }
-    }
-
-    /// Sets a target for trued's value.
-    fn with_target(self, bound: Bound) -> Self {
-        let value = self.trued;
-        self.check("trued", value, bound)
-    }
-
-    /// Sets a target for trued's value divided by that of stock git.
-    fn with_relative_target(self, bound: Bound) -> Self {
-        let value = self.trued / self.stock.unwrap_or(f64::NAN);
-        self.check("trued/stock", value, bound)
-    }
-
-    fn check(self, label: &str, value: f64, bound: Bound) -> Self {
-        let (target, met) = match bound {
-            Bound::AtLeast(limit) => (format!("{label} >= {limit}"), value >= limit),
-            Bound::AtMost(limit) => (format!("{label} <= {limit}"), value <= limit),
-        };
-        Self { target: Some(target), met: Some(met), ..self }
+        Self { name: name.to_owned(), trued, stock: None }
     }
 }
 
@@ -136,8 +120,11 @@ pub async fn measure(
 ) -> anyhow::Result<Vec<Figure>> {
     let servers = Servers::start(program).await?;
     match scenario {
-        Scenario::Writers => concurrent_writers(&servers, sizes.pushes).await,
         Scenario::Latency => latency(&servers, sizes.samples).await,
+        Scenario::Writers => one_repository(&servers, sizes.pushes).await,
+        Scenario::Spread => many_repositories(&servers, sizes.pushes).await,
+        Scenario::Fetch => reads(&servers, Read::Fetch, &servers.urls, sizes.samples).await,
+        Scenario::Clone => clones(&servers, sizes).await,
         Scenario::HiddenRefs => hidden_refs(&servers, sizes).await,
         Scenario::RoundTrip => round_trip(&servers, sizes).await,
         Scenario::Sustained => sustained(&servers, sizes.sustained_pushes).await,
@@ -166,38 +153,165 @@ impl Servers {
     fn remotes<'a>(&self, writers: &'a Writers) -> [Remote<'a>; 2] {
         self.urls.each_ref().map(|url| writers.remote(url))
     }
+
+    /// Imports a repository of the stock server into the fleet. Returns its URL there.
+    fn import(&self, name: &str, source: &Path) -> anyhow::Result<String> {
+        self.fleet.cli(["repo", "import", "--name", name, &source.to_string_lossy()])?;
+        self.fleet.repository_field(name, "/clone_url")
+    }
+
+    /// Runs `work`, and adds the CPU time that it causes on one server to `cpu[side]`.
+    async fn metered<T>(
+        &self,
+        side: usize,
+        cpu: &mut [Duration; 2],
+        work: impl Future<Output = anyhow::Result<T>>,
+    ) -> anyhow::Result<T> {
+        let cpu_time = || if side == 0 { self.fleet.cpu_time() } else { self.stock.cpu_time() };
+        let before = cpu_time();
+        let result = work.await?;
+        tokio::time::sleep(SETTLE_TIME).await;
+        cpu[side] += cpu_time().saturating_sub(before);
+        Ok(result)
+    }
+}
+
+/// Returns the sides in an order in which drift affects both equally, each `rounds` times.
+fn turns(rounds: u32) -> impl Iterator<Item = usize> {
+    (0..rounds).flat_map(|round| if round % 2 == 0 { [0, 1] } else { [1, 0] })
 }
 
 pub(crate) fn per_second(count: u32, time: Duration) -> f64 {
     f64::from(count) / time.as_secs_f64()
 }
 
-async fn concurrent_writers(servers: &Servers, pushes: u32) -> anyhow::Result<Vec<Figure>> {
+async fn one_repository(servers: &Servers, pushes: u32) -> anyhow::Result<Vec<Figure>> {
+    let writers = Writers::create("writer", WRITERS, pushes + WRITERS)?;
+    concurrent_writers(servers, "writers", servers.remotes(&writers), pushes).await
+}
+
+async fn many_repositories(servers: &Servers, pushes: u32) -> anyhow::Result<Vec<Figure>> {
+    let mut urls = [Vec::new(), Vec::new()];
+    for name in (0..WRITERS).map(|number| format!("spread-{number}")) {
+        let (source, stock_url) = servers.stock.create(&name, FEW_REFS)?;
+        urls[0].push(servers.import(&name, &source)?);
+        urls[1].push(stock_url);
+    }
+    servers.fleet.wait_until_idle().await?;
+    let writers = Writers::create("writer", WRITERS, pushes + WRITERS)?;
+    concurrent_writers(servers, "spread", urls.map(|urls| writers.spread(urls)), pushes).await
+}
+
+async fn concurrent_writers(
+    servers: &Servers,
+    scenario: &str,
+    mut remotes: [Remote<'_>; 2],
+    pushes: u32,
+) -> anyhow::Result<Vec<Figure>> {
+    // The first pushes open connections and fill caches.
+    for remote in &mut remotes {
+        remote.time_pushes(WRITERS).await?;
+    }
     let per_round = pushes / ROUNDS;
-    let total = per_round * ROUNDS;
-    let writers = Writers::create("writer", WRITERS, pushes)?;
-    let mut remotes = servers.remotes(&writers);
     let mut elapsed = [Duration::ZERO; 2];
-    let mut local_cpu = [Duration::ZERO; 2];
-    let mut fleet_cpu = Duration::ZERO;
-    for round in 0..ROUNDS {
-        for side in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
-            let fleet_before = servers.fleet.cpu_time();
-            let local_before = cpu::own_and_reaped_cpu_time();
-            elapsed[side] += remotes[side].time_pushes(per_round).await?;
-            local_cpu[side] += cpu::own_and_reaped_cpu_time().saturating_sub(local_before);
-            if side == 0 {
-                fleet_cpu += servers.fleet.cpu_time().saturating_sub(fleet_before);
-            }
-        }
+    let mut cpu = [Duration::ZERO; 2];
+    for side in turns(ROUNDS) {
+        let round = remotes[side].time_pushes(per_round);
+        elapsed[side] += servers.metered(side, &mut cpu, round).await?;
     }
     try_join_all(remotes.iter().map(Remote::verify)).await?;
-    // This process runs the clients of both sides, and the stock server.
-    let server_cpu = [fleet_cpu, local_cpu[1].saturating_sub(local_cpu[0])];
+
+    let total = per_round * ROUNDS;
+    let rates = elapsed.map(|time| per_second(total, time));
     Ok(vec![
-        Figure::new("writers: 16 writers, pushes/s", elapsed.map(|time| per_second(total, time)))
-            .with_relative_target(Bound::AtLeast(0.5)),
-        Figure::new("writers: server CPU per push, ms", server_cpu.map(|time| ms(time / total))),
+        Figure::new(&format!("{scenario}: 16 writers, pushes/s"), rates),
+        Figure::new(&format!("{scenario}: server CPU per push, ms"), per_request(cpu, total)),
+    ])
+}
+
+fn per_request(cpu: [Duration; 2], requests: u32) -> [f64; 2] {
+    cpu.map(|time| ms(time / requests))
+}
+
+async fn latency(servers: &Servers, samples: u32) -> anyhow::Result<Vec<Figure>> {
+    let per_round = samples.div_ceil(ROUNDS);
+    let total = per_round * ROUNDS;
+    let writer = Writers::create("single", 1, total + 1)?;
+    let mut remotes = servers.remotes(&writer);
+    for remote in &mut remotes {
+        remote.time_pushes(1).await?;
+    }
+    let mut latencies = [Vec::new(), Vec::new()];
+    let mut cpu = [Duration::ZERO; 2];
+    for side in turns(ROUNDS) {
+        let round = async {
+            for _ in 0..per_round {
+                latencies[side].push(remotes[side].time_pushes(1).await?);
+            }
+            anyhow::Ok(())
+        };
+        servers.metered(side, &mut cpu, round).await?;
+    }
+    try_join_all(remotes.iter().map(Remote::verify)).await?;
+
+    let medians = latencies.map(|times| percentile(&times, 50));
+    Ok(vec![
+        Figure::new("latency: one writer, median ms", medians),
+        Figure::new("latency: server CPU per push, ms", per_request(cpu, total)),
+    ])
+}
+
+/// What a reader does after each push.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Read {
+    Fetch,
+    Clone,
+}
+
+async fn clones(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figure>> {
+    let (source, stock_url) = servers.stock.create("large", FEW_REFS)?;
+    add_data(&source, sizes.clone_size)?;
+    let urls = [servers.import("large", &source)?, stock_url];
+    servers.fleet.wait_until_idle().await?;
+    reads(servers, Read::Clone, &urls, sizes.samples.min(MAX_CLONES)).await
+}
+
+/// Pushes a commit before each read, so that the fetch cache has no response for it.
+async fn reads(
+    servers: &Servers,
+    read: Read,
+    urls: &[String; 2],
+    samples: u32,
+) -> anyhow::Result<Vec<Figure>> {
+    let writer = Writers::create("single", 1, samples + 1)?;
+    let mut remotes = urls.each_ref().map(|url| writer.remote(url));
+    let directory = TempDir::new()?;
+    let copies = ["trued", "stock"].map(|name| directory.path().join(name));
+    for (remote, copy) in remotes.iter_mut().zip(&copies) {
+        remote.time_pushes(1).await?;
+        remote.time_read(copy).await?;
+    }
+
+    let mut latencies = [Vec::new(), Vec::new()];
+    let mut cpu = [Duration::ZERO; 2];
+    for side in turns(samples) {
+        if read == Read::Clone {
+            std::fs::remove_dir_all(&copies[side])?;
+        }
+        remotes[side].time_pushes(1).await?;
+        tokio::time::sleep(SETTLE_TIME).await;
+        let sample = remotes[side].time_read(&copies[side]);
+        latencies[side].push(servers.metered(side, &mut cpu, sample).await?);
+    }
+
+    let (name, subject) = match read {
+        Read::Fetch => ("fetch", "one new commit"),
+        Read::Clone => ("clone", "uncached"),
+    };
+    let medians = latencies.map(|times| percentile(&times, 50));
+    Ok(vec![
+        Figure::new(&format!("{name}: {subject}, median ms"), medians),
+        Figure::new(&format!("{name}: server CPU per {name}, ms"), per_request(cpu, samples)),
     ])
 }
 
@@ -224,18 +338,10 @@ async fn median_latencies<const N: usize>(
     Ok(latencies.map(|times| percentile(&times, 50)))
 }
 
-async fn latency(servers: &Servers, samples: u32) -> anyhow::Result<Vec<Figure>> {
-    let writer = Writers::create("single", 1, samples + 1)?;
-    let medians = median_latencies(servers.remotes(&writer), samples).await?;
-    let figure = Figure::new("latency: one writer, median ms", medians);
-    Ok(vec![figure.with_relative_target(Bound::AtMost(1.3))])
-}
-
 async fn hidden_refs(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figure>> {
     let (source, stock_url) = servers.stock.create("large", sizes.hidden_refs)?;
-    servers.fleet.cli(["repo", "import", "--name", "large", &source.to_string_lossy()])?;
+    let trued_url = servers.import("large", &source)?;
     servers.fleet.wait_until_idle().await?;
-    let trued_url = servers.fleet.repository_field("large", "/clone_url")?;
     let writer = Writers::create("single", 1, sizes.samples + 1)?;
     let urls = [&servers.urls[0], &servers.urls[1], &trued_url, &stock_url];
     let medians = median_latencies(urls.map(|url| writer.remote(url)), sizes.samples).await?;
@@ -244,8 +350,7 @@ async fn hidden_refs(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figu
     Ok(vec![
         Figure::new(&format!("hidden-refs: {FEW_REFS} refs, median ms"), few),
         Figure::new(&format!("hidden-refs: {} refs, median ms", sizes.hidden_refs), many),
-        Figure::new("hidden-refs: many / few", [0, 1].map(|side| many[side] / few[side]))
-            .with_target(Bound::AtMost(3.0)),
+        Figure::new("hidden-refs: many / few", [0, 1].map(|side| many[side] / few[side])),
     ])
 }
 
@@ -274,8 +379,7 @@ async fn round_trip(servers: &Servers, sizes: Sizes) -> anyhow::Result<Vec<Figur
     Ok(vec![
         Figure::without_stock("round-trip: one writer, pushes/s", rates[0]),
         Figure::without_stock("round-trip: 16 writers, pushes/s", rates[1]),
-        Figure::without_stock("round-trip: 16 writers / one", rates[1] / rates[0])
-            .with_target(Bound::AtLeast(4.0)),
+        Figure::without_stock("round-trip: 16 writers / one", rates[1] / rates[0]),
     ])
 }
 
@@ -295,8 +399,7 @@ async fn sustained(servers: &Servers, pushes: u32) -> anyhow::Result<Vec<Figure>
     Ok(vec![
         Figure::new(&format!("sustained: first {window} of {pushes}, pushes/s"), first),
         Figure::new(&format!("sustained: last {window} of {pushes}, pushes/s"), last),
-        Figure::new("sustained: last / first", [0, 1].map(|side| last[side] / first[side]))
-            .with_target(Bound::AtLeast(0.8)),
+        Figure::new("sustained: last / first", [0, 1].map(|side| last[side] / first[side])),
     ])
 }
 
@@ -337,12 +440,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checks_targets_against_the_value_or_the_ratio() {
-        let figure = || Figure::new("rate", [10.0, 40.0]);
-        assert_eq!(figure().with_relative_target(Bound::AtLeast(0.5)).met, Some(false));
-        assert_eq!(figure().with_relative_target(Bound::AtMost(0.5)).met, Some(true));
-        assert_eq!(figure().with_target(Bound::AtLeast(0.5)).met, Some(true));
-        assert_eq!(figure().with_target(Bound::AtMost(0.5)).met, Some(false));
+    fn sides_take_turns_at_going_first() {
+        assert_eq!(turns(3).collect::<Vec<_>>(), [0, 1, 1, 0, 0, 1]);
+    }
+
+    #[tokio::test]
+    async fn stock_server_serves_clones_and_fetches_and_counts_their_cpu_time() {
+        let server = StockServer::start().await.unwrap();
+        let (path, url) = server.create("test", 1).unwrap();
+        add_data(&path, ByteSize::kib(200)).unwrap();
+        let writer = Writers::create("single", 1, 2).unwrap();
+        let mut remote = writer.remote(&url);
+        let directory = TempDir::new().unwrap();
+        let copy = directory.path().join("copy");
+        for _ in 0..2 {
+            remote.time_pushes(1).await.unwrap();
+            remote.time_read(&copy).await.unwrap();
+        }
+        let files = stdout_of(git(&copy).args(["ls-tree", "data"])).unwrap();
+        assert_eq!(files.lines().count(), 1 + 4);
+        assert!(server.cpu_time() > Duration::ZERO);
     }
 
     #[tokio::test]

@@ -83,8 +83,8 @@ pub enum Benchmark {
     },
     /// Measure SSH, hedged ref listings and the routing map, on real processes.
     Routing(RoutingBenchArgs),
-    /// Measure push rate and latency beside stock git, on real processes. Set TMPDIR to choose the
-    /// disk.
+    /// Measure pushes, fetches and clones beside stock git, on real processes. Set TMPDIR to choose
+    /// the disk.
     Pushes(PushBenchArgs),
     /// Measure the import, evacuation and creation of tiny repositories, on real processes. Set
     /// TMPDIR to choose the disk.
@@ -130,7 +130,7 @@ pub struct PushBenchArgs {
         long,
         visible_alias = "only",
         value_delimiter = ',',
-        default_value = "writers,latency,hidden-refs,round-trip,sustained,repositories",
+        default_value = "latency,writers,spread,fetch,clone",
         value_name = "NAME,…"
     )]
     pub scenarios: Vec<crate::pushes::Scenario>,

@@ -76,11 +76,9 @@ pub fn figure_table(figures: &[pushes::Figure]) -> String {
             format!("{:.2}", figure.trued),
             format_decimal(figure.stock),
             format_decimal(figure.stock.map(|stock| figure.trued / stock)),
-            figure.target.clone().unwrap_or_default(),
-            figure.met.map_or("", |met| if met { "met" } else { "missed" }).to_owned(),
         ]
     });
-    table(&["MEASUREMENT", "TRUED", "STOCK", "TRUED/STOCK", "TARGET", "RESULT"], rows)
+    table(&["MEASUREMENT", "TRUED", "STOCK", "TRUED/STOCK"], rows)
 }
 
 pub fn loss_table(report: &loss::LossReport) -> String {

@@ -2,6 +2,7 @@
 
 use super::writers::{create_repository, git};
 use crate::herd::fleet::stdout_of;
+use crate::isolated_runtime::IsolatedRuntime;
 use anyhow::Context as _;
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -9,23 +10,34 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use axum::serve::ListenerExt as _;
+use parking_lot::Mutex;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
 use tempfile::TempDir;
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpListener;
+use tokio::process::{ChildStdin, ChildStdout};
 use tokio::task::JoinSet;
+use tokio_util::io::ReaderStream;
+use wait4::Wait4 as _;
 
 /// The prefix that both servers hide.
 pub(super) const HIDDEN_REFS: &str = "refs/pull";
 /// The value of `core.fsync` that makes git sync objects and refs before it acknowledges a push.
 pub(super) const FSYNC: &str = "committed,reference";
 const MAX_REQUEST_SIZE: usize = 1 << 20;
+/// The capacity of a pipe.
+const BLOCK_SIZE: usize = 64 * 1024;
 
 /// A server for the repositories in a temporary directory. Dropping it deletes them.
 pub(super) struct StockServer {
     _task: JoinSet<std::io::Result<()>>,
+    runtime: IsolatedRuntime,
+    /// CPU time of the backends that have exited, with their children.
+    backend_cpu: Arc<Mutex<Duration>>,
     address: SocketAddr,
     root: TempDir,
 }
@@ -33,20 +45,33 @@ pub(super) struct StockServer {
 impl StockServer {
     pub(super) async fn start() -> anyhow::Result<Self> {
         let root = TempDir::new()?;
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-        let address = listener.local_addr()?;
+        let backend_cpu = Arc::new(Mutex::new(Duration::ZERO));
         let path = root.path().to_owned();
+        let cpu = Arc::clone(&backend_cpu);
         let app = Router::new().fallback(move |request: Request| async move {
-            run_backend(&path, request).await.unwrap_or_else(|error| {
+            run_backend(&path, cpu, request).await.unwrap_or_else(|error| {
                 (StatusCode::INTERNAL_SERVER_ERROR, format!("{error:#}")).into_response()
             })
         });
-        let listener = listener.tap_io(|stream| {
-            let _ = stream.set_nodelay(true);
-        });
-        let mut task = JoinSet::new();
-        task.spawn(async move { axum::serve(listener, app).await });
-        Ok(Self { _task: task, address, root })
+
+        let runtime = IsolatedRuntime::new("stock-git")?;
+        let listen = async move {
+            let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+            let address = listener.local_addr()?;
+            let listener = listener.tap_io(|stream| {
+                let _ = stream.set_nodelay(true);
+            });
+            let mut task = JoinSet::new();
+            task.spawn(async move { axum::serve(listener, app).await });
+            anyhow::Ok((task, address))
+        };
+        let (task, address) = runtime.run(listen).await?;
+        Ok(Self { _task: task, runtime, backend_cpu, address, root })
+    }
+
+    /// Returns the CPU time of the HTTP server and of the requests that have ended.
+    pub(super) fn cpu_time(&self) -> Duration {
+        self.runtime.cpu_time() + *self.backend_cpu.lock()
     }
 
     /// Creates a repository with one commit and `hidden_refs` hidden refs. Returns its path and
@@ -66,11 +91,16 @@ impl StockServer {
     }
 }
 
-/// Handles a request with `git http-backend`. Buffers both bodies, which are small.
-async fn run_backend(root: &Path, request: Request) -> anyhow::Result<Response> {
+/// Handles a request with `git http-backend`. Adds its CPU time to `cpu` when it exits. Buffers the
+/// request, which is small, and streams the response.
+async fn run_backend(
+    root: &Path,
+    cpu: Arc<Mutex<Duration>>,
+    request: Request,
+) -> anyhow::Result<Response> {
     let (head, body) = request.into_parts();
     let body = to_bytes(body, MAX_REQUEST_SIZE).await?;
-    let mut command = tokio::process::Command::from(git(root));
+    let mut command = git(root);
     command
         .arg("http-backend")
         .env("GIT_PROJECT_ROOT", root)
@@ -89,21 +119,30 @@ async fn run_backend(root: &Path, request: Request) -> anyhow::Result<Response> 
         }
     }
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-    let mut input = child.stdin.take().context("git http-backend has no input")?;
-    let write = async move { input.write_all(&body).await };
-    let ((), output) = tokio::try_join!(write, child.wait_with_output())?;
-    parse_cgi_response(&output.stdout)
+    let input = child.stdin.take().context("git http-backend has no input")?;
+    let output = child.stdout.take().context("git http-backend has no output")?;
+    // Tokio would discard the resource usage when it reaps the process.
+    tokio::task::spawn_blocking(move || {
+        if let Ok(exit) = child.wait4() {
+            *cpu.lock() += exit.rusage.utime + exit.rusage.stime;
+        }
+    });
+    ChildStdin::from_std(input)?.write_all(&body).await?;
+    read_cgi_response(ChildStdout::from_std(output)?).await
 }
 
-fn parse_cgi_response(output: &[u8]) -> anyhow::Result<Response> {
-    let end = output.windows(4).position(|bytes| bytes == b"\r\n\r\n");
-    let end = end.context("git http-backend returned no headers")?;
+async fn read_cgi_response(output: ChildStdout) -> anyhow::Result<Response> {
+    let mut lines = BufReader::new(output).lines();
     let mut response = Response::builder();
-    for line in std::str::from_utf8(&output[..end])?.lines() {
+    loop {
+        let line = lines.next_line().await?.context("git http-backend returned no headers")?;
+        if line.is_empty() {
+            let body = ReaderStream::with_capacity(lines.into_inner(), BLOCK_SIZE);
+            return Ok(response.body(Body::from_stream(body))?);
+        }
         response = match line.split_once(": ").context("invalid CGI header")? {
             ("Status", status) => response.status(status.get(..3).unwrap_or(status)),
             (name, value) => response.header(name, value),
         };
     }
-    Ok(response.body(Body::from(output[end + 4..].to_vec()))?)
 }

@@ -7,25 +7,37 @@ use std::fmt::Write as _;
 use std::io::{Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use trued_model::ByteSize;
 
 const PUSH_TIMEOUT: Duration = Duration::from_mins(10);
 /// Time of the first commit, in seconds since the epoch. A fixed time gives that commit the same ID
 /// in every repository.
 const FIRST_COMMIT_TIME: u32 = 1_700_000_000;
+/// Size in bytes of the files that [`add_data`] writes.
+const FILE_SIZE: usize = 64 * 1024;
+
+/// The absolute path of git. Given a bare name and a custom `PATH`, the standard library would
+/// `fork` this whole process, and the stock server would be charged for that.
+static PROGRAM: LazyLock<PathBuf> = LazyLock::new(|| {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut candidates = std::env::split_paths(&path).map(|directory| directory.join("git"));
+    candidates.find(|file| file.is_absolute() && file.is_file()).unwrap_or_else(|| "git".into())
+});
 
 /// Builds a git command that runs in `directory` and ignores the machine's configuration.
 pub(crate) fn git(directory: &Path) -> Command {
-    let mut command = Command::new("git");
+    let mut command = Command::new(&*PROGRAM);
     command.current_dir(directory).stdin(Stdio::null()).env_clear();
     command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
     command.env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_TERMINAL_PROMPT", "0");
     command
 }
 
-/// Like [`stdout_of`], but does not block the thread, which the stock server may need.
+/// Like [`stdout_of`], but does not block the thread, which other clients share.
 async fn run(command: Command) -> anyhow::Result<String> {
     let mut command = tokio::process::Command::from(command);
     let output = tokio::time::timeout(PUSH_TIMEOUT, command.kill_on_drop(true).output()).await;
@@ -46,9 +58,9 @@ fn commit(branch: &str, number: u32, parent: &str) -> String {
     )
 }
 
-fn fast_import(repository: &Path, commands: &str) -> anyhow::Result<()> {
+fn fast_import(repository: &Path, commands: impl AsRef<[u8]>) -> anyhow::Result<()> {
     let mut input = tempfile::tempfile()?;
-    input.write_all(commands.as_bytes())?;
+    input.write_all(commands.as_ref())?;
     input.rewind()?;
     stdout_of(git(repository).args(["fast-import", "--quiet"]).stdin(input)).map(drop)
 }
@@ -58,7 +70,7 @@ fn fast_import(repository: &Path, commands: &str) -> anyhow::Result<()> {
 pub(crate) fn create_repository(path: &Path, pull_refs: u32) -> anyhow::Result<()> {
     std::fs::create_dir(path)?;
     stdout_of(git(path).args(["init", "-q", "--bare", "-b", "main"]))?;
-    fast_import(path, &commit("main", 0, ""))?;
+    fast_import(path, commit("main", 0, ""))?;
     let head = stdout_of(git(path).args(["rev-parse", "main"]))?;
     let mut names: Vec<_> = (1..=pull_refs).map(|n| format!("refs/pull/{n}/head")).collect();
     names.sort_unstable();
@@ -73,7 +85,21 @@ pub(crate) fn create_repository(path: &Path, pull_refs: u32) -> anyhow::Result<(
 pub(crate) fn create_distinct_repository(path: &Path, number: u32) -> anyhow::Result<()> {
     std::fs::create_dir(path)?;
     stdout_of(git(path).args(["init", "-q", "--bare", "--template=", "-b", "main"]))?;
-    fast_import(path, &commit("main", number, ""))
+    fast_import(path, commit("main", number, ""))
+}
+
+/// Adds a branch with at least `size` of incompressible files, and repacks as maintenance would.
+pub(crate) fn add_data(path: &Path, size: ByteSize) -> anyhow::Result<()> {
+    let mut commands = commit("data", 0, "").into_bytes();
+    let mut random = blake3::Hasher::new().finalize_xof();
+    let mut content = vec![0; FILE_SIZE];
+    for number in 0..size.as_usize().div_ceil(FILE_SIZE) {
+        random.fill(&mut content);
+        writeln!(commands, "M 100644 inline file-{number}\ndata {FILE_SIZE}")?;
+        commands.extend_from_slice(&content);
+    }
+    fast_import(path, commands)?;
+    stdout_of(git(path).args(["repack", "-adbq", "--window=0"])).map(drop)
 }
 
 /// A client with its own repository and branch.
@@ -104,7 +130,7 @@ impl Writers {
             create_repository(&repository, 0)?;
             let mut commands = commit(&name, 1, "from refs/heads/main^0\n");
             commands.extend((2..=length).map(|number| commit(&name, number, "")));
-            fast_import(&repository, &commands)?;
+            fast_import(&repository, commands)?;
             let ids = stdout_of(git(&repository).args(["rev-list", "--reverse", &name, "^main"]))?;
             let commits = ids.lines().map(str::to_owned).collect();
             members.push(Writer { repository, branch: format!("refs/heads/{name}"), commits });
@@ -114,14 +140,20 @@ impl Writers {
 
     /// Returns a handle for pushing to `url`, which must not have the writers' branches yet.
     pub(crate) fn remote(&self, url: &str) -> Remote<'_> {
-        Remote { writers: &self.members, url: url.to_owned(), pushed: vec![0; self.members.len()] }
+        self.spread(vec![url.to_owned(); self.members.len()])
+    }
+
+    /// Like [`Self::remote`], with one URL for each writer.
+    pub(crate) fn spread(&self, urls: Vec<String>) -> Remote<'_> {
+        Remote { writers: &self.members, urls, pushed: vec![0; self.members.len()] }
     }
 }
 
 /// The progress of a group of writers on one server.
 pub(crate) struct Remote<'a> {
     writers: &'a [Writer],
-    url: String,
+    /// The URL to which each writer pushes.
+    urls: Vec<String>,
     /// Number of commits that each writer has pushed.
     pushed: Vec<usize>,
 }
@@ -131,9 +163,9 @@ impl Remote<'_> {
     /// if any push fails.
     pub(crate) async fn time_pushes(&mut self, count: u32) -> anyhow::Result<Duration> {
         let started = Instant::now();
-        let url = &self.url;
         let claimed = &AtomicU32::new(0);
-        let runs = self.writers.iter().zip(&mut self.pushed).map(|(writer, pushed)| async move {
+        let clients = self.writers.iter().zip(&self.urls).zip(&mut self.pushed);
+        let runs = clients.map(|((writer, url), pushed)| async move {
             while let Some(id) = writer.commits.get(*pushed)
                 && claimed.fetch_add(1, Ordering::Relaxed) < count
             {
@@ -149,23 +181,40 @@ impl Remote<'_> {
         Ok(started.elapsed())
     }
 
+    /// Fetches the first writer's repository into the bare repository `copy`, or clones it if
+    /// `copy` does not exist. Returns the duration. Fails unless the last push has arrived.
+    pub(crate) async fn time_read(&self, copy: &Path) -> anyhow::Result<Duration> {
+        let mut read = git(&std::env::temp_dir());
+        if copy.exists() {
+            read.current_dir(copy).args(["fetch", "-q", "origin", "+refs/heads/*:refs/heads/*"]);
+        } else {
+            read.args(["clone", "-q", "--bare", "--template=", &self.urls[0]]).arg(copy);
+        }
+        let started = Instant::now();
+        run(read).await?;
+        let elapsed = started.elapsed();
+        self.verify_writer(0, &copy.to_string_lossy()).await?;
+        Ok(elapsed)
+    }
+
     /// Fails unless every branch is at its last pushed commit and the pull refs are hidden.
     pub(crate) async fn verify(&self) -> anyhow::Result<()> {
-        let mut list = git(&std::env::temp_dir());
-        list.args(["ls-remote", &self.url]);
-        let refs = run(list).await?;
-        ensure!(!refs.contains("refs/pull/"), "{} advertises hidden refs", self.url);
-        for (writer, pushed) in self.writers.iter().zip(&self.pushed) {
-            let expected = writer.commits[..*pushed].last().map(String::as_str);
-            let mut entries = refs.lines().filter_map(|line| line.split_once('\t'));
-            let found = entries.find(|(_, name)| *name == writer.branch).map(|(id, _)| id);
-            ensure!(
-                found == expected,
-                "{} of {} is at {found:?} instead of {expected:?}",
-                writer.branch,
-                self.url
-            );
+        for (index, url) in self.urls.iter().enumerate() {
+            self.verify_writer(index, url).await?;
         }
+        Ok(())
+    }
+
+    async fn verify_writer(&self, index: usize, url: &str) -> anyhow::Result<()> {
+        let Writer { branch, commits, .. } = &self.writers[index];
+        let mut list = git(&std::env::temp_dir());
+        list.args(["ls-remote", url]);
+        let refs = run(list).await?;
+        ensure!(!refs.contains("refs/pull/"), "{url} advertises hidden refs");
+        let expected = commits[..self.pushed[index]].last().map(String::as_str);
+        let mut entries = refs.lines().filter_map(|line| line.split_once('\t'));
+        let found = entries.find(|(_, name)| *name == branch.as_str()).map(|(id, _)| id);
+        ensure!(found == expected, "{branch} of {url} is at {found:?} instead of {expected:?}");
         Ok(())
     }
 }
