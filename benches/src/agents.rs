@@ -222,6 +222,7 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         components_digest: key_list.digest,
         components_version: key_list.version,
         quotas_digest: String::new(),
+        branch_rules_version: 0,
         public_key: agents.public_key,
         locks_removed: 0,
         bytes_per_second: 0,

@@ -254,6 +254,14 @@ CREATE TABLE routing_rules (
     reason TEXT NOT NULL     -- the operator's reason
 );
 
+-- All branch rules. Agents keep a copy, from which a rebuild restores them.
+CREATE TABLE branch_rules (
+    id      BIGINT PRIMARY KEY CHECK (id = 1),  -- always 1
+    version BIGINT NOT NULL,  -- grows with every change; 0 if no rule was ever set
+    rules   TEXT NOT NULL     -- JSON array, sorted by name
+);
+INSERT INTO branch_rules (id, version, rules) VALUES (1, 0, '[]');
+
 -- Temporary overrides of quotas. Expired rows are deleted when the next override is set.
 CREATE TABLE quota_overrides (
     dimension  TEXT NOT NULL,    -- repository, user or address

@@ -216,6 +216,7 @@ async fn fleet(scratch: ScratchDatabase, agent_count: usize) -> PushFleet {
         reconcile_trigger: ReconcileTrigger::new(),
         health_tracker: OnceLock::new(),
         queues: trued_replication::push::PushQueues::default(),
+        branch_rules: trued_replication::push::BranchRuleCache::default(),
         memory: trued_runtime::memory::MemoryBudget::process(),
         metrics: PushMetrics::default(),
         rng: Arc::new(Rng::new(1)),

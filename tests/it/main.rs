@@ -18,6 +18,7 @@ mod chaos;
 mod commands;
 mod concurrent_pushes;
 mod conformance;
+mod content_api;
 mod corruption;
 mod crashes;
 mod demo;

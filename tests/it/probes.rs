@@ -78,6 +78,8 @@ fn check_and_startup_report_the_same_error() {
         ("router", "router.certificate = '/nonexistent'", "must be set together"),
         ("router", "ssh.host_keys = ['/nonexistent']", "ssh.host_keys"),
         ("router", "ssh.user_ca_file = '/nonexistent'", "/nonexistent"),
+        ("router", "jwt.issuers_file = '/nonexistent'", "jwt.issuers_file"),
+        ("controller", "jwt.issuers_file = '/nonexistent'", "jwt.issuers_file"),
         ("router", "push.pre_receive_hook = '/nonexistent'", "push.pre_receive_hook"),
         ("agent", "agent.fsck = 'nonsense=ignore'", "agent.fsck is invalid"),
     ] {

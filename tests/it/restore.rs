@@ -178,6 +178,12 @@ fn one_command_recovers_an_old_or_lost_database() {
     up.run_ok(&["repo", "remove", "removed", "--yes", "--reason", "test"]);
     wait_for_files(&removed, "removal", "true");
     up.run_ok(&["repo", "create", "created"]);
+    up.run_ok(&["branch-rule", "set", "keep-topic", "--repo", "pushed", "--branch", "topic"]);
+    let assert_rule_holds = |up: &LocalFleet| {
+        let deletion = git_client(&work_dir, &["push", &clone_url(up, "pushed"), ":topic"]);
+        let printed = output_text(&deletion);
+        assert!(!deletion.status.success() && printed.contains("keep-topic"), "{printed}");
+    };
     let expected = catalog(&up);
     // Like a purged repository, this one leaves no replica behind.
     up.run_ok(&["repo", "create", "forgotten"]);
@@ -199,6 +205,7 @@ fn one_command_recovers_an_old_or_lost_database() {
     }
     up.launch();
     assert_eq!(catalog(&up), expected);
+    assert_rule_holds(&up);
     git_client_ok(&work_dir, &["push", "-q", &clone_url(&up, "pushed"), "topic:late"]);
     wait_for_identical_refs(|| up.replicas("pushed"), 3);
     let expected = catalog(&up);
@@ -212,6 +219,7 @@ fn one_command_recovers_an_old_or_lost_database() {
     up.run_ok(&["inventory", "import"]);
     up.launch();
     assert_eq!(catalog(&up), expected);
+    assert_rule_holds(&up);
     assert_rebuild_holds_placement_until_goals_are_applied(&up);
     stop(&mut up);
 

@@ -19,7 +19,6 @@ use trued_testkit::up::ReplicaInfo;
 use trued_testkit::{is_full_run, secs, skip, wait_until};
 
 const SETTINGS: &str = "goals.schedule = '*/30 * * * * *'\n\
-    push.protected = ['refs/heads/release/*']\n\
     router.anonymous_reads = true\nrouter.anonymous_writes = true\n";
 /// Number of packs above which an agent merges them.
 const MAX_PACKS: usize = 12;
@@ -218,6 +217,9 @@ fn references_without_remotes(work: &Path) -> String {
 #[test]
 fn small_pushes_and_listings_start_no_git() {
     let observed = ObservedFleet::start();
+    let fleet = &observed.fleet;
+    fleet.run_ok(&["branch-rule", "set", "main", "--branch", "main"]);
+    fleet.run_ok(&["branch-rule", "set", "releases", "--branch", "release/*", "--read-only"]);
     for format in ["sha1", "sha256"] {
         push_and_list(&observed, format);
     }
@@ -226,7 +228,7 @@ fn small_pushes_and_listings_start_no_git() {
     let url = observed.url("sha1");
     let large = heavy(observed.root(), "large", 1_200_000);
     let refused = output_text(&git_client(&large, &["push", &url, "main:refs/heads/release/1"]));
-    assert!(refused.contains("protected ref"), "{refused}");
+    assert!(refused.contains("protected branch: rule releases"), "{refused}");
     observed.take_git_log();
     git_client_ok(observed.root(), &["clone", "-q", "--bare", &url, "clone"]);
     let log = observed.take_git_log();

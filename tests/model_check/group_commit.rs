@@ -34,6 +34,9 @@ const SYMBOLIC: Universe = (
 );
 const FIRST_BRANCH: Universe = ("", &["main - 1", "a - 2", "b - 3", "a 2 -"]);
 const LAST_BRANCH: Universe = ("a - 1", &["a 1 -", "b - 2", "c - 3", "a 1 -, main - 4"]);
+/// A branch rule refuses a ref while another one exists, such as a tag with a branch's short name.
+const SHADOWING: Universe =
+    ("main - 1", &["a - 2 unless b", "b - 3 unless a", "b - 4", "a 2 -", "c - 5 unless b"]);
 
 /// The production rule, and simpler ones that are unsafe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,6 +116,16 @@ struct Model {
 
 /// Returns the requested commands, the accepted updates and the results of a push.
 fn validate(push: &str, refs: &RefListing) -> (Vec<RefCommand>, Vec<RefCommand>, Results) {
+    if let Some((push, other)) = push.split_once(" unless ") {
+        // As in the router, a no-op stands for the ref that is only looked up.
+        let lookup = commands(&format!("{other} - -"));
+        let (mut requested, updates, results) = validate(push, refs);
+        if lookup.iter().any(|command| refs.get(&command.name).is_some()) {
+            return (requested, Vec::new(), vec![Some("ambiguous name")]);
+        }
+        requested.extend(lookup);
+        return (requested, updates, results);
+    }
     let atomic = push.starts_with("atomic ");
     let by_server = push.starts_with("server ");
     let requested = commands(push.trim_start_matches("atomic ").trim_start_matches("server "));
@@ -267,7 +280,7 @@ fn models(rule: Rule, (initial, pushes): Universe) -> impl Iterator<Item = Model
 #[test]
 fn batches_equal_a_serial_execution() {
     let mut largest_batch = 0;
-    for universe in [DIRECTORIES, NO_OPS, SYMBOLIC, FIRST_BRANCH, LAST_BRANCH] {
+    for universe in [DIRECTORIES, NO_OPS, SYMBOLIC, FIRST_BRANCH, LAST_BRANCH, SHADOWING] {
         for mut model in models(Rule::Production, universe) {
             assert_eq!(model.explore().err(), None, "{:?}", model.pushes);
             let sizes = model.plans.values().map(|plan| plan.members.len());
@@ -295,6 +308,7 @@ fn simpler_batching_rules_are_unsafe() {
         (Rule::NoIndependence, DIRECTORIES, Violation::NotSerializable),
         (Rule::NoIndependence, FIRST_BRANCH, Violation::WrongChecksum),
         (Rule::IndependentWrites, NO_OPS, Violation::NotSerializable),
+        (Rule::IndependentWrites, SHADOWING, Violation::NotSerializable),
         (Rule::ValidateAgainstBatch, ONE_REF, Violation::NotSerializable),
         (Rule::NoRetryAlone, NO_OPS, Violation::FailedByAnotherPush),
     ] {

@@ -16,6 +16,7 @@ pub mod git;
 pub mod goals;
 pub mod history;
 pub mod http;
+pub mod jwt;
 pub mod mtls;
 pub mod placement;
 pub mod plans;

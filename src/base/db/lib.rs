@@ -35,8 +35,8 @@ pub use access::{
 pub use engine::{address, health, query};
 pub use health::DatabaseHealth;
 pub use policy::{
-    debug_rules, fleet_settings, goal_overrides, limits, pauses, quota_overrides, restrictions,
-    routing_rules,
+    branch_rules, debug_rules, fleet_settings, goal_overrides, limits, pauses, quota_overrides,
+    restrictions, routing_rules,
 };
 pub use reconcile::{
     attempts, budgets, candidates, change_probes, circuit_breakers, events, findings, goals,

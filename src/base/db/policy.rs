@@ -1,5 +1,6 @@
 //! What operators change at run time, without editing a file or restarting a component.
 
+pub mod branch_rules;
 pub mod debug_rules;
 pub mod fleet_settings;
 pub mod goal_overrides;

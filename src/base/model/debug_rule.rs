@@ -13,6 +13,8 @@ keyword_enum!(
         Fetch = "fetch",
         /// `git archive --remote`.
         Archive = "archive",
+        /// A read by the content API.
+        Content = "content",
     }
 );
 

@@ -104,6 +104,9 @@ pub fn is_repository_name(name: &str) -> bool {
         && name.parse::<i64>().is_err()
 }
 
+/// The start of the URLs of the content API. Repositories that already have such a name keep it.
+pub const RESERVED_NAME_PREFIX: &str = "api/";
+
 impl ObjectFormat {
     /// Returns the length of an object ID in hexadecimal digits.
     pub const fn hex_len(self) -> usize {

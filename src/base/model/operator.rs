@@ -17,7 +17,7 @@ keyword_enum!(
 /// An authenticated user or program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operator {
-    /// The token name, or [`Operator::LOCAL`].
+    /// The token name, the user of a signed token, or [`Operator::LOCAL`].
     pub name: String,
     pub role: OperatorRole,
 }

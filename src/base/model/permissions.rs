@@ -14,6 +14,8 @@ pub enum Access {
     Read,
     /// Push.
     Write,
+    /// Create and delete repositories through the content API.
+    Admin,
 }
 
 impl Access {
@@ -21,6 +23,7 @@ impl Access {
         match self {
             Self::Read => "read",
             Self::Write => "write",
+            Self::Admin => "admin",
         }
     }
 }
@@ -32,6 +35,9 @@ pub struct Permissions {
     pub read: Vec<String>,
     /// Repositories that may be read and written.
     pub write: Vec<String>,
+    /// Repositories that may also be created and deleted. Always empty for SSH.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub admin: Vec<String>,
 }
 
 /// Why [`Permissions`] are invalid.
@@ -53,7 +59,9 @@ impl Permissions {
         let covers = |patterns: &[String]| {
             patterns.iter().any(|pattern| matches_glob(pattern.as_bytes(), name.as_bytes()))
         };
-        if covers(&self.write) {
+        if covers(&self.admin) {
+            Some(Access::Admin)
+        } else if covers(&self.write) {
             Some(Access::Write)
         } else if covers(&self.read) {
             Some(Access::Read)
@@ -62,12 +70,17 @@ impl Permissions {
         }
     }
 
+    /// Returns the patterns of every level, each of which permits reading.
+    pub fn patterns(&self) -> impl Iterator<Item = &String> {
+        self.read.iter().chain(&self.write).chain(&self.admin)
+    }
+
     /// Validates permissions before they are stored.
     pub fn validate(&self) -> Result<(), PermissionsError> {
-        if !(1..=MAX_PATTERNS).contains(&(self.read.len() + self.write.len())) {
+        if !(1..=MAX_PATTERNS).contains(&self.patterns().count()) {
             return Err(PermissionsError::PatternCount);
         }
-        for pattern in self.read.iter().chain(&self.write) {
+        for pattern in self.patterns() {
             if pattern.len() > MAX_PATTERN_LEN
                 || pattern.split('/').any(str::is_empty)
                 || pattern.chars().any(|c| c.is_whitespace() || c.is_control())
@@ -82,28 +95,40 @@ impl Permissions {
 
 /// Matches a glob in which `*` excludes slashes and `**` does not. Each star costs time linear in
 /// the name, so no pattern backtracks.
-pub(crate) fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
+pub fn matches_glob(pattern: &[u8], name: &[u8]) -> bool {
+    let Some(first_star) = pattern.iter().position(|byte| *byte == b'*') else {
+        return pattern == name;
+    };
+    let (prefix, mut rest) = pattern.split_at(first_star);
+    let Some(name) = name.strip_prefix(prefix) else { return false };
+
     // `reached[n]` is whether the pattern so far matches the first `n` bytes of the name.
-    let mut reached = vec![false; name.len() + 1];
+    let mut on_stack = [false; 256];
+    let mut on_heap = Vec::new();
+    let reached = if name.len() < on_stack.len() {
+        &mut on_stack[..=name.len()]
+    } else {
+        on_heap.resize(name.len() + 1, false);
+        on_heap.as_mut_slice()
+    };
     reached[0] = true;
 
-    let mut rest = pattern;
     while let Some((&pattern_byte, after)) = rest.split_first() {
         let is_star = pattern_byte == b'*';
         let is_double_star = is_star && after.first() == Some(&b'*');
         rest = if is_double_star { &after[1..] } else { after };
 
-        let mut next = vec![false; name.len() + 1];
-        next[0] = is_star && reached[0];
-        for (index, &byte) in name.iter().enumerate() {
-            next[index + 1] = if is_star {
-                // A star matches nothing, or extends its match by this byte.
-                reached[index + 1] || (next[index] && (is_double_star || byte != b'/'))
-            } else {
-                reached[index] && byte == pattern_byte
-            };
+        if is_star {
+            // A star matches nothing, or extends its match by this byte.
+            for (index, &byte) in name.iter().enumerate() {
+                reached[index + 1] |= reached[index] && (is_double_star || byte != b'/');
+            }
+        } else {
+            for (index, &byte) in name.iter().enumerate().rev() {
+                reached[index + 1] = reached[index] && byte == pattern_byte;
+            }
+            reached[0] = false;
         }
-        reached = next;
     }
     reached[name.len()]
 }
@@ -126,6 +151,7 @@ mod tests {
             ("team/**", "team/x/y"),
             ("a*c", "abc"),
             ("a", "a"),
+            ("**/b*c", format!("{}/bxc", "a/".repeat(200)).as_str()),
         ] {
             assert!(is_match(pattern, name), "{pattern} {name}");
         }
@@ -143,7 +169,12 @@ mod tests {
 
     #[test]
     fn write_includes_read_and_takes_precedence() {
-        let permissions = Permissions { read: vec!["*/a".into()], write: vec!["team/*".into()] };
+        let permissions = Permissions {
+            read: vec!["*/a".into()],
+            write: vec!["team/*".into()],
+            admin: vec!["team/own".into()],
+        };
+        assert_eq!(permissions.access_to("team/own"), Some(Access::Admin));
         assert_eq!(permissions.access_to("team/a"), Some(Access::Write));
         assert_eq!(permissions.access_to("other/a"), Some(Access::Read));
         assert_eq!(permissions.access_to("other/b"), None);
@@ -151,7 +182,7 @@ mod tests {
 
     #[test]
     fn rejects_missing_excessive_and_malformed_patterns() {
-        let validate = |write: Vec<String>| Permissions { read: Vec::new(), write }.validate();
+        let validate = |write| Permissions { write, ..Permissions::default() }.validate();
         assert_eq!(validate(vec!["team/**".into(); MAX_PATTERNS]), Ok(()));
         for count in [0, MAX_PATTERNS + 1] {
             assert_eq!(validate(vec!["a".into(); count]), Err(PermissionsError::PatternCount));

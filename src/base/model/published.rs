@@ -72,8 +72,9 @@ pub const PUBLISHED: [&str; 64] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 22] = [
+pub const PRIVATE: [&str; 23] = [
     "_sqlx_migrations",
+    "branch_rules",
     "components",
     "debug_rules",
     "definition_texts",

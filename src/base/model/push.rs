@@ -28,7 +28,7 @@ pub use crate::fleet::quorum;
 pub use batch::PushBatch;
 pub use decide::{CommandDecision, CommandRules, PushDecisions, RejectReason, decide};
 pub use default_branch::{INITIAL_HEAD, first_branch_head};
-pub use listing::{ParseListingError, RefListing};
+pub use listing::{ParseListingError, RefListing, is_object_id};
 pub use recovery::{
     FencedVoter, InDoubtPush, RecoveryDecision, UnrecoverableReason, decide_recovery,
 };

@@ -20,8 +20,10 @@ keyword_enum!(
         Filtered = "filtered",
         /// An incremental fetch, or one round of its negotiation.
         Fetch = "fetch",
-        /// `git archive --remote`.
+        /// `git archive --remote`, or an archive from the content API.
         Archive = "archive",
+        /// Any other read by the content API or the web UI.
+        Content = "content",
         /// One replica's part of a push.
         Push = "push",
     }

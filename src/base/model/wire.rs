@@ -17,12 +17,14 @@
 
 pub mod batch;
 pub mod calls;
+pub mod content;
 pub mod push;
 pub mod query;
 pub mod read;
 pub mod route;
 pub mod scope;
 
+mod branch_rules;
 mod copy;
 mod error;
 mod import;
@@ -33,6 +35,7 @@ mod removal;
 mod status;
 mod trust;
 
+pub use branch_rules::BranchRulesCopy;
 pub use copy::{
     CopyResponse, Manifest, ManifestFile, ReplicaIdentity, ReplicateRequest, ResyncRequest,
     SalvageRequest,

@@ -1,5 +1,7 @@
 //! Who may call the fleet: its components, and the tokens and keys of operators and Git clients.
+//! Branch rules limit what those clients may push.
 
+pub mod branch_rules;
 pub mod components;
 pub(crate) mod credentials;
 pub mod git_tokens;

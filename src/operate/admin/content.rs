@@ -6,6 +6,7 @@ pub mod compare;
 pub mod imports;
 pub mod lfs;
 pub mod mirrors;
+pub mod overview;
 pub mod populate;
 pub mod purges;
 pub mod push_log;

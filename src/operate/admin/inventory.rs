@@ -4,6 +4,7 @@
 //! never modify a disk. They are safe to run on a live fleet, but concurrent changes can make the
 //! comparison out of date.
 
+pub mod branch_rules;
 pub mod rebuild;
 mod rebuilder;
 mod reconcile;

@@ -4,6 +4,7 @@ use futures::future::BoxFuture;
 use trued_model::fleet::Fileserver;
 use trued_model::id::RepositoryId;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
+use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_runtime::body::ByteStream;
 
@@ -25,6 +26,10 @@ pub trait Storage: Send + Sync {
 
     /// Returns whether a repository has no refs.
     fn is_empty(&self, id: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>>;
+
+    /// Asks the replicas of the repository with this name. Returns `None` if none answers within a
+    /// few seconds.
+    fn query<'a>(&'a self, name: &'a str, query: ContentQuery) -> BoxFuture<'a, Option<Answer>>;
 
     /// Returns whether each update from an old to a new object ID was forced, as far as one replica
     /// can tell.
@@ -70,4 +75,11 @@ pub trait Storage: Send + Sync {
 
     /// Records a removal or undelete on the fileservers. The controller retries failures.
     fn deliver_removal_markers(&self, id: RepositoryId) -> BoxFuture<'_, ()>;
+
+    /// Copies the branch rules to the fileservers, and returns how many have stored them. The
+    /// controller retries failures.
+    fn deliver_branch_rules(&self) -> BoxFuture<'_, trued_db::Result<usize>>;
+
+    /// Returns the highest version of the branch rules on the fileservers that respond.
+    fn newest_branch_rules_version(&self) -> BoxFuture<'_, trued_db::Result<i64>>;
 }

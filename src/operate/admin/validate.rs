@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use trued_api_types::MAX_REPLICATION_FACTOR;
 use trued_model::Millis;
-use trued_model::fleet::{MAX_REPOSITORY_NAME_LEN, is_repository_name};
+use trued_model::fleet::{MAX_REPOSITORY_NAME_LEN, RESERVED_NAME_PREFIX, is_repository_name};
 use trued_model::grant::Component;
 use trued_model::humanize::format_count;
 
@@ -96,6 +96,18 @@ pub(crate) fn check_repository_name(name: &str) -> Result<(), AdminError> {
     Ok(())
 }
 
+/// Checks a name that a repository does not have yet.
+pub(crate) fn check_new_repository_name(name: &str) -> Result<(), AdminError> {
+    check_repository_name(name)?;
+    if name.starts_with(RESERVED_NAME_PREFIX) {
+        return Err(AdminError::bad_request(format!(
+            "invalid repository name {name:?}: names under {RESERVED_NAME_PREFIX} are reserved for \
+             the content API"
+        )));
+    }
+    Ok(())
+}
+
 pub(crate) fn check_replication_factor(replication_factor: u32) -> Result<(), AdminError> {
     if (1..=MAX_REPLICATION_FACTOR).contains(&replication_factor) {
         return Ok(());
@@ -131,6 +143,15 @@ mod tests {
         assert_eq!(duration_within(Millis(-1), allowed.clone()), None);
         assert_eq!(duration_within(Millis::ZERO, allowed.clone()), Some(Duration::ZERO));
         assert_eq!(duration_within(Millis(1_001), allowed), None);
+    }
+
+    #[test]
+    fn reserves_the_api_prefix_for_new_names_only() {
+        assert!(check_new_repository_name("api/x").is_err());
+        assert!(check_repository_name("api/x").is_ok());
+        for valid in ["api", "apis/x", "team/api/x"] {
+            assert!(check_new_repository_name(valid).is_ok(), "{valid}");
+        }
     }
 
     #[test]

@@ -55,6 +55,9 @@ pub struct CreateGitTokenRequest {
     /// Patterns of the repositories that the token may read and push to.
     #[serde(default)]
     pub write: Vec<String>,
+    /// Patterns of the repositories that the token may also create and delete.
+    #[serde(default)]
+    pub admin: Vec<String>,
     /// Lifetime; null means valid until revoked.
     #[serde(default)]
     pub ttl_ms: Option<Millis>,
@@ -101,6 +104,8 @@ pub struct GitTokenDetails {
     pub read: Vec<String>,
     /// Patterns of the repositories that the token may read and push to.
     pub write: Vec<String>,
+    /// Patterns of the repositories that the token may also create and delete.
+    pub admin: Vec<String>,
     /// When the token was created.
     pub created_at: Timestamp,
     /// User who created it.

@@ -3,6 +3,7 @@
 //! unless the field name says otherwise. Sizes are in bytes.
 
 mod backups;
+mod branch_rules;
 mod changes;
 mod components;
 mod debug_rules;
@@ -40,6 +41,7 @@ mod why;
 mod work;
 
 pub use backups::*;
+pub use branch_rules::*;
 pub use changes::*;
 pub use components::*;
 pub use debug_rules::*;

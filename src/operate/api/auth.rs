@@ -1,4 +1,5 @@
-//! Authentication and authorization by API token, session cookie or loopback connection.
+//! Authentication and authorization by API token, signed token, session cookie or loopback
+//! connection.
 //!
 //! Every request passes through [`authenticate`], which rejects unauthenticated requests (except to
 //! [`PUBLIC_PATHS`]) and cross-site mutations. Each operation declares its required role in
@@ -19,6 +20,7 @@
 mod body;
 pub mod csrf;
 pub mod session;
+mod single_sign_on;
 
 use super::error::ApiError;
 use super::state::ApiState;
@@ -32,7 +34,7 @@ use axum::response::{IntoResponse, Redirect, Response};
 use body::buffer_and_validate;
 use session::{LoginFailed, session_cookie};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use trued_admin::access::secret;
 use trued_admin::error::check_role;
@@ -85,6 +87,7 @@ pub struct UiUser {
 enum AuthMethod {
     Token,
     Cookie(String),
+    SignedToken,
     Loopback,
 }
 
@@ -106,15 +109,18 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
         };
     }
 
-    let identified = identify(&api, request.headers(), is_local(&request)).await;
+    let address = request.extensions().get::<ClientAddress>();
+    let address = address.map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |address| address.0);
+    let identified = identify(&api, request.headers(), address, is_local(&request)).await;
     let (operator, auth_method) = match identified {
         Ok(Some(identity)) => identity,
         Ok(None) => return unauthenticated_response(&request),
         Err(problem) => return problem.into_response(),
     };
-    let request = match auth_method {
-        AuthMethod::Token | AuthMethod::Cookie(_) if is_mutation => guard_body(&api, request),
-        _ => request,
+    let request = if is_mutation && !matches!(auth_method, AuthMethod::Loopback) {
+        guard_body(&api, request, &operator, address)
+    } else {
+        request
     };
     if let Some(address) = request.extensions().get::<ClientAddress>()
         && let Err(error) = connection.assign(&Client::new(&operator.name, address.network()))
@@ -125,6 +131,10 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
     let logged_in = matches!(auth_method, AuthMethod::Cookie(_));
     let form_token = match &auth_method {
         AuthMethod::Cookie(cookie) => csrf::derive_token(cookie.as_bytes()),
+        AuthMethod::SignedToken => {
+            let secret = &api.admin.checksum_key.secret[..];
+            csrf::derive_token(&[secret, operator.name.as_bytes()].concat())
+        }
         // There is no session secret, so derive the token from the fleet key. Another site cannot
         // read the page that contains it.
         AuthMethod::Token | AuthMethod::Loopback => {
@@ -147,16 +157,19 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
 
 /// Makes a request's body fail once its token or session is no longer valid. Otherwise a client
 /// could open a request, send it slowly, and make its change after a revocation.
-fn guard_body(api: &ApiState, request: Request) -> Request {
+fn guard_body(api: &ApiState, request: Request, operator: &Operator, address: IpAddr) -> Request {
     let api = api.clone();
+    let operator = operator.clone();
     let headers = Arc::new(request.headers().clone());
     let check = move || {
         let api = api.clone();
+        let operator = operator.clone();
         let headers = Arc::clone(&headers);
         async move {
             // A local request must not fall back to loopback access once its session has ended.
-            match identify(&api, &headers, false).await {
-                Ok(Some(_)) => Ok(()),
+            match identify(&api, &headers, address, false).await {
+                Ok(Some((current, _))) if current == operator => Ok(()),
+                Ok(Some(_)) => Err(io::Error::other("the user or role has changed")),
                 Ok(None) => Err(io::Error::other("the session has ended")),
                 Err(problem) => Err(io::Error::other(problem.body.message)),
             }
@@ -200,13 +213,20 @@ pub async fn require_role(
     }
 }
 
-/// Identifies the user by bearer token, session cookie or loopback connection, in that order.
+/// Identifies the user by bearer token, session cookie, a proxy's signed token or loopback
+/// connection, in that order.
 async fn identify(
     api: &ApiState,
     headers: &HeaderMap,
+    address: IpAddr,
     local: bool,
 ) -> Result<Option<(Operator, AuthMethod)>, ApiError> {
     if let Some(authorization) = headers.get(header::AUTHORIZATION) {
+        if let Some(token) = bearer_token(authorization)
+            && let Some(operator) = single_sign_on::verify(&api.issuers, token, address).await?
+        {
+            return Ok(Some((operator, AuthMethod::SignedToken)));
+        }
         let identity = match bearer_token(authorization).and_then(secret::hash) {
             Some(hash) => tokens::authenticate(&api.admin.db, &hash).await?,
             None => None,
@@ -222,6 +242,10 @@ async fn identify(
         && let Some(identity) = tokens::authenticate_session(&api.admin.db, &hash).await?
     {
         return Ok(Some((identity, AuthMethod::Cookie(cookie.to_owned()))));
+    }
+
+    if let Some(operator) = single_sign_on::from_proxy(&api.issuers, headers, address).await? {
+        return Ok(Some((operator, AuthMethod::SignedToken)));
     }
 
     let trusted = api.auth.trusts_loopback && local;

@@ -1,7 +1,7 @@
 //! Names the function of [`trued_admin`] that handles each operation.
 
 use super::endpoint::Endpoint;
-use trued_admin::access::{components, git_tokens, join, ssh_keys, tokens};
+use trued_admin::access::{branch_rules, components, git_tokens, join, ssh_keys, tokens};
 use trued_admin::audit_log;
 use trued_admin::content::{
     adopt, backups, compare, imports, lfs, mirrors, populate, purges, push_log, refs, removals,
@@ -37,6 +37,11 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
     dispatch! {
         BackupOperation {
             RequestBackup => backups::request,
+        }
+        BranchRuleOperation {
+            ListBranchRules => branch_rules::list,
+            SetBranchRule => branch_rules::set,
+            RemoveBranchRule => branch_rules::remove,
         }
         ComponentOperation {
             ListComponents => components::list,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use trued_admin::Admin;
 use trued_admin::monitoring::sampler::MetricsSampler;
+use trued_jwt::Issuers;
 
 /// Shared state of the API handlers. Cheap to clone.
 #[derive(Clone)]
@@ -14,6 +15,8 @@ pub struct ApiState {
     /// Fills the metrics that come from the database.
     pub sampler: Arc<MetricsSampler>,
     pub auth: AuthConfig,
+    /// Verifies the signed tokens of single sign-on.
+    pub issuers: Arc<Issuers>,
     /// Cancelled when shutdown is requested, while requests are still served.
     pub shutdown_requested: CancellationToken,
 }

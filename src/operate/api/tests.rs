@@ -29,6 +29,7 @@ use trued_planner::placement::WeightedPlacement;
 use trued_testkit::mtls::component;
 
 mod auth;
+mod branch_rules;
 mod budgets;
 mod connection_loss;
 mod debug_rules;
@@ -95,6 +96,7 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
         },
         sampler: Arc::default(),
         auth: AuthConfig { trusts_loopback: true, secure: false },
+        issuers: Arc::default(),
         shutdown_requested: tokio_util::sync::CancellationToken::new(),
     };
     ApiFixture { scratch, api }
@@ -307,6 +309,7 @@ fn status(name: &str, number: u8) -> AgentStatus {
         components_digest: String::new(),
         components_version: 0,
         quotas_digest: String::new(),
+        branch_rules_version: 0,
         public_key: public_key(number),
         locks_removed: 0,
         bytes_per_second: 0,

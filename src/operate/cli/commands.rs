@@ -5,6 +5,7 @@ mod attempts;
 mod audit;
 mod backlog;
 mod backup;
+mod branch_rule;
 mod component;
 mod config;
 mod daemon;
@@ -52,7 +53,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Control repairs", &["repair", "attempts", "limits"]),
     ("Copy and recover data", &["mirror", "backup", "inventory"]),
     ("Manage Git traffic", &["quota", "route", "debug-rule", "webhook"]),
-    ("Manage access", &["token", "git-token", "ssh-key"]),
+    ("Manage access", &["token", "git-token", "ssh-key", "branch-rule"]),
     ("Set up a fleet", &["init", "migrate", "config", "join-token", "component"]),
     ("Run a component", &["serve", "worker", "router", "agent"]),
     ("Set up your shell", &["completions", "man"]),
@@ -98,6 +99,8 @@ pub enum Command {
     JoinToken(join_token::JoinTokenCommand),
     /// Manage the SSH keys of Git clients.
     SshKey(ssh_key::SshKeyCommand),
+    /// Protect branches and tags from force pushes, deletion and other users.
+    BranchRule(branch_rule::BranchRuleCommand),
     /// Unsubscribe a removed webhook from push events and notifications.
     Webhook(webhook::WebhookCommand),
     /// Create, import, inspect, change and remove repositories.
@@ -237,6 +240,7 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Token(args) => token::run(&global, args).await,
         Command::GitToken(args) => git_token::run(&global, args).await,
         Command::SshKey(args) => ssh_key::run(&global, args).await,
+        Command::BranchRule(args) => branch_rule::run(&global, args).await,
         Command::Webhook(args) => webhook::run(&global, args).await,
         Command::Repo(args) => repo::run(&global, args).await,
         Command::Mirror(args) => Box::pin(mirror::run(&global, args)).await,

@@ -64,6 +64,7 @@ fn replacement(key: &str) -> Option<&'static str> {
             Some("store the files in the database with `trued goal apply DIR`")
         }
         ("goal", _) => Some("override a goal's settings with `trued goal set`"),
+        ("push", "protected") => Some("protect refs with `trued branch-rule set`"),
         ("worker", "exec") => Some("list a worker's programs in [programs.NAME] sections"),
         _ => None,
     }

@@ -9,6 +9,7 @@ use trued_controller::{
     HeartbeatSettings, RetentionSettings, WebhookSettings,
 };
 use trued_db::settings::DatabaseSettings;
+use trued_jwt::JwtSettings;
 use trued_model::settings::{Field, value};
 use trued_notify::RedisSettings;
 use trued_replication::push::PushSettings;
@@ -38,6 +39,7 @@ pub struct Config {
     pub push: PushSettings,
     pub router: RouterSettings,
     pub ssh: SshSettings,
+    pub jwt: JwtSettings,
     pub route_cache: RouteCacheSettings,
     pub agent: AgentSettings,
     pub fetch_cache: FetchCacheSettings,
@@ -97,6 +99,7 @@ impl Config {
             ("push", self.push.fields()),
             ("router", self.router.fields()),
             ("ssh", self.ssh.fields()),
+            ("jwt", self.jwt.fields()),
             ("route_cache", self.route_cache.fields()),
             ("agent", self.agent.fields()),
             ("fetch_cache", self.fetch_cache.fields()),

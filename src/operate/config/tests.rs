@@ -69,11 +69,20 @@ fn secret_keys_are_masked() {
 
 #[test]
 fn ref_patterns_that_match_nothing_are_rejected() {
-    for text in ["[push]\nprotected = ['main']\n", "[router]\nhide_refs = ['!pull']\n"] {
+    for text in ["[router]\nhide_refs = ['main']\n", "[router]\nhide_refs = ['!pull']\n"] {
         let error = load_error(text);
         assert!(error.contains("matches no ref"), "{error}");
     }
     load("[router]\nhide_refs = ['refs', '!^refs/heads', 'HEAD']\n").unwrap();
+}
+
+#[test]
+fn protected_refs_point_to_branch_rules() {
+    let error = load_error("[push]\nprotected = ['refs/heads/main']\n");
+    assert!(error.contains("trued branch-rule"), "{error}");
+    let variable = ("TRUED_PUSH__PROTECTED".to_owned(), "refs/heads/main".to_owned());
+    let layers = ConfigLayers::load(Path::new(MISSING_FILE), None, std::iter::once(variable));
+    assert!(layers.unwrap_err().to_string().contains("trued branch-rule"));
 }
 
 #[test]
@@ -87,17 +96,17 @@ fn timeouts_intervals_and_leases_must_be_positive() {
 #[test]
 fn lists_are_arrays_in_files_and_words_elsewhere() {
     let expected = ["refs/heads/a,b", "refs/tags/*"];
-    let layers = load("[push]\nprotected = ['refs/heads/a,b', 'refs/tags/*']\n").unwrap();
-    assert_eq!(layers.parsed().push.protected, expected);
-    let variable = ("TRUED_PUSH__PROTECTED".to_owned(), expected.join(" "));
+    let layers = load("[router]\nhide_refs = ['refs/heads/a,b', 'refs/tags/*']\n").unwrap();
+    assert_eq!(layers.parsed().router.hide_refs.patterns(), expected);
+    let variable = ("TRUED_ROUTER__HIDE_REFS".to_owned(), expected.join(" "));
     let layers = ConfigLayers::load(Path::new(MISSING_FILE), None, std::iter::once(variable));
-    assert_eq!(layers.unwrap().parsed().push.protected, expected);
-    let error = load_error("[push]\nprotected = 'refs/a refs/b'\n");
+    assert_eq!(layers.unwrap().parsed().router.hide_refs.patterns(), expected);
+    let error = load_error("[router]\nhide_refs = 'refs/a refs/b'\n");
     assert_eq!(
         error,
-        "trued.toml:2: push.protected: expected an array: write [\"refs/a\", \"refs/b\"]"
+        "trued.toml:2: router.hide_refs: expected an array: write [\"refs/a\", \"refs/b\"]"
     );
-    let error = load_error("[push]\nprotected = ['refs/a refs/b']\n");
+    let error = load_error("[router]\nhide_refs = ['refs/a refs/b']\n");
     assert!(error.contains("is not one ref pattern"), "{error}");
     let error = load_error("[router]\nrack = ['a']\n");
     insta::assert_snapshot!(error, @"trued.toml:2: router.rack: expected a string");
@@ -153,7 +162,7 @@ fn unknown_key_error_has_location_and_valid_names() {
         error,
         "trued.toml:2: unknown key nonsense.x; valid sections: database, http, join, goals, \
          fleet, heartbeat, dispatch, worker, queue, redis, backpressure, \
-         background_scan, retention, push, router, ssh, route_cache, agent, fetch_cache, \
+         background_scan, retention, push, router, ssh, jwt, route_cache, agent, fetch_cache, \
          admission, operation_log, backup, lfs, telemetry, outbound"
     );
 }

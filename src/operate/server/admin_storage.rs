@@ -3,15 +3,25 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::sync::Arc;
+use std::time::Duration;
 use trued_admin::storage::{RefOutcome, Storage};
 use trued_agent::layout::RootLayout;
-use trued_controller::distribution::removal_markers;
+use trued_controller::distribution::{branch_rules, removal_markers};
+use trued_db::routing;
+use trued_model::client::Client;
 use trued_model::fleet::Fileserver;
 use trued_model::id::RepositoryId;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
+use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::RefCommand;
+use trued_replication::content;
 use trued_replication::push::{self, PushCoordinator};
 use trued_runtime::body::ByteStream;
+
+/// How long a page waits for the replicas.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The user under which agents log and charge those queries.
+const QUERY_USER: &str = "trued-ui";
 
 /// Reaches the agents through a controller's push coordinator.
 pub(crate) struct AgentStorage(pub(crate) Arc<PushCoordinator>);
@@ -23,6 +33,14 @@ impl Storage for AgentStorage {
 
     fn is_empty(&self, id: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>> {
         push::is_empty(&self.0, id).boxed()
+    }
+
+    fn query<'a>(&'a self, name: &'a str, query: ContentQuery) -> BoxFuture<'a, Option<Answer>> {
+        Box::pin(async move {
+            let route = routing::by_name(&self.0.database, name, name).await.ok()??;
+            let client = Client { user: QUERY_USER.to_owned(), ..Client::default() };
+            content::query_any(&self.0.agents, &route, &client, &query, QUERY_TIMEOUT).await
+        })
     }
 
     fn find_forced(
@@ -74,6 +92,14 @@ impl Storage for AgentStorage {
         order: UndoOrder,
     ) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
         push::undo(&self.0, id, order).boxed()
+    }
+
+    fn deliver_branch_rules(&self) -> BoxFuture<'_, trued_db::Result<usize>> {
+        branch_rules::deliver(&self.0.database, &self.0.agents).boxed()
+    }
+
+    fn newest_branch_rules_version(&self) -> BoxFuture<'_, trued_db::Result<i64>> {
+        branch_rules::newest_version(&self.0.database, &self.0.agents).boxed()
     }
 
     fn deliver_removal_markers(&self, id: RepositoryId) -> BoxFuture<'_, ()> {

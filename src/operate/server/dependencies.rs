@@ -1,9 +1,11 @@
-//! The dependencies that a component can run without: the LFS store, the backup store and Redis.
+//! The dependencies that a component can run without: the LFS store, the backup store, Redis and
+//! the issuers of signed tokens.
 
 use std::sync::Arc;
 
 use trued_config::Config;
 use trued_db::components::DependencyErrors;
+use trued_jwt::Issuers;
 use trued_model::rng::Rng;
 use trued_notify::{Outbox, RedisTransport, TransportStatus};
 use trued_object_store::Store;
@@ -41,6 +43,13 @@ pub(crate) fn monitor_store(store: Option<&Store>, shutdown: &Shutdown) {
         let store = store.clone();
         async move { store.monitor(&stop).await }
     });
+}
+
+/// Loads `jwt.issuers_file`, if it is set. Fetches no keys.
+pub(crate) fn token_issuers(config: &Config) -> Result<Issuers, ServerError> {
+    let Some(path) = &config.jwt.issuers_file else { return Ok(Issuers::default()) };
+    Issuers::load(path, &config.outbound.roots)
+        .map_err(|error| ServerError::invalid(format!("jwt.issuers_file: {error}")))
 }
 
 /// Creates the Redis client, if Redis is configured. Does not connect.

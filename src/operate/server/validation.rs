@@ -47,6 +47,7 @@ impl ProcessConfig {
         let has_tls = api_certificate(&self.config)?.is_some();
         let source = self.layers.describe_source("http.listen", Some("--listen"));
         listen::check_api(http.listen, &source, has_tls)?;
+        dependencies::token_issuers(&self.config)?;
         check_distinct(&[
             ("http.listen", Some(http.listen)),
             ("http.metrics_listen", http.metrics_listen),

@@ -4,7 +4,7 @@
 //! holder writes. Each fileserver is polled independently, so a slow one does not delay the others.
 //!
 //! The lease holder also starts inventory comparisons and collects traffic totals. Every controller
-//! distributes trusted keys and quota overrides.
+//! distributes trusted keys, quota overrides and branch rules.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,6 +23,7 @@ use trued_model::wire::AgentStatus;
 use trued_rpc::CallError;
 
 use crate::ControllerContext;
+use crate::distribution::branch_rules;
 use crate::distribution::keys::{ExpectedKeys, KeyDistributor};
 use crate::distribution::quotas::ExpectedQuotas;
 use crate::lease::LeaderLease;
@@ -78,11 +79,13 @@ struct HeartbeatMonitor {
     expected_keys: ExpectedKeys,
     /// `None` if the last refresh failed.
     expected_quotas: Option<ExpectedQuotas>,
+    /// Version of the branch rules in the database. `None` if the last refresh failed.
+    expected_rules: Option<i64>,
     distributor: KeyDistributor,
     /// Recent observations by other components.
     peer_reports: Vec<PeerReport>,
     heartbeats: JoinSet<(FileserverId, Result<AgentStatus, CallError>)>,
-    /// Trusted keys and quota overrides being sent to agents.
+    /// Trusted keys, quota overrides and branch rules being sent to agents.
     agent_updates: JoinSet<()>,
     comparisons: JoinSet<(FileserverId, Result<InventorySummary, inventory::CompareError>)>,
     /// Fileservers waiting for a comparison slot. They are queued because their next heartbeat may
@@ -106,6 +109,7 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
         monitored: BTreeMap::new(),
         expected_keys: ExpectedKeys::default(),
         expected_quotas: None,
+        expected_rules: None,
         peer_reports: Vec::new(),
         heartbeats: JoinSet::new(),
         agent_updates: JoinSet::new(),
@@ -146,6 +150,7 @@ impl HeartbeatMonitor {
         if let Err(error) = self.reload().await {
             // The peer reports and quota overrides are now stale.
             self.expected_quotas = None;
+            self.expected_rules = None;
             self.peer_reports.clear();
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "failed to read fileservers; polling the known ones");
@@ -161,6 +166,7 @@ impl HeartbeatMonitor {
         self.sync_fileservers(rows);
         let quotas = ExpectedQuotas::read(&self.shared.database).await;
         self.set_expected(ExpectedKeys::new(components), quotas);
+        self.expected_rules = Some(trued_db::branch_rules::version(&self.shared.database).await?);
         Ok(())
     }
 
@@ -340,6 +346,13 @@ impl HeartbeatMonitor {
             let agents = self.shared.agents.clone();
             let target = monitored.row.endpoint();
             self.agent_updates.spawn(quotas.clone().send(agents, target));
+        }
+        let reported = status.branch_rules_version;
+        if self.expected_rules.is_some_and(|expected| expected != reported) {
+            let db = self.shared.database.clone();
+            let agents = self.shared.agents.clone();
+            let target = monitored.row.endpoint();
+            self.agent_updates.spawn(branch_rules::reconcile(db, agents, target, reported));
         }
     }
 

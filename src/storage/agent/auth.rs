@@ -9,20 +9,29 @@
 //! it with a new one.
 
 use super::trusted_keys::TrustedKeys;
+use hashlink::LruCache;
+use parking_lot::Mutex;
 use trued_model::Timestamp;
-use trued_model::grant::{Action, Grant};
+use trued_model::grant::{Action, Grant, Role};
 use trued_model::id::RepositoryId;
 use trued_model::key::PublicKey;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Exceeds the length of any legitimate grant. Limits the cost of verification.
 const MAX_GRANT_LEN: usize = 8 * 1024;
+/// Limit on remembered signatures.
+const MAX_SIGNATURES: usize = 1_024;
+
+/// A grant, and the keys that its component had when its signature was verified.
+type Signed = (Grant, Vec<PublicKey>);
 
 #[derive(Debug)]
 pub(super) struct Authorizer {
     fleet: String,
     fileserver: String,
     trusted_keys: TrustedKeys,
+    /// Recent grants for reads, by the hash of their text.
+    signatures: Mutex<LruCache<blake3::Hash, Signed>>,
 }
 
 /// A verified grant and its encoded form, which is forwarded to the source of a transfer.
@@ -34,7 +43,8 @@ pub(super) struct VerifiedGrant {
 
 impl Authorizer {
     pub(super) fn new(fleet: String, fileserver: String, trusted_keys: TrustedKeys) -> Self {
-        Self { fleet, fileserver, trusted_keys }
+        let signatures = Mutex::new(LruCache::new(MAX_SIGNATURES));
+        Self { fleet, fileserver, trusted_keys, signatures }
     }
 
     pub(super) fn trusted_keys(&self) -> &TrustedKeys {
@@ -59,16 +69,7 @@ impl Authorizer {
             return Err(forbidden("the grant is too long"));
         }
 
-        let mut role = None;
-        let grant = Grant::verify(text, |component| {
-            let Some(signer) = self.trusted_keys.find(component) else {
-                return Vec::new();
-            };
-            role = Some(signer.role);
-            signer.keys
-        })
-        .map_err(|error| forbidden(format!("grant rejected: {error}")))?;
-        let role = role.ok_or_else(|| forbidden("the grant names no component"))?;
+        let (grant, role) = self.verify(text)?;
 
         if grant.fleet != self.fleet {
             return Err(forbidden("the grant is for another fleet"));
@@ -85,6 +86,34 @@ impl Authorizer {
             return Err(forbidden("the grant has expired"));
         }
         Ok(VerifiedGrant { grant, text: text.to_owned() })
+    }
+
+    /// Checks the signature and returns the signer's current role. The computation is skipped if it
+    /// has succeeded for the same text and the same keys.
+    fn verify(&self, text: &str) -> Result<(Grant, Role), RpcError> {
+        let hash = blake3::hash(text.as_bytes());
+        let known = self.signatures.lock().get(&hash).cloned();
+        if let Some((grant, keys)) = known
+            && let Some(signer) = self.trusted_keys.find(&grant.component)
+            && signer.keys == keys
+        {
+            return Ok((grant, signer.role));
+        }
+
+        let mut found = None;
+        let grant = Grant::verify(text, |component| {
+            let Some(signer) = self.trusted_keys.find(component) else {
+                return Vec::new();
+            };
+            found = Some((signer.role, signer.keys.clone()));
+            signer.keys
+        })
+        .map_err(|error| forbidden(format!("grant rejected: {error}")))?;
+        let (role, keys) = found.ok_or_else(|| forbidden("the grant names no component"))?;
+        if grant.action == Action::Read {
+            self.signatures.lock().insert(hash, (grant.clone(), keys));
+        }
+        Ok((grant, role))
     }
 
     /// Checks that the grant was issued to `peer`: its holder if it has one, the destination if it
@@ -149,7 +178,6 @@ mod tests {
     use super::super::testing::{credentials, endpoint, grant, key, public_key};
     use super::*;
     use std::time::Duration;
-    use trued_model::grant::Role;
 
     const NOW: Timestamp = Timestamp::from_secs(1_000);
     const INSTANT: Duration = Duration::from_millis(1);
@@ -268,6 +296,29 @@ mod tests {
             let result = authorizer.check(peer, Some(&text), Action::Read, grant.repository, NOW);
             assert_eq!(result.is_ok(), accepted, "{name}");
         }
+    }
+
+    #[test]
+    fn remembered_signature_outlives_neither_grant_nor_key() {
+        let (_directory, mut authorizer) = authorizer();
+        let grant = valid_grant(Role::Worker, Action::Read);
+        let text = grant.sign(&key("worker"));
+        let check = |authorizer: &Authorizer, now| {
+            authorizer.check(public_key("worker"), Some(&text), Action::Read, grant.repository, now)
+        };
+        check(&authorizer, NOW).unwrap();
+        assert_eq!(authorizer.signatures.lock().len(), 1);
+        let error = check(&authorizer, grant.expires_at + INSTANT).unwrap_err();
+        assert!(error.message.contains("has expired"), "{error}");
+
+        let directory = tempfile::tempdir().unwrap();
+        let mut credentials = credentials("fleet", "alpha");
+        let worker = credentials.components.iter_mut().find(|entry| entry.id == "worker").unwrap();
+        worker.public_key = public_key("next");
+        authorizer.trusted_keys =
+            TrustedKeys::load(&RootLayout::new(directory.path()), &credentials).unwrap();
+        let error = check(&authorizer, NOW).unwrap_err();
+        assert!(error.message.contains("signature does not match"), "{error}");
     }
 
     #[test]

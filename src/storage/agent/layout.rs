@@ -4,6 +4,7 @@
 //! ROOT/fleet.json                       fleet, fileserver, root ID and format
 //! ROOT/agent.lock                       locked (flock) by the running agent
 //! ROOT/trusted-keys.json                trusted components, as last sent by the controller
+//! ROOT/branch-rules.json                newest branch rules, for rebuilding the database
 //! ROOT/repositories/ab/cd/<id>.git      replica; ab and cd are the ID's two low bytes in hex
 //! ROOT/repositories/ab/cd/<id>.json     identity, for rebuilding the database from disk
 //! ROOT/repositories/ab/cd/<id>.seen     fingerprint after the agent's last write
@@ -11,6 +12,8 @@
 //! ROOT/repositories/ab/cd/<id>.removal  latest removal or undelete
 //! ROOT/staging/<id>-copy.git            running or resumable transfer
 //! ROOT/staging/<id>-<ingest>-push       objects of a push that is not yet prepared
+//! ROOT/staging/merge-<random>           objects of a merge that the content API is building
+//! ROOT/staging/archive-<random>         repository without refs, for an archive of that API
 //! ROOT/quarantine/<id>-<time>.git       quarantined replica; a .json file records the reason
 //! ROOT/journal/ab/cd/<id>.json          highest epochs and fence
 //! ROOT/journal/ab/cd/<id>.draft         the same file, until its creation is durable
@@ -55,6 +58,11 @@ impl RootLayout {
     /// The file that lists the trusted components.
     pub fn trusted_keys_file(&self) -> PathBuf {
         self.root.join("trusted-keys.json")
+    }
+
+    /// The file that holds a copy of the fleet's branch rules.
+    pub fn branch_rules_file(&self) -> PathBuf {
+        self.root.join("branch-rules.json")
     }
 
     /// The directory that contains all replicas.

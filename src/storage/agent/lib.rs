@@ -9,6 +9,8 @@ pub mod metrics;
 mod admission;
 mod auth;
 mod bandwidth;
+mod branch_rules;
+mod content;
 mod durable;
 mod fencing;
 mod fetch_cache;
@@ -327,6 +329,7 @@ fn build_state(
     let clients = vec![response_permits.clone(), open_pushes.clone()];
     Arc::new(AgentState {
         authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), trusted_keys),
+        branch_rules: branch_rules::BranchRulesFile::open(&store.layout),
         epochs,
         store,
         monitor: StatusMonitor::new(owner),

@@ -1,5 +1,5 @@
-//! Runs [`trued_pack`] in a pool of long-lived child processes, so that small pushes, merges and
-//! ref listings start no git.
+//! Runs [`trued_pack`] in a pool of long-lived child processes, so that small pushes, merges, ref
+//! listings and file reads start no git.
 //!
 //! That code parses untrusted input and maps packs into memory, where a bad sector or a truncated
 //! file raises SIGBUS. A child only reads, so it can be killed at any time. Whenever it gives no
@@ -13,15 +13,17 @@ pub use child::run_pack_checker_if_requested;
 use std::io::{self, BufReader, ErrorKind, Write as _};
 use std::num::NonZero;
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Child;
+use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use trued_git::{ResourceUsage, UsageMeter};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
-use trued_pack::{NewPack, Push};
+use trued_pack::{NewPack, Push, SmallFile};
 
 use message::{Answer, Request, Response, Task};
 
@@ -61,6 +63,8 @@ pub(crate) struct PackChecker {
     /// a child when it is used.
     free: Mutex<Vec<Option<Connection>>>,
     freed: Condvar,
+    /// Limits file reads to half of the slots, so that they cannot starve pushes.
+    reads: Arc<Semaphore>,
     pub(crate) metrics: PackCheckerMetrics,
 }
 
@@ -80,27 +84,33 @@ impl PackChecker {
         Self {
             mode,
             max_memory: max_git_memory.map_or(MAX_MEMORY, |limit| limit.min(MAX_MEMORY)),
+            reads: Arc::new(Semaphore::new(slots.len() / 2)),
             free: Mutex::new(slots.collect()),
             freed: Condvar::new(),
             metrics: PackCheckerMetrics::default(),
         }
     }
 
-    /// Runs [`trued_pack::accept`] and charges it to `meter`.
+    /// Runs [`trued_pack::accept`], then [`trued_pack::are_ancestors`] on `pairs`, and charges
+    /// both to `meter`.
     pub(crate) fn accept(
         &self,
         repository: &Path,
         format: ObjectFormat,
         push: Push,
+        pairs: Vec<(String, String)>,
         pack: &[u8],
         meter: &UsageMeter,
     ) -> Option<AcceptedPush> {
-        let (response, body) = self.call(repository, format, Task::Accept(push), pack)?;
+        let count = pairs.len();
+        let (response, body) = self.call(repository, format, Task::Accept { push, pairs }, pack)?;
         meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
-        match response.answer {
-            Answer::NoObjects => Some(AcceptedPush { pack: None }),
-            answer => Some(AcceptedPush { pack: Some(answer.into_pack(body)?) }),
-        }
+        let Answer::Accepted { pack, ancestors } = response.answer else { return None };
+        let pack = match pack {
+            Some(summary) => Some(summary.into_pack(body)?),
+            None => None,
+        };
+        (ancestors.len() == count).then_some(AcceptedPush { pack, ancestors })
     }
 
     /// Runs [`trued_pack::merge`].
@@ -111,7 +121,8 @@ impl PackChecker {
         packs: &[String],
     ) -> Option<NewPack> {
         let (response, body) = self.call(repository, format, Task::Merge(packs.to_vec()), &[])?;
-        response.answer.into_pack(body)
+        let Answer::Merged(summary) = response.answer else { return None };
+        summary.into_pack(body)
     }
 
     /// Runs [`trued_pack::peel`].
@@ -128,6 +139,61 @@ impl PackChecker {
         }
     }
 
+    /// Runs [`trued_pack::are_ancestors`] with the objects of a staged push, and charges it to
+    /// `meter`.
+    pub(crate) fn are_ancestors(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        staged: Option<PathBuf>,
+        pairs: Vec<(String, String)>,
+        meter: &UsageMeter,
+    ) -> Option<Vec<Option<bool>>> {
+        let count = pairs.len();
+        let (response, _) = self.call(repository, format, Task::Ancestry { staged, pairs }, &[])?;
+        meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
+        match response.answer {
+            Answer::Ancestors(answers) if answers.len() == count => Some(answers),
+            _ => None,
+        }
+    }
+
+    /// Returns how many requests for a task the checker has completed.
+    #[cfg(test)]
+    pub(crate) fn completed(&self, task: &str) -> u64 {
+        self.metrics.requests.with([task, "done"]).get()
+    }
+
+    /// Returns a permit to hold during [`Self::read_file`], if one is free. Does not block.
+    pub(crate) fn try_admit_read(&self) -> Option<OwnedSemaphorePermit> {
+        let permit = Arc::clone(&self.reads).try_acquire_owned().ok();
+        if permit.is_none() {
+            self.metrics.requests.with(["file", "busy"]).inc();
+        }
+        permit
+    }
+
+    /// Runs [`trued_pack::read_file`] if a child is free at once, and charges it to `meter`.
+    pub(crate) fn read_file(
+        &self,
+        repository: &Path,
+        format: ObjectFormat,
+        commit: String,
+        path: Vec<u8>,
+        max_size: usize,
+        meter: &UsageMeter,
+    ) -> Option<SmallFile> {
+        let task = Task::ReadFile { commit, path, max_size };
+        let (response, content) = self.call(repository, format, task, &[])?;
+        meter.add(ResourceUsage { cpu: response.cpu, memory: ByteSize::new(response.memory) });
+        match response.answer {
+            Answer::File { mode, id } if content.len() <= max_size => {
+                Some(SmallFile { mode, id, content })
+            }
+            _ => None,
+        }
+    }
+
     fn call(
         &self,
         repository: &Path,
@@ -137,7 +203,7 @@ impl PackChecker {
     ) -> Option<(Response, Vec<u8>)> {
         let name = task.name();
         let count = |outcome: &str| self.metrics.requests.with([name, outcome]).inc();
-        let Some(FreeSlot(mut slot)) = self.take_slot() else {
+        let Some(FreeSlot(mut slot)) = self.take_slot(&task) else {
             count("busy");
             return None;
         };
@@ -163,9 +229,11 @@ impl PackChecker {
         result.ok()
     }
 
-    fn take_slot(&self) -> Option<FreeSlot> {
+    fn take_slot(&self, task: &Task) -> Option<FreeSlot> {
         let mut free = self.free.lock();
-        self.freed.wait_while_for(&mut free, |free| free.is_empty(), QUEUE_TIMEOUT);
+        if !matches!(task, Task::ReadFile { .. }) {
+            self.freed.wait_while_for(&mut free, |free| free.is_empty(), QUEUE_TIMEOUT);
+        }
         free.pop().map(FreeSlot)
     }
 
@@ -220,10 +288,12 @@ impl PackChecker {
 struct FreeSlot(Option<Connection>);
 
 /// A push whose objects are valid and whose new values are connected.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct AcceptedPush {
     /// `None` if the push has no objects.
     pub(crate) pack: Option<NewPack>,
+    /// The answer for each pair, or `None` if git must decide it.
+    pub(crate) ancestors: Vec<Option<bool>>,
 }
 
 impl Connection {

@@ -36,6 +36,7 @@ use trued_runtime::telemetry::traces::{self, TraceParent};
 use self::handler::Handler;
 use super::admission::Admission;
 use super::auth::Authorizer;
+use super::branch_rules::BranchRulesFile;
 use super::fencing::EpochRegistry;
 use super::operation_log::OperationLog;
 use super::push::PushSessions;
@@ -58,6 +59,7 @@ const RETRY_AFTER_SECONDS: &str = "5";
 pub(super) struct AgentState {
     pub(super) store: Arc<ReplicaStore>,
     pub(super) authorizer: Authorizer,
+    pub(super) branch_rules: BranchRulesFile,
     pub(super) epochs: Arc<EpochRegistry>,
     pub(super) monitor: Arc<StatusMonitor>,
     pub(super) reads: Arc<ReadServer>,
@@ -105,6 +107,7 @@ impl AgentState {
             saturation,
             traffic,
             quotas_digest: self.admission.quotas_digest(),
+            branch_rules_version: self.branch_rules.version(),
         };
         self.monitor.status(&self.store, server)
     }
@@ -172,6 +175,8 @@ fn short_calls() -> Vec<Handler> {
         Handler::new(metadata::trusted_keys),
         Handler::new(metadata::set_trusted_keys),
         Handler::new(metadata::set_quota_overrides),
+        Handler::new(metadata::branch_rules),
+        Handler::new(metadata::set_branch_rules),
         Handler::new(metadata::traffic),
         Handler::new(metadata::inventory),
         Handler::new(metadata::contents),
@@ -217,6 +222,7 @@ fn long_calls() -> Vec<Handler> {
         Handler::new(git::advertisement),
         Handler::new(git::upload_pack),
         Handler::new(git::upload_archive),
+        Handler::new(git::query_content),
         Handler::new(git::staged_advertisement),
         Handler::new(git::staged_upload_pack),
         Handler::new(git::read_failure),

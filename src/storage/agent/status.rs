@@ -48,6 +48,7 @@ pub(super) struct ServerStatus {
     pub(super) saturation: Option<String>,
     pub(super) traffic: TrafficStatus,
     pub(super) quotas_digest: String,
+    pub(super) branch_rules_version: i64,
 }
 
 /// The latest results of sampling and of the self-test.
@@ -115,6 +116,7 @@ impl StatusMonitor {
             components_digest: server.components.digest,
             components_version: server.components.version,
             quotas_digest: server.quotas_digest,
+            branch_rules_version: server.branch_rules_version,
             public_key: store.peers.identity().public_key(),
             locks_removed: store.inventory.locks_removed(),
             bytes_per_second: store.bandwidth.bytes_per_second(),

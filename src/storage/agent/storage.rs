@@ -26,7 +26,7 @@ mod replica_dir;
 mod replicate;
 mod resync;
 mod salvage;
-mod sanitize;
+pub(crate) mod sanitize;
 mod scrub;
 mod small_copy;
 mod staging;
@@ -180,6 +180,14 @@ pub(crate) async fn ref_source(
     id: RepositoryId,
 ) -> Result<RefSource, RpcError> {
     Ok(replica_dir::open(store, id).await?.ref_source(store, id))
+}
+
+/// Like [`ref_source`], for a caller that is already on a blocking thread.
+pub(crate) fn ref_source_blocking(
+    store: &ReplicaStore,
+    id: RepositoryId,
+) -> Result<RefSource, RpcError> {
+    Ok(replica_dir::open_blocking(&store.layout, id)?.ref_source(store, id))
 }
 
 fn check_same_repository(path: RepositoryId, requested: RepositoryId) -> Result<(), RpcError> {

@@ -1,5 +1,5 @@
-//! Serves reads: connects `git upload-pack` or `git upload-archive` to an HTTP request and its
-//! response.
+//! Serves reads: connects `git upload-pack`, `git upload-archive` or a content [`query`] to an HTTP
+//! request and its response.
 //!
 //! A request first tries the fetch cache. Otherwise a [`producer`] writes a [`listing`] itself, or
 //! runs git under admission control. Either way, the [`response`] is read from a spool.
@@ -15,6 +15,7 @@ mod gate;
 mod listing;
 mod output;
 mod producer;
+mod query;
 mod read_test;
 mod request;
 mod response;
@@ -50,6 +51,7 @@ use crate::server::memory_error;
 use crate::store::ReplicaStore;
 use body::RequestBody;
 use producer::{Producer, Progress};
+use query::PlannedQuery;
 use read_test::ReadTests;
 use request::{CanonicalRequest, RequestSummary, Version};
 use response::ReadResponse;
@@ -178,9 +180,15 @@ struct ParsedRead {
     source: RefSource,
     options: ReadOptions,
     exchange: Exchange,
-    body: RequestBody,
+    input: ReadInput,
     summary: RequestSummary,
     log: Option<Arc<PendingOperation>>,
+}
+
+/// What a [`Producer`] works from.
+enum ReadInput {
+    Git(Box<RequestBody>),
+    Query(Box<PlannedQuery>),
 }
 
 impl ReadServer {
@@ -293,6 +301,12 @@ impl ReadServer {
         options: ReadOptions,
         request: GitReadRequest,
     ) -> Result<ParsedRead, RpcError> {
+        if options.service == ReadService::Content
+            && let GitReadRequest::Service { request, encoding } = request
+        {
+            return Box::pin(self.parse_query(id, options, request, encoding)).await;
+        }
+
         // This also sanitizes the replica's configuration before git reads it.
         let source = crate::storage::ref_source(&self.store, id).await?;
         let memory = MemoryBudget::process().account(&options.client).empty();
@@ -319,7 +333,8 @@ impl ReadServer {
         let log = options
             .is_client_traffic()
             .then(|| self.log.begin(id, &options.client, summary.operation));
-        Ok(ParsedRead { id, source, options, exchange, body, summary, log })
+        let input = ReadInput::Git(Box::new(body));
+        Ok(ParsedRead { id, source, options, exchange, input, summary, log })
     }
 
     /// Returns a reader of the response, from the cache or from a new producer.
@@ -328,16 +343,19 @@ impl ReadServer {
         mut read: ParsedRead,
         permit: impl Future<Output = Result<ReadPermit, RpcError>>,
     ) -> Result<SpoolReader, RpcError> {
-        if read.summary.operation == Operation::Archive {
+        if read.summary.operation == Operation::Archive
+            && let ReadInput::Git(body) = read.input
+        {
             let account = MemoryBudget::process().account(&read.options.client);
-            let prefix = read.body.into_prefix(account.empty()).await;
+            let prefix = body.into_prefix(account.empty()).await;
             let prefix = prefix.map_err(|error| memory_error(&error))?;
             let checked = match archive::checked_request(&prefix) {
                 Ok(checked) => Body::from(checked),
                 Err(reason) => return Ok(archive::rejection(reason).await),
             };
             let body = RequestBody::buffer(checked, ContentEncoding::Identity, account.empty());
-            read.body = body.await.map_err(|error| memory_error(&error))?;
+            let body = body.await.map_err(|error| memory_error(&error))?;
+            read.input = ReadInput::Git(Box::new(body));
         }
 
         let cache = &self.store.cache;
@@ -378,7 +396,7 @@ impl ReadServer {
         permit: ReadPermit,
         pin: PackPin,
     ) -> Result<(), RpcError> {
-        let ParsedRead { id, source, options, exchange, body, summary, log } = read;
+        let ParsedRead { id, source, options, exchange, input, summary, log } = read;
         let producer = Producer {
             server: Arc::clone(self),
             id,
@@ -392,11 +410,17 @@ impl ReadServer {
             permit: Some(permit),
             progress: Progress::default(),
         };
-        if summary.operation == Operation::List {
-            self.tasks.spawn_once(Box::pin(producer.list(body, pin)));
-        } else {
-            let (git, gate) = producer.start_git().map_err(to_rpc_error)?;
-            self.tasks.spawn_once(Box::pin(producer.run(git, gate, body, pin)));
+        match input {
+            ReadInput::Query(query) => {
+                self.tasks.spawn_once(Box::pin(producer.query(*query, pin)));
+            }
+            ReadInput::Git(body) if summary.operation == Operation::List => {
+                self.tasks.spawn_once(Box::pin(producer.list(*body, pin)));
+            }
+            ReadInput::Git(body) => {
+                let (git, gate) = producer.start_git().map_err(to_rpc_error)?;
+                self.tasks.spawn_once(Box::pin(producer.run(git, gate, *body, pin)));
+            }
         }
         Ok(())
     }
@@ -448,11 +472,23 @@ impl ParsedRead {
     }
 }
 
+/// Converts an error from reading refs. It can name hidden refs, so it is only logged.
+fn ref_check_failure(id: RepositoryId, error: &RpcError) -> GitFailure {
+    let (kind, reason) = if error.code == RpcErrorCode::Corrupt {
+        (FailureKind::WrongRefs, "the replica's refs are damaged")
+    } else {
+        tracing::warn!(repository.id = id.0, %error, "cannot check refs");
+        (FailureKind::Interrupted, "cannot check the replica's refs; try again")
+    };
+    GitFailure { kind, reason: reason.to_owned() }
+}
+
 fn to_rpc_error(failure: GitFailure) -> RpcError {
     let code = match failure.kind {
         FailureKind::BadBody | FailureKind::InvalidRequest | FailureKind::Rejected => {
             RpcErrorCode::BadRequest
         }
+        FailureKind::UnknownObject => RpcErrorCode::NotFound,
         FailureKind::Overloaded => RpcErrorCode::OverShare,
         FailureKind::Interrupted => RpcErrorCode::Failed,
         FailureKind::WrongRefs | FailureKind::Transfer | FailureKind::Other => {

@@ -160,6 +160,13 @@ impl RunningGit {
         self.group().map(usage::measure).unwrap_or_default()
     }
 
+    /// Updates the process's [`UsageMeter`](super::UsageMeter), for a caller that took the pipes.
+    pub fn update_meter(&mut self) {
+        if let Some(git_process) = &mut self.git_process {
+            git_process.sample();
+        }
+    }
+
     /// Lowers the CPU priority of the process and its descendants below that of this process.
     pub fn lower_priority(&self) {
         if let Some(group) = self.group() {

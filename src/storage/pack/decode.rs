@@ -195,6 +195,20 @@ impl Decoder {
         Ok(object)
     }
 
+    /// Returns the size that an object claims, without decoding it.
+    pub(crate) fn size(&mut self, pack: PackData<'_>, offset: usize) -> Result<u64, Declined> {
+        let entry = pack.entry(offset)?;
+        if entry.header.as_kind().is_some() {
+            return Ok(entry.size);
+        }
+        let mut start = [0; 2 * MAX_SIZE_LEN];
+        self.inflate_start(&pack.bytes[entry.data_offset..], &mut start)?;
+        let mut rest = start.as_slice();
+        // The size of the base comes first.
+        let size = take_size(&mut rest).and_then(|_| take_size(&mut rest));
+        size.ok_or(Declined::Unusual("a malformed delta"))
+    }
+
     /// Returns an entry's data and the offset of the next entry.
     pub(crate) fn inflate_entry(
         &mut self,

@@ -8,7 +8,7 @@ use gix_pack::data::entry::Header;
 use crate::decode::{Object, PACK_HEADER_LEN, PACK_SIGNATURE, checksum};
 use crate::{Declined, HashKind, NewPack, index, require};
 
-/// The largest pack that is written. Its offsets all fit 31 bits.
+/// The default for the largest pack that is written.
 const MAX_PACK_BYTES: usize = 8 << 20;
 
 struct IndexEntry {
@@ -19,6 +19,7 @@ struct IndexEntry {
 
 pub(crate) struct PackWriter {
     hash: HashKind,
+    max_bytes: usize,
     pack: Vec<u8>,
     entries: Vec<IndexEntry>,
     /// Created on first use, because its tables are larger than most packs.
@@ -27,9 +28,14 @@ pub(crate) struct PackWriter {
 
 impl PackWriter {
     pub(crate) fn new(hash: HashKind) -> Self {
+        Self::with_limit(hash, MAX_PACK_BYTES)
+    }
+
+    /// `max_bytes` must fit 31 bits, as all offsets in the index do.
+    pub(crate) fn with_limit(hash: HashKind, max_bytes: usize) -> Self {
         let mut pack = PACK_SIGNATURE.to_vec();
         pack.resize(PACK_HEADER_LEN, 0);
-        Self { hash, pack, entries: Vec::new(), deflater: None }
+        Self { hash, max_bytes, pack, entries: Vec::new(), deflater: None }
     }
 
     /// The offset of the next entry.
@@ -46,7 +52,7 @@ impl PackWriter {
         compressed: &[u8],
     ) -> Result<(), Declined> {
         let offset = self.offset();
-        if offset + compressed.len() > MAX_PACK_BYTES {
+        if offset + compressed.len() > self.max_bytes {
             return Err(Declined::Limit("the size of a new pack"));
         }
         header.write_to(size, &mut self.pack)?;
@@ -59,19 +65,28 @@ impl PackWriter {
 
     /// Appends a whole object.
     pub(crate) fn compress(&mut self, id: ObjectId, object: &Object) -> Result<(), Declined> {
+        self.compress_data(id, object.kind, &object.data)
+    }
+
+    pub(crate) fn compress_data(
+        &mut self,
+        id: ObjectId,
+        kind: Kind,
+        data: &[u8],
+    ) -> Result<(), Declined> {
         let deflater = self.deflater.take().map(|mut used| {
             used.reset();
             used
         });
         let mut deflater = deflater.unwrap_or_else(|| Compress::new(Compression::fast(), true));
         // Deflate adds at most one bit to each byte, and some headers.
-        let size = object.data.len();
+        let size = data.len();
         let mut compressed = Vec::with_capacity(size + size / 4 + 512);
-        let status = deflater.compress_vec(&object.data, &mut compressed, FlushCompress::Finish);
+        let status = deflater.compress_vec(data, &mut compressed, FlushCompress::Finish);
         require(matches!(status, Ok(Status::StreamEnd)), "an object that cannot be compressed")?;
         self.deflater = Some(deflater);
 
-        let header = match object.kind {
+        let header = match kind {
             Kind::Commit => Header::Commit,
             Kind::Tree => Header::Tree,
             Kind::Blob => Header::Blob,

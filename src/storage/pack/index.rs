@@ -35,8 +35,11 @@ pub(crate) struct Index<'a> {
 
 impl<'a> Index<'a> {
     pub(crate) fn from_bytes(bytes: &'a [u8], hash: HashKind) -> Result<Self, Declined> {
-        Self { start: bytes.into(), file: None, length: bytes.len(), id_len: hash.id_len() }
-            .validated()
+        Self::in_memory(bytes.into(), hash)
+    }
+
+    pub(crate) fn in_memory(bytes: Cow<'a, [u8]>, hash: HashKind) -> Result<Self, Declined> {
+        Self { length: bytes.len(), start: bytes, file: None, id_len: hash.id_len() }.validated()
     }
 
     pub(crate) fn open(path: &Path, hash: HashKind) -> Result<Self, Declined> {

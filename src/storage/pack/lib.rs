@@ -4,14 +4,18 @@
 //! after [`Declined`] the caller must let git decide. Nothing here writes to a repository.
 //!
 //! [`accept`], [`merge`] and [`peel`] serve pushes and ref listings. [`connectivity`] walks packs
-//! that are in memory. The formats are described in `gitformat-pack(5)`.
+//! that are in memory, and [`PackBuilder`] packs new objects. The formats are described in
+//! `gitformat-pack(5)`. [`read_file`] serves reads of small files.
 
 use serde::{Deserialize, Serialize};
 
 mod accept;
+mod ancestry;
+mod builder;
 pub mod connectivity;
 mod decode;
 mod encode;
+mod file;
 mod fsck;
 mod index;
 mod merge;
@@ -19,6 +23,9 @@ mod object;
 mod store;
 
 pub use accept::{MAX_PUSH_BYTES, Push, Update, accept};
+pub use ancestry::are_ancestors;
+pub use builder::{ObjectKind, PackBuilder};
+pub use file::{BlobMode, MAX_FILE_BYTES, SmallFile, read_file};
 pub use merge::{MAX_MERGE_BYTES, merge};
 pub use store::{ObjectStore, peel};
 

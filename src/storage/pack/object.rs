@@ -85,6 +85,7 @@ pub(crate) enum Mode {
 
 pub(crate) struct TreeEntry<'a> {
     pub(crate) mode: Mode,
+    pub(crate) is_executable: bool,
     pub(crate) name: &'a [u8],
     pub(crate) id: &'a oid,
 }
@@ -100,6 +101,7 @@ pub(crate) fn parse_tree(mut tree: &[u8], hash: HashKind) -> Result<Vec<TreeEntr
 
 fn take_entry<'a>(tree: &mut &'a [u8], hash: HashKind) -> Option<TreeEntry<'a>> {
     let (mode, rest) = split_once(tree, b' ')?;
+    let is_executable = mode == b"100755";
     let mode = match mode {
         b"100644" | b"100755" => Mode::File,
         b"120000" => Mode::Symlink,
@@ -110,5 +112,5 @@ fn take_entry<'a>(tree: &mut &'a [u8], hash: HashKind) -> Option<TreeEntry<'a>> 
     let (name, rest) = split_once(rest, 0).filter(|(name, _)| !name.is_empty())?;
     let (id, rest) = rest.split_at_checked(hash.id_len())?;
     *tree = rest;
-    Some(TreeEntry { mode, name, id: oid::try_from_bytes(id).ok()? })
+    Some(TreeEntry { mode, is_executable, name, id: oid::try_from_bytes(id).ok()? })
 }

@@ -14,7 +14,7 @@ use gix_object::Kind;
 use crate::decode::{Budget, Decoder, Object, Pack, PackData};
 use crate::index::{Index, SMALL_FILE_BYTES};
 use crate::object::{Tag, parse_id, split_once};
-use crate::{Declined, HashKind, require};
+use crate::{Declined, HashKind, NewPack, require};
 
 /// Limits open files, and the memory for indexes and small packs.
 const MAX_PACKS: usize = 256;
@@ -49,24 +49,39 @@ enum PackFile {
 
 impl ObjectStore {
     pub fn open(objects_dir: &Path, hash: HashKind) -> Result<Self, Declined> {
+        let mut store = Self { directory: objects_dir.to_owned(), hash, packs: Vec::new() };
+        store.add_packs(objects_dir)?;
+        Ok(store)
+    }
+
+    /// Adds the packs of another object directory, such as that of a staged push.
+    pub fn add_packs(&mut self, objects_dir: &Path) -> Result<(), Declined> {
         let pack_dir = objects_dir.join("pack");
         let mut names = HashSet::new();
         for entry in std::fs::read_dir(&pack_dir)? {
             names.insert(PathBuf::from(entry?.file_name()));
         }
-        let mut packs = Vec::new();
+        let packs = &mut self.packs;
         for name in names.iter().filter(|name| name.extension().is_some_and(|end| end == "idx")) {
             // Like git, ignore an index that has no pack.
             let Some(pack_name) = names.get(&name.with_extension("pack")) else { continue };
             if packs.len() == MAX_PACKS {
                 return Err(Declined::Limit("packs"));
             }
-            let index = Index::open(&pack_dir.join(name), hash)?;
+            let index = Index::open(&pack_dir.join(name), self.hash)?;
             packs.push(StoredPack { path: pack_dir.join(pack_name), index, file: OnceCell::new() });
         }
         // The small packs have the recent objects, and their indexes are in memory.
         packs.sort_by(|a, b| (a.index.objects(), &a.path).cmp(&(b.index.objects(), &b.path)));
-        Ok(Self { directory: objects_dir.to_owned(), hash, packs })
+        Ok(())
+    }
+
+    /// Adds a copy of a pack that is not on disk, such as the result of [`crate::accept`].
+    pub fn add_new_pack(&mut self, new: &NewPack) -> Result<(), Declined> {
+        let index = Index::in_memory(new.index.clone().into(), self.hash)?;
+        let file = OnceCell::from(PackFile::Read(new.pack.clone()));
+        self.packs.insert(0, StoredPack { path: PathBuf::new(), index, file });
+        Ok(())
     }
 
     /// Returns a pack that has an object, and the object's offset there.
@@ -155,10 +170,22 @@ impl<'a> StoreReader<'a> {
         if let Some((pack, offset)) = self.store.find_packed(id, budget)? {
             return pack.kind(offset, budget);
         }
+        Ok(self.find_loose_header(id)?.kind)
+    }
+
+    /// Returns the size of an object without reading its content.
+    pub(crate) fn size(&mut self, id: ObjectId) -> Result<u64, Declined> {
+        if let Some((pack, offset)) = self.store.find_packed(id, &mut self.decoder.budget)? {
+            return self.decoder.size(pack.data, offset);
+        }
+        Ok(self.find_loose_header(id)?.size)
+    }
+
+    fn find_loose_header(&mut self, id: ObjectId) -> Result<LooseHeader, Declined> {
         let file = self.store.find_loose(id)?.ok_or_else(|| Declined::Missing(id.to_string()))?;
-        let mut start = Vec::with_capacity(budget.allocate(LOOSE_START_BYTES)?);
+        let mut start = Vec::with_capacity(self.decoder.budget.allocate(LOOSE_START_BYTES)?);
         file.take(LOOSE_START_BYTES).read_to_end(&mut start)?;
-        Ok(self.loose_header(&start)?.kind)
+        self.loose_header(&start)
     }
 
     /// Reads an object and verifies its hash.

@@ -1,4 +1,4 @@
-//! Creates repositories, for imports and for first pushes.
+//! Creates repositories, for imports, first pushes and the content API.
 //!
 //! A creation has three phases. Its fileservers are chosen and recorded as the name's only import.
 //! The replicas are then written: by the client of an import, or empty by [`RepositoryCreator`].
@@ -11,7 +11,7 @@
 mod on_push;
 mod quota;
 
-pub use on_push::{CreateError, RepositoryCreator};
+pub use on_push::{CreateError, CreateRequest, RepositoryCreator};
 pub use quota::CreationQuota;
 
 use std::collections::BTreeMap;

@@ -140,7 +140,7 @@ impl SuspectReplicas {
 mod tests {
     use super::*;
     use crate::balancer::tests::test_replica;
-    use FailureKind::{Interrupted, InvalidRequest, Other, Rejected, Transfer};
+    use FailureKind::{Interrupted, InvalidRequest, Other, Rejected, Transfer, UnknownObject};
     use FailureReport::{Inconclusive, ServedElsewhere};
     use Served::{Elsewhere, Nowhere};
 
@@ -151,6 +151,8 @@ mod tests {
             (Rejected, "a a a", Nowhere, None),
             (InvalidRequest, "a", Nowhere, None),
             (Interrupted, "a", Elsewhere, None),
+            (UnknownObject, "a", Elsewhere, None),
+            (UnknownObject, "a", Nowhere, None),
             (Other, "a", Nowhere, Some(Inconclusive)),
             (Other, "a b", Nowhere, Some(Inconclusive)),
             (Rejected, "a", Elsewhere, Some(Inconclusive)),

@@ -3,9 +3,10 @@
 //! [`push`] coordinates a push, [`push_recovery`] resolves one that was left in doubt, and
 //! [`reads`] serves a fetch from the first replica that responds. They take byte streams and return
 //! typed results. The caller owns the client's transport and authorization. [`creation`] creates a
-//! repository's first replicas.
+//! repository's first replicas, and [`content`] queries its refs, files and history.
 
 pub mod balancer;
+pub mod content;
 pub mod creation;
 pub mod debug_rules;
 pub mod diagnosis;

@@ -42,6 +42,7 @@ mod queue;
 mod receive;
 mod ref_update;
 mod report;
+mod rules;
 mod settings;
 mod snapshot;
 mod task;
@@ -54,8 +55,10 @@ pub use advertise::{advertise, advertise_empty};
 pub use policy::pre_receive::PreReceiveHook;
 pub use queue::PushQueues;
 pub use receive::first_push::{CreationFailure, receive_first_push};
+pub use receive::submit::{Submission, SubmitError, submit};
 pub use receive::{receive_pack, reject_unavailable};
 pub use ref_update::{is_empty, list_refs, populate, set_head, update_refs, update_refs_with_pack};
+pub use rules::BranchRuleCache;
 pub use settings::PushSettings;
 pub use undo::{find_forced, undo};
 
@@ -97,6 +100,7 @@ pub struct PushCoordinator {
     pub health_tracker: OnceLock<Arc<HealthTracker>>,
     /// The pushes that wait for each repository.
     pub queues: PushQueues,
+    pub branch_rules: BranchRuleCache,
     /// The budget for the commands, packs and advertisements of Git clients.
     pub memory: MemoryBudget,
     pub metrics: PushMetrics,
@@ -128,6 +132,7 @@ impl PushCoordinator {
             reconcile_trigger: ReconcileTrigger::new(),
             health_tracker: OnceLock::new(),
             queues: PushQueues::default(),
+            branch_rules: BranchRuleCache::default(),
             memory: MemoryBudget::process(),
             metrics: PushMetrics::default(),
             rng,

@@ -150,8 +150,9 @@ pub struct StartedRead {
 pub enum Remainder {
     /// Git succeeded, and all its output is buffered.
     Complete,
-    /// Every replica tried failed or shed the read. The buffered output contains the reason.
-    Failed(FailureKind),
+    /// Every replica tried failed or shed the read. For a Git client, the buffered output contains
+    /// the reason too.
+    Failed(GitFailure),
     /// Git is still running.
     Streaming(Box<ResponseStream>),
 }
@@ -361,7 +362,7 @@ impl ReadRouter {
                     return Ok(Some(Response { head, rest: Remainder::Streaming(stream) }));
                 }
                 TryOutcome::GitFailed(head, failure) => {
-                    let response = Response { head, rest: Remainder::Failed(failure.kind) };
+                    let response = Response { head, rest: Remainder::Failed(failure.clone()) };
                     match failure.kind {
                         FailureKind::BadBody => {
                             return Err(ReadError::InvalidRequest(failure.reason));
@@ -415,8 +416,13 @@ impl ReadRouter {
             }
             _ => {
                 read.faults.record(replica, ReplicaFault::CallFailed);
-                // An advertisement has no client input to reject.
-                round.rejection = read.replay.is_some().then_some(response);
+                // "Not found" must not replace the error of a replica that may have the object.
+                let is_absent =
+                    read.kind == ReadKind::Content && failure.kind == FailureKind::UnknownObject;
+                if !is_absent || round.rejection.is_none() {
+                    // An advertisement has no client input to reject.
+                    round.rejection = read.replay.is_some().then_some(response);
+                }
                 round.failures.push(replica, failure);
             }
         }

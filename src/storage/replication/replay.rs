@@ -43,6 +43,11 @@ impl std::fmt::Debug for ReplayableBody {
 }
 
 impl ReplayableBody {
+    /// Wraps a request that is already in memory.
+    pub(crate) const fn complete(request: Bytes) -> Self {
+        Self { buffered: Some(request), rest: None }
+    }
+
     /// Buffers a request body up to `max_bytes`, or for as long as `memory` can grow.
     pub async fn buffer(
         mut blocks: ByteStream,

@@ -1,9 +1,11 @@
-//! Authorizes Git clients using Git tokens, SSH keys, an external forge or anonymous access.
+//! Authorizes Git clients using Git tokens, signed tokens, SSH keys, an external forge or
+//! anonymous access.
 //!
 //! A repository that the client may not read is reported as not found. Missing or unknown
 //! credentials get the same authentication challenge for every repository name.
 
 pub mod forge;
+mod signed;
 pub mod ssh;
 pub(crate) mod tokens;
 
@@ -15,6 +17,8 @@ use ssh::SshTrust;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokens::{CredentialCache, CredentialId, CredentialStatus};
+use trued_jwt::{Basis, Issuers, TokenError};
+use trued_model::Timestamp;
 use trued_model::git_token::{self, ANONYMOUS_USER};
 use trued_model::id::RepositoryId;
 use trued_model::permissions::Permissions;
@@ -44,14 +48,19 @@ impl std::fmt::Debug for ClientCredentials {
 }
 
 impl ClientCredentials {
-    /// Parses an `Authorization` header. Returns `None` unless it is valid Basic or Bearer.
+    /// Parses an `Authorization` header. Returns `None` unless it is Basic, Bearer or `token`.
     pub fn parse(header: &str) -> Option<Self> {
         let (scheme, rest) = header.split_once(' ')?;
         let rest = rest.trim();
         let secret = if scheme.eq_ignore_ascii_case("basic") {
             let decoded = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
-            decoded.split_once(':')?.1.to_owned()
-        } else if scheme.eq_ignore_ascii_case("bearer") {
+            let (user, password) = decoded.split_once(':')?;
+            // As in `https://TOKEN@host`. Taken for a name, the token would reach the forge.
+            let is_in_user = trued_jwt::is_token(user)
+                && !trued_jwt::is_token(password)
+                && !password.starts_with(git_token::PREFIX);
+            String::from(if is_in_user { user } else { password })
+        } else if scheme.eq_ignore_ascii_case("bearer") || scheme.eq_ignore_ascii_case("token") {
             rest.to_owned()
         } else {
             return None;
@@ -75,6 +84,15 @@ pub(crate) enum CredentialReference {
     /// The hash of a Git token.
     GitToken([u8; 32]),
     Ssh(SshIdentity),
+    SignedToken(SignedReference),
+}
+
+/// What is checked again of a signed token, for one repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SignedReference {
+    user: String,
+    pub(crate) expires_at: Timestamp,
+    basis: Basis,
 }
 
 /// The repository for which access is requested.
@@ -86,13 +104,28 @@ pub struct AuthTarget<'a> {
     pub id: Option<RepositoryId>,
 }
 
+/// The user of an allowed request, and the limits of a signed token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Allowance {
+    pub user: String,
+    /// Patterns of the refs that may be written. `None` means all.
+    pub refs: Option<Vec<String>>,
+    /// `None` for other credentials than a signed token.
+    pub signed: Option<Box<SignedReference>>,
+}
+
+impl From<&str> for Allowance {
+    fn from(user: &str) -> Self {
+        Self { user: user.to_owned(), refs: None, signed: None }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AuthDecision {
-    /// Allowed, for the named user.
-    Allowed(String),
+    Allowed(Allowance),
     /// Denied. The repository is reported as not found.
     Hidden,
-    /// The client may read but not write.
+    /// The client may read, but lacks the requested access.
     ReadOnly,
     /// The credentials are missing or unknown.
     Unauthenticated,
@@ -107,12 +140,18 @@ pub struct Authorizer {
     tokens: Option<CredentialCache>,
     forge: Option<ForgeAuthorizer>,
     ssh_trust: Option<SshTrust>,
+    issuers: Issuers,
 }
 
 impl Authorizer {
     /// Creates an authorizer. The router adds Git tokens when it starts.
-    pub const fn new(anonymous: Option<Access>, forge: Option<ForgeAuthorizer>) -> Self {
-        Self { anonymous, tokens: None, forge, ssh_trust: None }
+    pub fn new(anonymous: Option<Access>, forge: Option<ForgeAuthorizer>) -> Self {
+        Self { anonymous, tokens: None, forge, ssh_trust: None, issuers: Issuers::default() }
+    }
+
+    /// Also accepts the signed tokens of these issuers.
+    pub fn with_issuers(self, issuers: Issuers) -> Self {
+        Self { issuers, ..self }
     }
 
     /// Also accepts SSH certificates and rejects revoked SSH keys.
@@ -133,6 +172,9 @@ impl Authorizer {
         credentials: Option<&ClientCredentials>,
         address: IpAddr,
     ) -> bool {
+        if let Some(verified) = self.verify_signed(credentials, address).await {
+            return verified.is_err_and(|error| error != TokenError::Unavailable);
+        }
         if self.allows_anonymous(access) || ssh_identity(credentials).is_some() {
             return false;
         }
@@ -155,6 +197,12 @@ impl Authorizer {
         if let Some(identity) = ssh_identity(credentials) {
             return Box::pin(self.authorize_ssh(access, target, identity, address)).await;
         }
+        match self.verify_signed(credentials, address).await {
+            Some(Ok(identity)) => return self.authorize_signed(access, target.name, identity),
+            Some(Err(TokenError::Unavailable)) => return AuthDecision::Unavailable,
+            Some(Err(_)) => return AuthDecision::Unauthenticated,
+            None => {}
+        }
         let secret = token_secret(credentials);
         if let Some(hash) = secret.and_then(git_token::hash) {
             return self.authorize_git_token(access, target, hash, address).await;
@@ -162,7 +210,7 @@ impl Authorizer {
 
         // With anonymous access, unknown credentials are ignored.
         if self.allows_anonymous(access) {
-            return AuthDecision::Allowed(ANONYMOUS_USER.to_owned());
+            return AuthDecision::Allowed(ANONYMOUS_USER.into());
         }
         match &self.forge {
             // Git tokens are never disclosed to the forge.
@@ -171,6 +219,29 @@ impl Authorizer {
             }
             // A token could grant access, and Git sends one only after a challenge.
             _ => AuthDecision::Unauthenticated,
+        }
+    }
+
+    /// Returns patterns that match exactly the repositories that the client may read, or `None` if
+    /// only [`Self::authorize`] can tell: a forge decides, or the credentials are not verified.
+    pub async fn readable_patterns(
+        &self,
+        credentials: Option<&ClientCredentials>,
+        address: IpAddr,
+    ) -> Option<Vec<String>> {
+        let signed = self.verify_signed(credentials, address).await.transpose().ok()?;
+        if self.allows_anonymous(Access::Read) {
+            return Some(vec!["**".to_owned()]);
+        }
+        if let Some(identity) = signed {
+            return Some(identity.readable_patterns());
+        }
+        let secret = token_secret(credentials)?;
+        match self.tokens.as_ref()?.verify(secret, Access::Read, address).await {
+            CredentialStatus::Valid(token) => {
+                Some(token.permissions.0.patterns().cloned().collect())
+            }
+            CredentialStatus::Invalid | CredentialStatus::Unverifiable => None,
         }
     }
 
@@ -189,6 +260,9 @@ impl Authorizer {
             CredentialReference::Ssh(identity) => {
                 let identity = Arc::new(identity.clone());
                 Box::pin(self.authorize_ssh(access, target, &identity, address)).await
+            }
+            CredentialReference::SignedToken(signed) => {
+                Box::pin(self.authorize_signed_reference(target.name, signed)).await
             }
         }
     }
@@ -212,7 +286,7 @@ impl Authorizer {
             }
             CredentialStatus::Unverifiable => AuthDecision::Unavailable,
             CredentialStatus::Invalid if self.allows_anonymous(access) => {
-                AuthDecision::Allowed(ANONYMOUS_USER.to_owned())
+                AuthDecision::Allowed(ANONYMOUS_USER.into())
             }
             CredentialStatus::Invalid => AuthDecision::Unauthenticated,
         }
@@ -229,8 +303,17 @@ impl Authorizer {
         user: &str,
         permissions: &Permissions,
     ) -> AuthDecision {
-        match permissions.access_to(name).max(self.anonymous) {
-            Some(granted) if granted >= access => AuthDecision::Allowed(user.to_owned()),
+        self.compare_access(access, permissions.access_to(name), user.into())
+    }
+
+    fn compare_access(
+        &self,
+        requested: Access,
+        granted: Option<Access>,
+        allowance: Allowance,
+    ) -> AuthDecision {
+        match granted.max(self.anonymous) {
+            Some(granted) if granted >= requested => AuthDecision::Allowed(allowance),
             Some(_) => AuthDecision::ReadOnly,
             None => AuthDecision::Hidden,
         }
@@ -243,7 +326,11 @@ impl Authorizer {
         target: AuthTarget<'_>,
         credentials: Option<&ClientCredentials>,
     ) -> AuthDecision {
-        let decision = forge.authorize(access, target, credentials).await;
+        // A forge that ignores the access level must not let its readers delete repositories.
+        let decision = match access {
+            Access::Admin => AuthDecision::Hidden,
+            Access::Read | Access::Write => forge.authorize(access, target, credentials).await,
+        };
         // Git sends credentials only after a challenge.
         if decision == AuthDecision::Hidden && credentials.is_none() {
             return AuthDecision::Unauthenticated;
@@ -260,6 +347,9 @@ impl Authorizer {
             AuthDecision::Allowed(_) => AuthDecision::ReadOnly,
             // Never report not found unless the forge denied the read.
             AuthDecision::Unavailable => AuthDecision::Unavailable,
+            AuthDecision::Unauthenticated if access == Access::Admin => {
+                AuthDecision::Unauthenticated
+            }
             AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
                 AuthDecision::Hidden
             }
@@ -398,6 +488,22 @@ mod tests {
                 authorizer.rejects_for_any_repository(access, credentials.as_ref(), ADDRESS).await;
             assert_eq!(rejected, expected, "{access:?} {secret:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn only_an_admin_pattern_grants_admin_access() {
+        let (_scratch, admin) = authorizer(None, Access::Admin, "team/*").await;
+        for access in [Access::Read, Access::Write, Access::Admin] {
+            let decision = check(&admin, access, "team/a", Some(SECRET)).await;
+            assert_eq!(decision, AuthDecision::Allowed("ci".into()));
+        }
+        assert_eq!(check(&admin, Access::Admin, "x", Some(SECRET)).await, AuthDecision::Hidden);
+        let patterns = admin.readable_patterns(Some(&basic(SECRET)), ADDRESS).await;
+        assert_eq!(patterns, Some(vec!["team/*".to_owned()]));
+
+        let (_scratch, open) = authorizer(Some(Access::Write), Access::Write, "**").await;
+        assert_eq!(check(&open, Access::Admin, "x", Some(SECRET)).await, AuthDecision::ReadOnly);
+        assert_eq!(check(&open, Access::Admin, "x", None).await, AuthDecision::Unauthenticated);
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! If a request fails after its response has started, the connection is aborted instead of ending
 //! the body, so git reports that the remote end hung up.
 
+mod api;
 mod gzip;
 mod lfs;
 mod local_only;
@@ -37,6 +38,8 @@ use super::target::{GitEndpoint, GitProgram, GitRequestTarget};
 const CONNECTIONS_PER_REQUEST: usize = 4;
 /// The request header that carries a signed routing override.
 const ROUTE_HEADER: &str = "trued-route";
+/// Maximum length of a host name and port. A response may repeat them in many URLs.
+const MAX_HOST_BYTES: usize = 261;
 /// The logged reason for an unusable `Authorization` header.
 const MALFORMED_CREDENTIALS: &str = "the Authorization header is malformed";
 
@@ -45,6 +48,7 @@ const MALFORMED_CREDENTIALS: &str = "the Authorization header is malformed";
 pub(crate) struct HttpFrontend {
     pub(crate) settings: Arc<RouterSettings>,
     pub(crate) service: GitService,
+    pub(crate) lister: Arc<crate::service::RepositoryLister>,
     /// Counts requests that are too malformed to reach the service.
     pub(crate) rejections: Arc<RejectionCounter>,
     pub(crate) serves_lfs: bool,
@@ -96,6 +100,10 @@ async fn handle(
         return responses::bad_request("the request has both Content-Length and Transfer-Encoding");
     }
 
+    if api::serves(uri.path()) {
+        let request = Request::from_parts(parts, body);
+        return Box::pin(api::handle(&frontend, address.network(), connection, request)).await;
+    }
     if let Some(target) = lfs::parse_path(uri.path()) {
         let served = lfs::handle(&frontend, target, address.network(), connection, &parts, body);
         return Box::pin(served).await;
@@ -114,7 +122,7 @@ async fn handle(
             invalid_body = encoding.err();
             post_call(program, encoding, body)
         }
-        GitEndpoint::Dumb | GitEndpoint::Lfs => {
+        GitEndpoint::Dumb | GitEndpoint::Lfs | GitEndpoint::Content => {
             return responses::forbidden(
                 "only Git smart HTTP is supported; use git 1.6.6 or newer",
             );
@@ -251,6 +259,19 @@ fn parse_credentials(headers: &HeaderMap) -> Result<Option<ClientCredentials>, A
             parsed.map(Some).ok_or(AuthHeaderError::Malformed)
         }
         (Some(_), Some(_)) => Err(AuthHeaderError::Duplicate),
+    }
+}
+
+/// Returns the URL at which the client reaches the routers. Forged headers misdirect only the
+/// client that sent them, so they need not come from a trusted proxy.
+fn base_url(frontend: &HttpFrontend, headers: &HeaderMap) -> String {
+    match header_text(headers, "host").filter(|host| host.len() <= MAX_HOST_BYTES) {
+        Some(host) if !frontend.has_public_url => {
+            let is_proxied = header_text(headers, "x-forwarded-proto") == Some("https");
+            let scheme = if frontend.has_tls || is_proxied { "https" } else { "http" };
+            format!("{scheme}://{host}")
+        }
+        _ => frontend.settings.url.clone(),
     }
 }
 

@@ -25,7 +25,7 @@ use leased_cache::LeaseStore;
 use metrics::{RouterMetrics, SshMetrics};
 use recent_reads::RecentReads;
 use route_cache::RouteCache;
-use service::{ConcurrencyLimits, Dispatcher, RejectionCounter};
+use service::{ConcurrencyLimits, Dispatcher, RefLocks, RejectionCounter, RepositoryLister};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -102,6 +102,12 @@ impl Router {
             pushes: self.push_coordinator.metrics.clone(),
         });
         let settings = Arc::new(self.settings);
+        let lister = Arc::new(RepositoryLister::new(
+            self.database.clone(),
+            Arc::clone(&authorizer),
+            Arc::clone(&limits),
+            Arc::clone(&rejections),
+        ));
         let dispatcher = Dispatcher {
             settings: Arc::clone(&settings),
             route_cache: Arc::clone(&route_cache),
@@ -117,6 +123,7 @@ impl Router {
             push_coordinator: Arc::clone(&self.push_coordinator),
             metrics,
             lfs: self.lfs.clone(),
+            ref_locks: RefLocks::default(),
         };
         // All transports share this service, and therefore its limits.
         let service = service::build(dispatcher, Arc::clone(&authorizer), &limits, &rejections);
@@ -140,6 +147,7 @@ impl Router {
             has_tls: self.certificate.is_some(),
             settings,
             service,
+            lister,
             rejections,
         };
         shutdown.spawn_once(http::serve(listener, self.certificate, frontend, shutdown.clone()));

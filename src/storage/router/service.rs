@@ -6,6 +6,7 @@
 //! client may not read. No request body is read before the request is authorized.
 
 mod authorization;
+mod content;
 mod deadline;
 mod dispatch;
 mod lfs;
@@ -27,6 +28,12 @@ use authorization::Authorization;
 use deadline::Deadline;
 use telemetry::Rejection;
 
+pub(crate) use content::RefLocks;
+pub use content::{
+    CommitRequest, Committed, ContentCall, ContentError, ContentSession, EditAction, ExpectedFile,
+    FileEdit, ListRequest, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewRepository,
+    RepositoryInfo, RepositoryList, RepositoryLister,
+};
 pub(crate) use dispatch::Dispatcher;
 pub use lfs::{LfsCall, LfsRequest};
 pub(crate) use limits::ConcurrencyLimits;

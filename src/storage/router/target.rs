@@ -43,6 +43,8 @@ pub enum GitEndpoint {
     Dumb,
     /// A Git LFS request.
     Lfs,
+    /// A request to the content API.
+    Content,
 }
 
 /// A parsed Git URL.

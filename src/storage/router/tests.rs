@@ -278,6 +278,7 @@ impl Fixture {
             reconcile_trigger: ReconcileTrigger::new(),
             health_tracker: OnceLock::new(),
             queues: push::PushQueues::default(),
+            branch_rules: push::BranchRuleCache::default(),
             memory: settings.memory.clone(),
             metrics: metrics.register(),
             rng: Arc::clone(&rng),

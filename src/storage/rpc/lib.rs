@@ -2,7 +2,7 @@
 //! errors. Connections use mutual TLS and accept only the keys in the [`Endpoint`].
 //!
 //! A call's declaration states whether it is retried automatically. All other retries are left to
-//! the caller, which knows whether they are safe. Each call carries its own grant, signed for one
+//! the caller, which knows whether they are safe. Each call carries a grant, signed for one
 //! agent, one action and, for changes, one epoch. Long-running calls have an idle timeout but no
 //! overall limit. Disconnecting cancels the operation on the agent.
 
@@ -13,6 +13,7 @@ mod import;
 mod operation;
 mod push;
 mod read;
+mod read_grants;
 mod read_pool;
 mod request;
 mod retry;
@@ -31,7 +32,7 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use trued_model::grant::{Credentials, Endpoint, Grant};
+use trued_model::grant::{Action, Credentials, Endpoint, Grant};
 use trued_model::wire::route::{Call, Empty, Invocation, Progress, Route};
 use trued_model::wire::scope::{self, Scope};
 use trued_model::wire::{
@@ -67,6 +68,7 @@ const LONG_GRANT_TTL: Duration = Duration::from_hours(12);
 pub struct AgentClient {
     clients: Arc<PinnedClients>,
     read_pool: Arc<read_pool::ReadPool>,
+    read_grants: Arc<read_grants::ReadGrants>,
     batches: Arc<batch::Batches>,
     is_batched: bool,
     fleet: Arc<str>,
@@ -102,6 +104,7 @@ impl AgentClient {
         Ok(Self {
             clients: request::clients(Identity::from_seed(&key.to_bytes())?),
             read_pool: Arc::default(),
+            read_grants: Arc::default(),
             batches: Arc::default(),
             is_batched: false,
             fleet: credentials.fleet.as_str().into(),
@@ -238,7 +241,12 @@ impl AgentClient {
     }
 
     fn request<'a>(&self, agent: &'a Endpoint, call: &Invocation) -> AgentRequest<'a> {
-        let grant = self.grant(agent, &call.route, &call.scope).sign(&self.key);
+        let grant = self.grant(agent, &call.route, &call.scope);
+        let grant = if grant.action == Action::Read {
+            self.read_grants.sign(grant, &self.key)
+        } else {
+            grant.sign(&self.key)
+        };
         let request = AgentRequest::new(&self.clients, agent, &grant, call);
         if self.is_batched && call.route.is_batchable {
             request.batched(&self.batches)

@@ -37,7 +37,6 @@ const BODY_END_TIMEOUT: Duration = Duration::from_millis(100);
 pub struct GitReadOptions {
     /// The client whose share of the agent's limits the read uses.
     pub client: Client,
-    /// The git command to run.
     pub service: ReadService,
     /// Refs to omit from advertisements.
     pub hidden_refs: HiddenRefs,
@@ -71,6 +70,7 @@ impl AgentClient {
             (Some(_), ReadService::UploadArchive) => {
                 Invocation::new(calls::UploadArchive, id, &Raw)
             }
+            (Some(_), ReadService::Content) => Invocation::new(calls::QueryContent, id, &Raw),
         };
 
         let mut request = self.request(agent, &call).header(FRAMED_HEADER, "1");

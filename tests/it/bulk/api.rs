@@ -50,6 +50,7 @@ pub async fn serve(db: &Database, tasks: &Shutdown) -> String {
         admin,
         sampler: Arc::default(),
         auth: AuthConfig { trusts_loopback: true, secure: false },
+        issuers: Arc::default(),
         shutdown_requested: CancellationToken::new(),
     };
     let socket = TcpListener::bind("127.0.0.1:0").await.expect("bind");

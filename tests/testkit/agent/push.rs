@@ -1,7 +1,7 @@
 //! Fake agents for pushes and push recovery, registered in a real database.
 //!
 //! They implement epochs, fences, votes and prepared transactions. They discard the
-//! objects that they receive.
+//! objects that they receive, and consider an update to a greater object ID a fast-forward.
 
 use super::{add_repository, done_response, reject, start_fileserver};
 use crate::mtls::{credentials, verified_grant};
@@ -28,8 +28,9 @@ use trued_model::grant::{Grant, Role};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{RefListing, checksum_after};
 use trued_model::wire::push::{
-    FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest, IngestResponse,
-    IngestResult, PrepareRequest, RefCommand, RefName, RefSelection, SelectedRefs, Vote,
+    Ancestry, FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest,
+    IngestResponse, IngestResult, PrepareRequest, RefCommand, RefMove, RefName, RefSelection,
+    SelectedRefs, Vote,
 };
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, StreamMessage};
 use trued_rpc::AgentClient;
@@ -96,11 +97,14 @@ pub struct FakeDisks {
     /// - `slow`: like `held`, but sends progress lines meanwhile.
     /// - `stuck`: for `catch-up` only; sends progress lines without advancing.
     ///
-    /// A fault of `pack` also applies to a pack inside the `ingest` call.
+    /// A fault of `pack` also applies to a pack inside the `ingest` call. Any fault of `ancestry`
+    /// makes it unknown.
     pub faults: BTreeSet<String>,
     /// Size of the last pack that each agent received.
     pub bytes: BTreeMap<String, usize>,
     last_ingest: u64,
+    /// The moves that each ingest was asked about.
+    moves: BTreeMap<String, Vec<RefMove>>,
 }
 
 type SharedDisks = Arc<Mutex<FakeDisks>>;
@@ -388,6 +392,7 @@ async fn ingest(
         disks.last_ingest
     };
     let ingest = format!("i{number}");
+    agent.disks.lock().unwrap().moves.insert(ingest.clone(), request.moves.clone());
     // Without the refs in this response, the router makes the call that has the fault.
     let has_refs = !agent.disks.lock().unwrap().faults.iter().any(|fault| fault.contains(" refs "));
     let selection = RefSelection::for_commands(&request.commands);
@@ -438,10 +443,17 @@ async fn stage(agent: FakeAgent, ingest: String, body: Body) -> Response {
     }
     agent.disks.lock().unwrap().bytes.insert(agent.name.clone(), bytes);
     let bytes = ByteSize::from_usize(bytes);
+    let moves = agent.disks.lock().unwrap().moves.remove(&ingest).unwrap_or_default();
+    let answer = |change: &RefMove| match agent.fault_for("ancestry") {
+        Some(_) => Ancestry::Unknown,
+        None if change.old < change.new => Ancestry::FastForward,
+        None => Ancestry::Forced,
+    };
+    let ancestry = moves.iter().map(answer).collect();
     agent
         .handle("pack", |replica| {
             if replica.ingests.contains(&ingest) {
-                done_response(&IngestResult { bytes, objects: 1, rejected: Vec::new() })
+                done_response(&IngestResult { bytes, objects: 1, rejected: Vec::new(), ancestry })
             } else {
                 reject(RpcErrorCode::NotFound)
             }

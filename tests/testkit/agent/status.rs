@@ -1,4 +1,4 @@
-//! A fake agent for the controller's calls: status, inventory, traffic, keys and quota overrides.
+//! A fake agent for the controller's calls: status, inventory, traffic, keys, quotas and rules.
 
 use crate::mtls::identity;
 use axum::extract::{Query, State};
@@ -16,8 +16,8 @@ use trued_model::traffic::{
     Operation, QuotaOverride, TrafficMinute, TrafficStatus, TrafficTotals, overrides_digest,
 };
 use trued_model::wire::{
-    AgentStatus, InventoryEntry, InventoryPage, RpcError, RpcErrorCode, SignedKeyList,
-    TrustedComponents,
+    AgentStatus, BranchRulesCopy, InventoryEntry, InventoryPage, RpcError, RpcErrorCode,
+    SignedKeyList, TrustedComponents,
 };
 use trued_model::{ByteSize, Timestamp};
 
@@ -53,6 +53,8 @@ pub struct AgentState {
     pub overrides: Vec<QuotaOverride>,
     pub override_updates_fail: bool,
     pub override_updates: usize,
+
+    pub branch_rules: Option<BranchRulesCopy>,
 }
 
 impl AgentState {
@@ -96,6 +98,7 @@ impl StatusAgent {
             overrides: Vec::new(),
             override_updates_fail: false,
             override_updates: 0,
+            branch_rules: None,
         })))
     }
 
@@ -110,6 +113,7 @@ impl StatusAgent {
             .route("/v1/traffic", get(traffic))
             .route("/v1/trusted-keys", put(replace_keys))
             .route("/v1/quota-overrides", put(replace_overrides))
+            .route("/v1/branch-rules", put(replace_branch_rules))
             .with_state(self.clone())
     }
 }
@@ -155,6 +159,7 @@ fn status_of(agent: &AgentState) -> AgentStatus {
         components_digest: agent.trusted.digest(),
         components_version: agent.components_version,
         quotas_digest: overrides_digest(&agent.overrides),
+        branch_rules_version: agent.branch_rules.as_ref().map_or(0, |copy| copy.version),
         public_key: agent.public_key,
         locks_removed: 0,
         bytes_per_second: 0,
@@ -218,6 +223,14 @@ async fn replace_keys(
     agent.trusted = list.trusted;
     agent.components_version = list.version;
     StatusCode::NO_CONTENT.into_response()
+}
+
+async fn replace_branch_rules(
+    State(agent): State<StatusAgent>,
+    Json(copy): Json<BranchRulesCopy>,
+) -> StatusCode {
+    agent.state().branch_rules = Some(copy);
+    StatusCode::NO_CONTENT
 }
 
 async fn replace_overrides(

@@ -10,7 +10,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 
 use crate::engine::transaction::Tx;
 use crate::engine::values::{Ids, Strings};
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result, SqlContext, branch_rules};
 
 mod roll_forward;
 
@@ -102,6 +102,11 @@ pub async fn restore(
     insert_repositories(&mut tx, &repositories).await?;
     insert_replicas(&mut tx, &replicas).await?;
     clear_untracked_flags(&mut tx, &replicas).await?;
+    // Disks record no labels, and that must not take a repository out of a branch rule.
+    if let (Some(first), Some(last)) = (outcome.created.iter().min(), outcome.created.iter().max())
+    {
+        branch_rules::assume_labels(&mut tx, *first..=*last).await?;
+    }
     if !dry_run {
         tx.commit().await?;
     }

@@ -24,12 +24,14 @@ use import::ensure_name_unused;
 pub use import::plan_import;
 pub use import::{Import, abandon_import, begin_import, find_import, finish_import, replan_import};
 pub use state::{RepositoryState, state};
+pub use summary::{RepositorySummary, summaries, summary};
 pub use trued_model::fleet::MAX_REPLICATION_FACTOR;
 
 pub(crate) use state::StateRead;
 
 mod import;
 mod state;
+mod summary;
 
 /// Maximum number of IDs per query.
 const MAX_IDS: usize = 10_000;

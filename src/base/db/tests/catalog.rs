@@ -46,6 +46,7 @@ fn status(root: &str) -> AgentStatus {
         components_digest: "d".to_owned(),
         components_version: 0,
         quotas_digest: String::new(),
+        branch_rules_version: 0,
         public_key: component("fs1", 1).public_key,
         locks_removed: 0,
         bytes_per_second: 0,

@@ -9,7 +9,8 @@ use crate::credentials::{self, TokenKind};
 use crate::history::{self, HistoryTable};
 use crate::{DatabaseError, git_tokens, join_tokens, ssh_keys, tokens};
 
-const NO_ACCESS: Permissions = Permissions { read: Vec::new(), write: Vec::new() };
+const NO_ACCESS: Permissions =
+    Permissions { read: Vec::new(), write: Vec::new(), admin: Vec::new() };
 
 /// Runs `insert`, which selects from `numbered (name, hash)`, with `count` distinct rows.
 #[allow(clippy::disallowed_types, reason = "the statement differs only by table")]

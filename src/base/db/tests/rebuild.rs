@@ -1,13 +1,15 @@
 //! Tests of rebuilding database rows from the replicas on disk.
 
 use trued_model::ByteSize;
+use trued_model::branch_rules::BranchRule;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::labels::LabelChange;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
 use crate::inventory::{InventoryDiff, record};
 use crate::rebuild::{RestoredReplica, RestoredRepository, RollForward, restore, roll_forward};
-use crate::{removal_markers, repositories};
+use crate::{branch_rules, removal_markers, repositories};
 
 fn restored(id: i64, name: &str, on: &[FileserverId]) -> RestoredRepository {
     let replicas = on.iter().enumerate().map(|(index, &fileserver_id)| RestoredReplica {
@@ -33,6 +35,28 @@ fn restored(id: i64, name: &str, on: &[FileserverId]) -> RestoredRepository {
 }
 
 on_each_engine! {
+    async fn label_rules_cover_restored_repositories(db) {
+        let on = fileservers(db, 2).await;
+        let rule = BranchRule {
+            name: "prod".to_owned(),
+            labels: LabelChange::parse(&["tier=prod"]).unwrap().set,
+            refs: vec!["refs/**".to_owned()],
+            ..BranchRule::default()
+        };
+        branch_rules::set(db, &rule).await.unwrap();
+        let before = branch_rules::current(db).await.unwrap();
+        restore(db, &[restored(800, "a", &on)], true).await.unwrap();
+        assert_eq!(branch_rules::current(db).await.unwrap(), before);
+
+        restore(db, &[restored(900, "b", &on)], false).await.unwrap();
+        restore(db, &[restored(905, "c", &on)], false).await.unwrap();
+        let after = branch_rules::current(db).await.unwrap();
+        assert_eq!(after.rules[0].unlabelled, Some(RepositoryId(900)..=RepositoryId(905)));
+        assert!(after.version > before.version);
+        branch_rules::set(db, &rule).await.unwrap();
+        assert_eq!(branch_rules::current(db).await.unwrap().rules, [rule]);
+    }
+
     async fn removed_repository_is_restored_as_removed(db) {
         let on = fileservers(db, 2).await;
         let all = [

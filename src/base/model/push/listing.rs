@@ -125,7 +125,7 @@ fn parse_target(text: &[u8], format: ObjectFormat) -> Option<RefTarget> {
 }
 
 /// Returns whether `text` is a non-null object ID of this format, in lowercase hexadecimal.
-pub(super) fn is_object_id(text: &str, format: ObjectFormat) -> bool {
+pub fn is_object_id(text: &str, format: ObjectFormat) -> bool {
     text.len() == format.hex_len()
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         && text.bytes().any(|byte| byte != b'0')

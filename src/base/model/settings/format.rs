@@ -176,8 +176,8 @@ pub fn schedule() -> Format<Option<cron::Schedule>> {
 }
 
 /// Full ref names or prefixes. An element that can match no ref is rejected, because it would
-/// protect or hide nothing.
-pub fn ref_patterns() -> Format<Vec<String>> {
+/// hide nothing.
+fn ref_patterns() -> Format<Vec<String>> {
     let parse = |text: &str| {
         if text.is_empty() || text.contains(char::is_whitespace) {
             return Err(format!("{text:?} is not one ref pattern; write one element for each"));

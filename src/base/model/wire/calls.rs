@@ -14,12 +14,13 @@ use super::read::{FailureReport, InspectRequest, InspectResponse, RefState};
 use super::route::Method::{Delete, Get, Post, Put};
 use super::route::{Call, Empty, Progress, Raw, Route};
 use super::{
-    AgentStatus, ChecksumRequest, ChecksumResponse, CopyResponse, ImportRequest, ImportResponse,
-    InventoryPage, Manifest, PackResponse, PruneRequest, PruneResponse, PurgeRequest,
-    PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse, RepackResponse,
-    ReplicaIdentity, ReplicateRequest, ResyncRequest, SalvageRequest, SignedKeyList,
-    TrustedComponents, VerifyResponse, scope,
+    AgentStatus, BranchRulesCopy, ChecksumRequest, ChecksumResponse, CopyResponse, ImportRequest,
+    ImportResponse, InventoryPage, Manifest, PackResponse, PruneRequest, PruneResponse,
+    PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse,
+    RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, SalvageRequest,
+    SignedKeyList, TrustedComponents, VerifyResponse, scope,
 };
+use crate::branch_rules::MAX_RULES_BYTES;
 use crate::contents::{ContentsPage, EpochsResponse, RemovalMarker};
 use crate::grant::{Action, Endpoint};
 use crate::id::RepositoryId;
@@ -93,6 +94,30 @@ impl Call for PutQuotaOverrides {
     const ROUTE: Route = Route::new(Put, "/v1/quota-overrides", Action::Configure);
     type Scope = scope::Fileserver;
     type Request = Vec<QuotaOverride>;
+    type Response = Empty;
+}
+
+/// Reads the agent's copy of the branch rules from disk. A damaged copy is an error.
+#[derive(Debug)]
+pub struct GetBranchRules;
+
+impl Call for GetBranchRules {
+    const ROUTE: Route = Route::new(Get, "/v1/branch-rules", Action::Observe);
+    type Scope = scope::Fileserver;
+    type Request = Empty;
+    type Response = Option<BranchRulesCopy>;
+}
+
+/// Durably replaces the agent's copy of the branch rules, unless that is at least as new.
+#[derive(Debug)]
+pub struct PutBranchRules;
+
+impl Call for PutBranchRules {
+    // Escaping the rules as a string can double their size.
+    const ROUTE: Route = Route::new(Put, "/v1/branch-rules", Action::Configure)
+        .max_request_bytes(4 * MAX_RULES_BYTES);
+    type Scope = scope::Fileserver;
+    type Request = BranchRulesCopy;
     type Response = Empty;
 }
 
@@ -578,6 +603,17 @@ pub struct UploadArchive;
 impl Call for UploadArchive {
     const ROUTE: Route =
         Route::new(Post, "/v1/repositories/{id}/git/git-upload-archive", Action::Read);
+    type Scope = RepositoryId;
+    type Request = Raw;
+    type Response = Raw;
+}
+
+/// Answers a [`ContentQuery`](super::content::ContentQuery).
+#[derive(Debug)]
+pub struct QueryContent;
+
+impl Call for QueryContent {
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/content", Action::Read);
     type Scope = RepositoryId;
     type Request = Raw;
     type Response = Raw;

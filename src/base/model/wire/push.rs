@@ -121,9 +121,29 @@ pub struct IngestRequest {
     /// Limits on the cost of the pack.
     #[serde(default)]
     pub limits: IngestLimits,
+    /// The updates whose [`Ancestry`] the router needs to know.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub moves: Vec<RefMove>,
     /// The whole pack, if it is small. Otherwise a separate call uploads it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pack: Option<InlinePack>,
+}
+
+/// The hexadecimal object IDs of a ref before and after an update.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RefMove {
+    pub old: String,
+    pub new: String,
+}
+
+/// Whether the old value of a [`RefMove`] is an ancestor of the new one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Ancestry {
+    FastForward,
+    Forced,
+    /// An object is missing, or the check failed or took too long.
+    Unknown,
 }
 
 /// A pack inside an [`IngestRequest`], in base64. It is empty if the push has no pack.
@@ -195,6 +215,9 @@ pub struct IngestResult {
     /// passed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rejected: Vec<RejectedCommand>,
+    /// The answer for each of [`IngestRequest::moves`], in order. A missing answer is unknown.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ancestry: Vec<Ancestry>,
 }
 
 /// A command that this replica cannot apply.

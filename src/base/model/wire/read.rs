@@ -42,7 +42,7 @@ pub struct RefState {
     pub checksum: Checksum,
 }
 
-/// The git command that serves a read.
+/// The protocol of a read.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ReadService {
     /// Clones, fetches and ref listings.
@@ -50,6 +50,8 @@ pub enum ReadService {
     UploadPack,
     /// `git archive --remote`.
     UploadArchive,
+    /// A [`ContentQuery`](super::content::ContentQuery).
+    Content,
 }
 
 impl ReadService {
@@ -58,6 +60,7 @@ impl ReadService {
         match self {
             Self::UploadPack => "git-upload-pack",
             Self::UploadArchive => "git-upload-archive",
+            Self::Content => "content",
         }
     }
 
@@ -66,6 +69,7 @@ impl ReadService {
         match self {
             Self::UploadPack => "application/x-git-upload-pack-request",
             Self::UploadArchive => "application/x-git-upload-archive-request",
+            Self::Content => "application/json",
         }
     }
 
@@ -74,6 +78,7 @@ impl ReadService {
         match self {
             Self::UploadPack => "application/x-git-upload-pack-result",
             Self::UploadArchive => "application/x-git-upload-archive-result",
+            Self::Content => "application/octet-stream",
         }
     }
 }
@@ -158,6 +163,9 @@ pub enum FailureKind {
     /// replicas can disagree: they keep different unreachable objects, and a push does not reach
     /// all of them at the same instant.
     Rejected,
+    /// The replica lacks an object that a content query names by its ID. Another replica may have
+    /// it. Clients ask for such objects routinely, so this is no evidence against the replica.
+    UnknownObject,
     /// The replica's refs are unreadable, or differ from those in [`REFS_HEADER`].
     WrongRefs,
     /// Git was killed, timed out or ran out of resources.

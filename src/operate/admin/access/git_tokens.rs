@@ -29,12 +29,13 @@ pub async fn list(admin: &Admin, query: PageQuery) -> Result<GitTokenList, Admin
 }
 
 fn token_details(row: GitTokenRow) -> GitTokenDetails {
-    let Permissions { read, write } = row.permissions.0;
+    let Permissions { read, write, admin } = row.permissions.0;
     GitTokenDetails {
         name: row.name,
         user: row.user_name,
         read,
         write,
+        admin,
         created_at: row.created_at,
         created_by: row.created_by,
         expires_at: row.expires_at,
@@ -49,10 +50,10 @@ pub async fn create(
     operator: Operator,
     request: CreateGitTokenRequest,
 ) -> Result<CreateGitTokenResponse, AdminError> {
-    let CreateGitTokenRequest { name, user, read, write, ttl_ms, reason, dry_run } = request;
+    let CreateGitTokenRequest { name, user, read, write, ttl_ms, reason, dry_run, .. } = request;
     let user = user.unwrap_or_else(|| name.clone());
     check_name("a Git token", &name)?;
-    let permissions = Permissions { read, write };
+    let permissions = Permissions { read, write, admin: request.admin };
     let ttl = check_credential(&user, &permissions, ttl_ms)?;
     check_new(&admin.db, TokenKind::Git, &name).await?;
 

@@ -23,7 +23,7 @@ pub async fn list(admin: &Admin, query: PageQuery) -> Result<SshKeyList, AdminEr
 }
 
 fn key_details(row: SshKeyRow) -> SshKeyDetails {
-    let Permissions { read, write } = row.permissions.0;
+    let Permissions { read, write, .. } = row.permissions.0;
     SshKeyDetails {
         fingerprint: row.fingerprint,
         algorithm: row.algorithm,
@@ -46,7 +46,7 @@ pub async fn add(
     let AddSshKeyRequest { user, public_key, read, write, ttl_ms, reason, dry_run } = request;
     let key =
         ssh_key::parse(&public_key).map_err(|error| AdminError::bad_request(error.to_string()))?;
-    let permissions = Permissions { read, write };
+    let permissions = Permissions { read, write, admin: Vec::new() };
     let ttl = check_credential(&user, &permissions, ttl_ms)?;
     let fingerprint = &key.fingerprint;
     if let Some(existing) = ssh_keys::authenticate(&admin.db, fingerprint).await? {

@@ -6,7 +6,7 @@
 use crate::change::{Change, changed};
 use crate::error::AdminError;
 use crate::state::Admin;
-use crate::validate::{check_minimum_factor, check_replication_factor, check_repository_name};
+use crate::validate::{check_minimum_factor, check_new_repository_name, check_replication_factor};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -51,7 +51,7 @@ pub async fn plan(
     operator: Operator,
     request: PlanImportRequest,
 ) -> Result<ImportPlan, AdminError> {
-    check_repository_name(&request.name)?;
+    check_new_repository_name(&request.name)?;
     let PlanImportRequest {
         name,
         object_format,

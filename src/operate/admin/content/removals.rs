@@ -5,7 +5,7 @@ use crate::content::strict_rules::move_notice;
 use crate::error::{AdminError, check_role};
 use crate::lookup::{find_repository, removed_repository};
 use crate::state::Admin;
-use crate::validate::{check_repository_name, reason};
+use crate::validate::{check_new_repository_name, check_repository_name, reason};
 use serde_json::json;
 use trued_api_types::{
     ChangeResponse, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest,
@@ -74,7 +74,11 @@ pub async fn undelete(
     }
     let repository = find_removed(admin, &name).await?;
     let new_name = request.name.as_deref().unwrap_or(&repository.name);
-    check_repository_name(new_name)?;
+    if new_name == repository.name {
+        check_repository_name(new_name)?;
+    } else {
+        check_new_repository_name(new_name)?;
+    }
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let taken = repositories::by_name(&admin.db, new_name).await?.is_some();
@@ -137,7 +141,7 @@ pub async fn rename(
     name: String,
     request: RenameRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    check_repository_name(&request.name)?;
+    check_new_repository_name(&request.name)?;
     let repository = find_repository(admin, &name).await?;
     if repository.name == request.name {
         let message = format!("repository {} already has that name", repository.id);

@@ -1,5 +1,6 @@
 //! Rolls a restored or empty database forward to the state of the replicas on disk.
 
+use super::branch_rules::{self, RestoredBranchRules};
 use super::rebuilder::{ACTOR, Rebuilder};
 use super::roll_forward::Unscanned;
 use super::{DiskCursor, InventoryContext, ScanTarget, next_repository};
@@ -71,6 +72,7 @@ pub struct RebuildReport {
     pub undeleted: u64,
     /// Highest repository ID that a scanned fileserver has ever stored.
     pub highest: i64,
+    pub branch_rules: RestoredBranchRules,
     /// Number of conflicts that need an operator.
     pub unresolved: u64,
     /// Inconsistencies that were found.
@@ -101,6 +103,7 @@ pub async fn run(
     ensure_same_fleet(context, checksum_key).await?;
     let targets = resolve_targets(context, options).await?;
     let (targets, unscanned) = probe(context, targets, options.gone).await?;
+    let found_rules = branch_rules::find_newest(context, &targets).await?;
 
     let cursor = |target| DiskCursor { through: options.after, ..DiskCursor::new(target) };
     let mut disks: Vec<DiskCursor> = targets.into_iter().map(cursor).collect();
@@ -115,6 +118,9 @@ pub async fn run(
         }
         rebuild::reserve_ids_through(&context.db, highest).await?;
     }
+    // Before any repository, which would otherwise accept pushes without its rules.
+    let adopted =
+        Box::pin(branch_rules::adopt(&context.db, found_rules, highest, options.dry_run)).await?;
 
     let report = RebuildReport {
         dry_run: options.dry_run,
@@ -140,7 +146,9 @@ pub async fn run(
     }
     // The last batch extends to the highest ID, to also list trailing rows that are on no disk.
     rebuilder.apply(&batch, highest).await?;
-    let report = rebuilder.finish().await?;
+    let mut report = rebuilder.finish().await?;
+    let has_restored = report.repositories > 0;
+    report.branch_rules = branch_rules::summarize(&context.db, adopted, has_restored).await?;
 
     if !options.dry_run {
         let detail = json!({

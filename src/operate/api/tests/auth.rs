@@ -2,6 +2,7 @@
 //! sessions.
 
 mod audited;
+mod single_sign_on;
 
 use super::*;
 use axum::response::Response;
@@ -163,6 +164,7 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
         "/git-tokens",
         "/join-tokens",
         "/ssh-keys",
+        "/branch-rules",
         "/components",
     ] {
         let least =

@@ -5,11 +5,13 @@ use std::sync::Arc;
 use trued_admin::Simulator;
 use trued_admin::storage::{RefOutcome, Storage};
 use trued_goals::{Goal, SqlEngine};
+use trued_model::Timestamp;
 use trued_model::fleet::Fileserver;
 use trued_model::id::RepositoryId;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
-use trued_model::wire::push::RefCommand;
+use trued_model::wire::content::{Answer, Commit, ContentQuery, Identity, Paged, RefEntry};
+use trued_model::wire::push::{RefCommand, RefName};
 use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_runtime::body::ByteStream;
 
@@ -36,6 +38,41 @@ impl Simulator for IdleSimulator {
     }
 }
 
+/// Answers for a repository whose text is markup, and whose default branch sorts last.
+fn sample_answer(query: &ContentQuery) -> Answer {
+    let id = "c".repeat(40);
+    let entry = |name: &str, target: Option<&str>| RefEntry {
+        name: RefName(name.into()),
+        target: target.map(|target| RefName(target.into())),
+        id: id.clone(),
+        peeled: None,
+    };
+    match query {
+        ContentQuery::Ref(_) => Answer::Ref(entry("HEAD", Some("refs/heads/trunk"))),
+        ContentQuery::Refs { .. } => {
+            let items = vec![entry("refs/heads/<i>topic", None), entry("refs/heads/trunk", None)];
+            Answer::Refs(Paged { items, has_more: false })
+        }
+        _ => {
+            let author = Identity {
+                name: "<i>Ann".to_owned(),
+                email: "ann@example.com".to_owned(),
+                time: Timestamp::from_secs(1),
+                offset_minutes: 0,
+            };
+            let commit = Commit {
+                id: id.clone(),
+                tree: id.clone(),
+                parents: Vec::new(),
+                committer: author.clone(),
+                author,
+                message: "<i>Fix it\n\nDetails".to_owned(),
+            };
+            Answer::History(Paged { items: vec![commit], has_more: false })
+        }
+    }
+}
+
 /// Accepts every change and stores nothing. Every repository has refs.
 pub(super) struct AcceptingStorage;
 
@@ -46,6 +83,11 @@ impl Storage for AcceptingStorage {
 
     fn is_empty(&self, _: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>> {
         Box::pin(async { Ok(false) })
+    }
+
+    /// Only the replicas of the repository `sample` answer.
+    fn query<'a>(&'a self, name: &'a str, query: ContentQuery) -> BoxFuture<'a, Option<Answer>> {
+        Box::pin(async move { (name == "sample").then(|| sample_answer(&query)) })
     }
 
     fn find_forced(
@@ -92,6 +134,14 @@ impl Storage for AcceptingStorage {
 
     fn undo(&self, _: RepositoryId, _: UndoOrder) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
         Box::pin(async { Ok(UndoPlan::default()) })
+    }
+
+    fn deliver_branch_rules(&self) -> BoxFuture<'_, trued_db::Result<usize>> {
+        Box::pin(async { Ok(1) })
+    }
+
+    fn newest_branch_rules_version(&self) -> BoxFuture<'_, trued_db::Result<i64>> {
+        Box::pin(async { Ok(0) })
     }
 
     fn deliver_removal_markers(&self, _: RepositoryId) -> BoxFuture<'_, ()> {

@@ -151,3 +151,25 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
         fixture.scratch.close().await;
     }
 }
+
+#[tokio::test]
+async fn repository_page_shows_branches_and_commits_if_a_replica_answers() {
+    for fixture in fixtures().await {
+        fixture.add_fileservers(3).await;
+        import_repository(&fixture, "sample").await;
+        import_repository(&fixture, "silent").await;
+
+        let page = get(&fixture, "/repositories/sample").await;
+        assert!(!page.contains("<i>topic") && !page.contains("<i>Ann"), "{page}");
+        let branches = section(&page, "branches");
+        assert_eq!(branches.matches("trunk").count(), 1, "{branches}");
+        assert!(branches.find("trunk") < branches.find("topic"), "{branches}");
+        let commits = section(&page, "commits");
+        assert!(commits.contains("Fix it") && !commits.contains("<i>"), "{commits}");
+        assert!(!commits.contains("Details"), "{commits}");
+
+        let page = get(&fixture, "/repositories/silent").await;
+        assert!(section(&page, "branches").contains("No replica listed"), "{page}");
+        fixture.scratch.close().await;
+    }
+}

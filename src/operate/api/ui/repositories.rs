@@ -1,5 +1,5 @@
-//! The repository list, and the repository page with replicas, open findings, mirror state,
-//! backups and the push log.
+//! The repository list, and the repository page with replicas, open findings, branches, commits,
+//! mirror state, backups and the push log.
 
 use super::attempts::SubjectNames;
 use super::fileserver::{open_findings, unknown_goals};
@@ -11,6 +11,7 @@ use askama::Template;
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use serde::Deserialize;
+use trued_admin::content::overview::{self, ContentOverview};
 use trued_admin::content::{push_log, repositories};
 use trued_admin::reconciliation::why;
 use trued_admin::{Admin, lookup};
@@ -105,6 +106,8 @@ struct RepositoryPage {
     unknown: String,
     names: SubjectNames,
     pushes: PushList,
+    /// `None` for a removed repository.
+    content: Option<ContentOverview>,
     repository: RepositoryDetails,
     report: SubjectReport,
 }
@@ -131,6 +134,11 @@ pub async fn show(
     };
     let pushes = push_log::page(&admin, Some(id), query).await?;
 
+    let content = match repository.removed_at {
+        None => Some(overview::read(&admin, &repository.name).await),
+        Some(_) => None,
+    };
+
     let healthy = repository.replicas.iter().filter(|replica| replica.is_healthy()).count();
     page(&RepositoryPage {
         layout: PageLayout::new("/repositories", &user),
@@ -139,6 +147,7 @@ pub async fn show(
         unknown: unknown_goals(&report),
         names: SubjectNames::load(&admin, &report.attempts).await?,
         pushes,
+        content,
         repository,
         report,
     })

@@ -64,7 +64,7 @@ pub struct AddDebugRuleArgs {
     /// Match only requests to this fileserver. A failed read continues on another replica.
     #[arg(long, value_name = "NAME")]
     pub fileserver: Option<String>,
-    /// Match only reads of this kind: list, fetch or archive.
+    /// Match only reads of this kind: list, fetch, archive or content.
     #[arg(long, value_name = "KIND")]
     pub kind: Option<ReadKind>,
     /// Time until the rule expires, such as 10m. At most 1h.

@@ -36,11 +36,15 @@ pub enum GitTokenSubcommand {
         #[arg(long, value_name = "USER")]
         user: Option<String>,
         /// Repositories that the token may read.
-        #[arg(long, value_name = "PATTERN", num_args = 1.., required_unless_present = "write")]
+        #[arg(long, value_name = "PATTERN", num_args = 1..)]
+        #[arg(required_unless_present_any = ["write", "admin"])]
         read: Vec<String>,
         /// Repositories that the token may read and push to.
         #[arg(long, value_name = "PATTERN", num_args = 1..)]
         write: Vec<String>,
+        /// Repositories that the token may also create and delete through the content API.
+        #[arg(long, value_name = "PATTERN", num_args = 1..)]
+        admin: Vec<String>,
         /// Lifetime of the token. By default it is valid until revoked.
         #[arg(long = "for", value_name = "DURATION", value_parser = value::duration)]
         length: Option<Duration>,
@@ -62,12 +66,13 @@ pub enum GitTokenSubcommand {
 
 pub async fn run(global: &GlobalArgs, args: GitTokenCommand) -> anyhow::Result<Exit> {
     match args.subcommand {
-        GitTokenSubcommand::Create { name, user, read, write, length, change } => {
+        GitTokenSubcommand::Create { name, user, read, write, admin, length, change } => {
             let request = CreateGitTokenRequest {
                 name,
                 user,
                 read,
                 write,
+                admin,
                 ttl_ms: length.map(Millis::from),
                 reason: change.reason,
                 dry_run: change.dry_run,
@@ -101,7 +106,7 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
     let all: GitTokenList = client.list_all(ListGitTokens).await?;
 
     output::print_value(global.output, &all, || {
-        let columns = ["NAME", "USER", "READ", "WRITE", "VALID", "LAST USED"];
+        let columns = ["NAME", "USER", "READ", "WRITE", "ADMIN", "VALID", "LAST USED"];
         output::table(&columns, all.tokens.iter().map(|row| table_row(row, all.now)))
     })?;
     Ok(Exit::Done)
@@ -113,6 +118,7 @@ fn table_row(row: &GitTokenDetails, now: Timestamp) -> Vec<String> {
         row.user.clone(),
         row.read.join(" "),
         row.write.join(" "),
+        row.admin.join(" "),
         format_validity(row.revoked_at, row.expires_at, now),
         format_optional_timestamp(row.used_at, now),
     ]

@@ -236,6 +236,17 @@ fn render_rebuild(report: &RebuildReport) -> String {
         ),
         format!("UNRESOLVED   {}", report.unresolved),
     ];
+    let rules = &report.branch_rules;
+    if rules.adopted {
+        lines.push(format!("BRANCH RULES {} {verb}", rules.count));
+    }
+    if !rules.ignoring_labels.is_empty() {
+        lines.push(format!(
+            "LABELS LOST  these branch rules apply whatever the labels: {}; restore the labels, \
+             then repeat `trued branch-rule set`",
+            rules.ignoring_labels.join(", ")
+        ));
+    }
     if !report.unscanned.is_empty() {
         lines.push(format!(
             "NOT SCANNED  {}: start the agent, or pass --fileserver NAME=RACK@URL or --gone NAME",

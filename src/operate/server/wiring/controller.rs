@@ -18,6 +18,7 @@ use trued_runtime::shutdown::Shutdown;
 use super::ProcessContext;
 use crate::ServerError;
 use crate::admin_storage::AgentStorage;
+use crate::dependencies::token_issuers;
 use crate::listeners::ApiListener;
 use crate::simulator::ControllerSimulator;
 
@@ -107,6 +108,7 @@ impl ProcessContext {
                 trusts_loopback: http.loopback == LoopbackAccess::Admin,
                 secure: http.certificate.is_some(),
             },
+            issuers: Arc::new(token_issuers(&self.config)?),
             shutdown_requested: shutdown.draining(),
         })
     }

@@ -33,7 +33,7 @@ use trued_runtime::tls::ServerCertificate;
 
 use super::ProcessContext;
 use crate::ServerError;
-use crate::dependencies::redis_transport;
+use crate::dependencies::{redis_transport, token_issuers};
 use crate::listeners::load_certificate;
 
 /// The sockets that a router serves.
@@ -153,6 +153,7 @@ impl RouterInputs<'_> {
             reconcile_trigger: self.trigger.clone(),
             health_tracker: OnceLock::new(),
             queues: PushQueues::default(),
+            branch_rules: trued_replication::push::BranchRuleCache::default(),
             memory: MemoryBudget::process(),
             metrics: self.registry.register(),
             rng: Arc::clone(rng),
@@ -200,7 +201,8 @@ pub(crate) fn authorizer(config: &Config) -> anyhow::Result<Authorizer> {
             Some(forge.map_err(invalid)?)
         }
     };
-    Ok(Authorizer::new(router.anonymous_access(), forge).with_ssh_trust(trust))
+    let authorizer = Authorizer::new(router.anonymous_access(), forge);
+    Ok(authorizer.with_ssh_trust(trust).with_issuers(token_issuers(config)?))
 }
 
 /// Prepares Git LFS, if there is a store. The first router creates the key for tokens.

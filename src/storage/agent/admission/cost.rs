@@ -65,7 +65,7 @@ fn guess(operation: Operation, size: ByteSize) -> ResourceUsage {
     let nanos_per_byte = match operation {
         Operation::Clone => 5,
         Operation::Shallow | Operation::Filtered | Operation::Archive => 50,
-        Operation::List | Operation::Fetch | Operation::Push => return BASE,
+        Operation::List | Operation::Fetch | Operation::Content | Operation::Push => return BASE,
     };
     let cpu = BASE.cpu + Duration::from_nanos(size.as_u64().saturating_mul(nanos_per_byte));
     ResourceUsage {

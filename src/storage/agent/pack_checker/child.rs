@@ -13,7 +13,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use trued_model::ByteSize;
 use trued_pack::{Declined, NewPack, ObjectStore};
 
-use super::message::{self, Answer, Request, Response, Task};
+use super::message::{self, Answer, PackSummary, Request, Response, Task};
 
 /// The first argument of a child. The second is its memory limit in bytes.
 const SUBCOMMAND: &str = "pack-checker";
@@ -65,8 +65,8 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
             result => result?,
         };
-        let (answer, new) = perform(&request, &body)
-            .unwrap_or_else(|reason| (Answer::Declined(reason.to_string()), None));
+        let (answer, parts) = perform(&request, &body)
+            .unwrap_or_else(|reason| (Answer::Declined(reason.to_string()), Vec::new()));
 
         let [nanos, ..] = read_numbers(schedstat.as_ref());
         let cpu = Duration::from_nanos(nanos.saturating_sub(reported_nanos));
@@ -74,30 +74,52 @@ pub(super) fn serve(mut socket: &UnixStream) -> io::Result<()> {
         let [_, resident, shared] = read_numbers(statm.as_ref());
         let memory = resident.saturating_sub(shared) * rustix::param::page_size() as u64;
 
-        let files: Vec<&[u8]> =
-            new.iter().flat_map(|new| [new.pack.as_slice(), new.index.as_slice()]).collect();
+        let files: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
         socket.write_all(&message::encode(&Response { answer, cpu, memory }, &files)?)?;
     }
 }
 
-fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Option<NewPack>), Declined> {
+/// Returns the answer and the parts of its body.
+fn perform(request: &Request, body: &[u8]) -> Result<(Answer, Vec<Vec<u8>>), Declined> {
     let Request { objects, hash, task } = request;
-    let new = match task {
-        Task::Accept(push) => {
-            trued_pack::accept(&mut ObjectStore::open(objects, *hash)?, push, body)?
+    match task {
+        Task::Accept { push, pairs } => {
+            let mut store = ObjectStore::open(objects, *hash)?;
+            let new = trued_pack::accept(&mut store, push, body)?;
+            if let Some(new) = new.as_ref().filter(|_| !pairs.is_empty()) {
+                store.add_new_pack(new)?;
+            }
+            let ancestors = trued_pack::are_ancestors(&store, pairs);
+            Ok((
+                Answer::Accepted { pack: new.as_ref().map(PackSummary::of), ancestors },
+                parts(new),
+            ))
         }
-        Task::Merge(packs) => Some(trued_pack::merge(objects, *hash, packs)?),
+        Task::Merge(packs) => {
+            let new = trued_pack::merge(objects, *hash, packs)?;
+            Ok((Answer::Merged(PackSummary::of(&new)), parts(Some(new))))
+        }
         Task::Peel(ids) => {
             let peeled = trued_pack::peel(&mut ObjectStore::open(objects, *hash)?, ids)?;
-            return Ok((Answer::Peeled(peeled), None));
+            Ok((Answer::Peeled(peeled), Vec::new()))
         }
-    };
-    let answer = new.as_ref().map_or(Answer::NoObjects, |new| Answer::Pack {
-        name: new.name.clone(),
-        pack_bytes: new.pack.len(),
-        objects: new.objects,
-    });
-    Ok((answer, new))
+        Task::ReadFile { commit, path, max_size } => {
+            let store = ObjectStore::open(objects, *hash)?;
+            let file = trued_pack::read_file(&store, commit, path, *max_size)?;
+            Ok((Answer::File { mode: file.mode, id: file.id }, vec![file.content]))
+        }
+        Task::Ancestry { staged, pairs } => {
+            let mut store = ObjectStore::open(objects, *hash)?;
+            if let Some(staged) = staged {
+                store.add_packs(staged)?;
+            }
+            Ok((Answer::Ancestors(trued_pack::are_ancestors(&store, pairs)), Vec::new()))
+        }
+    }
+}
+
+fn parts(new: Option<NewPack>) -> Vec<Vec<u8>> {
+    new.map_or_else(Vec::new, |new| vec![new.pack, new.index])
 }
 
 /// Returns the first numbers of a file in `/proc`, or zeros if the kernel does not provide it.

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use trued_pack::{HashKind, NewPack, Push};
+use trued_pack::{BlobMode, HashKind, NewPack, Push};
 
 const MAX_HEADER_BYTES: usize = 1 << 20;
 /// Exceeds the largest pack that [`trued_pack`] writes, with its index.
@@ -27,18 +27,34 @@ pub(super) struct Request {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Task {
     /// The body is the pushed pack.
-    Accept(Push),
+    Accept {
+        push: Push,
+        /// As in [`Task::Ancestry`]. They do not affect whether the push is accepted.
+        pairs: Vec<(String, String)>,
+    },
     /// The stems of the packs, oldest first.
     Merge(Vec<String>),
     Peel(Vec<String>),
+    ReadFile {
+        commit: String,
+        path: Vec<u8>,
+        max_size: usize,
+    },
+    Ancestry {
+        /// The object directory of a staged push.
+        staged: Option<PathBuf>,
+        pairs: Vec<(String, String)>,
+    },
 }
 
 impl Task {
     pub(super) const fn name(&self) -> &'static str {
         match self {
-            Self::Accept(_) => "push",
+            Self::Accept { .. } => "push",
             Self::Merge(_) => "merge",
             Self::Peel(_) => "peel",
+            Self::ReadFile { .. } => "file",
+            Self::Ancestry { .. } => "ancestry",
         }
     }
 }
@@ -55,21 +71,37 @@ pub(super) struct Response {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum Answer {
     Declined(String),
-    /// The push is accepted and needs no pack.
-    NoObjects,
-    /// The body is the pack, followed by its index.
-    Pack {
-        name: String,
-        pack_bytes: usize,
-        objects: u32,
+    Accepted {
+        /// `None` if the push needs no pack.
+        pack: Option<PackSummary>,
+        ancestors: Vec<Option<bool>>,
     },
+    Merged(PackSummary),
     Peeled(Vec<Option<String>>),
+    /// The body is the file's content.
+    File {
+        mode: BlobMode,
+        id: String,
+    },
+    Ancestors(Vec<Option<bool>>),
 }
 
-impl Answer {
-    /// Returns `None` unless this is a well-formed [`Answer::Pack`].
+/// Describes a body that is a pack, followed by its index.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct PackSummary {
+    pub(super) name: String,
+    pub(super) pack_bytes: usize,
+    pub(super) objects: u32,
+}
+
+impl PackSummary {
+    pub(super) fn of(new: &NewPack) -> Self {
+        Self { name: new.name.clone(), pack_bytes: new.pack.len(), objects: new.objects }
+    }
+
+    /// Returns `None` if this is malformed.
     pub(super) fn into_pack(self, mut body: Vec<u8>) -> Option<NewPack> {
-        let Self::Pack { name, pack_bytes, objects } = self else { return None };
+        let Self { name, pack_bytes, objects } = self;
         // The name becomes part of a path.
         let is_safe = name.strip_prefix("pack-")?.bytes().all(|byte| byte.is_ascii_hexdigit());
         if !is_safe || pack_bytes > body.len() {

@@ -77,11 +77,20 @@ fn request_does_not_wait_long_for_a_free_child() {
 }
 
 #[test]
+fn file_reads_leave_half_of_the_children_to_pushes() {
+    let checker = PackChecker::new(PackCheckerMode::Threads, None);
+    let permits: Vec<_> = std::iter::from_fn(|| checker.try_admit_read()).collect();
+    assert_eq!(permits.len(), checker.free.lock().len() / 2);
+    drop(permits);
+    assert!(checker.try_admit_read().is_some());
+}
+
+#[test]
 fn pack_must_have_a_plain_name_and_fit_the_body() {
     for (name, pack_bytes, is_valid) in
         [("pack-0a", 3, true), ("pack-0a", 5, false), ("pack-/../a", 3, false), ("0a", 3, false)]
     {
-        let answer = Answer::Pack { name: name.to_owned(), pack_bytes, objects: 1 };
-        assert_eq!(answer.into_pack(vec![0; 4]).is_some(), is_valid, "{name} {pack_bytes}");
+        let summary = message::PackSummary { name: name.to_owned(), pack_bytes, objects: 1 };
+        assert_eq!(summary.into_pack(vec![0; 4]).is_some(), is_valid, "{name} {pack_bytes}");
     }
 }

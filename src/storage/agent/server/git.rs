@@ -1,4 +1,4 @@
-//! Handlers for Git's smart HTTP protocol, and for reports of failed reads.
+//! Handlers for Git's smart HTTP protocol, for content queries and for reports of failed reads.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -75,6 +75,16 @@ pub(super) async fn upload_archive(
     let id = call.repository()?;
     let options = read_options(&call.verified.grant, &call.parts.headers, None);
     let options = ReadOptions { service: ReadService::UploadArchive, ..options };
+    serve_request(&agent, id, &call.parts.headers, call.body, options).await
+}
+
+pub(super) async fn query_content(
+    agent: Arc<AgentState>,
+    call: Authorized<calls::QueryContent>,
+) -> Result<Response, RpcError> {
+    let id = call.repository()?;
+    let options = read_options(&call.verified.grant, &call.parts.headers, None);
+    let options = ReadOptions { service: ReadService::Content, ..options };
     serve_request(&agent, id, &call.parts.headers, call.body, options).await
 }
 

@@ -1,5 +1,5 @@
-//! Handlers for status, inventory, disk contents and trusted keys, and for a replica's checksum,
-//! epochs, identity and removal marker.
+//! Handlers for status, inventory, disk contents, trusted keys and branch rules, and for a
+//! replica's checksum, epochs, identity and removal marker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
 use trued_model::id::RepositoryId;
 use trued_model::traffic::TrafficMinute;
 use trued_model::wire::{
-    AgentStatus, ChecksumResponse, InventoryPage, QuarantinePage, RpcError, RpcErrorCode,
-    TrustedComponents, calls,
+    AgentStatus, BranchRulesCopy, ChecksumResponse, InventoryPage, QuarantinePage, RpcError,
+    RpcErrorCode, TrustedComponents, calls,
 };
 
 use super::guards::{fence, lock_exclusive};
@@ -54,6 +54,35 @@ pub(super) async fn set_quota_overrides(
     tracing::info!(count = overrides.len(), "quota overrides updated");
     agent.admission.set_overrides(overrides);
     Ok(NoContent)
+}
+
+pub(super) async fn branch_rules(
+    agent: Arc<AgentState>,
+    _call: Authorized<calls::GetBranchRules>,
+) -> Result<Json<Option<BranchRulesCopy>>, RpcError> {
+    Ok(Json(access_branch_rules(move || agent.branch_rules.read()).await?))
+}
+
+pub(super) async fn set_branch_rules(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::PutBranchRules>,
+) -> Result<NoContent, RpcError> {
+    let copy: BranchRulesCopy = call.json().await?;
+    if !copy.is_intact() {
+        let reason = "the branch rules do not match their digest";
+        return Err(RpcError::new(RpcErrorCode::BadRequest, reason));
+    }
+    access_branch_rules(move || agent.branch_rules.keep_newest(&copy)).await?;
+    Ok(NoContent)
+}
+
+async fn access_branch_rules<T: Send + 'static>(
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> Result<T, RpcError> {
+    let result = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other).flatten();
+    result.map_err(|error| {
+        RpcError::new(RpcErrorCode::Failed, format!("cannot access branch-rules.json: {error}"))
+    })
 }
 
 pub(super) async fn inventory(

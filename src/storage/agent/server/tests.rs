@@ -5,6 +5,7 @@ mod contents;
 mod end_to_end;
 mod peers;
 mod pushes;
+mod queries;
 mod reads;
 mod roles;
 mod traffic;

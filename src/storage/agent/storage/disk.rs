@@ -93,7 +93,7 @@ pub(super) fn sync_tree(path: &Path) -> Result<(), RpcError> {
 }
 
 /// Returns the total size of a tree, or 0 if it does not exist.
-pub(super) fn usage(path: &Path) -> ByteSize {
+pub(crate) fn usage(path: &Path) -> ByteSize {
     let mut bytes = ByteSize::ZERO;
     // Ignore errors caused by concurrent deletion.
     let _ = walk(path, &mut |_, metadata| {

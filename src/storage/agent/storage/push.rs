@@ -6,6 +6,7 @@
 //! during a commit, [`recover_push`] leaves the replica in the old or the new state. Whether the
 //! push as a whole is committed is decided elsewhere.
 
+mod ancestry;
 mod commit;
 mod connectivity;
 mod fast_path;

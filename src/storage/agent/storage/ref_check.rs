@@ -193,6 +193,28 @@ pub(crate) fn check(
     Err(error)
 }
 
+/// Like [`check`], but reads no loose ref if the cache has the `expected` refs. They are then
+/// correct whatever is on disk, so this suits only a caller that does not let git read refs.
+pub(crate) fn check_cached(
+    store: &ReplicaStore,
+    source: &RefSource,
+    expected: RefState,
+) -> Result<Arc<RefView>, RpcError> {
+    let is_expected = |view: &Arc<RefView>| view.checksum() == expected.checksum;
+    let cached = store.refs.peek(source);
+    let was_cached = cached.is_some();
+    if let Some(view) = cached.filter(is_expected) {
+        return Ok(view);
+    }
+    let view = check(store, source, expected)?;
+    if was_cached && is_expected(&view) {
+        // The entry predates a repair, and would otherwise stay until the next push. A failure
+        // only makes the next call slow too.
+        let _ = store.refs.load(source, Reread::IfExpired);
+    }
+    Ok(view)
+}
+
 /// Returns the last version that the replica has committed, and its checksum.
 pub(crate) async fn committed_state(
     store: &ReplicaStore,

@@ -30,7 +30,7 @@ const NO_SYMLINK_PATHS: &[&str] =
     &["HEAD", "packed-refs", "config", "refs", "objects", "objects/pack", "objects/info"];
 
 /// Returns the standard `config` of a replica.
-pub(super) const fn config_text(format: ObjectFormat) -> &'static str {
+pub(crate) const fn config_text(format: ObjectFormat) -> &'static str {
     match format {
         ObjectFormat::Sha1 => {
             "[core]\n\trepositoryformatversion = 0\n\tfilemode = true\n\tbare = true\n"

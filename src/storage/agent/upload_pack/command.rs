@@ -15,9 +15,10 @@ pub(super) fn build_command(
     options: &ReadOptions,
     exchange: Exchange,
 ) -> GitCommand {
-    let arguments = match options.service {
-        ReadService::UploadPack => upload_pack_arguments(exchange, &options.filters),
-        ReadService::UploadArchive => vec!["upload-archive".into(), ".".into()],
+    let arguments = if options.service == ReadService::UploadArchive {
+        vec!["upload-archive".into(), ".".into()]
+    } else {
+        upload_pack_arguments(exchange, &options.filters)
     };
     let mut command = options.git(store).command(Some(path), arguments);
     for pattern in options.hidden_refs.patterns() {

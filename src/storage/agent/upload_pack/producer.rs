@@ -1,6 +1,8 @@
 //! Runs git for one read: feeds it the request, waits for admission, and writes its output to a
 //! spool, from which one or more responses are served. Most listings need no git; see [`direct`].
+//! [`content`] answers content queries.
 
+mod content;
 mod direct;
 
 use std::ffi::OsString;
@@ -22,8 +24,7 @@ use trued_model::humanize::error_chain;
 use trued_model::id::RepositoryId;
 use trued_model::traffic::{AdmissionMode, Operation};
 use trued_model::wire::push::LIMIT_EXCEEDED;
-use trued_model::wire::read::{FailureKind, Frame, GitFailure};
-use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_model::wire::read::{FailureKind, Frame, GitFailure, ReadService};
 
 use super::body::RequestBody;
 use super::command::build_command;
@@ -32,6 +33,7 @@ use super::output::OutputScanner;
 use super::request::RequestSummary;
 use super::{
     EXIT_TIMEOUT, Exchange, ROUTER_SEND_TIMEOUT, ReadCaller, ReadOptions, ReadPermit, ReadServer,
+    ref_check_failure,
 };
 use crate::admission::{Decision, Ticket};
 use crate::fetch_cache::SpoolWriter;
@@ -162,7 +164,10 @@ impl Producer {
             let is_routed_request =
                 self.options.caller == ReadCaller::Router && self.exchange == Exchange::Service;
             let explain = is_routed_request || failure.kind == FailureKind::Overloaded;
-            if explain && let Some(packet) = self.progress.output.error_packet(&failure.reason) {
+            if explain
+                && self.options.service != ReadService::Content
+                && let Some(packet) = self.progress.output.error_packet(&failure.reason)
+            {
                 tail.extend_from_slice(&packet);
             }
         }
@@ -254,17 +259,7 @@ impl Producer {
         let store = Arc::clone(&self.server.store);
         let source = self.source.clone();
         let checked = disk::blocking(move || ref_check::check(&store, &source, expected).map(drop));
-        checked.await.map_err(|error| self.ref_check_failure(&error))
-    }
-
-    /// The error can name hidden refs, so it is only logged.
-    fn ref_check_failure(&self, error: &RpcError) -> GitFailure {
-        if error.code == RpcErrorCode::Corrupt {
-            let reason = "the replica's refs are damaged".to_owned();
-            return GitFailure { kind: FailureKind::WrongRefs, reason };
-        }
-        tracing::warn!(repository.id = self.id.0, %error, "cannot check refs");
-        interrupted("cannot check the replica's refs; try again")
+        checked.await.map_err(|error| ref_check_failure(self.id, &error))
     }
 
     /// Returns how long the caller may accept no data.
@@ -299,6 +294,11 @@ impl Producer {
             Bytes::copy_from_slice(block)
         };
         block.clear();
+        self.send(output).await
+    }
+
+    /// Appends to the spool and waits until there is room for more. A slow client loses its slot.
+    async fn send(&mut self, output: Bytes) -> Result<(), GitFailure> {
         self.spool.append(output).await;
 
         let timeout = self.send_timeout();
@@ -339,22 +339,27 @@ impl Producer {
             .map_err(|error| interrupted(error.to_string()))?;
         self.emit(git, block).await?;
 
-        let Some(mut decisions) = self.ticket.as_ref().map(Ticket::enqueue) else {
-            return Ok(max_threads);
-        };
+        let threads = self.take_slot(Some(git)).await?;
+        Ok(threads.map_or(max_threads, |threads| threads.min(max_threads)))
+    }
+
+    /// Waits for a slot. Returns the job's share of threads, if admission control is enforced.
+    async fn take_slot(&mut self, git: Option<&RunningGit>) -> Result<Option<usize>, GitFailure> {
+        let mode = self.server.admission.mode();
+        let ticket = self.ticket.as_ref().filter(|_| mode != AdmissionMode::Off);
+        let Some(mut decisions) = ticket.map(Ticket::enqueue) else { return Ok(None) };
         let decision = *decisions.borrow_and_update();
         self.log_decision(decision);
         if mode == AdmissionMode::Observe {
-            return Ok(max_threads);
+            return Ok(None);
         }
-        let threads = self.wait_for_slot(git, decision, decisions).await?;
-        Ok(threads.min(max_threads))
+        self.wait_for_slot(git, decision, decisions).await.map(Some)
     }
 
     /// Keeps the client informed until the job starts or is shed. Returns its share of threads.
     async fn wait_for_slot(
         &mut self,
-        git: &RunningGit,
+        git: Option<&RunningGit>,
         mut decision: Decision,
         mut decisions: watch::Receiver<Decision>,
     ) -> Result<usize, GitFailure> {
@@ -398,7 +403,7 @@ impl Producer {
 
         self.spool.leave_queue();
         self.log_decision(decision);
-        if decision.over_quota().is_some() {
+        if let Some(git) = git.filter(|_| decision.over_quota().is_some()) {
             self.deprioritize(git);
         }
         result

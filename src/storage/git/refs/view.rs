@@ -116,8 +116,10 @@ impl RefView {
 
     /// Returns whether `packed-refs` is unchanged, so that [`Self::refresh`] need not read it.
     pub fn has_current_packed_refs(&self) -> bool {
-        PackedRefs::open(&self.repository, self.format)
-            .is_ok_and(|packed| packed.stamp == self.packed)
+        match fs::symlink_metadata(self.repository.join("packed-refs")) {
+            Ok(metadata) => self.packed == Some(FileStamp::from(&metadata)),
+            Err(error) => error.kind() == ErrorKind::NotFound && self.packed.is_none(),
+        }
     }
 
     /// Reads HEAD and all loose refs again. Reads `packed-refs` only if it was replaced.

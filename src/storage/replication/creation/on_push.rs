@@ -1,5 +1,6 @@
-//! Creates a repository on its first push, if enabled. It is placed like any new repository and
-//! becomes visible once a quorum of empty replicas exists. It remains even if the push fails.
+//! Creates a repository on its first push or through the content API. It is placed like any new
+//! repository and becomes visible once a quorum of empty replicas exists. It remains even if the
+//! push fails.
 //!
 //! Concurrent first pushes create a single repository, because a name has only one import plan.
 
@@ -13,7 +14,9 @@ use tokio::time::Instant;
 use trued_db::repositories::{self, Import};
 use trued_db::{Database, DatabaseError, audit, fileservers, fleet_settings};
 use trued_model::ByteSize;
-use trued_model::fleet::{DiskState, Fileserver, ObjectFormat, is_repository_name};
+use trued_model::fleet::{
+    DiskState, Fileserver, ObjectFormat, RESERVED_NAME_PREFIX, is_repository_name,
+};
 use trued_model::id::FileserverId;
 use trued_model::labels::Labels;
 use trued_model::placement::{NewRepository, Placement};
@@ -29,6 +32,18 @@ pub struct RepositoryCreator {
     pub placement: Arc<dyn Placement>,
 }
 
+/// An empty repository that a client of a router asks for.
+#[derive(Debug, Clone, Copy)]
+pub struct CreateRequest<'a> {
+    pub name: &'a str,
+    pub user: &'a str,
+    pub object_format: ObjectFormat,
+    /// Whether it counts towards [`RepositoryCreator::quota`].
+    pub is_charged: bool,
+    /// For the audit log.
+    pub reason: &'static str,
+}
+
 /// Why a repository could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
@@ -38,6 +53,11 @@ pub enum CreateError {
     /// suffix.
     #[error("cannot create repository {0:?}: it would shadow the name without .git")]
     GitSuffix(String),
+    #[error(
+        "cannot create repository {0:?}: names under {RESERVED_NAME_PREFIX} are reserved for the \
+         content API"
+    )]
+    Reserved(String),
     /// The user has reached the hourly limit.
     #[error(
         "creation limit reached (router.auto_create_per_hour = {0}): try again later, or use \
@@ -85,6 +105,7 @@ impl From<CreateError> for CreationFailure {
         match error {
             CreateError::InvalidName(_)
             | CreateError::GitSuffix(_)
+            | CreateError::Reserved(_)
             | CreateError::QuotaExceeded(_) => Self::Rejected(error.to_string()),
             CreateError::DiskFull
             | CreateError::TooFewReplicas { .. }
@@ -101,6 +122,9 @@ impl RepositoryCreator {
         if name.strip_suffix(".git").is_some() {
             return Err(CreateError::GitSuffix(name.to_owned()));
         }
+        if name.starts_with(RESERVED_NAME_PREFIX) {
+            return Err(CreateError::Reserved(name.to_owned()));
+        }
         if is_repository_name(name) {
             Ok(())
         } else {
@@ -108,12 +132,24 @@ impl RepositoryCreator {
         }
     }
 
-    /// Creates an empty repository with the default replication factor. Also succeeds if it was
-    /// created concurrently.
+    /// Creates the repository of a first push. Also succeeds if it was created concurrently.
     pub async fn create(&self, name: &str, user: &str) -> Result<(), CreateError> {
+        let request = CreateRequest {
+            name,
+            user,
+            object_format: ObjectFormat::Sha1,
+            is_charged: true,
+            reason: "created by first push",
+        };
+        self.create_new(request).await.map(drop)
+    }
+
+    /// Creates an empty repository with the default replication factor. Returns `false` if it
+    /// exists. Of concurrent calls for one name, at most one returns `true`.
+    pub async fn create_new(&self, request: CreateRequest<'_>) -> Result<bool, CreateError> {
+        let CreateRequest { name, user, object_format, .. } = request;
         Self::validate_name(name)?;
         let db = &self.database;
-        let object_format = ObjectFormat::Sha1;
         let repository = NewRepository {
             name: name.to_owned(),
             object_format,
@@ -133,9 +169,11 @@ impl RepositoryCreator {
         })?;
 
         // A failure after this point counts too, because it can leave a plan and replicas behind.
-        self.quota.charge(user, name, Instant::now())?;
+        if request.is_charged {
+            self.quota.charge(user, name, Instant::now())?;
+        }
         let Some(mut import) = unless_exists(creation.begin(db, &chosen).await)? else {
-            return Ok(());
+            return Ok(false);
         };
         // An operator's import of an empty repository is equivalent and can be shared.
         if import.bytes > ByteSize::ZERO || import.object_format != object_format {
@@ -148,25 +186,25 @@ impl RepositoryCreator {
         if let Some(fileservers) = replaced {
             let replanned = repositories::replan_import(db, import.id, &fileservers).await;
             if unless_exists(replanned)?.is_none() {
-                return Ok(());
+                return Ok(false);
             }
             import.fileservers = fileservers;
         }
 
         match unless_exists(self.create_with_fallback(&mut creation, &import, &fleet).await)? {
-            Some(created) => self.finish(&creation, &import, &created, user).await,
-            None => Ok(()),
+            Some(created) => self.finish(&creation, &import, &created, request).await,
+            None => Ok(false),
         }
     }
 
-    /// Makes the repository visible and audits its creation, unless another push already has.
+    /// Makes the repository visible and audits its creation, unless another request already has.
     async fn finish(
         &self,
         creation: &Creation<'_>,
         import: &Import,
         created: &[WrittenReplica],
-        user: &str,
-    ) -> Result<(), CreateError> {
+        request: CreateRequest<'_>,
+    ) -> Result<bool, CreateError> {
         let db = &self.database;
         let name = import.name.as_str();
         let agreement = match Agreement::find(created, import.replication_factor) {
@@ -174,36 +212,36 @@ impl RepositoryCreator {
             Err(no_quorum) => {
                 // A concurrent first push may have won and already written to the replicas.
                 let exists = repositories::by_name(db, name).await?.is_some();
-                return if exists { Ok(()) } else { Err(no_quorum.into()) };
+                return if exists { Ok(false) } else { Err(no_quorum.into()) };
             }
         };
 
         let Agreement { checksum, replicas } = agreement;
-        let finished = repositories::finish_import(db, import.id, &checksum, &replicas).await;
-        if unless_exists(finished)?.is_none() {
-            return Ok(());
-        }
-
-        creation.record_restriction(db, import.id).await;
-
         let event = audit::AuditEvent {
-            actor: user,
+            actor: request.user,
             action: "repo.create",
             subject: name,
-            reason: Some("created by first push"),
+            reason: Some(request.reason),
             detail: serde_json::json!({
                 "replicas": replicas.len(),
                 "replication_factor": import.replication_factor,
             }),
         };
-        audit::append(db, &event).await?;
+        let audited = db.with_audit(&event);
+        let finished = repositories::finish_import(&audited, import.id, &checksum, &replicas).await;
+        if unless_exists(finished)?.is_none() {
+            return Ok(false);
+        }
+
+        creation.record_restriction(db, import.id).await;
         tracing::info!(
             repository.id = %import.id,
             name,
-            actor = user,
-            "repository created by first push"
+            actor = request.user,
+            "repository {}",
+            request.reason
         );
-        Ok(())
+        Ok(true)
     }
 
     /// Creates the planned replicas and returns those that succeeded. If they are too few, replaces

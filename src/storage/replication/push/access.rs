@@ -14,6 +14,9 @@ pub trait AccessCheck: std::fmt::Debug + Send + Sync {
         repository: RepositoryId,
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), AccessError>>;
+
+    /// Returns the glob patterns of the refs that the client may write, or `None` for all refs.
+    fn ref_limit(&self) -> Option<&[String]>;
 }
 
 /// Why a request that was authorized cannot continue. The message is shown to the client.

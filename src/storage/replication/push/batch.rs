@@ -9,11 +9,12 @@
 use super::access::AccessError;
 use super::commands::ReceivePackRequest;
 use super::commit::{CommitOutcome, PushTransaction};
+use super::outcome::Refusal;
+use super::policy::{Policy, Rejections};
 use super::queue::{PushQueue, QueuedPush, SymrefTargets, Waiter};
 use super::snapshot::{AuthoritativeRefs, PushSnapshot};
 use super::upload::discard_staged;
 use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, policy};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -22,6 +23,7 @@ use trued_db::pushes::{
 };
 use trued_db::{DatabaseError, repositories};
 use trued_model::Millis;
+use trued_model::branch_rules::RepositoryRules;
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
 use trued_model::push::{
@@ -36,7 +38,7 @@ const TURN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const TURN_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Each ref in the client's order, with its rejection reason if any.
-pub(super) type RefResults = Vec<(RefName, Option<String>)>;
+pub(super) type RefResults = Vec<(RefName, Option<Refusal>)>;
 
 /// How a push left the queue.
 #[derive(Debug, Clone)]
@@ -45,8 +47,9 @@ pub(super) enum QueueOutcome {
     Finished(CommitOutcome, RefResults),
     /// Nothing to change: every command was rejected or is a no-op.
     NoChange(RefResults),
-    /// The push was rejected, with a message for the client.
-    Rejected(String),
+    /// The push is not permitted, with a message for the client.
+    Forbidden(String),
+    Removed,
     /// The push cannot be opened now through no fault of the client, with a message.
     Unavailable(String),
     ClientGone,
@@ -76,8 +79,8 @@ impl QueueStep {
         Self::WaitFor("other pushes to this repository".to_owned())
     }
 
-    fn removed() -> Self {
-        Self::Done(QueueOutcome::Rejected("the repository was removed".to_owned()))
+    const fn removed() -> Self {
+        Self::Done(QueueOutcome::Removed)
     }
 
     fn locked(lock: &WriteLock) -> Self {
@@ -105,6 +108,13 @@ struct ValidatedPush {
     commands: Vec<RefCommand>,
 }
 
+/// What all pushes of a batch are validated against.
+struct BatchInputs {
+    snapshot: Arc<PushSnapshot>,
+    rules: RepositoryRules,
+    current: AuthoritativeRefs,
+}
+
 /// A push that is part of a batch.
 struct Member {
     waiter: Waiter,
@@ -115,17 +125,17 @@ struct Member {
 /// any push had something to commit.
 pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -> bool {
     let snapshot = wait_for_turn(coordinator, queue.id).await;
-    let waiters = queue.take();
+    let mut waiters = queue.take();
     let snapshot = match snapshot {
         // A snapshot must be newer than the pushes, and only the first was surely queued before it.
         Ok(_) if waiters.len() > 1 => read_snapshot(coordinator, queue.id).await,
         result => result,
     };
     let inputs = match snapshot {
-        Ok(snapshot) => read_inputs(coordinator, snapshot, &waiters).await,
+        Ok(snapshot) => read_inputs(coordinator, snapshot, &mut waiters).await,
         Err(step) => Err(step),
     };
-    let (snapshot, current) = match inputs {
+    let BatchInputs { snapshot, rules, current } = match inputs {
         Ok(inputs) => inputs,
         Err(step) => {
             for waiter in waiters {
@@ -139,19 +149,20 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
     let mut deferred = Vec::new();
     let mut members: Vec<Member> = Vec::new();
     for waiter in retain_authorized(waiters, &snapshot.repository).await {
-        let validated = match validate(coordinator, &snapshot, &current, &waiter.push).await {
+        let validated = match validate(coordinator, &snapshot, &rules, &current, &waiter.push).await
+        {
             Ok(validated) => validated,
             Err(step) => {
                 waiter.reply(step);
                 continue;
             }
         };
-        let QueuedPush { request, staged, .. } = &waiter.push;
+        let staged = &waiter.push.staged;
         // A batch has one vote, so its members must be staged on the same replicas.
         let same_replicas =
             |first: &Member| first.waiter.push.staged.ready_ids() == staged.ready_ids();
         if members.first().is_none_or(same_replicas)
-            && batch.try_add(&request.commands, &validated.commands, &current.listing)
+            && batch.try_add(&commands_read(&waiter.push), &validated.commands, &current.listing)
         {
             members.push(Member { waiter, validated });
         } else {
@@ -168,6 +179,26 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
         let _ = turn::release(&coordinator.database, queue.id, &coordinator.router).await;
     }
     has_members
+}
+
+/// Returns a push's commands, and a no-op for each other ref whose existence decides one of them.
+/// No other member of its batch may then create that ref.
+fn commands_read(push: &QueuedPush) -> Vec<RefCommand> {
+    let no_op = |name: &RefName| RefCommand { name: name.clone(), old: None, new: None };
+    push.request.commands.iter().cloned().chain(push.findings.dependencies().map(no_op)).collect()
+}
+
+fn policy_for<'a>(
+    coordinator: &'a PushCoordinator,
+    rules: &'a RepositoryRules,
+    push: &'a QueuedPush,
+) -> Policy<'a> {
+    Policy {
+        hidden_refs: &coordinator.settings.hidden_refs,
+        rules,
+        user: &push.staged.client().user,
+        ref_limit: policy::ref_limit(push.access_check.as_deref()),
+    }
 }
 
 async fn read_snapshot(
@@ -213,25 +244,50 @@ async fn wait_for_turn(
     }
 }
 
-/// Reads the refs that the pushes depend on.
+/// Checks the pushes against the current rules, and reads the refs that they depend on.
 async fn read_inputs(
     coordinator: &PushCoordinator,
     snapshot: Arc<PushSnapshot>,
+    waiters: &mut [Waiter],
+) -> Result<BatchInputs, QueueStep> {
+    // The server's updates must work even if the rules are unreadable.
+    let rules = if waiters.iter().all(|waiter| waiter.push.request.by_server) {
+        RepositoryRules::default()
+    } else {
+        let unavailable = |reason: &str| QueueStep::Done(QueueOutcome::Unavailable(reason.into()));
+        coordinator.rules_at(&snapshot).await.map_err(unavailable)?
+    };
+    for Waiter { push, .. } in &mut *waiters {
+        if !push.request.by_server {
+            let findings = policy_for(coordinator, &rules, push).check(&push.request).await;
+            push.findings = findings;
+        }
+    }
+    let current = read_refs(coordinator, &snapshot, waiters).await?;
+    Ok(BatchInputs { snapshot, rules, current })
+}
+
+async fn read_refs(
+    coordinator: &PushCoordinator,
+    snapshot: &PushSnapshot,
     waiters: &[Waiter],
-) -> Result<(Arc<PushSnapshot>, AuthoritativeRefs), QueueStep> {
+) -> Result<AuthoritativeRefs, QueueStep> {
     if let [waiter] = waiters
         && let Some(current) = snapshot.known_refs(&waiter.push)
     {
-        return Ok((snapshot, current));
+        return Ok(current);
     }
 
     let client = waiters.first().ok_or_else(QueueStep::behind_other_pushes)?.push.staged.client();
-    let selection =
+    let mut selection =
         RefSelection::for_commands(waiters.iter().flat_map(|waiter| &waiter.push.request.commands));
+    for waiter in waiters {
+        selection.names.extend(waiter.push.findings.dependencies().cloned());
+    }
     // The list may be far larger than the commands, because it includes conflicting refs.
     let account = coordinator.memory.account(client);
     match snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await {
-        Ok(Some(current)) => Ok((snapshot, current)),
+        Ok(Some(current)) => Ok(current),
         Ok(None) => Err(QueueStep::WaitFor("a replica with the authoritative refs".to_owned())),
         Err(_) if waiters.len() > 1 => Err(QueueStep::RetryAlone),
         Err(error) => Err(QueueStep::Done(QueueOutcome::Unavailable(error.to_string()))),
@@ -250,7 +306,7 @@ async fn retain_authorized(waiters: Vec<Waiter>, repository: &Repository) -> Vec
             }
             Err(error @ AccessError::Revoked) => {
                 tracing::warn!(client = %waiter.push.staged.client(), "push access revoked");
-                QueueStep::Done(QueueOutcome::Rejected(error.to_string()))
+                QueueStep::Done(QueueOutcome::Forbidden(error.to_string()))
             }
         };
         waiter.reply(step);
@@ -263,6 +319,7 @@ async fn retain_authorized(waiters: Vec<Waiter>, repository: &Repository) -> Vec
 async fn validate(
     coordinator: &PushCoordinator,
     snapshot: &Arc<PushSnapshot>,
+    branch_rules: &RepositoryRules,
     current: &AuthoritativeRefs,
     push: &QueuedPush,
 ) -> Result<ValidatedPush, QueueStep> {
@@ -275,10 +332,11 @@ async fn validate(
         return Err(QueueStep::NewReplicas(Arc::clone(snapshot)));
     }
 
+    let client_policy = policy_for(coordinator, branch_rules, push);
     let mut rejected = push.rejected.clone();
     if !request.by_server {
-        let protected = &coordinator.settings.protected;
-        rejected.extend(policy::reject_protected_via_symref(&request.commands, listing, protected));
+        rejected.extend(client_policy.check_symrefs(&request.commands, listing));
+        push.findings.conclude(&request.commands, listing, &push.staged.ancestry, &mut rejected);
     }
     if let Some(hook_checked) = &push.hook_checked {
         let mut symref_targets = policy::symref_targets(&request.commands, listing);
@@ -301,6 +359,8 @@ async fn validate(
     // HEAD is part of the checksum, so it moves in the same vote and commit as the branch.
     if !request.by_server
         && let Some(head) = first_branch_head(listing, &validated.commands)
+        && client_policy
+            .may_choose_head(validated.commands.iter().find_map(|command| command.new.as_ref()))
         && !repositories::is_head_pinned(&coordinator.database, snapshot.repository.id).await?
     {
         validated.commands.push(head);
@@ -408,7 +468,7 @@ pub(super) fn write_lock_message(lock: &WriteLock) -> String {
 /// Combines earlier rejections by policy and replicas with validation against the refs.
 fn validate_commands(
     request: &ReceivePackRequest,
-    rejected: &BTreeMap<RefName, String>,
+    rejected: &Rejections,
     decide: impl FnOnce(&[RefCommand]) -> PushDecisions,
 ) -> ValidatedPush {
     let permitted = policy::permitted(&request.commands, rejected);
@@ -426,8 +486,8 @@ fn validate_commands(
             Some(reason) => Some(reason.clone()),
             None => match decisions.next() {
                 Some(CommandDecision::Accept) => None,
-                Some(CommandDecision::Reject(reason)) => Some(reason.message().to_owned()),
-                None => Some("the command was not validated".to_owned()),
+                Some(CommandDecision::Reject(reason)) => Some(Refusal::from(*reason)),
+                None => Some(Refusal::invalid("the command was not validated")),
             },
         };
         (command.name.clone(), reason)
@@ -469,12 +529,12 @@ mod tests {
 
     #[test]
     fn results_follow_client_order() {
-        let rejected = BTreeMap::from([(name("b"), "protected".to_owned())]);
+        let rejected = Rejections::from([(name("b"), Refusal::forbidden("protected"))]);
         let validated = validate_commands(&request(false), &rejected, reject_ref_c);
         let result: Vec<_> = validated
             .results
             .iter()
-            .map(|(name, reason)| (name.to_string(), reason.as_deref()))
+            .map(|(name, refusal)| (name.to_string(), refusal.as_ref().map(|it| &*it.reason)))
             .collect();
         let stale = Some("incorrect old value provided");
         assert_eq!(
@@ -486,7 +546,7 @@ mod tests {
 
     #[test]
     fn atomic_push_fails_if_any_command_is_rejected() {
-        let rejected = BTreeMap::from([(name("b"), "protected".to_owned())]);
+        let rejected = Rejections::from([(name("b"), Refusal::forbidden("protected"))]);
         let validated = validate_commands(&request(true), &rejected, |_| {
             panic!("no command should be validated")
         });

@@ -64,6 +64,8 @@ pub struct ReceivePackRequest {
     pub shallow: bool,
     /// The request comes from the server and may change `HEAD` and symbolic refs.
     pub by_server: bool,
+    /// The client wants no update that discards history. Git checks that by itself.
+    pub fast_forward_only: bool,
 }
 
 impl ReceivePackRequest {

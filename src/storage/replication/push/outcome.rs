@@ -5,7 +5,10 @@ use super::batch::{QueueOutcome, RefResults};
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::report::{StatusReport, sanitize_reason};
+use tokio::time::Instant;
+use trued_model::ByteSize;
 use trued_model::goal::GoalEvent;
+use trued_model::push::RejectReason;
 use trued_model::wire::push::RefName;
 
 const OUTCOME_COMMITTED: &str = "committed";
@@ -21,25 +24,81 @@ const OUTCOME_UNAVAILABLE: &str = "unavailable";
 pub(super) const OUTCOME_OVERLOADED: &str = "overloaded";
 /// Rejection reason for a push whose client disconnected.
 pub(super) const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
+/// Rejection reason for a push that may have committed.
+pub(super) const UNKNOWN_OUTCOME_MESSAGE: &str = "push outcome unknown";
 
-/// Why a whole push fails without being opened.
+/// Why a push or one of its commands fails.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Refusal {
-    pub(super) outcome: &'static str,
+    pub(super) kind: RefusalKind,
     /// Shown to the client.
     pub(super) reason: String,
 }
 
+/// The classes of [`SubmitError`](super::SubmitError).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RefusalKind {
+    Removed,
+    Stale,
+    NotFastForward,
+    Forbidden,
+    Invalid,
+    Overloaded,
+    Unavailable,
+    Unknown,
+}
+
 impl Refusal {
-    pub(super) fn rejected(reason: impl Into<String>) -> Self {
-        Self { outcome: OUTCOME_REJECTED, reason: reason.into() }
+    pub(super) fn new(kind: RefusalKind, reason: impl Into<String>) -> Self {
+        Self { kind, reason: reason.into() }
+    }
+
+    pub(super) fn forbidden(reason: impl Into<String>) -> Self {
+        Self::new(RefusalKind::Forbidden, reason)
+    }
+
+    pub(super) fn invalid(reason: impl Into<String>) -> Self {
+        Self::new(RefusalKind::Invalid, reason)
     }
 
     pub(super) fn unavailable(reason: impl Into<String>) -> Self {
-        Self { outcome: OUTCOME_UNAVAILABLE, reason: reason.into() }
+        Self::new(RefusalKind::Unavailable, reason)
     }
 
     pub(super) fn overloaded(reason: impl Into<String>) -> Self {
-        Self { outcome: OUTCOME_OVERLOADED, reason: reason.into() }
+        Self::new(RefusalKind::Overloaded, reason)
+    }
+
+    const fn outcome(&self) -> &'static str {
+        match self.kind {
+            RefusalKind::Removed
+            | RefusalKind::Stale
+            | RefusalKind::NotFastForward
+            | RefusalKind::Forbidden
+            | RefusalKind::Invalid => OUTCOME_REJECTED,
+            RefusalKind::Overloaded => OUTCOME_OVERLOADED,
+            RefusalKind::Unavailable => OUTCOME_UNAVAILABLE,
+            RefusalKind::Unknown => OUTCOME_UNKNOWN,
+        }
+    }
+
+    /// Logs and counts a push that ends before its task starts.
+    pub(super) fn record(&self, coordinator: &PushCoordinator, started: Instant) {
+        let outcome = self.outcome();
+        tracing::info!(outcome, reason = self.reason.as_str(), "push rejected");
+        coordinator.metrics.completed(outcome, ByteSize::ZERO, started.elapsed());
+    }
+}
+
+impl From<RejectReason> for Refusal {
+    fn from(reason: RejectReason) -> Self {
+        let kind = match reason {
+            RejectReason::AlreadyExists | RejectReason::DoesNotExist | RejectReason::Stale => {
+                RefusalKind::Stale
+            }
+            _ => RefusalKind::Invalid,
+        };
+        Self::new(kind, reason.message())
     }
 }
 
@@ -49,12 +108,14 @@ pub(super) struct FinishedPush {
     pub(super) report: StatusReport,
     /// An additional message for the client.
     pub(super) message: Option<String>,
+    /// Why the push or its first rejected command has failed.
+    pub(super) refusal: Option<Refusal>,
 }
 
 impl FinishedPush {
     pub(super) fn refused(request: &ReceivePackRequest, refusal: Refusal) -> Self {
-        let Refusal { outcome, reason } = refusal;
-        Self { outcome, report: StatusReport::rejected(ref_names(request), &reason), message: None }
+        let report = StatusReport::rejected(ref_names(request), &refusal.reason);
+        Self { outcome: refusal.outcome(), report, message: None, refusal: Some(refusal) }
     }
 
     /// Reports a pack that the replicas rejected. `reason` is the error from `git index-pack`.
@@ -62,12 +123,13 @@ impl FinishedPush {
         if request.shallow && reason.contains("did not receive expected object") {
             let hint = "the server lacks history behind this shallow clone; run \
                         `git fetch --unshallow` and push again";
-            let refused = Self::refused(request, Refusal::rejected("shallow update not allowed"));
+            let refused = Self::refused(request, Refusal::invalid("shallow update not allowed"));
             return Self { message: Some(format!("{reason}\n{hint}")), ..refused };
         }
         Self {
             outcome: OUTCOME_REJECTED,
             report: StatusReport::unpack_failed(ref_names(request), &reason),
+            refusal: Some(Refusal::invalid(&reason)),
             message: Some(reason),
         }
     }
@@ -81,16 +143,21 @@ impl FinishedPush {
         match outcome {
             QueueOutcome::Finished(outcome, refs) => Self::closed(coordinator, outcome, refs),
             QueueOutcome::NoChange(refs) => {
-                let any_accepted = refs.iter().any(|(_, reason)| reason.is_none());
-                let label = if any_accepted { OUTCOME_COMMITTED } else { OUTCOME_REJECTED };
-                Self::with_refs(label, refs)
+                let any_accepted = refs.iter().any(|(_, refusal)| refusal.is_none());
+                let first = refs.first().and_then(|(_, refusal)| refusal.as_ref());
+                let refused = first.map_or(OUTCOME_REJECTED, Refusal::outcome);
+                Self::with_refs(if any_accepted { OUTCOME_COMMITTED } else { refused }, refs)
             }
-            QueueOutcome::Rejected(reason) => Self::refused(request, Refusal::rejected(reason)),
+            QueueOutcome::Forbidden(reason) => Self::refused(request, Refusal::forbidden(reason)),
+            QueueOutcome::Removed => {
+                let refusal = Refusal::new(RefusalKind::Removed, "the repository was removed");
+                Self::refused(request, refusal)
+            }
             QueueOutcome::Unavailable(reason) => {
                 Self::refused(request, Refusal::unavailable(reason))
             }
             QueueOutcome::ClientGone => {
-                Self::refused(request, Refusal::rejected(CLIENT_GONE_MESSAGE))
+                Self::refused(request, Refusal::invalid(CLIENT_GONE_MESSAGE))
             }
         }
     }
@@ -108,22 +175,33 @@ impl FinishedPush {
                 Self::with_refs(OUTCOME_ABORTED, reject_accepted(refs, &reason))
             }
             CommitOutcome::Unknown(reason) => {
-                let refs = reject_accepted(refs, "push outcome unknown");
-                Self { message: Some(reason), ..Self::with_refs(OUTCOME_UNKNOWN, refs) }
+                let refs = reject_accepted(refs, UNKNOWN_OUTCOME_MESSAGE);
+                Self {
+                    refusal: Some(Refusal::new(RefusalKind::Unknown, &reason)),
+                    message: Some(reason),
+                    ..Self::with_refs(OUTCOME_UNKNOWN, refs)
+                }
             }
         }
     }
 
     fn with_refs(outcome: &'static str, refs: RefResults) -> Self {
-        Self { outcome, report: StatusReport { unpack: None, refs }, message: None }
+        let refusal = refs.iter().find_map(|(_, refusal)| refusal.clone());
+        Self { outcome, report: report_of(refs), message: None, refusal }
     }
+}
+
+/// Builds the report for a pack that was not rejected.
+pub(super) fn report_of(refs: RefResults) -> StatusReport {
+    let refs = refs.into_iter().map(|(name, refusal)| (name, refusal.map(|found| found.reason)));
+    StatusReport { unpack: None, refs: refs.collect() }
 }
 
 /// Gives `reason` to each ref that has no rejection of its own.
 fn reject_accepted(mut refs: RefResults, reason: &str) -> RefResults {
     let reason = sanitize_reason(reason);
     for (_, rejection) in &mut refs {
-        rejection.get_or_insert_with(|| reason.clone());
+        rejection.get_or_insert_with(|| Refusal::unavailable(&reason));
     }
     refs
 }

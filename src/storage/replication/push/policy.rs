@@ -1,64 +1,250 @@
-//! Operator push policy. The router enforces it once for all replicas, because a replica that
-//! rejected a push by itself would go out of sync.
+//! Operator push policy: hidden refs, the client's ref limit and branch rules. The router enforces
+//! it once for all replicas, because a replica that rejected a push by itself would go out of sync.
 //!
-//! Only ref names and symbolic ref targets are checked here. Size and count limits are enforced
-//! during parsing.
+//! The commands are checked before the upload, and again for each batch, so that a slow upload
+//! cannot outlast a new rule. Both checks trust the client's old values. That is safe because a
+//! command is committed only if its old value is the current one.
+//!
+//! Size and count limits are enforced during parsing.
 
 pub mod pre_receive;
 
-use super::PushSettings;
+use super::access::AccessCheck;
 use super::batch::RefResults;
-use std::collections::BTreeMap;
+use super::commands::ReceivePackRequest;
+use super::outcome::{Refusal, RefusalKind};
+use std::collections::{BTreeMap, BTreeSet};
+use trued_model::branch_rules::{RepositoryRules, RuleVerdict};
 use trued_model::checksum::RefTarget;
 use trued_model::hidden_refs::HiddenRefs;
-use trued_model::push::{RefListing, RejectReason};
-use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::permissions::matches_glob;
+use trued_model::push::{INITIAL_HEAD, RefListing, RejectReason};
+use trued_model::wire::push::{Ancestry, RefCommand, RefMove, RefName};
 
-/// Returns the refs that clients may not change, each with its rejection message.
-pub(super) fn reject_by_name(
-    commands: &[RefCommand],
-    settings: &PushSettings,
-) -> BTreeMap<RefName, String> {
-    let mut rejected = reject_protected(commands, &settings.protected);
-    rejected.extend(reject_hidden(commands, &settings.hidden_refs));
-    rejected
+/// Commands that are checked before other tasks get a turn.
+const COMMANDS_PER_YIELD: usize = 128;
+
+/// The refs that a push may not change.
+pub(super) type Rejections = BTreeMap<RefName, Refusal>;
+
+/// What one client may do in one repository.
+pub(super) struct Policy<'a> {
+    pub(super) hidden_refs: &'a HiddenRefs,
+    pub(super) rules: &'a RepositoryRules,
+    pub(super) user: &'a str,
+    /// See [`AccessCheck::ref_limit`].
+    pub(super) ref_limit: Option<&'a [String]>,
+}
+
+/// What the commands alone reveal about a push.
+#[derive(Default)]
+pub(super) struct Findings {
+    pub(super) rejected: Rejections,
+    fast_forwards: Vec<RequiredFastForward>,
+    exclusions: Vec<Exclusion>,
+}
+
+/// A command that must not discard history.
+struct RequiredFastForward {
+    name: RefName,
+    change: RefMove,
+    /// `None` if the client has asked for the check.
+    rule: Option<String>,
+}
+
+/// A command that is rejected if one of some other refs exists.
+struct Exclusion {
+    name: RefName,
+    others: Vec<RefName>,
+    message: String,
+}
+
+/// Returns the patterns of the refs that a client may write, or `None` for all.
+pub(super) fn ref_limit(check: Option<&dyn AccessCheck>) -> Option<&[String]> {
+    check?.ref_limit()
+}
+
+impl Policy<'_> {
+    /// Runs the checks that need neither refs nor objects.
+    pub(super) async fn check(&self, request: &ReceivePackRequest) -> Findings {
+        let mut findings = Findings::default();
+        for (index, commands) in request.commands.chunks(COMMANDS_PER_YIELD).enumerate() {
+            if index > 0 {
+                tokio::task::yield_now().await;
+            }
+            for command in commands {
+                if request.fast_forward_only {
+                    findings.require_fast_forward(command, None);
+                }
+                findings.add(command, self.verdict(command));
+            }
+        }
+        findings
+    }
+
+    fn verdict(&self, command: &RefCommand) -> RuleVerdict {
+        if self.hidden_refs.hides(&command.name.0) {
+            let action = if command.new.is_some() { "updating" } else { "deleting" };
+            return RuleVerdict::Denied(format!("deny {action} a hidden ref"));
+        }
+        if !self.is_within_limit(&command.name) {
+            return RuleVerdict::Denied("permission denied: the token excludes this ref".into());
+        }
+        self.rules.check(self.user, command)
+    }
+
+    fn is_within_limit(&self, name: &RefName) -> bool {
+        let matches = |pattern: &String| matches_glob(pattern.as_bytes(), &name.0);
+        self.ref_limit.is_none_or(|patterns| patterns.iter().any(matches))
+    }
+
+    /// Rejects the commands whose symbolic ref leads to a ref with any restriction.
+    pub(super) fn check_symrefs(
+        &self,
+        commands: &[RefCommand],
+        current: &RefListing,
+    ) -> Rejections {
+        let targets = symref_targets(commands, current);
+        let reject = |command: &RefCommand| {
+            let target = targets.get(&command.name)?;
+            let resolved = RefCommand { name: target.clone(), ..command.clone() };
+            let reason = if !self.is_within_limit(target) {
+                format!("permission denied: it points to {target}, which the token excludes")
+            } else if self.rules.protects(target)
+                || !matches!(self.rules.check(self.user, &resolved), RuleVerdict::Allowed)
+            {
+                format!("protected ref: it points to {target}; push to that name instead")
+            } else {
+                return None;
+            };
+            Some((command.name.clone(), Refusal::forbidden(reason)))
+        };
+        commands.iter().filter_map(reject).collect()
+    }
+
+    /// Whether the client's first branch may become the default branch. That takes the right to
+    /// create the initial default branch, or else any writer could choose what clones check out.
+    pub(super) fn may_choose_head(&self, first_value: Option<&RefTarget>) -> bool {
+        let name = RefName(INITIAL_HEAD.as_bytes().to_vec());
+        let creation = RefCommand { name, old: None, new: first_value.cloned() };
+        self.is_within_limit(&creation.name)
+            && !matches!(self.rules.check(self.user, &creation), RuleVerdict::Denied(_))
+    }
+}
+
+impl Findings {
+    fn add(&mut self, command: &RefCommand, verdict: RuleVerdict) {
+        match verdict {
+            RuleVerdict::Allowed => {}
+            RuleVerdict::FastForwardOnly { rule } => self.require_fast_forward(command, Some(rule)),
+            RuleVerdict::Denied(message) => {
+                self.rejected.insert(command.name.clone(), Refusal::forbidden(message));
+            }
+            RuleVerdict::DeniedIfExists { protected, message } => {
+                let name = command.name.clone();
+                self.exclusions.push(Exclusion { name, others: protected, message });
+            }
+        }
+    }
+
+    fn require_fast_forward(&mut self, command: &RefCommand, rule: Option<String>) {
+        if let (Some(RefTarget::Object(old)), Some(RefTarget::Object(new))) =
+            (&command.old, &command.new)
+            && old != new
+        {
+            let name = command.name.clone();
+            let change = RefMove { old: old.clone(), new: new.clone() };
+            self.fast_forwards.push(RequiredFastForward { name, change, rule });
+        }
+    }
+
+    pub(super) fn into_rejections(self) -> Rejections {
+        self.rejected
+    }
+
+    /// Returns the moves whose ancestry the replicas must check.
+    pub(super) fn moves(&self) -> Vec<RefMove> {
+        let required = self.fast_forwards.iter();
+        let permitted = required.filter(|required| !self.rejected.contains_key(&required.name));
+        let moves: BTreeSet<_> = permitted.map(|required| &required.change).collect();
+        moves.into_iter().cloned().collect()
+    }
+
+    /// Returns the other refs whose existence decides a command.
+    pub(super) fn dependencies(&self) -> impl Iterator<Item = &RefName> {
+        self.exclusions.iter().flat_map(|exclusion| &exclusion.others)
+    }
+
+    /// Adds all rejections to `rejected`. `current` must cover the commands and
+    /// [`Self::dependencies`].
+    pub(super) fn conclude(
+        &self,
+        commands: &[RefCommand],
+        current: &RefListing,
+        ancestry: &BTreeMap<RefMove, Ancestry>,
+        rejected: &mut Rejections,
+    ) {
+        rejected.extend(self.rejected.clone());
+        for required in &self.fast_forwards {
+            if let Some(refusal) = required.refusal(current, ancestry) {
+                rejected.entry(required.name.clone()).or_insert(refusal);
+            }
+        }
+        if self.exclusions.is_empty() {
+            return;
+        }
+
+        let written: BTreeSet<&RefName> = commands
+            .iter()
+            .filter(|command| command.new.is_some() && !rejected.contains_key(&command.name))
+            .map(|command| &command.name)
+            .collect();
+        for Exclusion { name, others, message } in &self.exclusions {
+            if others.iter().any(|other| current.get(other).is_some() || written.contains(other)) {
+                rejected.entry(name.clone()).or_insert_with(|| Refusal::forbidden(message));
+            }
+        }
+    }
+}
+
+impl RequiredFastForward {
+    fn refusal(
+        &self,
+        current: &RefListing,
+        ancestry: &BTreeMap<RefMove, Ancestry>,
+    ) -> Option<Refusal> {
+        // Validation rejects a wrong old value, with a more useful message.
+        let value = current.resolve(&self.name).and_then(|name| current.get(&name));
+        if !matches!(value, Some(RefTarget::Object(id)) if *id == self.change.old) {
+            return None;
+        }
+        Some(match (ancestry.get(&self.change), &self.rule) {
+            (Some(Ancestry::FastForward), _) => return None,
+            (Some(Ancestry::Forced), Some(rule)) => {
+                Refusal::forbidden(format!("protected branch: rule {rule} forbids force pushes"))
+            }
+            (Some(Ancestry::Forced), None) => {
+                Refusal::new(RefusalKind::NotFastForward, "non-fast-forward")
+            }
+            (Some(Ancestry::Unknown), _) => {
+                Refusal::unavailable("cannot verify that the update is a fast-forward: try again")
+            }
+            (None, _) => {
+                Refusal::unavailable("the branch rules changed during the push: try again")
+            }
+        })
+    }
 }
 
 /// Returns the commands that are not rejected.
-pub(super) fn permitted(
-    commands: &[RefCommand],
-    rejected: &BTreeMap<RefName, String>,
-) -> Vec<RefCommand> {
+pub(super) fn permitted(commands: &[RefCommand], rejected: &Rejections) -> Vec<RefCommand> {
     commands.iter().filter(|command| !rejected.contains_key(&command.name)).cloned().collect()
 }
 
 /// Fails every command. One without a reason of its own fails because the push is atomic.
-pub(super) fn reject_all(
-    commands: &[RefCommand],
-    rejected: &BTreeMap<RefName, String>,
-) -> RefResults {
-    let reason =
-        |name| rejected.get(name).cloned().unwrap_or_else(|| RejectReason::Atomic.to_string());
-    commands.iter().map(|command| (command.name.clone(), Some(reason(&command.name)))).collect()
-}
-
-/// Returns the commands that target protected refs, each with its rejection message.
-fn reject_protected(commands: &[RefCommand], protected: &[String]) -> BTreeMap<RefName, String> {
-    commands
-        .iter()
-        .map(|command| &command.name)
-        .filter(|name| is_protected(name, protected))
-        .map(|name| (name.clone(), "protected ref: pushes may not change it".to_owned()))
-        .collect()
-}
-
-/// Returns the commands that target hidden refs, each with stock git's rejection message.
-fn reject_hidden(commands: &[RefCommand], hidden_refs: &HiddenRefs) -> BTreeMap<RefName, String> {
-    let reject = |command: &RefCommand| {
-        let action = if command.new.is_some() { "updating" } else { "deleting" };
-        (command.name.clone(), format!("deny {action} a hidden ref"))
-    };
-    commands.iter().filter(|command| hidden_refs.hides(&command.name.0)).map(reject).collect()
+pub(super) fn reject_all(commands: &[RefCommand], rejected: &Rejections) -> RefResults {
+    let refusal = |name| rejected.get(name).cloned().unwrap_or_else(|| RejectReason::Atomic.into());
+    commands.iter().map(|command| (command.name.clone(), Some(refusal(&command.name)))).collect()
 }
 
 /// Maps each command's symbolic ref to its current target, which is the ref that would change.
@@ -69,78 +255,4 @@ pub(super) fn symref_targets(
     let names = commands.iter().map(|command| &command.name);
     let symbolic = names.filter(|name| matches!(current.get(name), Some(RefTarget::Symbolic(_))));
     symbolic.filter_map(|name| Some((name.clone(), current.resolve(name)?))).collect()
-}
-
-/// Returns the commands whose symbolic ref resolves to a protected ref.
-pub(super) fn reject_protected_via_symref(
-    commands: &[RefCommand],
-    current: &RefListing,
-    protected: &[String],
-) -> BTreeMap<RefName, String> {
-    let mut rejected = BTreeMap::new();
-    for (name, target) in symref_targets(commands, current) {
-        if is_protected(&target, protected) {
-            let reason =
-                format!("protected ref: it points to {target}, which pushes may not change");
-            rejected.insert(name, reason);
-        }
-    }
-    rejected
-}
-
-fn is_protected(name: &RefName, protected: &[String]) -> bool {
-    protected.iter().any(|pattern| matches_pattern(pattern.as_bytes(), &name.0))
-}
-
-fn matches_pattern(pattern: &[u8], name: &[u8]) -> bool {
-    match pattern.strip_suffix(b"*") {
-        Some(prefix) => name.starts_with(prefix),
-        None => pattern == name,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn protects_exact_names_and_prefixes() {
-        let named = |text: &str| RefCommand {
-            name: RefName(text.as_bytes().to_vec()),
-            old: None,
-            new: None,
-        };
-        let commands =
-            ["refs/heads/main", "refs/heads/mainly", "refs/tags/v1", "refs/heads/x"].map(named);
-        let protected = ["refs/heads/main".to_owned(), "refs/tags/*".to_owned()];
-        let found = reject_protected(&commands, &protected);
-        let found: Vec<_> = found.keys().map(ToString::to_string).collect();
-        assert_eq!(found, ["refs/heads/main", "refs/tags/v1"]);
-        assert!(reject_protected(&commands, &[]).is_empty());
-    }
-
-    #[test]
-    fn rejects_symrefs_to_protected_refs() {
-        let name = |text: &str| RefName(text.as_bytes().to_vec());
-        let to = |text: &str| RefTarget::Symbolic(text.to_owned());
-        let refs = [
-            ("refs/heads/master", to("refs/heads/main")),
-            ("refs/heads/old", to("refs/heads/master")),
-            ("refs/heads/next", to("refs/heads/x")),
-            ("refs/heads/main", RefTarget::Object("1".repeat(40))),
-        ];
-        let refs = refs.map(|(text, target)| (name(text), target)).into();
-        let current = RefListing { head: to("refs/heads/main"), refs };
-        let commands = ["refs/heads/master", "refs/heads/old", "refs/heads/next", "refs/heads/new"];
-        let commands = commands.map(|text| RefCommand { name: name(text), old: None, new: None });
-        let found =
-            reject_protected_via_symref(&commands, &current, &["refs/heads/main".to_owned()]);
-        let found: Vec<_> =
-            found.iter().map(|(name, reason)| (name.to_string(), reason.as_str())).collect();
-        let reason = "protected ref: it points to refs/heads/main, which pushes may not change";
-        assert_eq!(
-            found,
-            [("refs/heads/master".to_owned(), reason), ("refs/heads/old".to_owned(), reason)]
-        );
-    }
 }

@@ -9,6 +9,7 @@ use super::access::AccessCheck;
 use super::batch::{self, QueueStep};
 use super::commands::ReceivePackRequest;
 use super::deadline::QueueDeadline;
+use super::policy::{Findings, Rejections};
 use super::upload::StagedReplicas;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -32,7 +33,9 @@ pub(super) type SymrefTargets = BTreeMap<RefName, RefName>;
 pub(super) struct QueuedPush {
     pub(super) request: ReceivePackRequest,
     /// Commands rejected by the policy, the pre-receive hook or the replicas, with the reasons.
-    pub(super) rejected: BTreeMap<RefName, String>,
+    pub(super) rejected: Rejections,
+    /// The policy's findings for the batch that has taken the push.
+    pub(super) findings: Findings,
     /// The symbolic ref targets that the pre-receive hook has checked, or `None` without a hook.
     pub(super) hook_checked: Option<SymrefTargets>,
     pub(super) access_check: Option<Arc<dyn AccessCheck>>,

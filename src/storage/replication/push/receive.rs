@@ -3,7 +3,8 @@
 
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::fanout::{self, FanoutError, ReplicaSink, fan_out};
-use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_REJECTED, Refusal, ref_names};
+use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_REJECTED, Refusal, ref_names, report_of};
+use super::policy::{Findings, Policy, Rejections};
 use super::report::StatusReport;
 use super::snapshot::PushSnapshot;
 use super::task::{HookContext, PushTask};
@@ -12,7 +13,7 @@ use super::{
     DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, batch, policy,
 };
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use futures::StreamExt as _;
 use std::io;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -21,11 +22,12 @@ use trued_db::mirrors;
 use trued_git::pktline::{FLUSH, PacketError, PktLineReader};
 use trued_model::ByteSize;
 use trued_model::client::Client;
-use trued_model::wire::push::{RefCommand, RefName};
+use trued_model::wire::push::{RefCommand, RefMove};
 use trued_runtime::body::{ByteStream, drain, drain_up_to};
 use trued_runtime::memory::{Reservation, hold};
 
 pub(super) mod first_push;
+pub(super) mod submit;
 
 /// Size budget per command, enough for the packet header, two object IDs and a long name.
 const BYTES_PER_COMMAND: usize = 512;
@@ -40,6 +42,20 @@ pub(super) enum Pusher {
     Client,
     /// May also write to a mirror.
     Server,
+}
+
+/// Why a push ended before its task could start. The caller logs and counts it.
+enum NotStarted {
+    Refused(Refusal),
+    /// No command is permitted, or the push is atomic.
+    ByPolicy(Rejections),
+    Pack(PackFailure),
+}
+
+impl From<Refusal> for NotStarted {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
 }
 
 /// Why the client's pack did not reach the replicas.
@@ -92,11 +108,11 @@ async fn receive(
     let result = match parsed {
         ParsedRequest::Probe => Ok(PushResult::complete(FLUSH)),
         ParsedRequest::Rejected(request, reason) => {
-            let refusal = Refusal::rejected(reason);
+            let refusal = Refusal::invalid(reason);
             Ok(drain_and_reject(coordinator, reader.rest(), &request, refusal, started).await)
         }
         ParsedRequest::Push(request) => {
-            push(coordinator, &snapshot, request, reader.rest(), context, started, &memory).await
+            push(coordinator, &snapshot, &request, reader.rest(), context, started, &memory).await
         }
     };
     result.map(|result| result.holding(memory))
@@ -189,12 +205,10 @@ async fn drain_and_reject(
     refusal: Refusal,
     started: Instant,
 ) -> PushResult {
-    let Refusal { outcome, reason } = refusal;
     drain_up_to(rest, coordinator.settings.max_pack_size).await;
-    tracing::info!(outcome, reason, "push rejected");
-    coordinator.metrics.completed(outcome, ByteSize::ZERO, started.elapsed());
+    refusal.record(coordinator, started);
     PushResult::complete(
-        StatusReport::rejected(ref_names(request), &reason).encode(request.capabilities),
+        StatusReport::rejected(ref_names(request), &refusal.reason).encode(request.capabilities),
     )
 }
 
@@ -202,65 +216,81 @@ async fn drain_and_reject(
 async fn push(
     coordinator: &Arc<PushCoordinator>,
     snapshot: &PushSnapshot,
-    request: ReceivePackRequest,
-    rest: ByteStream,
+    request: &ReceivePackRequest,
+    mut rest: ByteStream,
     context: &PushContext,
     started: Instant,
     memory: &Arc<Reservation>,
 ) -> Result<PushResult, PushError> {
-    let client = &context.client;
-    let rejected = match apply_policy(coordinator, snapshot, client, &request).await {
-        Ok(rejected) => rejected,
-        Err(refusal) => {
-            return Ok(drain_and_reject(coordinator, rest, &request, refusal, started).await);
+    let pack = request.has_pack().then_some(&mut rest);
+    match start_push(coordinator, snapshot, request, pack, context, started).await {
+        Ok(task) => Ok(PushResult { report: task.start(Arc::clone(memory)) }),
+        Err(NotStarted::Refused(refusal)) => {
+            Ok(drain_and_reject(coordinator, rest, request, refusal, started).await)
         }
-    };
+        Err(NotStarted::ByPolicy(rejected)) => {
+            Ok(reject_by_policy(coordinator, rest, request, &rejected, started).await)
+        }
+        Err(NotStarted::Pack(failure)) => {
+            coordinator.metrics.completed(OUTCOME_REJECTED, ByteSize::ZERO, started.elapsed());
+            let report = match failure {
+                PackFailure::Interrupted(cause) => return Err(PushError::from_body(&cause)),
+                PackFailure::Invalid(reason) => {
+                    StatusReport::unpack_failed(ref_names(request), &reason)
+                }
+            };
+            Ok(PushResult::complete(report.encode(request.capabilities)))
+        }
+    }
+}
+
+/// Applies the policy and sends the pack to the replicas. Returns the task that completes the push.
+/// After a failure, `pack` has whatever remains to be drained.
+async fn start_push(
+    coordinator: &Arc<PushCoordinator>,
+    snapshot: &PushSnapshot,
+    request: &ReceivePackRequest,
+    mut pack: Option<&mut ByteStream>,
+    context: &PushContext,
+    started: Instant,
+) -> Result<PushTask, NotStarted> {
+    let client = &context.client;
+    let findings = apply_policy(coordinator, snapshot, context, request).await?;
+    let moves = findings.moves();
+    let rejected = findings.into_rejections();
     let permitted = policy::permitted(&request.commands, &rejected);
     if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
-        return Ok(reject_by_policy(coordinator, rest, &request, &rejected, started).await);
+        return Err(NotStarted::ByPolicy(rejected));
     }
 
     // The parser's memory covers what is read ahead.
-    let (whole_pack, rest) = if request.has_pack() {
-        fanout::read_ahead(rest, coordinator.settings.max_pack_size).await
+    let whole_pack = if let Some(pack) = pack.as_deref_mut() {
+        let (whole, rest) =
+            fanout::read_ahead(take(pack), coordinator.settings.max_pack_size).await;
+        *pack = rest;
+        whole
     } else {
-        (Some(Bytes::new()), rest)
+        Some(Bytes::new())
     };
     let whole_size = whole_pack.as_ref().map(|pack| ByteSize::from_usize(pack.len()));
-    let begun = begin_upload(coordinator, snapshot, client, &permitted, whole_pack).await;
-    let (sinks, upload) = match begun {
-        Ok(begun) => begun,
-        Err(refusal) => {
-            return Ok(drain_and_reject(coordinator, rest, &request, refusal, started).await);
-        }
-    };
+    let (sinks, upload) =
+        begin_upload(coordinator, snapshot, client, &permitted, moves, whole_pack).await?;
     drop(permitted);
 
-    let forwarded = if let Some(size) = whole_size {
-        Ok(size)
-    } else {
-        let _buffers = match coordinator.memory.reserve(client, fanout::memory_for(sinks.len())) {
-            Ok(buffers) => buffers,
-            Err(error) => {
-                upload.abort(coordinator);
-                let refusal = Refusal::overloaded(error.to_string());
-                return Ok(drain_and_reject(coordinator, rest, &request, refusal, started).await);
-            }
-        };
-        forward_pack(coordinator, rest, sinks, upload.needed).await
+    let forwarded = match pack.filter(|_| whole_size.is_none()) {
+        None => Ok(whole_size.unwrap_or(ByteSize::ZERO)),
+        Some(pack) => match coordinator.memory.reserve(client, fanout::memory_for(sinks.len())) {
+            Ok(_buffers) => forward_pack(coordinator, take(pack), sinks, upload.needed)
+                .await
+                .map_err(NotStarted::Pack),
+            Err(error) => Err(Refusal::overloaded(error.to_string()).into()),
+        },
     };
     let pack_size = match forwarded {
         Ok(size) => size,
         Err(failure) => {
             upload.abort(coordinator);
-            coordinator.metrics.completed(OUTCOME_REJECTED, ByteSize::ZERO, started.elapsed());
-            let report = match failure {
-                PackFailure::Interrupted(cause) => return Err(PushError::from_body(&cause)),
-                PackFailure::Invalid(reason) => {
-                    StatusReport::unpack_failed(ref_names(&request), &reason)
-                }
-            };
-            return Ok(PushResult::complete(report.encode(request.capabilities)));
+            return Err(failure);
         }
     };
 
@@ -268,36 +298,47 @@ async fn push(
         repository: snapshot.repository.clone(),
         pusher: client.user.clone(),
     });
-    let task = PushTask {
+    Ok(PushTask {
         coordinator: Arc::clone(coordinator),
         repository: snapshot.repository.id,
-        request,
+        request: request.clone(),
         rejected,
         hook_context,
         access_check: context.access_check.clone(),
         upload,
         pack_size,
         started,
-    };
-    Ok(PushResult { report: task.start(Arc::clone(memory)) })
+    })
 }
 
-/// Runs the checks that need no objects. Returns the rejected refs, each with its reason.
+/// Leaves an empty stream in place of `stream`.
+fn take(stream: &mut ByteStream) -> ByteStream {
+    std::mem::replace(stream, futures::stream::empty().boxed())
+}
+
+/// Runs the checks that need no objects.
 async fn apply_policy(
     coordinator: &PushCoordinator,
     snapshot: &PushSnapshot,
-    client: &Client,
+    context: &PushContext,
     request: &ReceivePackRequest,
-) -> Result<BTreeMap<RefName, String>, Refusal> {
+) -> Result<Findings, Refusal> {
     check_writable(coordinator, snapshot, Pusher::Client)?;
-    let mut rejected = policy::reject_by_name(&request.commands, &coordinator.settings);
+    let rules = coordinator.rules_at(snapshot).await.map_err(Refusal::unavailable)?;
+    let policy = Policy {
+        hidden_refs: &coordinator.settings.hidden_refs,
+        rules: &rules,
+        user: &context.client.user,
+        ref_limit: policy::ref_limit(context.access_check.as_deref()),
+    };
+    let mut findings = policy.check(request).await;
     if let Some(hook) = &coordinator.pre_receive_hook
         && !hook.needs_objects
     {
-        let result = hook.check(&snapshot.repository, &client.user, request, None).await;
-        rejected.extend(result.into_rejections()?);
+        let result = hook.check(&snapshot.repository, policy.user, request, None).await;
+        findings.rejected.extend(result.into_rejections()?);
     }
-    Ok(rejected)
+    Ok(findings)
 }
 
 /// Copies the client's pack to the replicas. Returns its size.
@@ -327,6 +368,7 @@ async fn begin_upload(
     snapshot: &PushSnapshot,
     client: &Client,
     commands: &[RefCommand],
+    moves: Vec<RefMove>,
     whole_pack: Option<Bytes>,
 ) -> Result<(Vec<ReplicaSink>, PackUpload), Refusal> {
     let inline_size = whole_pack.as_ref().map_or(0, Bytes::len);
@@ -334,8 +376,9 @@ async fn begin_upload(
         .memory
         .reserve(client, fanout::memory_for_inline(inline_size, snapshot.writable.len()))
         .map_err(|error| Refusal::overloaded(error.to_string()))?;
+    let checks = PackChecks::Strict;
     let (sinks, upload) =
-        PackUpload::begin(coordinator, snapshot, client, commands, PackChecks::Strict, whole_pack)
+        PackUpload::begin(coordinator, snapshot, client, commands, moves, checks, whole_pack)
             .await
             .map_err(Refusal::overloaded)?;
     let count = upload.replica_count();
@@ -363,7 +406,7 @@ pub(super) fn check_writable(
     if pusher == Pusher::Client
         && let Some(url) = &blockers.upstream
     {
-        return Err(Refusal::rejected(mirrors::refusal_message(url)));
+        return Err(Refusal::forbidden(mirrors::refusal_message(url)));
     }
     if let Some(lock) = &blockers.lock {
         return Err(Refusal::unavailable(batch::write_lock_message(lock)));
@@ -380,13 +423,13 @@ async fn reject_by_policy(
     coordinator: &PushCoordinator,
     rest: ByteStream,
     request: &ReceivePackRequest,
-    rejected: &BTreeMap<RefName, String>,
+    rejected: &Rejections,
     started: Instant,
 ) -> PushResult {
     drain_up_to(rest, coordinator.settings.max_pack_size).await;
-    let reason = rejected.values().next();
+    let reason = rejected.values().next().map(|refusal| refusal.reason.as_str());
     tracing::info!(outcome = OUTCOME_REJECTED, reason, "push rejected");
     coordinator.metrics.completed(OUTCOME_REJECTED, ByteSize::ZERO, started.elapsed());
     let refs = policy::reject_all(&request.commands, rejected);
-    PushResult::complete(StatusReport { unpack: None, refs }.encode(request.capabilities))
+    PushResult::complete(report_of(refs).encode(request.capabilities))
 }

@@ -1,7 +1,7 @@
 //! Server-initiated updates of `HEAD` and refs, using the same path and vote as client pushes.
 //!
 //! Without a pack, the target objects must already exist. A pack gets an import's lenient checks.
-//! Unlike clients, the server may change `HEAD`, symbolic refs and refs in `push.protected`.
+//! Unlike clients, the server may change `HEAD` and symbolic refs, and ignores branch rules.
 //! After an error nothing has changed, unless its message says that the outcome is unknown.
 
 use super::PushCoordinator;
@@ -226,8 +226,9 @@ async fn push_commands(
     let client = Client::new(actor, Client::default().address);
     let checks = if pack.is_some() { PackChecks::Lenient } else { PackChecks::Strict };
     let whole_pack = pack.is_none().then(bytes::Bytes::new);
+    let commands = &request.commands;
     let begun =
-        PackUpload::begin(coordinator, snapshot, &client, &request.commands, checks, whole_pack);
+        PackUpload::begin(coordinator, snapshot, &client, commands, Vec::new(), checks, whole_pack);
     let (sinks, upload) = match begun.await {
         Ok(begun) => begun,
         Err(reason) => return drain_and_reject(pack, RefUpdateError::Push(reason)).await,

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::settings::format::{
-    boolean, count, duration, lease, positive_duration, ref_patterns, size, text,
+    boolean, count, duration, lease, positive_duration, size, text,
 };
 use trued_model::settings::value::mask_url;
 use trued_model::settings_section;
@@ -13,12 +13,6 @@ use trued_model::units::ByteSize;
 settings_section! {
     /// The `[push]` section.
     pub struct PushSettings {
-        /// Refs that client pushes may not change, as full names. A trailing `*` matches a prefix,
-        /// as in `refs/heads/release/*`. Enforced once, in the router. If empty, no ref is
-        /// protected.
-        #[format(ref_patterns())]
-        protected: Vec<String> = Vec::new(),
-
         /// Pre-receive hook, run once per push: the absolute path of a program, or an HTTP(S) URL.
         /// It receives the pusher, repository, options and commands as JSON. Exit status 0 or 2xx
         /// accepts the push; otherwise its last output line is the reason for rejection

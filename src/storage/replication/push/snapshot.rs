@@ -32,6 +32,8 @@ pub(super) struct PushSnapshot {
     pub(super) blockers: PushBlockers,
     /// See [`PushState::has_route_leases`].
     pub(super) has_route_leases: bool,
+    /// See [`PushState::rules_version`].
+    pub(super) rules_version: Option<i64>,
     /// Replicas that accept pushes.
     pub(super) writable: Vec<PushReplica>,
     /// Number of replicas that serve reads, including those on offline fileservers.
@@ -61,7 +63,8 @@ impl PushSnapshot {
             return Ok(None);
         };
 
-        let PushState { repository, blockers, replicas: mut writable, has_route_leases } = state;
+        let PushState { repository, blockers, replicas, has_route_leases, rules_version } = state;
+        let mut writable = replicas;
         let readable_count = writable.iter().filter(|replica| replica.is_readable()).count();
         let excluded = writable.extract_if(.., |replica| !replica.accepts_pushes());
         let excluded_disks = excluded.map(|replica| replica.disk_state).collect();
@@ -69,6 +72,7 @@ impl PushSnapshot {
             repository,
             blockers,
             has_route_leases,
+            rules_version,
             writable,
             readable_count,
             excluded_disks,
@@ -96,6 +100,9 @@ impl PushSnapshot {
 
     /// Returns the refs that the replicas reported when `push` began, if they are authoritative.
     pub(super) fn known_refs(&self, push: &QueuedPush) -> Option<AuthoritativeRefs> {
+        if push.findings.dependencies().next().is_some() {
+            return None;
+        }
         let base = self.repository.checksum?;
         let text = &push.staged.selected_refs(&push.request.commands, base)?.listing;
         let listing = RefListing::parse(text.as_bytes(), self.repository.object_format).ok()?;

@@ -4,6 +4,7 @@ use super::access::AccessCheck;
 use super::commands::ReceivePackRequest;
 use super::outcome::{CLIENT_GONE_MESSAGE, FinishedPush, Refusal};
 use super::policy::pre_receive::HookResult;
+use super::policy::{Findings, Rejections};
 use super::queue::QueuedPush;
 use super::report::{keepalive, side_band_message};
 use super::upload::{PackUpload, StagedReplicas, UploadError, discard_staged};
@@ -21,7 +22,6 @@ use trued_db::route_leases;
 use trued_model::ByteSize;
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
-use trued_model::wire::push::RefName;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::Reservation;
 
@@ -35,7 +35,7 @@ pub(super) struct PushTask {
     pub(super) coordinator: Arc<PushCoordinator>,
     pub(super) repository: RepositoryId,
     pub(super) request: ReceivePackRequest,
-    pub(super) rejected: BTreeMap<RefName, String>,
+    pub(super) rejected: Rejections,
     /// Context for the remaining hook runs: the whole push if the hook needs objects, and symbolic
     /// ref targets.
     pub(super) hook_context: Option<HookContext>,
@@ -173,7 +173,9 @@ impl PushTask {
             Ok(staged) => staged,
             Err(error) => return failed_upload(&coordinator, &request, error),
         };
-        rejected.extend(staged.rejected_commands.clone());
+        for (name, reason) in &staged.rejected_commands {
+            rejected.insert(name.clone(), Refusal::invalid(reason));
+        }
 
         let hook_context = hook_context.as_ref();
         match check_objects(&coordinator, hook_context, &request, &staged).await {
@@ -187,6 +189,7 @@ impl PushTask {
         let push = QueuedPush {
             request: request.clone(),
             rejected,
+            findings: Findings::default(),
             hook_checked: hook_context.map(|_| BTreeMap::new()),
             access_check,
             staged,
@@ -204,7 +207,7 @@ async fn check_objects(
     hook_context: Option<&HookContext>,
     request: &ReceivePackRequest,
     staged: &StagedReplicas,
-) -> Result<BTreeMap<RefName, String>, Refusal> {
+) -> Result<Rejections, Refusal> {
     let needs_objects =
         coordinator.pre_receive_hook.as_ref().is_some_and(|hook| hook.needs_objects);
     match hook_context {
@@ -227,7 +230,7 @@ fn failed_upload(
             Refusal::unavailable(reason)
         }
         UploadError::OverShare(reason) => Refusal::overloaded(reason),
-        UploadError::ClientGone => Refusal::rejected(CLIENT_GONE_MESSAGE),
+        UploadError::ClientGone => Refusal::invalid(CLIENT_GONE_MESSAGE),
     };
     FinishedPush::refused(request, refusal)
 }

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{Engine, pushes};
+use trued_model::branch_rules::BranchRule;
 use trued_model::checksum::RefTarget;
 use trued_model::client::Client;
 use trued_model::push::RefListing;
@@ -23,6 +24,7 @@ mod calls;
 mod failure_detection;
 mod pre_receive;
 mod recovery;
+mod rules;
 mod slow_disks;
 
 on_each_engine! {
@@ -308,7 +310,7 @@ on_each_engine! {
     }
 
     async fn reports_write_lock_and_protected_ref(scratch) {
-        let mut fleet = fleet(scratch, 3).await;
+        let fleet = fleet(scratch, 3).await;
         let locked = r"
             UPDATE repositories
                SET write_lock_until = (SELECT now FROM clock) + 9000,
@@ -322,17 +324,15 @@ on_each_engine! {
         );
         let unlocked = "UPDATE repositories SET write_lock_until = NULL";
         trued_db::testing::query(fleet.db(), unlocked).execute().await.unwrap();
-        Arc::get_mut(&mut fleet.coordinator).unwrap().settings.protected =
-            vec!["refs/heads/main".to_owned()];
+        freeze_main(&fleet).await;
         let output =
             push(&fleet, &[create("refs/heads/x"), (oid('a'), oid('c'), "refs/heads/main")]).await;
         assert!(output[1] == "ok refs/heads/x" && output[2].contains("protected"), "{output:?}");
     }
 
     async fn symref_does_not_bypass_protection(scratch) {
-        let mut fleet = fleet(scratch, 3).await;
-        Arc::get_mut(&mut fleet.coordinator).unwrap().settings.protected =
-            vec!["refs/heads/main".to_owned()];
+        let fleet = fleet(scratch, 3).await;
+        freeze_main(&fleet).await;
         let symref = Some(RefTarget::Symbolic("refs/heads/main".to_owned()));
         let commands = vec![RefCommand { name: name("refs/heads/master"), old: None, new: symref }];
         let results =
@@ -343,7 +343,7 @@ on_each_engine! {
         let output =
             push(&fleet, &[create("refs/heads/x"), (oid('a'), oid('c'), "refs/heads/master")])
                 .await;
-        let reason = "protected ref: it points to refs/heads/main, which pushes may not change";
+        let reason = "protected ref: it points to refs/heads/main; push to that name instead";
         assert_eq!(
             output[1..],
             ["ok refs/heads/x".to_owned(), format!("ng refs/heads/master {reason}")]
@@ -550,8 +550,8 @@ on_each_engine! {
     async fn rejected_push_is_fully_drained(scratch) {
         let mut fleet = fleet(scratch, 3).await;
         let settings = &mut Arc::get_mut(&mut fleet.coordinator).unwrap().settings;
-        settings.protected = vec!["refs/heads/main".to_owned()];
         settings.max_pack_size = trued_model::units::ByteSize::gib(1);
+        freeze_main(&fleet).await;
         let piece = Bytes::from(vec![7; 1 << 20]);
         let sent = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&sent);
@@ -612,6 +612,21 @@ on_each_engine! {
             log.iter().map(|push| push.base_version).collect();
         assert!(batches.into_iter().eq(1..fleet.current_repository().await.version), "{log:?}");
     }
+}
+
+/// Returns a rule that forbids force pushes and deletions.
+fn guard(pattern: &str) -> BranchRule {
+    BranchRule { name: "guard".to_owned(), refs: vec![pattern.to_owned()], ..BranchRule::default() }
+}
+
+async fn protect(fleet: &TestFleet, pattern: &str) {
+    trued_db::branch_rules::set(fleet.db(), &guard(pattern)).await.unwrap();
+}
+
+/// Forbids every push to `main`.
+async fn freeze_main(fleet: &TestFleet) {
+    let rule = BranchRule { users: Some(Vec::new()), ..guard("refs/heads/main") };
+    trued_db::branch_rules::set(fleet.db(), &rule).await.unwrap();
 }
 
 /// Resets every replica to the authoritative refs, as a resync would.

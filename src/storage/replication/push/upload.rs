@@ -29,14 +29,15 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 use trued_db::inventory;
 use trued_db::pushes::PushReplica;
+use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::client::Client;
 use trued_model::fleet::quorum;
 use trued_model::goal::GoalEvent;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::push::{
-    IngestLimits, IngestRequest, IngestResult, InlinePack, LIMIT_EXCEEDED, RefCommand, RefName,
-    SelectedRefs,
+    Ancestry, IngestLimits, IngestRequest, IngestResult, InlinePack, LIMIT_EXCEEDED, RefCommand,
+    RefMove, RefName, SelectedRefs,
 };
 use trued_model::wire::route::Empty;
 use trued_model::wire::{RpcErrorCode, calls, scope};
@@ -100,6 +101,8 @@ pub(super) struct StagedReplicas {
     pub(super) readable_count: usize,
     /// Commands rejected by the replicas, with git's messages.
     pub(super) rejected_commands: BTreeMap<RefName, String>,
+    /// What the replicas found for each move that they were asked about.
+    pub(super) ancestry: BTreeMap<RefMove, Ancestry>,
 }
 
 /// Why an upload did not reach a quorum.
@@ -173,6 +176,7 @@ impl PackUpload {
         snapshot: &PushSnapshot,
         client: &Client,
         commands: &[RefCommand],
+        moves: Vec<RefMove>,
         checks: PackChecks,
         whole_pack: Option<Bytes>,
     ) -> Result<(Vec<ReplicaSink>, Self), String> {
@@ -185,6 +189,7 @@ impl PackUpload {
             PackChecks::Lenient => unchecked_request(client, commands),
         };
         let needed = quorum(snapshot.repository.voter_count) as usize;
+        request.moves = moves;
         request.pack = whole_pack.clone().map(InlinePack);
         let OpenedIngests { ingests, found_busy } =
             begin_ingests(coordinator, snapshot, &mut request, needed).await?;
@@ -324,6 +329,7 @@ impl PackUpload {
         let missing_objects = replicas_missing_objects(&results, failed, self.needed);
         results.retain(|(id, _)| !missing_objects.contains(id));
         flag_for_verification(coordinator, self.repository, missing_objects);
+        let ancestry = combine_ancestry(&self.request.moves, &results);
         let staged = find_quorum(&self.participants, results, failed, self.needed).map(
             |AgreeingReplicas { ready, rejected_commands }| StagedReplicas {
                 ready,
@@ -331,6 +337,7 @@ impl PackUpload {
                 request: self.request,
                 readable_count: self.readable_count,
                 rejected_commands,
+                ancestry,
             },
         );
 
@@ -494,6 +501,7 @@ fn checked_request(
             max_repository_size: settings.max_repository_size,
             repository_size: snapshot.repository.bytes,
         },
+        moves: Vec::new(),
         pack: None,
     }
 }
@@ -673,7 +681,9 @@ fn replicas_missing_objects(
     let fewest = results.iter().map(|(_, ready)| ready.rejected.len()).min();
     let (best, rest): (Vec<_>, Vec<_>) =
         results.iter().partition(|(_, ready)| Some(ready.rejected.len()) == fewest);
-    if best.is_empty() || best.len() >= needed {
+    // Without a pack, the caller may have named an unreachable object, which no replica must keep.
+    let has_pack = results.iter().any(|(_, ready)| ready.bytes > ByteSize::ZERO);
+    if best.is_empty() || best.len() >= needed || !has_pack {
         return Vec::new();
     }
     // Memory use varies, so a healthy replica can reach a limit that another one stays below.
@@ -682,6 +692,21 @@ fn replicas_missing_objects(
     };
     let rejected = failed.iter().filter(|(_, error)| is_suspect(error)).map(|(id, _)| *id);
     rest.into_iter().map(|(id, _)| *id).chain(rejected).collect()
+}
+
+/// Ancestry follows from the object IDs, so one replica's answer suffices unless another one
+/// contradicts it.
+fn combine_ancestry(
+    moves: &[RefMove],
+    results: &[(FileserverId, IngestResult)],
+) -> BTreeMap<RefMove, Ancestry> {
+    let combine = |index: usize| {
+        let answers = results.iter().filter_map(|(_, ready)| ready.ancestry.get(index).copied());
+        let known = answers.filter(|answer| *answer != Ancestry::Unknown);
+        let agreed = known.reduce(|one, other| if one == other { one } else { Ancestry::Unknown });
+        agreed.unwrap_or(Ancestry::Unknown)
+    };
+    moves.iter().enumerate().map(|(index, change)| (change.clone(), combine(index))).collect()
 }
 
 /// Flags replicas for verification in the background.
@@ -769,7 +794,6 @@ fn rejection_message(error: &CallError) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::ByteSize;
     use trued_model::fleet::{DiskState, Health, Intent, ReplicaState};
     use trued_model::grant::Endpoint;
     use trued_model::id::RackId;
@@ -812,6 +836,7 @@ mod tests {
                 bytes: ByteSize::new(1),
                 objects: 1,
                 rejected: rejected_commands.collect(),
+                ancestry: Vec::new(),
             },
         )
     }
@@ -871,6 +896,33 @@ mod tests {
             "the push itself is invalid"
         );
         assert_eq!(replicas_missing_objects(&[], &[rejected(1), rejected(2), rejected(3)], 2), []);
+    }
+
+    #[test]
+    fn unreachable_object_on_one_replica_flags_no_other() {
+        let mut results = [ready(1, &["refs/heads/a"]), ready(2, &["refs/heads/a"]), ready(3, &[])];
+        for (_, result) in &mut results {
+            result.bytes = ByteSize::ZERO;
+        }
+        assert_eq!(replicas_missing_objects(&results, &[], 2), []);
+    }
+
+    #[test]
+    fn ancestry_needs_an_answer_and_no_contradiction() {
+        use Ancestry::{FastForward, Forced, Unknown};
+        let moves = [RefMove { old: "a".to_owned(), new: "b".to_owned() }];
+        for (answers, expected) in [
+            ([None, None, None], Unknown),
+            ([None, Some(Unknown), Some(FastForward)], FastForward),
+            ([Some(Forced), Some(Unknown), Some(Forced)], Forced),
+            ([Some(Forced), Some(FastForward), Some(FastForward)], Unknown),
+        ] {
+            let results = answers.map(|answer| {
+                let (id, result) = ready(1, &[]);
+                (id, IngestResult { ancestry: answer.into_iter().collect(), ..result })
+            });
+            assert_eq!(combine_ancestry(&moves, &results)[&moves[0]], expected, "{answers:?}");
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use super::batch::{QueueOutcome, QueueStep};
 use super::commands::ReceivePackRequest;
 use super::commit::CommitOutcome;
 use super::deadline::QueueDeadline;
+use super::outcome::Refusal;
 use super::policy::pre_receive::HookResult;
 use super::queue::{self, QueuedPush, SymrefTargets};
 use super::task::HookContext;
@@ -130,12 +131,12 @@ async fn check_symrefs(
             HookResult::Accepted(rejections) => {
                 for (name, target) in &targets {
                     if let Some(reason) = rejections.get(target) {
-                        push.rejected.insert(name.clone(), reason.clone());
+                        push.rejected.insert(name.clone(), Refusal::forbidden(reason));
                     }
                 }
             }
             HookResult::Unavailable(reason) => return Err(QueueOutcome::Unavailable(reason)),
-            HookResult::Rejected(reason) => return Err(QueueOutcome::Rejected(reason)),
+            HookResult::Rejected(reason) => return Err(QueueOutcome::Forbidden(reason)),
         }
     }
     push.hook_checked.get_or_insert_default().extend(targets);

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 use trued_model::wire::read::{Frame, GitFailure};
 use trued_rpc::{CallError, Frames};
@@ -16,6 +16,8 @@ use trued_rpc::{CallError, Frames};
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
 /// Maximum buffering time after the first data arrives.
 const MAX_BUFFER_TIME: Duration = Duration::from_secs(1);
+/// Maximum pause after a keepalive. An agent sends one every two seconds.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a response when buffering ends.
 pub(super) enum Buffered {
@@ -25,6 +27,24 @@ pub(super) enum Buffered {
     Streaming(Vec<Bytes>, Frames),
     /// Git produced no output before the deadline.
     NoOutput,
+}
+
+/// Removes the keepalives that precede any output, for a client that receives none. Its read can
+/// then fail over however long it waited. Each keepalive postpones `until`. Returns the time spent,
+/// or zero if there was no keepalive.
+pub(super) async fn skip_keepalives(frames: &mut Frames, until: &mut Instant) -> Duration {
+    let started = Instant::now();
+    let mut was_alive = false;
+    loop {
+        let frame = tokio::time::timeout_at(*until, frames.next()).await.ok().flatten();
+        if !matches!(&frame, Some(Ok(Frame::Data(block))) if block.is_empty()) {
+            let rest = std::mem::replace(frames, stream::empty().boxed());
+            *frames = stream::iter(frame).chain(rest).boxed();
+            return if was_alive { started.elapsed() } else { Duration::ZERO };
+        }
+        was_alive = true;
+        *until = Instant::now() + KEEPALIVE_TIMEOUT;
+    }
 }
 
 /// Buffers the start of a response. The first frame must arrive before `until`. An empty frame
@@ -54,7 +74,6 @@ pub(super) async fn buffer_response(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::stream;
 
     /// Buffers blocks of the given sizes, followed by `last` and then by silence.
     async fn buffer(
@@ -95,6 +114,18 @@ mod tests {
     async fn a_slow_response_streams_and_a_silent_one_times_out() {
         assert!(matches!(buffer(&[1], None).await, Ok(Buffered::Streaming(..))));
         assert!(matches!(buffer(&[], None).await, Ok(Buffered::NoOutput)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failure_after_skipped_keepalives_can_still_fail_over() {
+        let keepalives = stream::iter(0..20).then(|_| async {
+            tokio::time::sleep(MAX_BUFFER_TIME / 2).await;
+            Ok(Frame::Data(Bytes::new()))
+        });
+        let mut frames: Frames = keepalives.chain(stream::iter([Err(reset())])).boxed();
+        let mut until = Instant::now() + MAX_BUFFER_TIME;
+        assert!(skip_keepalives(&mut frames, &mut until).await >= MAX_BUFFER_TIME * 10);
+        assert!(buffer_response(frames, until).await.is_err());
     }
 
     #[tokio::test(start_paused = true)]

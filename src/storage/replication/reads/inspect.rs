@@ -21,8 +21,10 @@ const LENGTH_PREFIX_BYTES: usize = 4;
 /// completely buffered, so that it can be sent twice.
 pub(super) fn kind(request: &GitReadOptions, body: Option<&ReplayableBody>) -> ReadKind {
     let Some(body) = body else { return ReadKind::List };
-    if request.service == ReadService::UploadArchive {
-        return ReadKind::Archive;
+    match request.service {
+        ReadService::UploadArchive => return ReadKind::Archive,
+        ReadService::Content => return ReadKind::Content,
+        ReadService::UploadPack => {}
     }
     let is_listing = request.protocol == Some("version=2")
         && !body.is_streamed()

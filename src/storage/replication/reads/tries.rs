@@ -13,7 +13,7 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, Frame, GitFailure};
 use trued_rpc::{CallError, Frames};
 
-use super::buffer::{Buffered, buffer_response};
+use super::buffer::{Buffered, buffer_response, skip_keepalives};
 use super::{PendingRead, ReadRouter, ResponseStream, Round, SMALL_REQUEST_BYTES};
 use crate::debug_rules::DebugEffect;
 use crate::diagnosis::Failures;
@@ -129,7 +129,13 @@ impl ReadRouter {
             hedger.record_latency(latency);
         }
 
-        let outcome = if let Some(call) = call {
+        let outcome = if let Some(mut call) = call {
+            if read.kind == ReadKind::Content
+                && let Ok(frames) = &mut call.response
+            {
+                // The time that a live replica worked does not count against the other replicas.
+                read.deadline += skip_keepalives(frames, &mut call.until).await;
+            }
             self.finish_call(id, &replica, call).await
         } else {
             self.metrics.count_read_attempt("injected");

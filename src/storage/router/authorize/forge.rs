@@ -167,7 +167,8 @@ fn decision_for_status(status: StatusCode, user: Option<&HeaderValue>) -> AuthDe
         status if status.is_success() => {
             let user =
                 user.map_or("forge user".into(), |name| String::from_utf8_lossy(name.as_bytes()));
-            AuthDecision::Allowed(user.chars().take(MAX_USER_CHARS).collect())
+            let user: String = user.chars().take(MAX_USER_CHARS).collect();
+            AuthDecision::Allowed(user.as_str().into())
         }
         status => {
             tracing::warn!(%status, "authorizer returned an unexpected status");

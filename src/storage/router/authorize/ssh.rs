@@ -136,6 +136,7 @@ impl SshIdentity {
         let permissions = Permissions {
             read: expand(&patterns.read, principals),
             write: expand(&patterns.write, principals),
+            admin: Vec::new(),
         };
         Ok(Some(CertificateAccess { user, permissions }))
     }
@@ -234,7 +235,7 @@ impl Authorizer {
         };
         // A key never has less access than an anonymous client.
         if !matches!(decision, AuthDecision::Allowed(_)) && self.allows_anonymous(access) {
-            return AuthDecision::Allowed(ANONYMOUS_USER.to_owned());
+            return AuthDecision::Allowed(ANONYMOUS_USER.into());
         }
         decision
     }

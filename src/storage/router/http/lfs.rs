@@ -19,7 +19,8 @@ use trued_runtime::body::{BodyDeadline, ByteStream, into_stream};
 use trued_runtime::memory::{Account, Reservation};
 
 use super::{
-    AuthHeaderError, HttpFrontend, MALFORMED_CREDENTIALS, header_text, parse_credentials, responses,
+    AuthHeaderError, HttpFrontend, MALFORMED_CREDENTIALS, base_url, header_text, parse_credentials,
+    responses,
 };
 use crate::authorize::{Access, ClientCredentials};
 use crate::lfs::{DISABLED_MESSAGE, TOKEN_HEADER, TOKEN_PREFIX};
@@ -31,8 +32,6 @@ const LOCKS_MESSAGE: &str = "Git LFS file locking is not supported by this serve
 const MAX_BATCH_OBJECTS: usize = 1_000;
 /// Maximum size of a JSON request in bytes.
 const MAX_JSON_BYTES: usize = 256 << 10;
-/// Maximum length of a host name and port. A batch response repeats them for each object.
-const MAX_HOST_BYTES: usize = 261;
 
 /// A parsed LFS URL.
 #[derive(Debug)]
@@ -234,19 +233,6 @@ fn resume_offset(headers: &HeaderMap, size: u64) -> Option<u64> {
     let first = first.parse::<u64>().ok().filter(|first| *first < size)?;
     let reaches_end = last.is_empty() || last.parse::<u64>().ok()? >= size - 1;
     reaches_end.then_some(first)
-}
-
-/// Returns the URL at which the client reaches the routers. Forged headers misdirect only the
-/// client that sent them, so they need not come from a trusted proxy.
-fn base_url(frontend: &HttpFrontend, headers: &HeaderMap) -> String {
-    match header_text(headers, "host").filter(|host| host.len() <= MAX_HOST_BYTES) {
-        Some(host) if !frontend.has_public_url => {
-            let is_proxied = header_text(headers, "x-forwarded-proto") == Some("https");
-            let scheme = if frontend.has_tls || is_proxied { "https" } else { "http" };
-            format!("{scheme}://{host}")
-        }
-        _ => frontend.settings.url.clone(),
-    }
 }
 
 impl From<GitError> for LfsError {

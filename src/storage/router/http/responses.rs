@@ -30,6 +30,7 @@ pub(super) fn content_type(call: &GitCall) -> &'static str {
         GitCall::AdvertisePush => PUSH_ADVERTISEMENT_TYPE,
         GitCall::Push(_) => PUSH_RESULT_TYPE,
         GitCall::Lfs(_) => super::lfs::JSON_TYPE,
+        GitCall::Content(_) => "application/json",
     }
 }
 
@@ -44,13 +45,18 @@ pub(super) async fn buffered(content_type: &'static str, body: ByteStream) -> Re
 
 /// Streams git's output. An error aborts the connection.
 pub fn streamed(content_type: &'static str, body: ByteStream) -> Response {
+    uncacheable(content_type, aborting_body(body))
+}
+
+/// Converts a stream whose error aborts the connection.
+pub(super) fn aborting_body(body: ByteStream) -> Body {
     let body = body.then(|block| async move {
         if block.is_err() {
             tokio::time::sleep(ABORT_DELAY).await;
         }
         block
     });
-    uncacheable(content_type, Body::from_stream(body))
+    Body::from_stream(body)
 }
 
 /// Converts the error of the request at `uri`.

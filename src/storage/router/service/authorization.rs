@@ -96,7 +96,7 @@ impl Authorization {
         // Access depends on the repository's current name, which only the route has.
         let route = match access {
             Access::Read => self.route_cache.resolve_for_read(&target).await,
-            Access::Write => self.route_cache.resolve(&target).await,
+            Access::Write | Access::Admin => self.route_cache.resolve(&target).await,
         };
         let found = route.as_ref().ok().and_then(Option::as_ref);
         let auth_target = AuthTarget {
@@ -109,24 +109,32 @@ impl Authorization {
             access,
             proof: token.map_or(Proof::Credentials(credentials), Proof::LfsToken),
             address,
+            granted: OnceLock::new(),
             lost: OnceLock::new(),
         });
         let decision = match &claim.proof {
             // Dispatch reports the failed lookup.
-            Proof::LfsToken(token) if route.is_err() => AuthDecision::Allowed(token.user.clone()),
+            Proof::LfsToken(token) if route.is_err() => {
+                AuthDecision::Allowed(token.user.as_str().into())
+            }
             _ => claim.decide(auth_target).await,
         };
 
         match decision {
-            AuthDecision::Allowed(user) => {
+            AuthDecision::Allowed(allowance) => {
+                let user = &claim.granted.get_or_init(|| allowance).user;
+                let client = Client::new(user, address);
                 let call = guard_body(call, &claim, auth_target);
-                let client = Client::new(&user, address);
                 connection.assign(&client)?;
                 let context = RequestContext { target, client, claim, protocol, route_override };
                 Ok(AuthorizedRequest { context, route, call })
             }
             AuthDecision::Hidden => Err(Rejection::refused(GitError::NotFound)),
             AuthDecision::Unauthenticated => Err(challenge),
+            AuthDecision::ReadOnly if access == Access::Admin => {
+                let message = "you do not have admin access to this repository";
+                Err(Rejection::refused(GitError::Forbidden(message.to_owned())))
+            }
             AuthDecision::ReadOnly => Err(Rejection::refused(GitError::Forbidden(
                 "you have read access to this repository, but not push access".to_owned(),
             ))),
@@ -151,6 +159,9 @@ fn guard_body(call: GitCall, claim: &Arc<AccessClaim>, target: AuthTarget<'_>) -
             }
             GitCall::Lfs(request)
         }
-        GitCall::AdvertiseFetch | GitCall::AdvertisePush | GitCall::Push(_) => call,
+        GitCall::AdvertiseFetch
+        | GitCall::AdvertisePush
+        | GitCall::Push(_)
+        | GitCall::Content(_) => call,
     }
 }

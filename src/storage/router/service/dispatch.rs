@@ -7,14 +7,16 @@ use trued_replication::push::PushCoordinator;
 use trued_replication::reads::ReadRouter;
 
 use super::authorization::AuthorizedRequest;
-use super::{GitCall, GitError, GitResponse, Rejection};
+use super::content::RefLocks;
+use super::{ContentSession, GitCall, GitError, GitResponse, Rejection};
 use crate::RouterSettings;
 use crate::lfs::LfsContext;
 use crate::metrics::RouterMetrics;
 use crate::recent_reads::RecentReads;
 use crate::route_cache::{DatabaseDown, RouteCache};
 
-const LOOKUP_FAILED_MESSAGE: &str = "cannot look up the repository: the database is down";
+pub(super) const LOOKUP_FAILED_MESSAGE: &str =
+    "cannot look up the repository: the database is down";
 
 /// Serves authorized requests.
 #[derive(Debug)]
@@ -27,6 +29,7 @@ pub(crate) struct Dispatcher {
     pub(crate) push_coordinator: Arc<PushCoordinator>,
     pub(crate) metrics: Arc<RouterMetrics>,
     pub(crate) lfs: Option<Arc<LfsContext>>,
+    pub(crate) ref_locks: RefLocks,
 }
 
 impl Dispatcher {
@@ -39,6 +42,13 @@ impl Dispatcher {
             (Ok(route), GitCall::Lfs(request)) => {
                 let served = Box::pin(self.serve_lfs(&context, route, request)).await;
                 served.map_err(Rejection::uncounted)
+            }
+            (Ok(route), GitCall::Content(call)) => {
+                let served = (call.run)(ContentSession::new(self, context, route)).await;
+                served.map_err(|error| match error {
+                    GitError::NotFound => Rejection::refused(error),
+                    _ => Rejection::uncounted(error),
+                })
             }
             // The client is authorized for the current name, so it can be disclosed. Git follows
             // redirects only on its first request; later requests to a former name are served.

@@ -24,7 +24,7 @@ use trued_runtime::telemetry::LogLimit;
 use super::authorization::RequestContext;
 use super::recheck::Proof;
 use super::{Dispatcher, GitError, GitResponse};
-use crate::authorize::{Access, ClientCredentials};
+use crate::authorize::{Access, ClientCredentials, CredentialReference};
 use crate::lfs::{DISABLED_MESSAGE, LfsContext, LfsToken, TOKEN_HEADER, TOKEN_TTL};
 use crate::target::NAME_ESCAPES;
 
@@ -140,7 +140,7 @@ impl Dispatcher {
     ) -> Result<Arc<Route>, GitError> {
         match (route, access) {
             (Some(route), Access::Read) => Ok(route),
-            (Some(route), Access::Write) => {
+            (Some(route), Access::Write | Access::Admin) => {
                 let refusal = mirrors::write_refusal(&self.creator.database, route.id).await;
                 match refusal {
                     Ok(None) => Ok(route),
@@ -169,13 +169,17 @@ fn transfer_token(
 ) -> LfsToken {
     match &context.claim.proof {
         Proof::LfsToken(token) => token.clone(),
-        Proof::Credentials(credentials) => LfsToken {
-            repository,
-            access,
-            expires_at: now + TOKEN_TTL,
-            user: context.client.user.clone(),
-            issued_to: credentials.as_ref().and_then(ClientCredentials::reference),
-        },
+        Proof::Credentials(credentials) => {
+            let user = context.client.user.clone();
+            let mut expires_at = now + TOKEN_TTL;
+            let mut issued_to = credentials.as_ref().and_then(ClientCredentials::reference);
+            let granted = context.claim.granted.get();
+            if let Some(signed) = granted.and_then(|granted| granted.signed.as_deref()) {
+                expires_at = expires_at.min(signed.expires_at);
+                issued_to = Some(CredentialReference::SignedToken(signed.clone()));
+            }
+            LfsToken { repository, access, expires_at, user, issued_to }
+        }
     }
 }
 
@@ -235,10 +239,11 @@ fn batch_entry(
         }
         (Access::Read, Availability::Stored(_)) => "download",
         // An entry without actions tells git-lfs to skip the upload.
-        (Access::Write, Availability::Stored(_)) => return json!(object),
+        (Access::Write | Access::Admin, Availability::Stored(_)) => return json!(object),
         // The size limit is for new objects. An import may have stored a larger one.
-        (Access::Write, Availability::Damaged) => "upload",
-        (Access::Write, Availability::Absent) => match size_violation(lfs, &object) {
+        (Access::Write | Access::Admin, Availability::Damaged) => "upload",
+        (Access::Write | Access::Admin, Availability::Absent) => match size_violation(lfs, &object)
+        {
             Some(message) => return error(StatusCode::UNPROCESSABLE_ENTITY, &message),
             None => "upload",
         },

@@ -55,9 +55,9 @@ impl ConcurrencyLimits {
     ) -> Result<GitResponse, Rejection> {
         let permit = self.authorized.try_acquire(&request.context.client)?;
         let mut memory = self.memory.reserve(&request.context.client, REQUEST_MEMORY)?;
-        let GitResponse { body, length, failed } = next.oneshot(request).await?;
+        let GitResponse { body, length, failed, head } = next.oneshot(request).await?;
         // Only advertisements and LFS batches are larger, and they change nothing.
         memory.grow_to(length.unwrap_or(0))?;
-        Ok(GitResponse { body: hold(body, (permit, memory)), length, failed })
+        Ok(GitResponse { body: hold(body, (permit, memory)), length, failed, head })
     }
 }

@@ -6,17 +6,18 @@ use trued_db::routing::Route;
 use trued_model::id::RepositoryId;
 use trued_replication::creation::RepositoryCreator;
 use trued_replication::push::{
-    AccessError, CreationFailure, PushContext, advertise, advertise_empty, receive_first_push,
-    receive_pack, reject_unavailable,
+    AccessCheck as _, AccessError, CreationFailure, PushContext, advertise, advertise_empty,
+    receive_first_push, receive_pack, reject_unavailable,
 };
 use trued_runtime::body::ByteStream;
 
 use super::authorization::RequestContext;
 use super::{Dispatcher, GitError, GitResponse, Rejection};
-use crate::authorize::AuthTarget;
+use crate::authorize::{Access, AuthTarget};
 
 /// Error for pushes while reads are served from the route cache.
-const READ_ONLY_MESSAGE: &str = "the database is down: reads continue, but pushes are unavailable";
+pub(super) const READ_ONLY_MESSAGE: &str =
+    "the database is down: reads continue, but pushes are unavailable";
 
 impl Dispatcher {
     pub(super) async fn advertise_push(
@@ -80,11 +81,18 @@ impl Dispatcher {
     ) -> Result<Arc<Route>, CreationFailure> {
         let name = context.target.bare_name();
         // The client may have taken long to send the start of its pack.
-        let access = context.claim.recheck(AuthTarget { name, id: None }).await;
+        let target = AuthTarget { name, id: None };
+        let access = context.claim.recheck(target).await;
         access.map_err(|error| match error {
             AccessError::Revoked => CreationFailure::Rejected(error.to_string()),
             AccessError::Unavailable => CreationFailure::Unavailable(error.to_string()),
         })?;
+        if context.claim.ref_limit().is_some() && !context.claim.allows(Access::Admin, target).await
+        {
+            let reason = "repository not found: a token that is limited to some refs needs admin \
+                          access to create one";
+            return Err(CreationFailure::Rejected(reason.to_owned()));
+        }
 
         self.creator.create(name, &context.client.user).await?;
         self.route_cache.resolve(&context.target).await.ok().flatten().ok_or_else(|| {

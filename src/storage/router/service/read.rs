@@ -117,18 +117,20 @@ impl Dispatcher {
 }
 
 /// Counts a read as running, and records its outcome exactly once.
-struct ReadGuard {
-    metrics: Arc<RouterMetrics>,
+pub(super) struct ReadGuard {
+    pub(super) metrics: Arc<RouterMetrics>,
+    /// The outcome if none is recorded. At first, that means that the client disconnected.
+    pub(super) default_outcome: &'static str,
     ended: bool,
 }
 
 impl ReadGuard {
-    fn new(metrics: Arc<RouterMetrics>) -> Self {
+    pub(super) fn new(metrics: Arc<RouterMetrics>) -> Self {
         metrics.adjust_running_reads(1);
-        Self { metrics, ended: false }
+        Self { metrics, default_outcome: "abandoned", ended: false }
     }
 
-    fn record(&mut self, outcome: &'static str) {
+    pub(super) fn record(&mut self, outcome: &'static str) {
         if !self.ended {
             self.ended = true;
             self.metrics.count_read(outcome);
@@ -138,8 +140,7 @@ impl ReadGuard {
 
 impl Drop for ReadGuard {
     fn drop(&mut self) {
-        // If no outcome was recorded, the client disconnected.
-        self.record("abandoned");
+        self.record(self.default_outcome);
         self.metrics.adjust_running_reads(-1);
     }
 }
@@ -150,9 +151,11 @@ fn response(started: StartedRead, mut guard: ReadGuard) -> GitResponse {
     let failed = matches!(rest, Remainder::Failed(_));
     let outcome = match rest {
         Remainder::Complete => "served",
-        Remainder::Failed(FailureKind::Transfer | FailureKind::Interrupted) => "broken",
-        Remainder::Failed(FailureKind::Overloaded) => "overloaded",
-        Remainder::Failed(_) => "refused",
+        Remainder::Failed(failure) => match failure.kind {
+            FailureKind::Transfer | FailureKind::Interrupted => "broken",
+            FailureKind::Overloaded => "overloaded",
+            _ => "refused",
+        },
         Remainder::Streaming(rest) => {
             let streaming = StreamingBody { head: head.into_iter(), rest: Some(rest), guard };
             let body = stream::unfold(streaming, StreamingBody::next).fuse();

@@ -11,7 +11,9 @@ use trued_replication::push::{AccessCheck, AccessError};
 use trued_runtime::body::{ByteStream, with_recheck};
 
 use super::{GitError, Rejection};
-use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCredentials};
+use crate::authorize::{
+    Access, Allowance, AuthDecision, AuthTarget, Authorizer, ClientCredentials,
+};
 use crate::lfs::LfsToken;
 
 /// What a client presented to obtain access.
@@ -30,27 +32,45 @@ pub(super) struct AccessClaim {
     pub(super) access: Access,
     pub(super) proof: Proof,
     pub(super) address: IpAddr,
+    /// What the first check allowed. Set before the request is dispatched.
+    pub(super) granted: OnceLock<Allowance>,
     /// Why the request's body was cut off, if it was.
     pub(super) lost: OnceLock<AccessError>,
 }
 
 impl AccessClaim {
     pub(super) async fn decide(&self, target: AuthTarget<'_>) -> AuthDecision {
-        let Self { authorizer, access, address, .. } = self;
+        self.decide_for(self.access, target).await
+    }
+
+    /// Returns whether the client also has `access`. An unavailable authorizer allows nothing.
+    pub(super) async fn allows(&self, access: Access, target: AuthTarget<'_>) -> bool {
+        matches!(self.decide_for(access, target).await, AuthDecision::Allowed(_))
+    }
+
+    async fn decide_for(&self, access: Access, target: AuthTarget<'_>) -> AuthDecision {
+        let Self { authorizer, address, .. } = self;
         match &self.proof {
             Proof::Credentials(credentials) => {
-                authorizer.authorize(*access, target, credentials.as_ref(), *address).await
+                authorizer.authorize(access, target, credentials.as_ref(), *address).await
             }
             Proof::LfsToken(token) if target.id != Some(token.repository) => AuthDecision::Hidden,
+            Proof::LfsToken(token) if access > token.access => AuthDecision::ReadOnly,
             Proof::LfsToken(LfsToken { issued_to: Some(holder), .. }) => {
-                authorizer.authorize_reference(*access, target, holder, *address).await
+                authorizer.authorize_reference(access, target, holder, *address).await
             }
-            Proof::LfsToken(token) => AuthDecision::Allowed(token.user.clone()),
+            Proof::LfsToken(token) => AuthDecision::Allowed(token.user.as_str().into()),
         }
     }
 
     pub(super) async fn recheck(&self, target: AuthTarget<'_>) -> Result<(), AccessError> {
         match self.decide(target).await {
+            // The request's refs were checked against the first limit.
+            AuthDecision::Allowed(Allowance { refs: Some(refs), .. })
+                if self.ref_limit() != Some(refs.as_slice()) =>
+            {
+                Err(AccessError::Revoked)
+            }
             AuthDecision::Allowed(_) => Ok(()),
             AuthDecision::Unavailable => Err(AccessError::Unavailable),
             AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => {
@@ -82,6 +102,10 @@ impl AccessCheck for AccessClaim {
         name: &'a str,
     ) -> BoxFuture<'a, Result<(), AccessError>> {
         Box::pin(self.recheck(AuthTarget { name, id: Some(repository) }))
+    }
+
+    fn ref_limit(&self) -> Option<&[String]> {
+        self.granted.get()?.refs.as_deref()
     }
 }
 

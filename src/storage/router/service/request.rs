@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use axum::http::response::Parts;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use trued_model::wire::read::ReadService;
@@ -9,7 +10,7 @@ use trued_replication::push::PushError;
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::{Account, MemoryError};
 
-use super::LfsRequest;
+use super::{ContentCall, LfsRequest};
 use crate::authorize::{Access, ClientCredentials};
 use crate::target::{GitEndpoint, GitProgram};
 
@@ -53,6 +54,7 @@ pub enum GitCall {
     /// A push: commands, options and the pack, uncompressed. The stream must end with the pack.
     Push(ByteStream),
     Lfs(LfsRequest),
+    Content(ContentCall),
 }
 
 impl GitCall {
@@ -62,6 +64,7 @@ impl GitCall {
             Self::AdvertiseFetch | Self::Read { .. } => Access::Read,
             Self::AdvertisePush | Self::Push(_) => Access::Write,
             Self::Lfs(request) => request.call.access(),
+            Self::Content(call) => call.access,
         }
     }
 
@@ -78,6 +81,9 @@ impl GitCall {
             Self::AdvertisePush => GitEndpoint::Advertisement(GitProgram::ReceivePack),
             Self::Push(_) => GitEndpoint::Request(GitProgram::ReceivePack),
             Self::Lfs(_) => GitEndpoint::Lfs,
+            Self::Content(_) | Self::Read { service: ReadService::Content, .. } => {
+                GitEndpoint::Content
+            }
         }
     }
 }
@@ -91,17 +97,19 @@ pub struct GitResponse {
     pub length: Option<usize>,
     /// Whether git failed. `body` then contains the reason, in Git's protocol.
     pub failed: bool,
+    /// The status and the headers. Only a [`ContentCall`] sets them.
+    pub head: Option<Box<Parts>>,
 }
 
 impl GitResponse {
     /// Creates a successful response that is complete.
-    pub(super) fn buffered(body: Bytes) -> Self {
-        Self { length: Some(body.len()), body: stream::iter([Ok(body)]).boxed(), failed: false }
+    pub(crate) fn buffered(body: Bytes) -> Self {
+        Self { length: Some(body.len()), ..Self::streaming(stream::iter([Ok(body)]).boxed()) }
     }
 
     /// Creates a response that is still being produced.
-    pub(super) fn streaming(body: ByteStream) -> Self {
-        Self { body, length: None, failed: false }
+    pub(crate) fn streaming(body: ByteStream) -> Self {
+        Self { body, length: None, failed: false, head: None }
     }
 }
 

@@ -73,7 +73,7 @@ impl RejectionCounter {
     pub(crate) fn count(&self, access: Access, outcome: &'static str) {
         match access {
             Access::Read => self.reads.count_read(outcome),
-            Access::Write => self.pushes.rejected_early(outcome),
+            Access::Write | Access::Admin => self.pushes.rejected_early(outcome),
         }
     }
 }

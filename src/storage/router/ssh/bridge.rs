@@ -226,7 +226,7 @@ impl Bridge<'_> {
             }
         }
         self.send(&head).await?;
-        self.relay(GitResponse { body: packets.rest(), length: None, failed }).await
+        self.relay(GitResponse { body: packets.rest(), length: None, failed, head: None }).await
     }
 
     async fn read(

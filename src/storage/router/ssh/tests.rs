@@ -36,7 +36,7 @@ async fn register(db: &Database, public_key: &str, user: &str) {
     let new = NewSshKey {
         key: &trued_git::ssh_key::parse(public_key).unwrap(),
         user,
-        permissions: &Permissions { read: vec!["**".into()], write: Vec::new() },
+        permissions: &Permissions { read: vec!["**".into()], ..Permissions::default() },
         created_by: "test",
         ttl: None,
     };

@@ -11,6 +11,7 @@ use trued_object_store::lfs::{LfsObject, LfsStore};
 use trued_object_store::{Digest, Store, StoreUrl};
 use trued_runtime::clock::{self, DatabaseClock};
 use trued_runtime::http::TrustedRoots;
+use trued_testkit::jwt::{AUDIENCE, Issuer};
 use trued_testkit::{secs, wait_until_async};
 
 const CONTENT: &str = "0123456789";
@@ -61,6 +62,15 @@ fn follow(entry: &Value, operation: &str) -> RequestBuilder {
 
 impl LfsFixture {
     async fn start(anonymous: Option<Access>, settings: RouterSettings) -> Self {
+        Self::start_with(Authorizer::new(anonymous, None), settings).await
+    }
+
+    async fn trusting(issuer: &Issuer, settings: RouterSettings) -> Self {
+        let loaded = trued_jwt::Issuers::load(&issuer.issuers_file(), &TrustedRoots::default());
+        Self::start_with(Authorizer::new(None, None).with_issuers(loaded.unwrap()), settings).await
+    }
+
+    async fn start_with(authorizer: Authorizer, settings: RouterSettings) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let url = StoreUrl::Directory(directory.path().to_owned());
         let store = LfsStore::new(Store::open(&url, &TrustedRoots::default()).unwrap(), "fleet");
@@ -68,7 +78,6 @@ impl LfsFixture {
         let limits = crate::LfsSettings { url: None, max_object_size: ByteSize::new(100) };
         let lfs = LfsContext { store: store.clone(), settings: limits, key: KEY, clock };
         let agents = [AgentBehaviour::Serve];
-        let authorizer = Authorizer::new(anonymous, None);
         let router = Fixture::start_with_lfs(&agents, authorizer, settings, Some(lfs)).await;
         let db = router.scratch.database();
         let server = fileservers::all(db).await.unwrap()[0].id;
@@ -436,4 +445,55 @@ async fn unfinished_batches_displace_each_other_and_not_a_new_client() {
     let batch = json!({ "operation": "upload", "objects": [object(CONTENT)] });
     let request = trued_testkit::http::http_client().post(url).bearer_auth(&fixture.writer);
     assert!(entry(request.json(&batch)).await["actions"]["upload"].is_object());
+}
+
+#[tokio::test]
+async fn transfer_token_ends_with_the_signed_token_or_its_key() {
+    let directory = tempfile::tempdir().unwrap();
+    let issuer = Issuer::new(directory.path());
+    let lfs = LfsFixture::trusting(&issuer, settings()).await;
+    lfs.store_content().await;
+    let expiry = clock::now().as_secs() + 900;
+    let mut claims = Issuer::claims("ann", AUDIENCE);
+    claims["exp"] = json!(expiry);
+    claims["trued"] = json!({ "read": ["team/*"] });
+    let secret = issuer.sign_claims(&claims);
+
+    let download = entry(lfs.batch("team/it", &secret, "download", object(CONTENT))).await;
+    let token = download["actions"]["download"]["header"][TOKEN_HEADER].as_str().unwrap();
+    assert_eq!(LfsToken::decode(token, &KEY).unwrap().expires_at.as_secs(), expiry);
+    assert_eq!(send(follow(&download, "download")).await, (200, CONTENT.into()));
+
+    Issuer::new(directory.path());
+    let is_refused = async || send(follow(&download, "download")).await.0 == 401;
+    wait_until_async("the replaced key ends the LFS token", secs(60), is_refused).await;
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn token_limited_to_refs_creates_a_repository_only_as_admin() {
+    let directory = tempfile::tempdir().unwrap();
+    let issuer = Issuer::new(directory.path());
+    let lfs =
+        LfsFixture::trusting(&issuer, RouterSettings { auto_create: true, ..settings() }).await;
+    let command = format!("{} {} refs/heads/a\0report-status", "0".repeat(40), "a".repeat(40));
+    let body = format!("{:04x}{command}0000PACK\0\0\0\x02\0\0\0\x01", command.len() + 4);
+
+    for (claim, is_refused) in [
+        (json!({ "write": ["team/*"], "refs": ["refs/heads/a"] }), true),
+        (json!({ "admin": ["team/*"], "refs": ["refs/heads/a"] }), false),
+        (json!({ "write": ["team/*"] }), false),
+    ] {
+        let secret = issuer.sign("ann", claim);
+        let push = lfs
+            .request(Method::POST, "/team/new.git/git-receive-pack", &secret)
+            .header("content-type", "application/x-git-receive-pack-request")
+            .body(body.clone());
+        for request in [push, lfs.batch("team/new", &secret, "upload", object(CONTENT))] {
+            // Past the guard, creation fails for lack of fileservers.
+            let (status, text) = send(request).await;
+            assert_eq!(text.contains("needs admin access"), is_refused, "{status} {text}");
+        }
+    }
+    lfs.router.close().await;
 }

@@ -61,6 +61,7 @@ fn progress_lines(pack: Body) -> impl futures::Stream<Item = std::io::Result<Byt
                     bytes,
                     objects: 1,
                     rejected: Vec::new(),
+                    ancestry: Vec::new(),
                 }))),
                 None,
             )),

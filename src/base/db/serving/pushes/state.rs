@@ -24,6 +24,7 @@ const STATE: &str = r"/* pushes::state */
            COALESCE(p.next_router_until - (SELECT now FROM clock), 0) AS turn_ms,
            (SELECT url FROM mirrors WHERE repository_id = $1) AS upstream,
            EXISTS (SELECT 1 FROM route_leases) AS has_route_leases,
+           (SELECT version FROM branch_rules WHERE id = 1) AS rules_version,
            u.id AS push_id, u.epoch, u.undecided,
            u.lease_until - (SELECT now FROM clock) AS left_ms,
            r.fileserver_id, r.state, r.in_sync,
@@ -47,6 +48,8 @@ pub struct PushState {
     /// Whether the fleet has any route lease. If not, no router can use a route that predates this
     /// state. See [`crate::route_leases`].
     pub has_route_leases: bool,
+    /// The version of the fleet's branch rules, or `None` if their row is lost.
+    pub rules_version: Option<i64>,
 }
 
 /// Conditions that currently block pushes to a repository.
@@ -127,6 +130,7 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for StateRow {
             blockers: blockers_from_row(row)?,
             replicas: replica_from_row(row)?.into_iter().collect(),
             has_route_leases: row.read("has_route_leases")?,
+            rules_version: row.read("rules_version")?,
         }))
     }
 }

@@ -278,6 +278,10 @@ async fn change_goals(checker: &mut AuditChecker) {
     payload["for_ms"] = json!(600_000);
     checker.change("POST", "/quotas/set", "", payload).await;
     checker.change("POST", "/quotas/unset", "", account).await;
+    let payload = json!({ "name": "r", "definition": { "refs": ["refs/x"] }, "reason": REASON });
+    checker.change("POST", "/branch-rules/set", "", payload).await;
+    let payload = json!({ "name": "r", "reason": REASON });
+    checker.change("POST", "/branch-rules/remove", "", payload).await;
     let payload = json!({ "rules": "/read => /any", "reason": REASON });
     checker.change("PUT", "/routing/rules", "", payload).await;
     let definition = json!({ "action": "log", "percent": 1 });

@@ -15,6 +15,8 @@ const ROUTES: &str = "\
     GET /v1/repositories/{id}/epochs observe
     PUT /v1/trusted-keys configure
     PUT /v1/quota-overrides configure
+    GET /v1/branch-rules observe
+    PUT /v1/branch-rules configure
     PUT /v1/repositories/{id}/removal configure
     POST /v1/repositories/{id}/checksum verify
     POST /v1/repositories/{id}/verify verify
@@ -48,6 +50,7 @@ const ROUTES: &str = "\
     GET /v1/repositories/{id}/git/info/refs read
     POST /v1/repositories/{id}/git/git-upload-pack read
     POST /v1/repositories/{id}/git/git-upload-archive read
+    POST /v1/repositories/{id}/content read
     POST /v1/repositories/{id}/read-failures read
     POST /v1/repositories/{id}/inspect read
     GET /v1/repositories/{id}/pushes/{ingest}/git/info/refs read

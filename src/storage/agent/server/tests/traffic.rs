@@ -253,6 +253,22 @@ async fn grants_and_hidden_refs_apply_to_a_warm_cache() {
 }
 
 #[tokio::test]
+async fn a_file_is_cached_under_its_commit_unless_that_is_abbreviated() {
+    let fixture = Fixture::start(1, |_| {}).await;
+    let refs = queries::ref_state(&fixture.repository);
+    let abbreviation = &fixture.tip[..10];
+    for name in ["main", "HEAD", "refs/heads/main", abbreviation, abbreviation] {
+        queries::ask(&fixture.agent, &queries::file_at(name), refs).await.unwrap();
+    }
+    let log = fixture.log(5).await;
+    let count = |result| log.iter().filter(|record| record.cache == result).count();
+    assert_eq!(count(CacheResult::Miss), 1, "{log:#?}");
+    assert_eq!(count(CacheResult::Bypass), 2, "{log:#?}");
+    assert!(log.iter().all(|record| record.operation.as_str() == "content"), "{log:#?}");
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
 async fn full_cache_still_serves_every_reader() {
     let fixture =
         Fixture::start(4 << 20, |options| options.fetch_cache.max_size = TINY_CACHE).await;

@@ -13,18 +13,19 @@ use trued_git::pack::PackHeader;
 use trued_git::refs::RefSnapshot;
 use trued_model::ByteSize;
 use trued_model::checksum::RefTarget;
-use trued_model::wire::push::{IngestLimits, IngestRequest, RefCommand, RefSelection};
+use trued_model::wire::push::{IngestLimits, IngestRequest, RefCommand, RefMove, RefSelection};
 use trued_pack::{MAX_PUSH_BYTES, Push, Update};
 use trued_runtime::memory::{self, MemoryBudget};
 
+use super::ancestry;
 use super::connectivity::{is_branch, new_object};
-use crate::pack_checker::PackChecker;
+use crate::pack_checker::{AcceptedPush, PackChecker};
 use crate::ref_cache::{RefCache, RefSource, Reread};
 use crate::space::SpaceTracker;
 use crate::storage::{disk, packs};
 use crate::store::{OperationContext, ReplicaStore, Reservation};
 
-/// Git checks a push that has more commands than this.
+/// Git checks a push that has more commands or moves than this.
 const MAX_COMMANDS: usize = 1_000;
 /// Maximum number of other branches whose tips the checker receives as known to be connected.
 const MAX_OTHER_TIPS: usize = 64;
@@ -88,6 +89,7 @@ pub(super) struct FastPath {
     space: Arc<SpaceTracker>,
     meter: Arc<UsageMeter>,
     commands: Vec<RefCommand>,
+    moves: Vec<RefMove>,
     limits: IngestLimits,
 }
 
@@ -96,6 +98,8 @@ pub(super) struct StagedPack {
     /// The staging directory, or `None` if the push has no objects.
     pub(super) directory: Option<PathBuf>,
     pub(super) reservation: Reservation,
+    /// The checker's answer for each move. Empty if it was not asked.
+    pub(super) ancestors: Vec<Option<bool>>,
 }
 
 impl FastPath {
@@ -105,12 +109,14 @@ impl FastPath {
         request: &IngestRequest,
         start: &PackStart,
     ) -> Option<Self> {
-        (start.is_complete && request.commands.len() <= MAX_COMMANDS).then(|| Self {
+        let count = request.commands.len().max(request.moves.len());
+        (start.is_complete && count <= MAX_COMMANDS).then(|| Self {
             checker: Arc::clone(&store.pack_checker),
             refs: Arc::clone(&store.refs),
             space: Arc::clone(&store.space),
             meter: UsageMeter::current().unwrap_or_default(),
             commands: request.commands.clone(),
+            moves: request.moves.clone(),
             limits: request.limits,
         })
     }
@@ -124,17 +130,18 @@ impl FastPath {
         directory: &Path,
     ) -> Option<StagedPack> {
         let sets_objects = self.commands.iter().any(|command| new_object(command).is_some());
-        let new = if sets_objects || !pack.bytes.is_empty() {
+        let AcceptedPush { pack: new, ancestors } = if sets_objects || !pack.bytes.is_empty() {
             let push = self.describe(source)?;
             let repository = &source.repository;
-            self.checker.accept(repository, source.format, push, &pack.bytes, &self.meter)?.pack
+            let pairs = ancestry::pairs(&self.moves);
+            self.checker.accept(repository, source.format, push, pairs, &pack.bytes, &self.meter)?
         } else {
-            None
+            AcceptedPush::default()
         };
         let Some(new) = new else {
             // As with git, a full disk refuses even an empty pack.
             let reservation = self.space.reserve(ByteSize::from_usize(pack.bytes.len())).ok()?;
-            return Some(StagedPack { directory: None, reservation });
+            return Some(StagedPack { directory: None, reservation, ancestors });
         };
 
         let size = new.pack.len() + new.index.len();
@@ -145,7 +152,7 @@ impl FastPath {
             return None;
         }
         reservation.record_written(ByteSize::from_usize(size));
-        Some(StagedPack { directory: Some(directory.to_owned()), reservation })
+        Some(StagedPack { directory: Some(directory.to_owned()), reservation, ancestors })
     }
 
     fn describe(&self, source: &RefSource) -> Option<Push> {

@@ -32,7 +32,7 @@ use super::fast_path::{FastPath, PackStart, StagedPack};
 use super::fsck::{strict_option, with_setting_hint};
 use super::install::CheckedValues;
 use super::object_sizes::ObjectSizeCheck;
-use super::{connectivity, limit_exceeded, rejected};
+use super::{ancestry, connectivity, limit_exceeded, rejected};
 use crate::durable;
 use crate::pins::PackPin;
 use crate::ref_cache::RefSource;
@@ -71,7 +71,8 @@ impl Drop for StagedObjects {
     }
 }
 
-/// Receives an optional pack and checks the connectivity of each command.
+/// Receives an optional pack and checks the connectivity of each command, and the ancestry of the
+/// requested moves.
 ///
 /// # Errors
 /// Returns `NotFound`, `Corrupt`, `DiskFull`, `Cancelled`, `Failed`, or `Rejected` with git's
@@ -88,12 +89,14 @@ pub async fn ingest(
         let start = PackStart::read(&mut pack, request, work).await;
         begin(store, id, name, request, start.map_err(|error| upload_error(&error))?).await
     });
-    let Begun { mut staged, start, is_accepted } = begun.await.ok_or_else(peer::cancelled)??;
+    let Begun { mut staged, start, is_accepted, ancestors } =
+        begun.await.ok_or_else(peer::cancelled)??;
     if is_accepted {
         staged.checked = CheckedValues::new(&request.commands, &[]);
         staged.bytes = ByteSize::from_usize(start.bytes.len());
         let objects = PackHeader::parse(&start.bytes).map_or(0, |header| header.objects.into());
-        let result = IngestResult { bytes: staged.bytes, objects, rejected: Vec::new() };
+        let ancestry = ancestry::check(store, &staged, &request.moves, &ancestors, work).await;
+        let result = IngestResult { bytes: staged.bytes, objects, rejected: Vec::new(), ancestry };
         return Ok((staged, result));
     }
 
@@ -112,7 +115,8 @@ pub async fn ingest(
     if object_count == 0 {
         staged.discard().await?;
     }
-    let result = IngestResult { bytes: staged.bytes, objects: object_count, rejected };
+    let ancestry = ancestry::check(store, &staged, &request.moves, &[], work).await;
+    let result = IngestResult { bytes: staged.bytes, objects: object_count, rejected, ancestry };
     Ok((staged, result))
 }
 
@@ -122,6 +126,8 @@ struct Begun {
     start: PackStart,
     /// Whether the push is staged and checked. Otherwise, git must do that.
     is_accepted: bool,
+    /// See [`StagedPack::ancestors`].
+    ancestors: Vec<Option<bool>>,
 }
 
 /// Opens the replica and tries the fast path, in one blocking call.
@@ -153,7 +159,11 @@ async fn begin(
         let is_accepted = accepted.is_some();
         let pack = match accepted {
             Some(pack) => pack,
-            None => StagedPack { directory: None, reservation: space.reserve(ByteSize::ZERO)? },
+            None => StagedPack {
+                directory: None,
+                reservation: space.reserve(ByteSize::ZERO)?,
+                ancestors: Vec::new(),
+            },
         };
         let staged = StagedObjects {
             repository: source.repository,
@@ -166,7 +176,7 @@ async fn begin(
             reservation: pack.reservation,
             pin: Some(pin),
         };
-        Ok(Begun { staged, start, is_accepted })
+        Ok(Begun { staged, start, is_accepted, ancestors: pack.ancestors })
     })
     .await
 }

@@ -6,7 +6,9 @@ use std::fs;
 use trued_model::checksum::RefTarget;
 use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
 use trued_model::wire::RpcErrorCode;
-use trued_model::wire::push::{IngestRequest, IngestResult, PrepareRequest, RefCommand, RefName};
+use trued_model::wire::push::{
+    Ancestry, IngestRequest, IngestResult, PrepareRequest, RefCommand, RefMove, RefName,
+};
 
 struct Fixture {
     origin: Origin,
@@ -71,6 +73,95 @@ async fn small_push_is_staged_without_git() {
         drop(staged);
         assert!(fixture.fileserver.staging_is_empty());
     }
+}
+
+#[tokio::test]
+async fn ancestry_needs_git_only_for_unusual_moves() {
+    for format in [Sha1, Sha256] {
+        let fixture = Fixture::new(format).await;
+        let origin = &fixture.origin;
+        let store = &fixture.fileserver.store;
+        let main = &fixture.main;
+        let first = origin.commit("three", Some(main));
+        let new = origin.commit("four", Some(&first));
+        let pack = fixture.pack(&new, main);
+        let tree = origin.git(&["rev-parse", "main^{tree}"], b"");
+        let missing = "1".repeat(main.len());
+        for (from, to, expected, needs_git) in [
+            (main, &new, Ancestry::FastForward, false),
+            (&new, main, Ancestry::Forced, false),
+            (main, &tree, Ancestry::Forced, true),
+            (&missing, &new, Ancestry::Unknown, true),
+            (&"--all".to_owned(), &new, Ancestry::Unknown, false),
+        ] {
+            let command = RefCommand {
+                name: RefName(b"refs/heads/main".to_vec()),
+                old: Some(RefTarget::Object(main.clone())),
+                new: Some(RefTarget::Object(new.clone())),
+            };
+            let moves = vec![RefMove { old: from.clone(), new: to.clone() }];
+            let request =
+                IngestRequest { commands: vec![command], moves, ..IngestRequest::default() };
+            let started = store.git.started();
+            let work = operation_context();
+            let (_, result) =
+                storage::ingest(store, ID, "1-1", &request, pack.as_slice(), &work).await.unwrap();
+            assert_eq!(result.ancestry, [expected], "{from} {to}");
+            assert_eq!(result.rejected, []);
+            assert_eq!(store.git.started() > started, needs_git, "{from} {to}");
+        }
+        assert_eq!(["push", "ancestry"].map(|task| store.pack_checker.completed(task)), [5, 0]);
+    }
+}
+
+#[tokio::test]
+async fn checker_decides_the_ancestry_of_a_push_that_git_received() {
+    let fixture = Fixture::new(Sha1).await;
+    let main = &fixture.main;
+    let new = fixture.origin.commit("three", Some(main));
+    // The fast path does not take this many commands.
+    let create = |number: u32| RefCommand {
+        name: RefName(format!("refs/heads/new-{number}").into_bytes()),
+        old: None,
+        new: Some(RefTarget::Object(new.clone())),
+    };
+    let commands = (0..=1_000).map(create).collect();
+    let moves = vec![RefMove { old: main.clone(), new: new.clone() }];
+    let request = IngestRequest { commands, moves, ..IngestRequest::default() };
+    let pack = fixture.pack(&new, main);
+    let store = &fixture.fileserver.store;
+    let work = operation_context();
+    let (_, result) =
+        storage::ingest(store, ID, "1-1", &request, pack.as_slice(), &work).await.unwrap();
+    assert_eq!(result.ancestry, [Ancestry::FastForward]);
+    assert_eq!(["push", "ancestry"].map(|task| store.pack_checker.completed(task)), [0, 1]);
+}
+
+#[tokio::test]
+async fn git_decides_the_ancestry_of_a_long_history() {
+    let fixture = Fixture::new(Sha1).await;
+    let main = &fixture.main;
+    let commit = "commit refs/heads/long\ncommitter a <a@b> 1 +0000\ndata 0\n";
+    let history = format!("{commit}from {main}\n{}", commit.repeat(1_100));
+    fixture.origin.git(&["fast-import", "--quiet"], history.as_bytes());
+    let new = fixture.origin.git(&["rev-parse", "refs/heads/long"], b"");
+    let side = fixture.origin.commit("side", Some(main));
+    let replica = fixture.fileserver.path();
+    git(&replica, &["index-pack", "--stdin", "--fix-thin"], &fixture.pack(&side, main));
+
+    let command = RefCommand {
+        name: RefName(b"refs/heads/long".to_vec()),
+        old: None,
+        new: Some(RefTarget::Object(new.clone())),
+    };
+    let moves = [main.clone(), side].map(|old| RefMove { old, new: new.clone() }).to_vec();
+    let request = IngestRequest { commands: vec![command], moves, ..IngestRequest::default() };
+    let pack = fixture.pack(&new, main);
+    let store = &fixture.fileserver.store;
+    let work = operation_context();
+    let (_, result) =
+        storage::ingest(store, ID, "1-1", &request, pack.as_slice(), &work).await.unwrap();
+    assert_eq!(result.ancestry, [Ancestry::FastForward, Ancestry::Forced]);
 }
 
 #[tokio::test]

@@ -12,16 +12,16 @@ use trued_runtime::memory::MemoryBudget;
 use super::Producer;
 use crate::pins::PackPin;
 use crate::storage::{disk, ref_check};
-use crate::upload_pack::Exchange;
 use crate::upload_pack::body::RequestBody;
 use crate::upload_pack::listing::{Capabilities, Listing};
 use crate::upload_pack::request::Version;
+use crate::upload_pack::{Exchange, ref_check_failure};
 
 /// Bytes of a listing that are added to the spool at a time.
 const CHUNK_SIZE: usize = 64 * 1024;
 /// Estimated CPU time to read one loose ref, or to write one KiB of a listing. The elapsed time
 /// would charge clients for a slow disk.
-const CPU_PER_UNIT: Duration = Duration::from_micros(10);
+pub(super) const CPU_PER_UNIT: Duration = Duration::from_micros(10);
 
 impl Producer {
     /// Answers a request for capabilities or refs.
@@ -108,7 +108,7 @@ impl Producer {
             }))
         });
 
-        match listed.await.map_err(|error| self.ref_check_failure(&error))? {
+        match listed.await.map_err(|error| ref_check_failure(self.id, &error))? {
             Ok((response, usage)) => {
                 self.charge(usage);
                 Ok(Some(response))

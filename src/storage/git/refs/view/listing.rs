@@ -55,6 +55,17 @@ impl<'a> RefLister<'a> {
         self.resolve(HEAD, &view.head)
     }
 
+    /// Looks up a ref under `refs/` by its full name.
+    pub fn find(&mut self, name: &[u8]) -> Result<Option<ListedRef>, RpcError> {
+        let view = self.view;
+        if let Some(value) = view.loose.get(name) {
+            return self.resolve(name, value).map(Some);
+        }
+        let record = self.packed.records_from(name)?.next().transpose()?;
+        let record = record.filter(|record| record.name == name);
+        Ok(record.map(|record| from_packed(record, self.is_fully_peeled)))
+    }
+
     /// Calls `visit` for each ref that starts with `prefix` and is neither hidden nor dangling.
     /// Reads only that part of `packed-refs`, and skips large hidden directories.
     ///

@@ -106,6 +106,33 @@ async fn replans_when_planned_fileservers_are_offline() {
 }
 
 #[tokio::test]
+async fn one_of_two_racing_requests_creates_the_repository() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let mut running = JoinSet::new();
+    for number in 1..=3 {
+        add_agent(db, &mut running, number, accept()).await;
+    }
+    execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
+    let creator = RepositoryCreator { quota: CreationQuota::new(0), ..creator(db) };
+    let request = CreateRequest {
+        name: "a/b",
+        user: "p",
+        object_format: ObjectFormat::Sha256,
+        is_charged: false,
+        reason: "created by a test",
+    };
+    let racing = join_all([creator.create_new(request), creator.create_new(request)]).await;
+    assert_eq!(racing.into_iter().map(Result::unwrap).filter(|is_new| *is_new).count(), 1);
+    let stored = repositories::by_name(db, "a/b").await.unwrap().unwrap();
+    assert_eq!(stored.object_format, ObjectFormat::Sha256);
+
+    let charged = CreateRequest { name: "a/c", is_charged: true, ..request };
+    assert!(matches!(creator.create_new(charged).await, Err(CreateError::QuotaExceeded(0))));
+    assert!(matches!(creator.create("api/x", "p").await, Err(CreateError::Reserved(_))));
+}
+
+#[tokio::test]
 async fn follows_the_default_replication_factor_without_a_restart() {
     let scratch = ScratchDatabase::sqlite().await.unwrap();
     let db = scratch.database();

@@ -11,6 +11,7 @@
 //! using the last line of output as the message. The hook fails closed: the push is rejected if the
 //! hook is unavailable or its output cannot be parsed, since truncated output might name any ref.
 
+use super::Rejections;
 use crate::push::PushSettings;
 use crate::push::commands::ReceivePackRequest;
 use crate::push::outcome::Refusal;
@@ -61,10 +62,13 @@ pub(in crate::push) enum HookResult {
 
 impl HookResult {
     /// Returns the rejected refs of an accepted push.
-    pub(in crate::push) fn into_rejections(self) -> Result<BTreeMap<RefName, String>, Refusal> {
+    pub(in crate::push) fn into_rejections(self) -> Result<Rejections, Refusal> {
         match self {
-            Self::Accepted(rejections) => Ok(rejections),
-            Self::Rejected(reason) => Err(Refusal::rejected(reason)),
+            Self::Accepted(rejections) => {
+                let forbid = |(name, reason): (RefName, String)| (name, Refusal::forbidden(reason));
+                Ok(rejections.into_iter().map(forbid).collect())
+            }
+            Self::Rejected(reason) => Err(Refusal::forbidden(reason)),
             Self::Unavailable(reason) => Err(Refusal::unavailable(reason)),
         }
     }

@@ -4,9 +4,10 @@
 use super::{drain_and_reject, push, reject_unparsable, request_limits, reserve_parser};
 use crate::push::commands::{self, ParsedRequest, ReceivePackRequest};
 use crate::push::outcome::{OUTCOME_REJECTED, Refusal};
+use crate::push::policy::Policy;
 use crate::push::snapshot::PushSnapshot;
 use crate::push::{
-    AccessCheck, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult, policy,
+    AccessCheck, DATABASE_DOWN_MESSAGE, PushContext, PushCoordinator, PushError, PushResult,
 };
 use futures::{StreamExt as _, stream};
 use std::io;
@@ -15,6 +16,7 @@ use tokio::time::Instant;
 use tracing::Instrument as _;
 use trued_git::pack::PackHeader;
 use trued_git::pktline::{FLUSH, PktLineReader};
+use trued_model::branch_rules::RepositoryRules;
 use trued_model::client::Client;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
@@ -48,11 +50,19 @@ pub async fn receive_first_push(
     let (request, rejection) = match parsed {
         Ok(ParsedRequest::Probe) => return Ok(PushResult::complete(FLUSH)),
         Ok(ParsedRequest::Rejected(request, reason)) => (request, Some(reason)),
-        Ok(ParsedRequest::Push(request)) if creates_ref(coordinator, &request) => (request, None),
         Ok(ParsedRequest::Push(request)) => {
-            let reason = "repository not found: a first push must create a ref that is valid and \
-                          neither protected nor hidden";
-            (request, Some(reason.to_owned()))
+            // Rules select by ID and label too, so they apply once the repository exists.
+            let rules = RepositoryRules::default();
+            let policy = Policy {
+                hidden_refs: &coordinator.settings.hidden_refs,
+                rules: &rules,
+                user: &client.user,
+                ref_limit: access_check.ref_limit(),
+            };
+            let reason = "repository not found: a first push must create a ref that is valid, \
+                          permitted and not hidden";
+            let rejection = (!creates_ref(&policy, &request).await).then(|| reason.to_owned());
+            (request, rejection)
         }
         Err(error) => return reject_unparsable(coordinator, reader, &error, memory).await,
     };
@@ -86,7 +96,7 @@ pub async fn receive_first_push(
     let span = tracing::info_span!("router.push", repository.id = %id, pusher = client.user);
     let context =
         PushContext { repository: id, client: client.clone(), access_check: Some(access_check) };
-    let result = push(coordinator, &snapshot, request, rest, &context, started, &memory)
+    let result = push(coordinator, &snapshot, &request, rest, &context, started, &memory)
         .instrument(span)
         .await;
     result.map(|result| result.holding(memory))
@@ -98,14 +108,14 @@ async fn read_created(
     created: Result<RepositoryId, CreationFailure>,
 ) -> Result<PushSnapshot, Refusal> {
     let id = created.map_err(|failure| match failure {
-        CreationFailure::Rejected(reason) => Refusal::rejected(reason),
+        CreationFailure::Rejected(reason) => Refusal::forbidden(reason),
         CreationFailure::Unavailable(reason) => Refusal::unavailable(reason),
     })?;
     match PushSnapshot::read(coordinator, id).await {
         Ok(Some(snapshot)) if snapshot.repository.object_format == ObjectFormat::Sha1 => {
             Ok(snapshot)
         }
-        Ok(_) => Err(Refusal::rejected("the repository changed concurrently: try again")),
+        Ok(_) => Err(Refusal::invalid("the repository changed concurrently: try again")),
         Err(error) => {
             tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
             Err(Refusal::unavailable(DATABASE_DOWN_MESSAGE))
@@ -114,8 +124,8 @@ async fn read_created(
 }
 
 /// Whether any command could succeed in an empty repository.
-fn creates_ref(coordinator: &PushCoordinator, request: &ReceivePackRequest) -> bool {
-    let rejected = policy::reject_by_name(&request.commands, &coordinator.settings);
+async fn creates_ref(policy: &Policy<'_>, request: &ReceivePackRequest) -> bool {
+    let rejected = policy.check(request).await.into_rejections();
     request.commands.iter().any(|command| {
         command.old.is_none()
             && command.new.is_some()

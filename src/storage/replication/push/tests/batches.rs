@@ -275,3 +275,29 @@ on_each_engine! {
         assert_nothing_leaked(&fleet).await;
     }
 }
+
+#[tokio::test]
+async fn tag_cannot_share_a_batch_with_the_protected_branch_that_it_would_shadow() {
+    let fleet = start_fleet(ScratchDatabase::sqlite().await.unwrap()).await;
+    protect(&fleet, "refs/heads/*").await;
+    let held = hold(&fleet).await;
+    let branch = enqueue(&fleet, "ann", body(&[create("refs/heads/v1")])).await;
+    let tag = enqueue(&fleet, "bob", body(&[create("refs/tags/v1")])).await;
+    release(&fleet, held).await;
+    assert_eq!(results(branch).await, ["ok refs/heads/v1"]);
+    assert!(results(tag).await[0].starts_with("ng refs/tags/v1 "));
+}
+
+#[tokio::test]
+async fn two_routers_cannot_create_a_protected_branch_and_the_tag_that_shadows_it() {
+    let fleet = start_fleet(ScratchDatabase::sqlite().await.unwrap()).await;
+    protect(&fleet, "refs/heads/*").await;
+    let other = Arc::new(router(&fleet, "r2"));
+    let held = hold(&fleet).await;
+    let branch = enqueue(&fleet, "ann", body(&[create("refs/heads/v1")])).await;
+    let tag = start_push(&other, "bob", body(&[create("refs/tags/v1")])).await;
+    release(&fleet, held).await;
+    let mut report = [results(branch).await, results(tag).await].concat();
+    report.sort();
+    assert!(report[0].contains("ambiguous name") && report[1].starts_with("ok "), "{report:?}");
+}

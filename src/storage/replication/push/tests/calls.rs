@@ -16,7 +16,7 @@ async fn start_fleet() -> TestFleet {
     settings.queue_timeout = Duration::from_mins(1);
     settings.rpc_timeout = Duration::from_mins(1);
     settings.straggler_timeout = Duration::from_mins(1);
-    settings.protected = vec!["refs/heads/main".to_owned()];
+    freeze_main(&fleet).await;
     fleet
 }
 

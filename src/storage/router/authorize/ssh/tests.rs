@@ -91,7 +91,7 @@ on_each_engine! {
         let authorizer = Authorizer::new(None, None).with_tokens(new_cache(db));
         let id = fingerprint(key.key_data());
         let unknown = Err(SshAuthError::UnknownKey(id.clone()));
-        let permissions = Permissions { read: vec!["docs".into()], write: vec!["team/*".into()] };
+        let permissions = Permissions { read: vec!["docs".into()], write: vec!["team/*".into()], admin: Vec::new() };
         let mut new = NewSshKey {
             key: &trued_git::ssh_key::parse(&key_line(USER)).unwrap(),
             user: "ann",

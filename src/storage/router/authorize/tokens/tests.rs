@@ -24,7 +24,11 @@ pub(crate) async fn create_token(
     let new = NewGitToken {
         name: &format!("t{seed}"),
         user: "ci",
-        permissions: &Permissions { read: patterns(Access::Read), write: patterns(Access::Write) },
+        permissions: &Permissions {
+            read: patterns(Access::Read),
+            write: patterns(Access::Write),
+            admin: patterns(Access::Admin),
+        },
         hash: &git_token::hash(&secret).unwrap(),
         created_by: "local",
         ttl,

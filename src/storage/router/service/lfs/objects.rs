@@ -81,7 +81,9 @@ impl RepositoryObjects {
     pub(super) fn lookup_memory(&self, count: usize, access: Access) -> usize {
         let content = match access {
             Access::Read => 0,
-            Access::Write => self.store.url().download_memory(ByteSize::new(u64::MAX)),
+            Access::Write | Access::Admin => {
+                self.store.url().download_memory(ByteSize::new(u64::MAX))
+            }
         };
         count.min(concurrent_lookups(access)) * (LOOKUP_MEMORY + content) + count * OBJECT_MEMORY
     }
@@ -105,7 +107,9 @@ impl RepositoryObjects {
         match access {
             Access::Read => best_effort(recording).await.unwrap_or_default(),
             // The client is about to rely on objects that may have no record yet.
-            Access::Write => recording.await.map_err(|error| database_error(self.id, &error))?,
+            Access::Write | Access::Admin => {
+                recording.await.map_err(|error| database_error(self.id, &error))?;
+            }
         }
         Ok(lookups.into_iter().map(|lookup| (lookup.object, lookup.availability)).collect())
     }
@@ -289,7 +293,9 @@ impl RepositoryObjects {
         let query = lfs::find(&self.db, self.id, oids);
         let records = match access {
             Access::Read => best_effort(query).await.unwrap_or_default(),
-            Access::Write => query.await.map_err(|error| database_error(self.id, &error))?,
+            Access::Write | Access::Admin => {
+                query.await.map_err(|error| database_error(self.id, &error))?
+            }
         };
         let by_oid = |record: LfsRecord| Some((record.oid.parse().ok()?, record));
         Ok(records.into_iter().filter_map(by_oid).collect())
@@ -307,7 +313,7 @@ impl RepositoryObjects {
 const fn concurrent_lookups(access: Access) -> usize {
     match access {
         Access::Read => 16,
-        Access::Write => 4,
+        Access::Write | Access::Admin => 4,
     }
 }
 

@@ -152,7 +152,7 @@ impl Negotiation {
         pktline::flush(&mut reply);
         bridge.send(&reply).await?;
         self.shallow_list = Some(list);
-        bridge.relay(GitResponse { body: response.rest(), length: None, failed }).await
+        bridge.relay(GitResponse { body: response.rest(), length: None, failed, head: None }).await
     }
 
     /// Forwards one round. If it is the last, relays the pack too.
@@ -202,7 +202,7 @@ impl Negotiation {
 
         bridge.send(&reply).await?;
         let failed = failed || is_error;
-        bridge.relay(GitResponse { body: response.rest(), length: None, failed }).await
+        bridge.relay(GitResponse { body: response.rest(), length: None, failed, head: None }).await
     }
 
     fn encode_round(&self, round: &Round) -> Bytes {

@@ -88,7 +88,7 @@ async fn read_body(body: ByteStream) -> Result<Vec<u8>, GitError> {
 /// Returns a response in small blocks, so that packets are split.
 fn response(bytes: &[u8], failed: bool) -> GitResponse {
     let blocks: Vec<_> = bytes.chunks(37).map(|block| Ok(Bytes::copy_from_slice(block))).collect();
-    GitResponse { body: stream::iter(blocks).boxed(), length: None, failed }
+    GitResponse { body: stream::iter(blocks).boxed(), length: None, failed, head: None }
 }
 
 /// A repository named `origin`, formerly `old`, and a directory for its clients.
@@ -126,7 +126,7 @@ impl Server {
                 ("upload-pack --stateless-rpc .", read_body(body).await?)
             }
             GitCall::Push(body) => ("receive-pack --stateless-rpc .", read_body(body).await?),
-            GitCall::Lfs(_) => unreachable!(),
+            GitCall::Lfs(_) | GitCall::Content(_) => unreachable!(),
         };
         let protocol = request.protocol.unwrap_or_default();
         let output = git_output(&self.path("origin"), arguments, protocol, &input).await;

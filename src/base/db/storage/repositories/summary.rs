@@ -1,0 +1,67 @@
+//! What the content API tells a client about a repository.
+
+use std::ops::Range;
+
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::{ByteSize, Timestamp};
+
+use crate::{Database, Result, SqlContext};
+
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct RepositorySummary {
+    pub id: RepositoryId,
+    pub name: String,
+    pub object_format: ObjectFormat,
+    pub bytes: ByteSize,
+    pub created_at: Timestamp,
+    pub last_pushed_at: Option<Timestamp>,
+    pub is_mirror: bool,
+}
+
+/// Returns `None` if the repository does not exist or was removed.
+pub async fn summary(db: &Database, id: RepositoryId) -> Result<Option<RepositorySummary>> {
+    db.read(
+        r"/* repositories::summary */
+          SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
+                 EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
+            FROM repositories r
+           WHERE r.id = $1 AND r.removed_at IS NULL",
+    )
+    .bind(id)
+    .fetch_optional()
+    .await
+    .sql_context("describing a repository")
+}
+
+/// Returns the first repositories whose names are in the range, in bytewise order. Omits removed
+/// ones.
+pub async fn summaries(
+    db: &Database,
+    names: &Range<String>,
+    limit: u32,
+) -> Result<Vec<RepositorySummary>> {
+    let sql = db.engine().sql(
+        r"/* repositories::summaries, sqlite */
+          SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
+                 EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
+            FROM repositories r
+           WHERE r.name >= $1 AND r.name < $2 AND r.removed_at IS NULL
+           ORDER BY r.name
+           LIMIT $3",
+        r#"/* repositories::summaries, postgres */
+           SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
+                  EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
+             FROM repositories r
+            WHERE r.name COLLATE "C" >= $1 AND r.name COLLATE "C" < $2 AND r.removed_at IS NULL
+            ORDER BY r.name COLLATE "C"
+            LIMIT $3"#,
+    );
+    db.read(sql)
+        .bind(names.start.as_str())
+        .bind(names.end.as_str())
+        .bind(i64::from(limit))
+        .fetch_all()
+        .await
+        .sql_context("listing repositories by name")
+}

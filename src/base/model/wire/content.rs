@@ -1,0 +1,421 @@
+//! Queries for the refs, files and history of a replica, which serve the content API.
+//!
+//! A query is a read with [`ReadService::Content`](super::read::ReadService::Content). Its body is
+//! a [`ContentQuery`] as JSON. The output is one line with an [`Answer`] as JSON, followed by the
+//! data that the answer announces. Object IDs are full and in lower-case hexadecimal.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::push::RefName;
+use crate::fleet::ObjectFormat;
+use crate::{ByteSize, Timestamp};
+
+/// Maximum size of a query, in bytes.
+pub const MAX_QUERY_BYTES: usize = 1 << 20;
+/// Maximum size of an answer's line, in bytes.
+pub const MAX_ANSWER_BYTES: usize = 8 << 20;
+/// Maximum [`Page::limit`].
+pub const MAX_PAGE_SIZE: usize = 1_000;
+
+/// Bytes that Git does not require to be UTF-8, such as a path. Serialized in base64.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct GitBytes(pub Vec<u8>);
+
+impl std::fmt::Display for GitBytes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&String::from_utf8_lossy(&self.0))
+    }
+}
+
+impl From<&str> for GitBytes {
+    fn from(text: &str) -> Self {
+        Self(text.as_bytes().to_vec())
+    }
+}
+
+impl Serialize for GitBytes {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(&self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for GitBytes {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        STANDARD.decode(text).map(Self).map_err(serde::de::Error::custom)
+    }
+}
+
+/// A path from the root of a tree, with `/` between its components. The root itself is empty.
+pub type TreePath = GitBytes;
+
+/// How a client names an object: `HEAD`, a branch, a tag, `heads/NAME`, `tags/NAME`, a full ref
+/// name or an object ID, optionally followed by `~N` and `^N`. It is never passed to git.
+pub type ObjectName = GitBytes;
+
+/// A range of a list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    pub skip: usize,
+    pub limit: usize,
+}
+
+/// The items of one [`Page`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Paged<T> {
+    pub items: Vec<T>,
+    pub has_more: bool,
+}
+
+/// What a router asks a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ContentQuery {
+    /// Gives [`Answer::Head`].
+    Head,
+    /// Lists the visible refs that start with `prefix`, in bytewise order. Gives [`Answer::Refs`].
+    Refs {
+        prefix: GitBytes,
+        page: Page,
+    },
+    /// Gives [`Answer::Ref`] for a full name, or for `HEAD`.
+    Ref(RefName),
+    Objects(ObjectQuery<ObjectName>),
+}
+
+/// A query whose answer never changes once its names are resolved. `Name` is an [`ObjectName`] on
+/// the wire.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ObjectQuery<Name> {
+    /// Gives [`Answer::Directory`] with `page` of its entries, or [`Answer::File`], whose data
+    /// is sent unless it exceeds `max_size`. A symbolic link is not followed.
+    Path { commit: Name, path: TreePath, max_size: ByteSize, page: Page },
+    /// Gives [`Answer::File`] for the README in `directory`.
+    Readme { commit: Name, directory: TreePath, max_size: ByteSize },
+    /// Gives [`Answer::Blob`].
+    Blob { blob: Name },
+    /// Gives [`Answer::Tree`]. `tree` may also name a commit or a tag.
+    Tree { tree: Name, recursive: bool },
+    /// Gives [`Answer::Commit`], with that page of the changes since the first parent.
+    Commit { commit: Name, files: Option<Page> },
+    /// Gives [`Answer::History`], in the order of `git log`.
+    History { commit: Name, filter: HistoryFilter, page: Page },
+    /// Gives [`Answer::CommitCount`] for all pages of that history.
+    CommitCount { commit: Name, filter: HistoryFilter },
+    /// Gives [`Answer::Comparison`] for `base...head`, with `page` of its commits.
+    Compare { base: Name, head: Name, page: Page },
+    /// Gives [`Answer::Archive`]. Its paths start with `stem`, `-`, the first seven digits of the
+    /// commit's ID and `/`.
+    Archive { commit: Name, format: ArchiveFormat, stem: String },
+    /// Gives [`Answer::Directories`] for the root and for every existing directory above one of
+    /// `paths`.
+    Directories { commit: Name, paths: Vec<TreePath> },
+    /// Gives [`Answer::Merge`]. It changes nothing in the replica.
+    Merge { base: Name, head: Name, commit: NewCommit },
+}
+
+impl<Name> ObjectQuery<Name> {
+    /// Replaces each name, or returns the first error.
+    pub fn try_map<Resolved, Error>(
+        self,
+        mut resolve: impl FnMut(Name) -> Result<Resolved, Error>,
+    ) -> Result<ObjectQuery<Resolved>, Error> {
+        Ok(match self {
+            Self::Path { commit, path, max_size, page } => {
+                ObjectQuery::Path { commit: resolve(commit)?, path, max_size, page }
+            }
+            Self::Readme { commit, directory, max_size } => {
+                ObjectQuery::Readme { commit: resolve(commit)?, directory, max_size }
+            }
+            Self::Blob { blob } => ObjectQuery::Blob { blob: resolve(blob)? },
+            Self::Tree { tree, recursive } => ObjectQuery::Tree { tree: resolve(tree)?, recursive },
+            Self::Commit { commit, files } => {
+                ObjectQuery::Commit { commit: resolve(commit)?, files }
+            }
+            Self::History { commit, filter, page } => {
+                ObjectQuery::History { commit: resolve(commit)?, filter, page }
+            }
+            Self::CommitCount { commit, filter } => {
+                ObjectQuery::CommitCount { commit: resolve(commit)?, filter }
+            }
+            Self::Compare { base, head, page } => {
+                ObjectQuery::Compare { base: resolve(base)?, head: resolve(head)?, page }
+            }
+            Self::Archive { commit, format, stem } => {
+                ObjectQuery::Archive { commit: resolve(commit)?, format, stem }
+            }
+            Self::Directories { commit, paths } => {
+                ObjectQuery::Directories { commit: resolve(commit)?, paths }
+            }
+            Self::Merge { base, head, commit } => {
+                ObjectQuery::Merge { base: resolve(base)?, head: resolve(head)?, commit }
+            }
+        })
+    }
+}
+
+/// Selects commits, as the options of `git log` with these names do.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HistoryFilter {
+    /// A file or directory, never a pattern. Empty selects every commit.
+    pub path: TreePath,
+    pub since: Option<Timestamp>,
+    pub until: Option<Timestamp>,
+    /// Part of the author's name or address, never a pattern.
+    pub author: Option<String>,
+    pub committer: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ArchiveFormat {
+    TarGz,
+    Zip,
+}
+
+/// The first line of the output of a [`ContentQuery`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    /// A name, an object or a path does not exist, or has the wrong type.
+    NotFound(Missing),
+    /// The answer would exceed a limit. Contains a message for the client.
+    TooLarge(String),
+    /// The branch that `HEAD` points to, which need not exist. `None` if `HEAD` is detached.
+    Head {
+        branch: Option<RefName>,
+        format: ObjectFormat,
+        is_empty: bool,
+    },
+    Refs(Paged<RefEntry>),
+    Ref(RefEntry),
+    /// Anything but a directory. If `has_data`, the `entry.size` bytes of its blob follow.
+    File {
+        commit: String,
+        entry: TreeEntry,
+        has_data: bool,
+        submodule_url: Option<String>,
+    },
+    Directory {
+        commit: String,
+        id: String,
+        entries: Paged<TreeEntry>,
+    },
+    /// `size` bytes follow.
+    Blob {
+        id: String,
+        size: ByteSize,
+    },
+    /// The entries in the order of `git ls-tree -t`, with paths relative to this tree.
+    Tree {
+        id: String,
+        entries: Vec<TreeEntry>,
+        is_truncated: bool,
+    },
+    Commit {
+        commit: Box<Commit>,
+        changes: Option<Changes>,
+    },
+    History(Paged<Commit>),
+    CommitCount(usize),
+    Comparison(Box<Comparison>),
+    /// The archive follows.
+    Archive {
+        commit: String,
+    },
+    /// The contents of the tree objects follow, in this order.
+    Directories {
+        commit: String,
+        directories: Vec<DirectorySize>,
+    },
+    Merge(MergeResult),
+}
+
+/// What a query did not find.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Missing {
+    /// A ref or an object.
+    Name,
+    Path,
+    /// The commits have no common ancestor.
+    MergeBase,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefEntry {
+    pub name: RefName,
+    /// The ref that a symbolic ref resolves to.
+    pub target: Option<RefName>,
+    pub id: String,
+    /// The object behind an annotated tag.
+    pub peeled: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TreeEntry {
+    pub path: TreePath,
+    pub mode: FileMode,
+    pub id: String,
+    /// The size of a file or a symbolic link.
+    pub size: Option<ByteSize>,
+}
+
+/// The mode of a tree entry. Git reads historical modes as one of these.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileMode {
+    File,
+    Executable,
+    Symlink,
+    Directory,
+    Submodule,
+}
+
+impl FileMode {
+    /// Parses the octal mode of a tree object or of git's output, as `canon_mode` in git does.
+    pub fn parse(octal: &[u8]) -> Option<Self> {
+        let mode = u32::from_str_radix(str::from_utf8(octal).ok()?, 8).ok()?;
+        Some(match mode & 0o170_000 {
+            0o100_000 if mode & 0o100 == 0 => Self::File,
+            0o100_000 => Self::Executable,
+            0o120_000 => Self::Symlink,
+            0o040_000 => Self::Directory,
+            _ => Self::Submodule,
+        })
+    }
+
+    /// Returns the six digits that git prints. A tree object omits the leading zero.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::File => "100644",
+            Self::Executable => "100755",
+            Self::Symlink => "120000",
+            Self::Directory => "040000",
+            Self::Submodule => "160000",
+        }
+    }
+}
+
+/// A directory, and the size of its tree object.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectorySize {
+    pub path: TreePath,
+    pub size: ByteSize,
+}
+
+/// An author or a committer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub name: String,
+    pub email: String,
+    pub time: Timestamp,
+    /// The time zone, in minutes east of UTC.
+    pub offset_minutes: i32,
+}
+
+impl std::fmt::Display for Identity {
+    /// Formats the identity as in a commit object.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let Self { name, email, time, offset_minutes } = self;
+        let sign = if *offset_minutes < 0 { '-' } else { '+' };
+        let minutes = offset_minutes.unsigned_abs();
+        write!(
+            f,
+            "{name} <{email}> {} {sign}{:02}{:02}",
+            time.as_secs(),
+            minutes / 60,
+            minutes % 60
+        )
+    }
+}
+
+/// A commit, with its text converted to UTF-8.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Commit {
+    pub id: String,
+    pub tree: String,
+    pub parents: Vec<String>,
+    pub author: Identity,
+    pub committer: Identity,
+    /// Without its final newlines.
+    pub message: String,
+}
+
+/// A commit that has no tree and no parents yet. The caller has validated its text.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewCommit {
+    pub author: Identity,
+    pub committer: Identity,
+    pub message: String,
+}
+
+impl NewCommit {
+    /// Returns the content of the commit object.
+    pub fn encode(&self, tree: &str, parents: &[String]) -> Vec<u8> {
+        let mut lines = vec![format!("tree {tree}")];
+        lines.extend(parents.iter().map(|parent| format!("parent {parent}")));
+        lines.push(format!("author {}", self.author));
+        lines.push(format!("committer {}", self.committer));
+        lines.push(format!("\n{}\n", self.message.trim_end_matches('\n')));
+        lines.join("\n").into_bytes()
+    }
+
+    /// Describes the commit that [`Self::encode`] gives, whose ID is `id`.
+    pub fn into_commit(self, id: String, tree: String, parents: Vec<String>) -> Commit {
+        let message = self.message.trim_end_matches('\n').to_owned();
+        Commit { id, tree, parents, author: self.author, committer: self.committer, message }
+    }
+}
+
+/// The differences between two trees. The totals cover all pages.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes {
+    pub files: Paged<FileChange>,
+    pub additions: u64,
+    pub deletions: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileChange {
+    pub path: TreePath,
+    pub status: ChangeStatus,
+    /// The new blob, or the old one of a removed file.
+    pub id: String,
+    /// Lines. Both are zero for a binary file.
+    pub additions: u64,
+    pub deletions: u64,
+    /// The hunks, from the first `@@` and without the last newline. `None` if there are none, or
+    /// if they are too large.
+    pub patch: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ChangeStatus {
+    Added,
+    Removed,
+    Modified,
+    /// The type changed, for example from a file to a symbolic link.
+    TypeChanged,
+    /// Contains the previous path.
+    Renamed(TreePath),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Comparison {
+    pub base: Commit,
+    pub head: String,
+    pub merge_base: Commit,
+    pub ahead_by: u64,
+    pub behind_by: u64,
+    /// The commits of `base..head`, oldest first.
+    pub commits: Paged<Commit>,
+    /// The first changes from the merge base to `head`. Only the first page has them.
+    pub changes: Option<Changes>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MergeResult {
+    /// `base` already contains `head`.
+    UpToDate,
+    Conflict(Paged<TreePath>),
+    /// A commit whose parents are `base` and `head`. A pack of the new objects follows.
+    Merged(Box<Commit>),
+}

@@ -1,0 +1,129 @@
+//! Operations that list, set and remove branch rules. Routers read them with each push.
+
+use crate::change::{Change, changed, unchanged};
+use crate::error::AdminError;
+use crate::lookup::find_repository;
+use crate::state::Admin;
+use crate::validate::check_name;
+use serde_json::json;
+use trued_api_types::{
+    BranchRuleDefinition, BranchRuleDetails, BranchRuleList, BranchRuleQuery, ChangeResponse,
+    RemoveBranchRuleRequest, RepositoryIdRange, SetBranchRuleRequest,
+};
+use trued_db::branch_rules;
+use trued_db::labels::{self, LabelOwner};
+use trued_model::branch_rules::{BranchRule, BranchRules};
+use trued_model::operator::Operator;
+
+/// Lists all rules, or those that apply to one repository.
+pub async fn list(admin: &Admin, query: BranchRuleQuery) -> Result<BranchRuleList, AdminError> {
+    let mut rules = branch_rules::current(&admin.db).await?.rules;
+    if let Some(name) = &query.repository {
+        let repository = find_repository(admin, name).await?;
+        let found = labels::of(&admin.db, LabelOwner::Repository, vec![repository.id.0]).await?;
+        let labels = found.into_values().next().unwrap_or_default();
+        rules.retain(|rule| rule.applies_to(repository.id, &repository.name, &labels));
+    }
+    Ok(BranchRuleList { rules: rules.into_iter().map(details).collect() })
+}
+
+/// Creates or replaces a rule. Idempotent.
+pub async fn set(
+    admin: &Admin,
+    operator: Operator,
+    request: SetBranchRuleRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let SetBranchRuleRequest { name, definition, reason, dry_run } = request;
+    check_name("a branch rule", &name)?;
+    let rule = BranchRule {
+        name: name.clone(),
+        repositories: definition.repositories,
+        labels: definition.labels,
+        refs: definition.refs,
+        allow_force_push: definition.allow_force_push,
+        allow_deletion: definition.allow_deletion,
+        users: definition.users,
+        unlabelled: None,
+    };
+    let mut rules = rules_to_change(admin).await?;
+    let old = rules.rules.iter().find(|old| old.name == name).cloned();
+    if old.as_ref() == Some(&rule) {
+        return Ok(unchanged(format!("branch rule {name} is unchanged")));
+    }
+    rules.set(rule.clone()).map_err(|error| AdminError::bad_request(error.to_string()))?;
+
+    let verb = if old.is_some() { "replaced" } else { "created" };
+    let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
+    let write = async {
+        let db = change.audited("branch-rule.set", &name, json!({ "rule": rule, "was": old }));
+        branch_rules::set(&db, &rule).await?;
+        Ok(deliver(admin, format!("branch rule {name} {verb}")).await)
+    };
+    change.apply(format!("branch rule {name} would be {verb}"), write).await
+}
+
+/// Removes a rule. Idempotent.
+pub async fn remove(
+    admin: &Admin,
+    operator: Operator,
+    request: RemoveBranchRuleRequest,
+) -> Result<ChangeResponse, AdminError> {
+    let RemoveBranchRuleRequest { name, reason, dry_run } = request;
+    check_name("a branch rule", &name)?;
+    let missing = || unchanged(format!("there is no branch rule {name}"));
+    let rules = rules_to_change(admin).await?;
+    let Some(old) = rules.rules.iter().find(|old| old.name == name) else { return Ok(missing()) };
+
+    let change = Change::new(&admin.db, &operator.name, reason.as_deref(), dry_run);
+    let write = async {
+        let db = change.audited("branch-rule.remove", &name, json!({ "was": old }));
+        if !branch_rules::remove(&db, &name).await? {
+            return Ok(missing());
+        }
+        Ok(deliver(admin, format!("branch rule {name} removed")).await)
+    };
+    change.apply(format!("branch rule {name} would be removed"), write).await
+}
+
+/// Returns the rules, unless the database is behind the fileservers. A change would then overwrite
+/// the only copies of the newer rules.
+async fn rules_to_change(admin: &Admin) -> Result<BranchRules, AdminError> {
+    // The database is read last, so that a concurrent change does not make it look older.
+    let newest = admin.storage.newest_branch_rules_version().await?;
+    let rules = branch_rules::current(&admin.db).await?;
+    if newest > rules.version {
+        return Err(AdminError::unsafe_now(
+            "the fileservers have newer branch rules than the database",
+        )
+        .hint("restore them with `trued inventory import`"));
+    }
+    Ok(rules)
+}
+
+/// Copies a committed change to the fileservers, and returns the response.
+async fn deliver(admin: &Admin, message: String) -> ChangeResponse {
+    if admin.storage.deliver_branch_rules().await.is_ok_and(|stored| stored > 0) {
+        return changed(message);
+    }
+    changed(format!(
+        "{message}; a rebuild of the database would lose this change until a fileserver is \
+         reachable"
+    ))
+}
+
+fn details(rule: BranchRule) -> BranchRuleDetails {
+    BranchRuleDetails {
+        name: rule.name,
+        definition: BranchRuleDefinition {
+            repositories: rule.repositories,
+            labels: rule.labels,
+            refs: rule.refs,
+            allow_force_push: rule.allow_force_push,
+            allow_deletion: rule.allow_deletion,
+            users: rule.users,
+        },
+        unlabelled: rule
+            .unlabelled
+            .map(|ids| RepositoryIdRange { first: *ids.start(), last: *ids.end() }),
+    }
+}

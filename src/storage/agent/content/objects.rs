@@ -1,0 +1,263 @@
+//! Answers an [`ObjectQuery`] with git, once its ref names are resolved. Small files need no git.
+//!
+//! Git gets only object IDs, literal paths after `--`, and the values of fixed options. Its output
+//! is parsed as it arrives, so the size of an object or a diff does not determine the agent's
+//! memory. The caller limits the time by dropping the future.
+
+mod archive;
+mod attributes;
+mod budget;
+mod changes;
+mod files;
+mod gitmodules;
+mod history;
+mod merge;
+mod process;
+mod reader;
+mod revisions;
+mod scratch;
+mod small_file;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+use std::ffi::OsString;
+use std::path::Path;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::{self, BoxStream};
+use serde::Serialize;
+use trued_git::{Git, GitCommand};
+use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::wire::content::{Answer, MAX_PAGE_SIZE, Missing, ObjectQuery, Page, Paged};
+use trued_model::wire::read::{FailureKind, GitFailure};
+use trued_runtime::memory::Account;
+
+use self::budget::Budget;
+use self::reader::ObjectReader;
+use crate::store::ReplicaStore;
+
+/// Maximum length of a path, in bytes. Linux cannot check out a quarter of that.
+const MAX_PATH_LEN: usize = 16 << 10;
+/// The share of git's memory limit that a query gets is not smaller than this.
+const MIN_GIT_MEMORY: ByteSize = ByteSize::mib(256);
+
+/// An object's name, without ref names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) struct Resolved {
+    pub start: Start,
+    pub steps: Vec<Step>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub(crate) enum Start {
+    /// The value of a ref. The replica is damaged if it lacks this object.
+    Ref(String),
+    /// A full ID from the client.
+    Id(String),
+    /// The first digits of the ID of a commit that a visible ref reaches.
+    Abbreviation(String),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub(crate) enum Step {
+    /// `~N`
+    Ancestor(u32),
+    /// `^N`
+    Parent(u32),
+}
+
+/// The replica that a query reads, and the resources that it may use.
+#[derive(Clone, Copy)]
+pub(crate) struct QueryContext<'a> {
+    pub git: &'a Git,
+    pub repository: &'a Path,
+    pub format: ObjectFormat,
+    pub hidden_refs: &'a HiddenRefs,
+    /// Provides scratch directories, and the disk space of a merge.
+    pub store: &'a ReplicaStore,
+    /// The client's share of the memory budget.
+    pub account: &'a Account,
+}
+
+pub(crate) struct Answered {
+    pub answer: Answer,
+    /// What follows the answer's line. Its first block is ready at once. It owns git and the
+    /// answer's memory reservation.
+    pub data: BoxStream<'static, Result<Bytes, QueryError>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum QueryError {
+    /// An ID from the client is absent. Another replica may have it.
+    Unknown,
+    Failed(GitFailure),
+}
+
+/// Why a query ends early.
+#[derive(Debug)]
+enum Stop {
+    NotFound(Missing),
+    TooLarge(&'static str),
+    Error(QueryError),
+}
+
+pub(crate) async fn answer(
+    context: QueryContext<'_>,
+    query: &ObjectQuery<Resolved>,
+) -> Result<Answered, QueryError> {
+    if let Some(answered) = Box::pin(small_file::answer(context, query)).await {
+        return Ok(answered);
+    }
+    let mut budget = Budget::new(context.account);
+    match Box::pin(dispatch(context, &mut budget, query)).await {
+        Ok(Answered { answer, data }) => Ok(Answered { answer, data: budget.attach(data) }),
+        Err(Stop::NotFound(missing)) => Ok(Answer::NotFound(missing).into()),
+        Err(Stop::TooLarge(message)) => Ok(Answer::TooLarge(message.to_owned()).into()),
+        Err(Stop::Error(error)) => Err(error),
+    }
+}
+
+async fn dispatch(
+    context: QueryContext<'_>,
+    budget: &mut Budget,
+    query: &ObjectQuery<Resolved>,
+) -> Result<Answered, Stop> {
+    let mut reader = ObjectReader::start(context)?;
+    // The reader keeps the whole limit, because git cannot stream a blob that is a delta.
+    let limit = context.git.memory_limit().map(|limit| memory_share(limit, query));
+    let git = context.git.clone().with_memory_limit(limit);
+    let context = QueryContext { git: &git, ..context };
+    match query {
+        ObjectQuery::Path { commit, path, max_size, page } => {
+            let root = revisions::root(context, &mut reader, commit).await?;
+            files::path(reader, budget, root, path, *max_size, *page).await
+        }
+        ObjectQuery::Readme { commit, directory, max_size } => {
+            let root = revisions::root(context, &mut reader, commit).await?;
+            files::readme(reader, root, directory, *max_size).await
+        }
+        ObjectQuery::Blob { blob } => {
+            let object = revisions::object(context, &mut reader, blob).await?;
+            files::blob(reader, object).await
+        }
+        ObjectQuery::Directories { commit, paths } => {
+            let root = revisions::root(context, &mut reader, commit).await?;
+            files::directories(reader, budget, root, paths).await
+        }
+        ObjectQuery::Tree { tree, recursive } => {
+            let id = revisions::tree(context, &mut reader, tree).await?;
+            reader.finish().await?;
+            Ok(tree::list(context, budget, id, *recursive).await?.into())
+        }
+        ObjectQuery::Commit { commit, files } => {
+            let id = revisions::commit(context, &mut reader, commit).await?;
+            reader.finish().await?;
+            Ok(history::commit(context, budget, &id, *files).await?.into())
+        }
+        ObjectQuery::History { commit, filter, page } => {
+            let id = revisions::commit(context, &mut reader, commit).await?;
+            reader.finish().await?;
+            Ok(Answer::History(history::log(context, budget, &id, filter, *page).await?).into())
+        }
+        ObjectQuery::CommitCount { commit, filter } => {
+            let id = revisions::commit(context, &mut reader, commit).await?;
+            reader.finish().await?;
+            Ok(Answer::CommitCount(history::count_commits(context, &id, filter).await?).into())
+        }
+        ObjectQuery::Compare { base, head, page } => {
+            let base = revisions::commit(context, &mut reader, base).await?;
+            let head = revisions::commit(context, &mut reader, head).await?;
+            reader.finish().await?;
+            Ok(history::compare(context, budget, &base, head, *page).await?.into())
+        }
+        ObjectQuery::Archive { commit, format, stem } => {
+            let id = revisions::commit(context, &mut reader, commit).await?;
+            reader.finish().await?;
+            Ok(archive::archive(context, id, *format, stem).await?)
+        }
+        ObjectQuery::Merge { base, head, commit } => {
+            let base = revisions::commit(context, &mut reader, base).await?;
+            let head = revisions::commit(context, &mut reader, head).await?;
+            reader.finish().await?;
+            merge::merge(context, budget, [base, head], commit).await
+        }
+    }
+}
+
+/// Returns the part of git's memory limit that a query may use. Diffs, merges and archives hold all
+/// their paths in memory, so a tree of a few objects with billions of paths uses all that it gets.
+fn memory_share(limit: ByteSize, query: &ObjectQuery<Resolved>) -> ByteSize {
+    // An archive also holds each blob that is a delta, and its base.
+    let divisor = if matches!(query, ObjectQuery::Archive { .. }) { 4 } else { 8 };
+    ByteSize::new(limit.as_u64() / divisor).max(MIN_GIT_MEMORY).min(limit)
+}
+
+impl QueryContext<'_> {
+    /// Builds a command from fixed `options`, which spaces separate, and further `arguments`.
+    fn command<T: Into<OsString>>(
+        self,
+        options: &str,
+        arguments: impl IntoIterator<Item = T>,
+    ) -> GitCommand {
+        let options = options.split(' ').map(OsString::from);
+        let arguments = options.chain(arguments.into_iter().map(Into::into)).collect();
+        // Git 2.43 to 2.45 would read attributes from `HEAD`, which is not part of the query.
+        self.git.command(Some(self.repository), arguments).setting("attr.tree", "")
+    }
+
+    fn is_id(self, text: &str) -> bool {
+        text.len() == self.format.hex_len() && is_hex(text)
+    }
+}
+
+impl From<Answer> for Answered {
+    fn from(answer: Answer) -> Self {
+        Self { answer, data: stream::empty().boxed() }
+    }
+}
+
+impl QueryError {
+    fn new(kind: FailureKind, reason: impl Into<String>) -> Self {
+        Self::Failed(GitFailure { kind, reason: reason.into() })
+    }
+
+    /// An object is missing or unreadable, or git's output about it makes no sense.
+    fn damaged(reason: impl Into<String>) -> Self {
+        Self::new(FailureKind::Transfer, reason)
+    }
+}
+
+impl From<QueryError> for Stop {
+    fn from(error: QueryError) -> Self {
+        Self::Error(error)
+    }
+}
+
+fn is_hex(text: &str) -> bool {
+    text.bytes().all(|digit| digit.is_ascii_hexdigit())
+}
+
+/// Splits a path, or returns `None` if no tree can contain it. A final `/` is ignored.
+fn components(path: &[u8]) -> Option<Vec<&[u8]>> {
+    if path.len() > MAX_PATH_LEN || path.contains(&0) {
+        return None;
+    }
+    let mut names: Vec<_> = path.split(|byte| *byte == b'/').collect();
+    names.pop_if(|name| name.is_empty());
+    names.iter().all(|name| !matches!(*name, b"" | b"." | b"..")).then_some(names)
+}
+
+fn page_size(page: Page) -> usize {
+    page.limit.min(MAX_PAGE_SIZE)
+}
+
+/// Makes a page from its items and, if there is one, the item after them.
+fn paged<T>(mut items: Vec<T>, page: Page) -> Paged<T> {
+    let has_more = items.len() > page_size(page);
+    items.truncate(page_size(page));
+    Paged { items, has_more }
+}

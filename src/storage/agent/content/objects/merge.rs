@@ -1,0 +1,177 @@
+//! Builds a merge commit and its pack in a scratch object directory. The replica gets the objects
+//! only if the router pushes them.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::time::Duration;
+use std::{fs, io};
+
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use trued_model::ByteSize;
+use trued_model::wire::RpcError;
+use trued_model::wire::content::{Answer, GitBytes, MAX_PAGE_SIZE, MergeResult, NewCommit, Paged};
+use trued_model::wire::read::FailureKind;
+
+use super::budget::Budget;
+use super::process::{Process, interrupted};
+use super::scratch::Scratch;
+use super::{Answered, MAX_PATH_LEN, QueryContext, QueryError, Stop, attributes, history};
+use crate::storage::disk;
+use crate::store::Reservation;
+
+const MAX_PACK_BYTES: usize = 64 << 20;
+/// Maximum size of the objects that git writes. They include files with conflict markers.
+const MAX_SCRATCH_BYTES: ByteSize = ByteSize::mib(256);
+/// Disk space that a merge reserves before it starts.
+const INITIAL_SPACE: ByteSize = ByteSize::mib(1);
+const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
+/// The subdirectory of the scratch directory in which git runs and finds attributes.
+const WORK_TREE: &str = "work";
+const TOO_LARGE: Stop = Stop::TooLarge("the merge is too large; merge with git and push");
+
+/// `parents` are the base and the head.
+pub(super) async fn merge(
+    context: QueryContext<'_>,
+    budget: &mut Budget,
+    parents: [String; 2],
+    commit: &NewCommit,
+) -> Result<Answered, Stop> {
+    let [base, head] = &parents;
+    if history::merge_base(context, base, head).await? == *head {
+        return Ok(Answer::Merge(MergeResult::UpToDate).into());
+    }
+    let space = context.store.reserve(INITIAL_SPACE).map_err(|error| no_space(&error))?;
+    let scratch = Scratch::create(context, "merge-")?;
+    tokio::select! {
+        built = build(context, budget, &scratch, &parents, commit) => built,
+        stop = watch_size(scratch.path(), space) => Err(stop),
+    }
+}
+
+async fn build(
+    context: QueryContext<'_>,
+    budget: &mut Budget,
+    scratch: &Scratch,
+    parents: &[String; 2],
+    commit: &NewCommit,
+) -> Result<Answered, Stop> {
+    prepare(context, scratch.path())
+        .map_err(|error| interrupted(format!("cannot prepare a merge: {error}")))?;
+    attributes::check_out(context, budget, parents, &scratch.path().join(WORK_TREE)).await?;
+
+    let options = "merge-tree --write-tree -z --name-only --no-messages --end-of-options";
+    let mut git = start(context, scratch, options, parents)?;
+    let tree = git.text(0).await?;
+    let mut conflicts = Paged { items: Vec::new(), has_more: false };
+    while let Some(path) = git.next_field(0, MAX_PATH_LEN).await? {
+        let path = GitBytes(path);
+        let fits = conflicts.items.len() < MAX_PAGE_SIZE && path.0.len() <= MAX_PATH_LEN;
+        if !fits || !budget.try_add(&path)? {
+            conflicts.has_more = true;
+            return Ok(Answer::Merge(MergeResult::Conflict(conflicts)).into());
+        }
+        conflicts.items.push(path);
+    }
+    // Some conflicts between renamed directories have no path.
+    let exit = git.exit().await?;
+    match exit.code {
+        Some(0) => {}
+        Some(1) => return Ok(Answer::Merge(MergeResult::Conflict(conflicts)).into()),
+        _ => return Err(git.failure(&exit).into()),
+    }
+
+    // The push checks the commit, with the fleet's severities.
+    let mut git = start(context, scratch, "hash-object -t commit -w --literally --stdin", &[])?;
+    git.write(&commit.encode(&tree, parents)).await?;
+    git.close_input();
+    let id = git.text(b'\n').await?;
+    git.finish().await?;
+
+    let blocks = pack(context, budget, scratch, &id, parents).await?;
+    let commit = commit.clone().into_commit(id, tree, parents.to_vec());
+    budget.add(&commit)?;
+    let answer = Answer::Merge(MergeResult::Merged(Box::new(commit)));
+    Ok(Answered { answer, data: stream::iter(blocks).map(Ok).boxed() })
+}
+
+/// Packs what the parents do not reach. The scratch directory may have less: git does not write an
+/// object that this replica has, although no ref reaches it and other replicas may lack it.
+async fn pack(
+    context: QueryContext<'_>,
+    budget: &mut Budget,
+    scratch: &Scratch,
+    id: &str,
+    parents: &[String; 2],
+) -> Result<Vec<Bytes>, Stop> {
+    let options = "pack-objects --revs --stdout --quiet --delta-base-offset \
+        --no-use-bitmap-index --threads=1";
+    let mut git = start(context, scratch, options, &[])?;
+    git.write(format!("{id}\n^{}\n", parents.join("\n^")).as_bytes()).await?;
+    git.close_input();
+
+    let mut blocks = Vec::new();
+    let mut size = 0;
+    loop {
+        let block = git.block().await?;
+        if block.is_empty() {
+            return Ok(blocks);
+        }
+        size += block.len();
+        if size > MAX_PACK_BYTES {
+            return Err(TOO_LARGE);
+        }
+        budget.add_data(block.len())?;
+        blocks.push(Bytes::from(block));
+    }
+}
+
+/// Reserves space for the growing directory, and returns when it may not grow further.
+async fn watch_size(directory: &Path, mut space: Reservation) -> Stop {
+    let mut recorded = ByteSize::ZERO;
+    loop {
+        tokio::time::sleep(MEASURE_INTERVAL).await;
+        let directory = directory.to_owned();
+        let size = disk::blocking(move || Ok(disk::usage(&directory))).await.unwrap_or(recorded);
+        if size > MAX_SCRATCH_BYTES {
+            return TOO_LARGE;
+        }
+        if let Err(error) = space.reserve_and_record(size.saturating_sub(recorded)) {
+            return no_space(&error).into();
+        }
+        recorded = recorded.max(size);
+    }
+}
+
+fn no_space(error: &RpcError) -> QueryError {
+    tracing::debug!(%error, "cannot reserve space for a merge");
+    QueryError::new(FailureKind::Overloaded, "the fileserver has no space for a merge; try again")
+}
+
+/// Creates the work tree, and makes the replica an alternate of `directory`.
+fn prepare(context: QueryContext<'_>, directory: &Path) -> io::Result<()> {
+    fs::create_dir(directory.join(WORK_TREE))?;
+    fs::create_dir(directory.join("info"))?;
+    let objects = std::path::absolute(context.repository.join("objects"))?;
+    fs::write(directory.join("info/alternates"), objects.as_os_str().as_bytes())
+}
+
+/// Starts a git that writes objects to `scratch`, and also reads those of the replica.
+fn start(
+    context: QueryContext<'_>,
+    scratch: &Scratch,
+    options: &str,
+    commits: &[String],
+) -> Result<Process, QueryError> {
+    let repository = std::path::absolute(context.repository)
+        .map_err(|error| interrupted(format!("cannot locate the replica: {error}")))?;
+    let mut arguments: Vec<OsString> =
+        vec![repository.into(), "-C".into(), scratch.path().join(WORK_TREE).into()];
+    arguments.extend(options.split(' ').map(OsString::from));
+    arguments.extend(commits.iter().map(OsString::from));
+    let command = context
+        .command("-c core.fsync=none --work-tree=. --git-dir", arguments)
+        .env("GIT_OBJECT_DIRECTORY", scratch.path().into());
+    Process::start(context, command)
+}

@@ -1,0 +1,358 @@
+//! Routes that read commits, history and comparisons.
+
+use axum::http::StatusCode;
+use serde::Serialize;
+use trued_model::wire::content::{
+    Answer, ChangeStatus, Changes, Commit, Comparison, ContentQuery, FileChange, GitBytes,
+    HistoryFilter, Identity, ObjectName, ObjectQuery,
+};
+use utoipa::ToSchema;
+
+use super::context::Context;
+use super::dates;
+use super::errors::unexpected_answer;
+use super::links::{Link, ObjectLink, split_name};
+use super::objects::path_base64;
+use super::reply::{self, Reply};
+use super::request::{ApiRequest, DEFAULT_PAGE_SIZE, Media, Rest, asks_for_count};
+use super::routes::{Payload, Route};
+use crate::service::ContentError;
+
+const SHA_TYPE: &str = "application/vnd.github.sha; charset=utf-8";
+const FILES_PER_PAGE: usize = 300;
+const COMPARED_COMMITS_PER_PAGE: usize = 250;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::read("/git/commits/{commit_sha}", |context| Box::pin(show_object(context)))
+            .named("get_git_commit", "Get a commit object")
+            .returns::<GitCommit>(200),
+        Route::read("/commits", |context| Box::pin(list(context)))
+            .named("list_commits", "List the history of a revision")
+            .query(&["sha", "path", "author", "committer", "since", "until", "page", "per_page"])
+            .lists::<CommitJson>(),
+        Route::read("/commits/{ref}", |context| Box::pin(show(context)))
+            .named("get_commit", "Get a commit and its changes")
+            .query(&["page", "per_page"])
+            .returns::<CommitJson>(200)
+            .responds(200, Payload::Bytes(SHA_TYPE)),
+        Route::read("/compare/{basehead}", |context| Box::pin(compare(context)))
+            .named("compare", "Compare two revisions, given as BASE...HEAD")
+            .query(&["page", "per_page"])
+            .returns::<ComparisonJson>(200),
+    ]
+}
+
+#[derive(Serialize, ToSchema)]
+struct Person {
+    name: String,
+    email: String,
+    /// In UTC.
+    date: String,
+}
+
+impl From<Identity> for Person {
+    fn from(identity: Identity) -> Self {
+        Self { name: identity.name, email: identity.email, date: dates::format(identity.time) }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct GitCommit {
+    sha: String,
+    url: Link,
+    author: Person,
+    committer: Person,
+    message: String,
+    tree: ObjectLink,
+    parents: Vec<ObjectLink>,
+}
+
+impl GitCommit {
+    pub(super) fn new(repository: &Link, commit: Commit) -> Self {
+        let parent = |id| ObjectLink::new(repository, "git/commits", id);
+        Self {
+            url: repository.join("git/commits", &commit.id),
+            sha: commit.id,
+            author: commit.author.into(),
+            committer: commit.committer.into(),
+            message: commit.message,
+            tree: ObjectLink::new(repository, "git/trees", commit.tree),
+            parents: commit.parents.into_iter().map(parent).collect(),
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = Commit)]
+pub(super) struct CommitJson {
+    sha: String,
+    url: Link,
+    commit: GitCommit,
+    /// Always null, because there are no accounts. See `commit.author`.
+    author: Option<Person>,
+    /// Always null. See `commit.committer`.
+    committer: Option<Person>,
+    parents: Vec<ObjectLink>,
+    /// Only for a single commit. Covers all pages of `files`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stats: Option<LineCounts>,
+    /// Only for a single commit: the changes since its first parent.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    files: Option<Vec<ChangedFile>>,
+}
+
+impl CommitJson {
+    pub(super) fn new(repository: &Link, commit: Commit) -> Self {
+        let parent = |id| ObjectLink::new(repository, "commits", id);
+        Self {
+            sha: commit.id.clone(),
+            url: repository.join("commits", &commit.id),
+            parents: commit.parents.iter().cloned().map(parent).collect(),
+            commit: GitCommit::new(repository, commit),
+            author: None,
+            committer: None,
+            stats: None,
+            files: None,
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct LineCounts {
+    additions: u64,
+    deletions: u64,
+    total: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct ChangedFile {
+    sha: String,
+    filename: String,
+    /// The exact path, if it is not UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    filename_base64: Option<String>,
+    /// `added`, `removed`, `modified`, `renamed`, or `changed` for a change of type.
+    status: &'static str,
+    additions: u64,
+    deletions: u64,
+    changes: u64,
+    /// Null for a removed file.
+    contents_url: Option<Link>,
+    /// Absent for a binary file, and beyond the size limits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    patch: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_filename: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    previous_filename_base64: Option<String>,
+}
+
+impl ChangedFile {
+    /// `commit` is the commit after the change.
+    fn new(repository: &Link, commit: &str, change: FileChange) -> Self {
+        let (status, previous) = match &change.status {
+            ChangeStatus::Added => ("added", None),
+            ChangeStatus::Removed => ("removed", None),
+            ChangeStatus::Modified => ("modified", None),
+            ChangeStatus::TypeChanged => ("changed", None),
+            ChangeStatus::Renamed(previous) => ("renamed", Some(previous)),
+        };
+        let contents_url = (change.status != ChangeStatus::Removed).then(|| {
+            let query = format!("ref={commit}");
+            repository.join("contents", &change.path.0).with_query(Some(query.into()))
+        });
+        Self {
+            filename: change.path.to_string(),
+            filename_base64: path_base64(&change.path),
+            status,
+            additions: change.additions,
+            deletions: change.deletions,
+            changes: change.additions + change.deletions,
+            contents_url,
+            previous_filename: previous.map(ToString::to_string),
+            previous_filename_base64: previous.and_then(path_base64),
+            sha: change.id,
+            patch: change.patch,
+        }
+    }
+
+    fn all(repository: &Link, commit: &str, changes: Changes) -> Vec<Self> {
+        let files = changes.files.items.into_iter();
+        files.map(|change| Self::new(repository, commit, change)).collect()
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = Comparison)]
+pub(super) struct ComparisonJson {
+    url: Link,
+    base_commit: CommitJson,
+    merge_base_commit: CommitJson,
+    /// `identical`, `ahead`, `behind` or `diverged`.
+    status: &'static str,
+    ahead_by: u64,
+    behind_by: u64,
+    total_commits: u64,
+    /// Oldest first.
+    commits: Vec<CommitJson>,
+    /// The changes from the merge base to the head. Empty after the first page.
+    files: Vec<ChangedFile>,
+    /// Whether more files changed.
+    files_truncated: bool,
+}
+
+impl ComparisonJson {
+    pub(super) fn new(repository: &Link, comparison: Comparison) -> Self {
+        let Comparison { base, head, merge_base, ahead_by, behind_by, commits, changes } =
+            comparison;
+        let describe = |commit| CommitJson::new(repository, commit);
+        Self {
+            url: repository.join("compare", format!("{}...{head}", base.id)),
+            base_commit: describe(base),
+            merge_base_commit: describe(merge_base),
+            status: match (ahead_by, behind_by) {
+                (0, 0) => "identical",
+                (_, 0) => "ahead",
+                (0, _) => "behind",
+                _ => "diverged",
+            },
+            ahead_by,
+            behind_by,
+            total_commits: ahead_by,
+            commits: commits.items.into_iter().map(describe).collect(),
+            files_truncated: changes.as_ref().is_some_and(|changes| changes.files.has_more),
+            files: changes.map_or_else(Vec::new, |all| ChangedFile::all(repository, &head, all)),
+        }
+    }
+}
+
+/// A client that asks for a diff must not mistake JSON for one.
+fn refuse_diff(request: &ApiRequest) -> Result<(), ContentError> {
+    if request.media() == Media::Diff {
+        let message = "the diff and patch media types are not supported; use `patch` in `files`";
+        return Err(ContentError::Invalid(message.to_owned()));
+    }
+    Ok(())
+}
+
+async fn show_object(context: Context) -> Result<Reply, ContentError> {
+    let commit = context.commit(context.argument()).await?;
+    context.json(&GitCommit::new(&context.url, commit))
+}
+
+async fn show(context: Context) -> Result<Reply, ContentError> {
+    let request = &context.request;
+    refuse_diff(request)?;
+    if request.media() == Media::Sha {
+        let id = context.commit(context.argument()).await?.id;
+        let etag = format!("\"{id}\"");
+        let text = reply::buffered(StatusCode::OK, SHA_TYPE, id.into());
+        return Ok(reply::conditional(request, &etag, text));
+    }
+
+    let page = request.page(FILES_PER_PAGE)?;
+    let query = ObjectQuery::Commit { commit: context.argument(), files: Some(page) };
+    let answer = context.ask(ContentQuery::Objects(query)).await?;
+    let Answer::Commit { commit, changes: Some(changes) } = answer else {
+        return Err(unexpected_answer());
+    };
+    let Changes { additions, deletions, .. } = changes;
+    let has_more = changes.files.has_more;
+    let mut described = CommitJson::new(&context.url, *commit);
+    described.stats = Some(LineCounts { additions, deletions, total: additions + deletions });
+    described.files = Some(ChangedFile::all(&context.url, &described.sha, changes));
+    context.json_page(&described, page, Rest::new(has_more, None))
+}
+
+/// Resolves `.`, `..` and repeated slashes, as git does in a pathspec.
+fn normalize(path: &[u8]) -> Result<GitBytes, ContentError> {
+    let outside = || ContentError::Invalid("path is outside the repository".to_owned());
+    let mut components: Vec<&[u8]> = Vec::new();
+    for component in path.split(|byte| *byte == b'/') {
+        match component {
+            b"" | b"." => {}
+            b".." => {
+                components.pop().ok_or_else(outside)?;
+            }
+            _ => components.push(component),
+        }
+    }
+    Ok(GitBytes(components.join(&b'/')))
+}
+
+pub(super) fn history_filter(request: &ApiRequest) -> Result<HistoryFilter, ContentError> {
+    let time = |name: &str| {
+        request.text(name).map(|text| dates::parse(name, &text).map(|(time, _)| time)).transpose()
+    };
+    Ok(HistoryFilter {
+        path: normalize(&request.bytes("path").unwrap_or_default())?,
+        since: time("since")?,
+        until: time("until")?,
+        author: request.text("author"),
+        committer: request.text("committer"),
+    })
+}
+
+async fn list(context: Context) -> Result<Reply, ContentError> {
+    let request = &context.request;
+    let page = request.page(DEFAULT_PAGE_SIZE)?;
+    let filter = history_filter(request)?;
+    let query = ObjectQuery::History { commit: request.revision("sha"), filter, page };
+    let history = match context.ask(ContentQuery::Objects(query)).await {
+        Ok(Answer::History(history)) => history,
+        Ok(_) => return Err(unexpected_answer()),
+        Err(missing @ ContentError::NotFound(_)) => {
+            let head = context.ask(ContentQuery::Head).await?;
+            let is_empty = matches!(head, Answer::Head { is_empty: true, .. });
+            return Err(if is_empty { ContentError::Empty } else { missing });
+        }
+        Err(error) => return Err(error),
+    };
+    let is_counting = history.has_more && asks_for_count(page);
+    let total = if is_counting { count_commits(&context).await? } else { None };
+    let commits: Vec<_> =
+        history.items.into_iter().map(|commit| CommitJson::new(&context.url, commit)).collect();
+    context.json_page(&commits, page, Rest::new(history.has_more, total))
+}
+
+/// Returns the length of the requested history, or `None` if counting exceeds the time limit.
+async fn count_commits(context: &Context) -> Result<Option<usize>, ContentError> {
+    let filter = history_filter(&context.request)?;
+    let query = ObjectQuery::CommitCount { commit: context.request.revision("sha"), filter };
+    match context.ask(ContentQuery::Objects(query)).await {
+        Ok(Answer::CommitCount(count)) => Ok(Some(count)),
+        Ok(_) => Err(unexpected_answer()),
+        Err(ContentError::TooLarge(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Splits `BASE...HEAD`. No ref name contains two dots in a row or ends with one.
+pub(super) fn split_range(range: &[u8]) -> Option<(ObjectName, ObjectName)> {
+    let dots = range.windows(3).position(|window| window == b"...")?;
+    Some((GitBytes(range[..dots].to_vec()), GitBytes(range[dots + 3..].to_vec())))
+}
+
+/// Removes `OWNER:` if it names the owner of `repository`. No revision contains a colon, so one
+/// with another owner is not found.
+pub(super) fn without_owner(repository: &str, name: &ObjectName) -> ObjectName {
+    let prefix = format!("{}:", split_name(repository).0);
+    GitBytes(name.0.strip_prefix(prefix.as_bytes()).unwrap_or(name.0.as_slice()).to_vec())
+}
+
+async fn compare(context: Context) -> Result<Reply, ContentError> {
+    let request = &context.request;
+    refuse_diff(request)?;
+    let (base, head) = split_range(&request.argument)
+        .ok_or_else(|| ContentError::NotFound("a comparison has the form BASE...HEAD".into()))?;
+    let base = without_owner(context.session.name(), &base);
+    let head = without_owner(context.session.name(), &head);
+    let page = request.page(COMPARED_COMMITS_PER_PAGE)?;
+    let query = ContentQuery::Objects(ObjectQuery::Compare { base, head, page });
+    let Answer::Comparison(comparison) = context.ask(query).await? else {
+        return Err(unexpected_answer());
+    };
+    let rest = Rest::new(comparison.commits.has_more, usize::try_from(comparison.ahead_by).ok());
+    context.json_page(&ComparisonJson::new(&context.url, *comparison), page, rest)
+}

@@ -1,0 +1,257 @@
+//! The bodies of requests that create commits.
+//!
+//! They avoid `flatten` and untagged enums, with which serde would copy a body of any shape into a
+//! tree that is many times larger.
+
+use std::fmt;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde::de::{Error as _, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer};
+use trued_model::Timestamp;
+use trued_model::wire::content::{FileMode, GitBytes, Identity, NewCommit, TreePath};
+use utoipa::ToSchema;
+
+use crate::http::api::dates;
+use crate::service::{
+    CommitRequest, ContentError, EditAction, ExpectedFile, FileEdit, MAX_EDITS, NO_REPLY_ADDRESS,
+};
+
+#[derive(Deserialize, ToSchema)]
+pub(crate) struct NewPerson {
+    name: String,
+    email: String,
+    /// ISO 8601. The default is the time of the request.
+    date: Option<String>,
+}
+
+/// The defaults for the identities of a commit.
+#[derive(Clone, Copy)]
+pub(crate) struct Signer<'a> {
+    pub(crate) user: &'a str,
+    pub(crate) now: Timestamp,
+}
+
+impl Signer<'_> {
+    /// The author defaults to the committer, and the committer to the user.
+    pub(super) fn commit(
+        self,
+        message: String,
+        author: Option<NewPerson>,
+        committer: Option<NewPerson>,
+    ) -> Result<NewCommit, ContentError> {
+        let committer = self.identity(committer.unwrap_or_else(|| NewPerson {
+            name: self.user.replace(['<', '>'], "_"),
+            email: NO_REPLY_ADDRESS.to_owned(),
+            date: None,
+        }))?;
+        let author = author.map_or_else(|| Ok(committer.clone()), |given| self.identity(given))?;
+        Ok(NewCommit { author, committer, message })
+    }
+
+    fn identity(self, person: NewPerson) -> Result<Identity, ContentError> {
+        let (time, offset_minutes) = match person.date {
+            Some(date) => dates::parse("date", &date)?,
+            None => (Timestamp::from_secs(self.now.as_secs()), 0),
+        };
+        Ok(Identity { name: person.name, email: person.email, time, offset_minutes })
+    }
+}
+
+#[derive(Deserialize, ToSchema)]
+pub(crate) struct PutFile {
+    message: String,
+    /// In base64.
+    content: String,
+    /// The blob to replace. Required if the file exists.
+    sha: Option<String>,
+    branch: Option<String>,
+    /// Fails with 409 unless the branch is at this commit.
+    expected_head: Option<String>,
+    author: Option<NewPerson>,
+    committer: Option<NewPerson>,
+}
+
+impl PutFile {
+    /// Some clients send an empty `sha` for a new file.
+    pub(super) fn replaces(&self) -> bool {
+        self.sha.as_ref().is_some_and(|sha| !sha.is_empty())
+    }
+
+    pub(crate) fn into_request(
+        self,
+        path: TreePath,
+        signer: Signer<'_>,
+    ) -> Result<CommitRequest, ContentError> {
+        let replaces = self.replaces();
+        let content = decode_base64("content", self.content)?.into();
+        let edit = FileEdit {
+            path,
+            action: EditAction::Write { content, mode: None },
+            expected: self
+                .sha
+                .filter(|_| replaces)
+                .map_or(ExpectedFile::Absent, ExpectedFile::Blob),
+        };
+        Ok(CommitRequest {
+            branch: self.branch.map(into_bytes),
+            expected_head: self.expected_head,
+            commit: signer.commit(self.message, self.author, self.committer)?,
+            changes: vec![edit],
+        })
+    }
+}
+
+#[derive(Deserialize, ToSchema)]
+pub(super) struct DeleteFile {
+    message: String,
+    /// The blob to delete.
+    sha: String,
+    branch: Option<String>,
+    /// Fails with 409 unless the branch is at this commit.
+    expected_head: Option<String>,
+    author: Option<NewPerson>,
+    committer: Option<NewPerson>,
+}
+
+impl DeleteFile {
+    pub(super) fn into_request(
+        self,
+        path: TreePath,
+        signer: Signer<'_>,
+    ) -> Result<CommitRequest, ContentError> {
+        let expected = ExpectedFile::Blob(self.sha);
+        Ok(CommitRequest {
+            branch: self.branch.map(into_bytes),
+            expected_head: self.expected_head,
+            commit: signer.commit(self.message, self.author, self.committer)?,
+            changes: vec![FileEdit { path, action: EditAction::Delete, expected }],
+        })
+    }
+}
+
+#[derive(Deserialize, ToSchema)]
+pub(super) struct MergeBranch {
+    /// The branch that receives the merge commit.
+    pub(super) base: String,
+    /// The revision to merge.
+    pub(super) head: String,
+    pub(super) commit_message: Option<String>,
+    /// Fails with 409 unless `base` is at this commit.
+    pub(super) expected_head: Option<String>,
+    pub(super) author: Option<NewPerson>,
+    pub(super) committer: Option<NewPerson>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct CommitFiles {
+    /// The default is the repository's default branch.
+    branch: Option<String>,
+    message: String,
+    /// Fails with 409 unless the branch is at this commit.
+    expected_head: Option<String>,
+    author: Option<NewPerson>,
+    committer: Option<NewPerson>,
+    #[serde(deserialize_with = "bounded_files")]
+    files: Vec<EditedFile>,
+}
+
+impl CommitFiles {
+    pub(crate) fn into_request(self, signer: Signer<'_>) -> Result<CommitRequest, ContentError> {
+        Ok(CommitRequest {
+            branch: self.branch.map(into_bytes),
+            expected_head: self.expected_head,
+            commit: signer.commit(self.message, self.author, self.committer)?,
+            changes: self.files.into_iter().map(EditedFile::into_edit).collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct EditedFile {
+    path: Option<String>,
+    /// Replaces `path` if that is not UTF-8.
+    path_base64: Option<String>,
+    content: Option<String>,
+    /// `utf-8` (the default) or `base64`.
+    encoding: Option<String>,
+    /// `100644`, `100755` or `120000`. The default keeps the mode of an existing file.
+    mode: Option<String>,
+    /// Fails with 409 unless the file has this blob.
+    sha: Option<String>,
+    /// Replaces `content`.
+    delete: Option<bool>,
+}
+
+impl EditedFile {
+    fn into_edit(self) -> Result<FileEdit, ContentError> {
+        let invalid = |message: &str| ContentError::Invalid(message.to_owned());
+        let path = match (self.path, self.path_base64) {
+            (Some(path), None) => into_bytes(path),
+            (None, Some(encoded)) => GitBytes(decode_base64("path_base64", encoded)?),
+            _ => return Err(invalid("each file needs either path or path_base64")),
+        };
+        let mode = match self.mode.as_deref() {
+            None => None,
+            Some("100644") => Some(FileMode::File),
+            Some("100755") => Some(FileMode::Executable),
+            Some("120000") => Some(FileMode::Symlink),
+            Some(_) => return Err(invalid("mode must be 100644, 100755 or 120000")),
+        };
+        let action = match (self.content, self.delete.unwrap_or(false)) {
+            (None, true) => EditAction::Delete,
+            (Some(text), false) => {
+                let content = match self.encoding.as_deref() {
+                    None | Some("utf-8") => text.into_bytes(),
+                    Some("base64") => decode_base64("content", text)?,
+                    Some(_) => return Err(invalid("encoding must be utf-8 or base64")),
+                };
+                EditAction::Write { content: content.into(), mode }
+            }
+            _ => return Err(invalid("each file needs either content or \"delete\": true")),
+        };
+        let expected = self.sha.map_or(ExpectedFile::Any, ExpectedFile::Blob);
+        Ok(FileEdit { path, action, expected })
+    }
+}
+
+/// Stops at the limit, because a parsed `{}` takes fifty times as much memory as its JSON.
+fn bounded_files<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<EditedFile>, D::Error> {
+    deserializer.deserialize_seq(FilesVisitor)
+}
+
+struct FilesVisitor;
+
+impl<'de> Visitor<'de> for FilesVisitor {
+    type Value = Vec<EditedFile>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an array of files")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self::Value, A::Error> {
+        let mut files = Vec::new();
+        while let Some(file) = items.next_element()? {
+            if files.len() == MAX_EDITS {
+                return Err(A::Error::custom(format!("a commit is limited to {MAX_EDITS} files")));
+            }
+            files.push(file);
+        }
+        Ok(files)
+    }
+}
+
+fn into_bytes(text: String) -> GitBytes {
+    GitBytes(text.into_bytes())
+}
+
+/// Ignores line breaks, which `base64` and many libraries insert.
+fn decode_base64(field: &str, text: String) -> Result<Vec<u8>, ContentError> {
+    let mut encoded = text.into_bytes();
+    encoded.retain(|byte| !matches!(byte, b'\n' | b'\r'));
+    let invalid = |_| ContentError::Invalid(format!("{field} is not valid base64"));
+    STANDARD.decode(encoded).map_err(invalid)
+}

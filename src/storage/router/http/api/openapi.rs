@@ -1,0 +1,121 @@
+//! Generates `/api/v3/openapi.json` from the table of routes.
+
+use std::collections::BTreeMap;
+use std::sync::LazyLock;
+
+use axum::http::{Method, StatusCode};
+use bytes::Bytes;
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+
+use super::BASE_PATH;
+use super::errors::ErrorBody;
+use super::reply::{self, JSON_TYPE, Reply};
+use super::routes::{Action, Payload, ROUTES, Route};
+
+static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| document().to_string().into());
+
+/// The named schemas of the document.
+type Schemas = BTreeMap<String, Value>;
+/// Returns a schema, and registers those that it refers to.
+pub(super) type Describe = fn(&mut Schemas) -> Value;
+
+pub(super) fn routes() -> Vec<Route> {
+    vec![
+        Route::new(Method::GET, "/openapi.json", Action::ShowDocument)
+            .named("get_openapi", "Get this document")
+            .responds(200, Payload::Json(|_| json!({ "type": "object" }))),
+    ]
+}
+
+pub(super) fn show() -> Reply {
+    reply::buffered(StatusCode::OK, JSON_TYPE, Bytes::clone(&DOCUMENT))
+}
+
+pub(super) fn one<T: ToSchema>(schemas: &mut Schemas) -> Value {
+    let mut used = vec![(T::name().into_owned(), T::schema())];
+    T::schemas(&mut used);
+    schemas.extend(used.into_iter().map(|(name, schema)| (name, json!(schema))));
+    json!({ "$ref": format!("#/components/schemas/{}", T::name()) })
+}
+
+pub(super) fn many<T: ToSchema>(schemas: &mut Schemas) -> Value {
+    json!({ "type": "array", "items": one::<T>(schemas) })
+}
+
+pub(super) fn document() -> Value {
+    let mut schemas = Schemas::new();
+    let mut paths = json!({});
+    for route in ROUTES.iter() {
+        let method = route.method.as_str().to_lowercase();
+        paths[format!("{BASE_PATH}{}", route.path)][method] = operation(route, &mut schemas);
+    }
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "trued content API",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "Reads and writes the files, commits and refs of repositories.",
+            "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
+        },
+        "paths": paths,
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {
+                "token": { "type": "http", "scheme": "bearer" },
+                "password": { "type": "http", "scheme": "basic" },
+            },
+        },
+        "security": [{ "token": [] }, { "password": [] }],
+    })
+}
+
+fn operation(route: &Route, schemas: &mut Schemas) -> Value {
+    let mut operation = json!({
+        "operationId": route.id,
+        "summary": route.summary,
+        "parameters": parameters(route),
+        "responses": responses(route, schemas),
+    });
+    if let Some(describe) = route.body {
+        let content = json!({ "application/json": { "schema": describe(schemas) } });
+        operation["requestBody"] = json!({ "required": true, "content": content });
+    }
+    if matches!(route.action, Action::ShowOwner | Action::ShowDocument) {
+        operation["security"] = json!([]);
+    }
+    operation
+}
+
+fn parameters(route: &Route) -> Vec<Value> {
+    let parameter = |name: &str, place: &str| {
+        let kind = if matches!(name, "page" | "per_page") { "integer" } else { "string" };
+        let required = place == "path";
+        json!({ "name": name, "in": place, "required": required, "schema": { "type": kind } })
+    };
+    let in_path =
+        route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let in_query = route.query.iter().copied().map(|name| parameter(name, "query"));
+    in_path.map(|name| parameter(name, "path")).chain(in_query).collect()
+}
+
+fn responses(route: &Route, schemas: &mut Schemas) -> Value {
+    let error = json!({ "application/json": { "schema": one::<ErrorBody>(schemas) } });
+    let mut responses = json!({ "default": { "description": "An error", "content": error } });
+    for &(status, payload) in &route.responses {
+        let reason = StatusCode::from_u16(status).ok().and_then(|code| code.canonical_reason());
+        let response = &mut responses[status.to_string()];
+        response["description"] = json!(reason);
+        let (media_type, schema) = match payload {
+            Payload::Empty => continue,
+            Payload::Json(describe) => ("application/json", describe(schemas)),
+            Payload::Bytes(name) => (name, json!({ "type": "string", "format": "binary" })),
+        };
+        let slot = &mut response["content"][media_type]["schema"];
+        *slot = match slot.take() {
+            Value::Null => schema,
+            other => json!({ "oneOf": [other, schema] }),
+        };
+    }
+    responses
+}

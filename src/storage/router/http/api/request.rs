@@ -1,0 +1,179 @@
+//! The parameters and headers of a request: media types, pagination and conditions.
+
+use std::borrow::Cow;
+
+use axum::http::{HeaderMap, HeaderName, Uri, header};
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+use trued_model::wire::content::{GitBytes, Page};
+
+use super::links::escape;
+use crate::service::ContentError;
+
+pub(super) const DEFAULT_PAGE_SIZE: usize = 30;
+/// The largest `per_page`, unless the route's default is larger.
+const MAX_PER_PAGE: usize = 100;
+/// Keeps the number of skipped items within what git accepts.
+const MAX_PAGE_NUMBER: usize = 1_000_000;
+/// The most items that are read only to count them.
+pub(super) const MAX_COUNTED: usize = 1_000;
+/// The page in a link to the end of a list of unknown length. Without that link, clients would take
+/// the first page for the whole list when they count or reverse it. With it, they fail.
+const UNKNOWN_PAGE: &str = "unknown";
+/// The characters at which clients split a `Link` header.
+const LINK_ESCAPES: &AsciiSet = &CONTROLS.add(b'<').add(b'>').add(b'"').add(b',').add(b';');
+
+/// A request without its body.
+pub(super) struct ApiRequest {
+    /// The URL at which the client reaches the routers.
+    pub(super) base_url: String,
+    /// Whether this router lets anonymous clients read every repository.
+    pub(super) allows_anonymous_reads: bool,
+    pub(super) uri: Uri,
+    pub(super) headers: HeaderMap,
+    /// The last parameter of the route's path.
+    pub(super) argument: Vec<u8>,
+}
+
+/// The representation that `Accept` requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Media {
+    Json,
+    Raw,
+    Object,
+    Sha,
+    /// A diff or a patch.
+    Diff,
+}
+
+/// What follows a page.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Rest {
+    Nothing,
+    /// Contains the length of the whole list.
+    Counted(usize),
+    Uncounted,
+}
+
+impl Rest {
+    pub(super) const fn new(has_more: bool, total: Option<usize>) -> Self {
+        match total {
+            _ if !has_more => Self::Nothing,
+            Some(total) => Self::Counted(total),
+            None => Self::Uncounted,
+        }
+    }
+}
+
+/// Clients count a list by asking for its first item and reading the number of the last page.
+pub(super) const fn asks_for_count(page: Page) -> bool {
+    page.skip == 0 && page.limit == 1
+}
+
+impl ApiRequest {
+    pub(super) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        let pairs = self.uri.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+    }
+
+    /// Returns a query parameter, unless it is absent or empty.
+    pub(super) fn bytes(&self, name: &str) -> Option<Vec<u8>> {
+        let (_, value) = self.pairs().find(|(key, value)| *key == name && !value.is_empty())?;
+        Some(percent_decode_str(&value.replace('+', " ")).collect())
+    }
+
+    pub(super) fn text(&self, name: &str) -> Option<String> {
+        self.bytes(name).map(|value| String::from_utf8_lossy(&value).into_owned())
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.pairs().any(|(key, _)| key == name)
+    }
+
+    /// Returns the revision in a query parameter, or else the default branch.
+    pub(super) fn revision(&self, name: &str) -> GitBytes {
+        self.bytes(name).map_or_else(|| GitBytes::from("HEAD"), GitBytes)
+    }
+
+    fn header_items(&self, name: HeaderName) -> impl Iterator<Item = &str> {
+        let values = self.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+        values.flat_map(|value| value.split(',')).map(str::trim)
+    }
+
+    /// Recognizes `application/vnd.github[.v3].FORMAT[+json]`. Everything else means JSON.
+    pub(super) fn media(&self) -> Media {
+        let parse = |item: &str| {
+            let format = item.strip_prefix("application/vnd.github")?.split([';', '+']).next()?;
+            match format.trim_end().rsplit('.').next()? {
+                "raw" => Some(Media::Raw),
+                "object" => Some(Media::Object),
+                "sha" => Some(Media::Sha),
+                "diff" | "patch" => Some(Media::Diff),
+                _ => None,
+            }
+        };
+        self.header_items(header::ACCEPT).find_map(parse).unwrap_or(Media::Json)
+    }
+
+    /// Whether `If-None-Match` names `etag`, by weak comparison.
+    pub(super) fn has_cached(&self, etag: &str) -> bool {
+        let etag = etag.trim_start_matches("W/");
+        self.header_items(header::IF_NONE_MATCH)
+            .any(|item| item == "*" || item.trim_start_matches("W/") == etag)
+    }
+
+    fn number(&self, name: &str) -> Result<Option<usize>, ContentError> {
+        let invalid = |_| ContentError::Invalid(format!("{name} must be a positive number"));
+        let number = self.text(name).map(|text| text.parse::<usize>()).transpose();
+        Ok(number.map_err(invalid)?.filter(|number| *number > 0))
+    }
+
+    /// Returns the range that `page` and `per_page` select.
+    pub(super) fn page(&self, default_size: usize) -> Result<Page, ContentError> {
+        if self.text("page").as_deref() == Some(UNKNOWN_PAGE) {
+            let message = "the length of this list is not known: follow the links to the next page";
+            return Err(ContentError::Invalid(message.to_owned()));
+        }
+        let limit = self.number("per_page")?.unwrap_or(default_size);
+        let limit = limit.min(MAX_PER_PAGE.max(default_size));
+        let number = self.number("page")?.unwrap_or(1);
+        if number > MAX_PAGE_NUMBER {
+            return Err(ContentError::Invalid(format!("page must not exceed {MAX_PAGE_NUMBER}")));
+        }
+        Ok(Page { skip: (number - 1) * limit, limit })
+    }
+
+    /// Returns the `Link` header for `page`, if there are other pages. The next one starts after
+    /// `cursor`, if there is one.
+    pub(super) fn page_links(
+        &self,
+        page: Page,
+        rest: Rest,
+        cursor: Option<&str>,
+    ) -> Option<String> {
+        let number = page.skip / page.limit + 1;
+        let link = |relation: &str, target: usize| self.link(relation, &format!("page={target}"));
+        let next = || match cursor {
+            Some(cursor) => self.link("next", &format!("after={}", escape(cursor.as_bytes()))),
+            None => link("next", number + 1),
+        };
+        let mut links = match rest {
+            Rest::Nothing => Vec::new(),
+            Rest::Counted(total) => vec![next(), link("last", total.div_ceil(page.limit))],
+            Rest::Uncounted => vec![next(), self.link("last", &format!("page={UNKNOWN_PAGE}"))],
+        };
+        if number > 1 {
+            links.extend([link("prev", number - 1), link("first", 1)]);
+        }
+        (!links.is_empty()).then(|| links.join(", "))
+    }
+
+    /// Links to the same request at another `position` in its list.
+    fn link(&self, relation: &str, position: &str) -> String {
+        let kept = self.pairs().filter(|(key, _)| !matches!(*key, "page" | "after"));
+        let mut query: Vec<String> = kept.map(|(key, value)| format!("{key}={value}")).collect();
+        query.push(position.to_owned());
+        let target = format!("{}?{}", self.uri.path(), query.join("&"));
+        let target = Cow::from(utf8_percent_encode(&target, LINK_ESCAPES));
+        format!("<{}{target}>; rel=\"{relation}\"", self.base_url)
+    }
+}

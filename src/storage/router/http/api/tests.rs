@@ -1,0 +1,342 @@
+//! Tests of routing, parsing and rendering. `tests/it` runs real clients against a fleet.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use axum::http::{HeaderName, HeaderValue, Method, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde_json::{Value, json};
+use trued_model::client::Client;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::content::{FileMode, GitBytes, Page, Paged, TreeEntry};
+use trued_model::{ByteSize, Timestamp};
+use trued_runtime::body::ByteStream;
+use trued_runtime::memory::{Account, MemoryBudget};
+
+use super::contents::Revision;
+use super::context::parse_json;
+use super::edits::bodies::{CommitFiles, PutFile, Signer};
+use super::links::Link;
+use super::reply::{self, Reply};
+use super::repositories::{RepositoryJson, parse_creation};
+use super::request::{ApiRequest, Media, Rest};
+use super::routes::{NoRoute, ROUTES, find};
+use super::{archives, commits, dates, errors, objects, openapi, preconditions, serves};
+use crate::authorize::ClientCredentials;
+use crate::service::{
+    CommitRequest, ContentError, EditAction, ExpectedFile, GitError, RepositoryInfo,
+};
+
+const SIGNER: Signer<'static> = Signer { user: "ann", now: Timestamp::from_millis(5_500) };
+
+fn request(uri: &str, headers: &[(&str, &str)]) -> ApiRequest {
+    ApiRequest {
+        base_url: "http://h".to_owned(),
+        allows_anonymous_reads: false,
+        uri: uri.parse().unwrap(),
+        headers: headers
+            .iter()
+            .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()))
+            .collect(),
+        argument: Vec::new(),
+    }
+}
+
+fn blocks(content: &[u8], size: usize) -> ByteStream {
+    let blocks: Vec<_> = content.chunks(size).map(Bytes::copy_from_slice).map(Ok).collect();
+    stream::iter(blocks).boxed()
+}
+
+async fn json_of(reply: Reply) -> Value {
+    let (head, body) = reply.into_parts();
+    let body = body.try_collect::<Vec<Bytes>>().await.unwrap().concat();
+    assert_eq!(head.headers[header::CONTENT_LENGTH], HeaderValue::from(body.len()));
+    serde_json::from_slice(&body).unwrap()
+}
+
+fn commit_request(body: &Value) -> Result<CommitRequest, ContentError> {
+    parse_json::<CommitFiles>(body.to_string().as_bytes())?.into_request(SIGNER)
+}
+
+#[test]
+fn finds_routes_and_decodes_their_parameters() {
+    for (path, id, name, argument) in [
+        ("/repos/a/b", "get_repository", "a/b", b"".as_slice()),
+        ("/repos/a%2Fb/c%2fd/", "get_repository", "a/b/c/d", b"".as_slice()),
+        ("/repos/@/solo/tags", "list_tags", "solo", b"".as_slice()),
+        ("/repos/%40/solo/contents/", "get_root", "solo", b"".as_slice()),
+        ("/repos/a/b/contents/x/%FF+%252F", "get_contents", "a/b", b"x/\xff+%2F".as_slice()),
+        ("/repos/a/b/contents//d/a", "get_contents", "a/b", b"/d/a".as_slice()),
+        ("/repos/a/b/branches/x/y%2Fz", "get_branch", "a/b", b"x/y/z".as_slice()),
+        ("/repos/a/b/git/matching-refs/heads/", "list_matching_refs", "a/b", b"heads/".as_slice()),
+        ("/orgs/a/repos", "list_repositories", "a", b"".as_slice()),
+    ] {
+        let found = find(&Method::GET, path).unwrap();
+        assert_eq!((found.route.id, found.name.as_str()), (id, name), "{path}");
+        assert_eq!(found.argument, argument, "{path}");
+    }
+    for path in ["", "/", "/repos/a", "/repos//b", "/repos/a/%FF", "/repos/a/b/pulls"] {
+        assert_eq!(find(&Method::GET, path).err(), Some(NoRoute::Path), "{path}");
+    }
+    let allowed = NoRoute::Method(vec!["GET", "DELETE"]);
+    assert_eq!(find(&Method::PUT, "/repos/a/b").err(), Some(allowed));
+    assert!(serves("/api/v3/x") && !serves("/api/v30/info/refs"));
+}
+
+#[test]
+fn accepts_the_token_scheme() {
+    let parsed = ClientCredentials::parse("token abc");
+    assert!(matches!(parsed, Some(ClientCredentials::Http { secret, .. }) if secret == "abc"));
+}
+
+#[test]
+fn recognizes_media_types() {
+    for (accept, media) in [
+        ("*/*", Media::Json),
+        ("application/vnd.github+json", Media::Json),
+        ("application/vnd.github.v3.raw", Media::Raw),
+        ("text/html, application/vnd.github.raw+json; q=0.9", Media::Raw),
+        ("application/vnd.github.object", Media::Object),
+        ("application/vnd.github.sha", Media::Sha),
+        ("application/vnd.github.v3.patch", Media::Diff),
+    ] {
+        assert_eq!(request("/", &[("accept", accept)]).media(), media, "{accept}");
+    }
+}
+
+#[test]
+fn pages_are_bounded_and_linked() {
+    let second = request("/c?path=a,b&page=2&per_page=500", &[]);
+    let page = second.page(30).unwrap();
+    assert_eq!(page, Page { skip: 100, limit: 100 });
+    let url = "http://h/c?path=a%2Cb&per_page=500&page";
+    let back = format!("<{url}=1>; rel=\"prev\", <{url}=1>; rel=\"first\"");
+    for (rest, last) in [(Rest::Counted(301), "4"), (Rest::Uncounted, "unknown")] {
+        assert_eq!(
+            second.page_links(page, rest, None).unwrap(),
+            format!("<{url}=3>; rel=\"next\", <{url}={last}>; rel=\"last\", {back}")
+        );
+    }
+
+    let first = request("/c?page=0&per_page=0", &[]);
+    assert_eq!(first.page(30).unwrap(), Page { skip: 0, limit: 30 });
+    assert_eq!(first.page_links(Page { skip: 0, limit: 30 }, Rest::Nothing, None), None);
+    let links = first.page_links(page, Rest::Uncounted, Some("a&b")).unwrap();
+    assert!(links.starts_with("<http://h/c?per_page=0&after=a%26b>; rel=\"next\""), "{links}");
+    for uri in ["/?page=-1", "/?page=unknown", "/?per_page=x", "/?page=18446744073709551615"] {
+        assert!(request(uri, &[]).page(30).is_err(), "{uri}");
+    }
+}
+
+#[test]
+fn repository_is_private_only_without_anonymous_reads() {
+    for allows_anonymous_reads in [false, true] {
+        let request = ApiRequest { allows_anonymous_reads, ..request("/", &[]) };
+        let create = |body: Value| parse_creation(&request, body.to_string().as_bytes());
+        assert!(create(json!({"name": "b"})).is_ok());
+        assert!(create(json!({"name": "b", "private": false})).is_ok());
+        let result = create(json!({"name": "b", "private": true}));
+        assert_eq!(matches!(result, Err(ContentError::Invalid(_))), allows_anonymous_reads);
+
+        let info = RepositoryInfo {
+            id: serde_json::from_value(json!(1)).unwrap(),
+            name: "a/b".to_owned(),
+            default_branch: None,
+            size: ByteSize::ZERO,
+            format: ObjectFormat::Sha1,
+            created_at: None,
+            pushed_at: None,
+            is_mirror: false,
+        };
+        let shown = serde_json::to_value(RepositoryJson::new(&request, info)).unwrap();
+        assert_eq!(shown["private"], json!(!allows_anonymous_reads));
+    }
+}
+
+#[test]
+fn parses_filters_ranges_and_dates() {
+    let filter = commits::history_filter(&request("/?path=a+%FF/&since=1970-01-02", &[])).unwrap();
+    assert_eq!(filter.path.0, b"a \xff");
+    assert_eq!(filter.since, Some(Timestamp::from_secs(86_400)));
+    assert!(commits::history_filter(&request("/?until=yesterday", &[])).is_err());
+    assert_eq!(commits::split_range(b"v1.0...a/b"), Some(("v1.0".into(), "a/b".into())));
+    assert_eq!(commits::split_range(b"a..b"), None);
+    assert_eq!(dates::parse("date", "1970-01-01T01:30:00+01:30").unwrap(), (Timestamp::EPOCH, 90));
+    assert_eq!(dates::format(Timestamp::MAX), "9999-12-31T23:59:59Z");
+    assert_eq!(archives::stem("-a/b.c\"é"), "_a-b.c__");
+}
+
+#[test]
+fn describes_a_path_that_is_not_utf8() {
+    let repository = Link::repository("http://h", "a/b/c");
+    let path = GitBytes(b"d/\xff?".to_vec());
+    let entry = TreeEntry { path, mode: FileMode::File, id: "1".into(), size: None };
+    let described = json!(Revision::new(&repository, Some(b"x&y".as_slice())).describe(entry));
+    let url = "http://h/api/v3/repos/a/b%2Fc/contents/d/%FF%3F?ref=x%26y";
+    assert_eq!(described["url"], url);
+    assert_eq!(described["download_url"], format!("{url}&raw=1"));
+    assert_eq!(described["name"], "\u{fffd}?");
+    assert_eq!(described["path_base64"], STANDARD.encode(b"d/\xff?"));
+    assert_eq!(Link::repository("", "solo").to_string(), "/api/v3/repos/@/solo");
+}
+
+#[tokio::test]
+async fn streams_a_blob_as_json_however_it_is_split() {
+    let repository = Link::repository("http://h", "a/b");
+    for length in 0..8 {
+        let content = &b"\xff\x00abcdef"[..length];
+        for block_size in 1..5 {
+            let data = blocks(content, block_size);
+            let reply = objects::encoded(&repository, "1", ByteSize::from_usize(length), data);
+            assert_eq!(json_of(reply.unwrap()).await["content"], STANDARD.encode(content));
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_failure_after_the_last_byte_leaves_the_response_incomplete() {
+    let data = blocks(b"abcd", 2).chain(stream::iter([Err(io::Error::other("damaged"))]));
+    let mut body = reply::streamed(reply::RAW_TYPE, Some(4), data.boxed()).into_body();
+    assert_eq!(body.next().await.unwrap().unwrap(), "ab");
+    assert!(body.next().await.unwrap().is_err());
+}
+
+#[test]
+fn json_is_conditional_and_within_the_budget() {
+    let account = Account::default();
+    let first = reply::json(&request("/", &[]), &account, &1, None).unwrap();
+    assert_eq!(first.headers()["x-content-type-options"], "nosniff");
+    let etag = format!("\"x\", W/{}", first.headers()[header::ETAG].to_str().unwrap());
+    let again = request("/", &[("if-none-match", etag.as_str())]);
+    assert_eq!(reply::json(&again, &account, &1, None).unwrap().status(), 304);
+    assert_eq!(reply::json(&again, &account, &2, None).unwrap().status(), 200);
+    assert_eq!(reply::json(&again, &account, &1, Some("next")).unwrap().status(), 200);
+
+    let budget = MemoryBudget::new(1 << 20);
+    let account = budget.account(&Client::default());
+    let held = reply::json(&again, &account, &"x".repeat(10_000), None).unwrap();
+    assert!(budget.used() >= 10_000);
+    drop(held);
+    assert!(reply::json(&again, &account, &"x".repeat(2 << 20), None).is_err());
+    assert_eq!(budget.used(), 0);
+}
+
+#[tokio::test]
+async fn renders_errors() {
+    let missing = errors::reply(&GitError::NotFound.into());
+    assert_eq!(json_of(missing).await, json!({ "message": "Not Found", "status": "404" }));
+    let paths = Paged { items: vec!["a".into()], has_more: false };
+    let conflict = json_of(errors::reply(&ContentError::MergeConflict(paths))).await;
+    assert_eq!(conflict["status"], "409");
+    assert_eq!(conflict["conflicts"], json!(["a"]));
+    assert!(conflict.get("conflicts_base64").is_none());
+    let paths = Paged { items: vec!["a".into(), GitBytes(vec![0xff])], has_more: false };
+    let conflict = json_of(errors::reply(&ContentError::MergeConflict(paths))).await;
+    assert_eq!(conflict["conflicts_base64"], json!(["YQ==", "/w=="]));
+
+    let retries = |error| errors::reply(&error).headers().contains_key(header::RETRY_AFTER);
+    assert!(retries(ContentError::Overloaded(String::new())));
+    assert!(!retries(ContentError::OutcomeUnknown(String::new())));
+}
+
+#[test]
+fn normalizes_paths_and_owners() {
+    let filter = |path: &str| commits::history_filter(&request(&format!("/?path={path}"), &[]));
+    for path in ["./d/a", "d//a/.", "x/../d/a"] {
+        assert_eq!(filter(path).unwrap().path.0, b"d/a");
+    }
+    assert!(filter("d/../..").is_err());
+    assert_eq!(commits::without_owner("a/b", &"a:x".into()).0, b"x");
+    assert_eq!(commits::without_owner("a/b", &"ab:x".into()).0, b"ab:x");
+}
+
+#[test]
+fn refuses_preconditions_that_would_be_ignored() {
+    let head = br#"{"expected_head": "1", "other": {"a": []}}"#;
+    assert!(preconditions::check_body(head, true).is_ok());
+    assert!(preconditions::check_body(head, false).is_err());
+    assert!(preconditions::check_body(b"", false).is_ok());
+    for name in ["expected_sha", "expectedHead", "Expected", "\\u0065xpected_sha"] {
+        let result = preconditions::check_body(format!("{{\"{name}\": 1}}").as_bytes(), true);
+        assert!(matches!(result, Err(ContentError::Invalid(_))), "{name}");
+    }
+
+    let conditional = request("/?expected_head=1&other", &[]);
+    assert!(preconditions::check_query(&conditional, &["expected_head"]).is_ok());
+    assert!(preconditions::check_query(&conditional, &[]).is_err());
+    assert!(preconditions::of_deletion(&conditional, Some("2".to_owned())).is_err());
+    for uri in ["/?expected_sha", "/?%65xpected_head=1", "/?expected_head=1&expected_head=2"] {
+        assert!(preconditions::check_query(&request(uri, &[]), &["expected_head"]).is_err());
+    }
+}
+
+#[test]
+fn parses_edits() {
+    let body = br#"{"message": "m", "content": "aG\nk=\n", "sha": "", "other": 1}"#;
+    let put = parse_json::<PutFile>(body).unwrap().into_request("a".into(), SIGNER).unwrap();
+    assert!(matches!(&put.changes[0].action, EditAction::Write { content, .. } if content == "hi"));
+    assert!(matches!(put.changes[0].expected, ExpectedFile::Absent));
+    assert_eq!(put.commit.author.to_string(), "ann <noreply@trued.invalid> 5 +0000");
+
+    let author = json!({ "name": "b", "email": "c", "date": "1970-01-01T00:00:00-02:00" });
+    let files = json!([{ "path_base64": "/w==", "delete": true }]);
+    let parsed = commit_request(&json!({ "message": "m", "author": author, "files": files }));
+    let parsed = parsed.unwrap();
+    assert_eq!(parsed.changes[0].path.0, [0xff]);
+    assert_eq!(parsed.commit.author.to_string(), "b <c> 7200 -0200");
+    assert_eq!(parsed.commit.committer.name, "ann");
+}
+
+#[test]
+fn refuses_ambiguous_edits() {
+    let file = json!({ "path": "a", "content": "" });
+    let misspelt = json!({ "message": "m", "expected_haed": "1", "files": [file] });
+    let with_files = |files: Value| json!({ "message": "m", "files": files });
+    for body in [
+        misspelt,
+        with_files(json!(vec![file; 1_001])),
+        with_files(json!([{ "path": "a" }])),
+        with_files(json!([{ "content": "" }])),
+        with_files(json!([{ "path": "a", "content": "", "delete": true }])),
+        with_files(json!([{ "path": "a", "content": "", "mode": "040000" }])),
+        with_files(json!([{ "path": "a", "content": "!", "encoding": "base64" }])),
+    ] {
+        assert!(matches!(commit_request(&body), Err(ContentError::Invalid(_))), "{body}");
+    }
+    let broken = parse_json::<CommitFiles>(b"{");
+    assert!(matches!(broken, Err(ContentError::Git(GitError::InvalidRequest(_)))));
+}
+
+#[test]
+fn the_document_defines_every_operation_and_schema() {
+    let document = openapi::document();
+    let ids: BTreeSet<_> = ROUTES.iter().map(|route| route.id).collect();
+    assert!(ids.len() == ROUTES.len() && !ids.contains(""));
+    let paths = document["paths"].as_object().unwrap().values();
+    assert_eq!(paths.map(|path| path.as_object().unwrap().len()).sum::<usize>(), ROUTES.len());
+    for reference in document.to_string().split("\"#/components/schemas/").skip(1) {
+        let name = reference.split('"').next().unwrap();
+        assert!(document["components"]["schemas"][name].is_object(), "{name}");
+    }
+}
+
+#[test]
+fn the_reference_lists_exactly_the_routes() {
+    let page = include_str!("../../../../../docs/reference/content-api.md");
+    let rows = page.lines().filter(|line| line.starts_with("| `"));
+    let documented: BTreeSet<_> = rows
+        .filter_map(|row| row.split('|').nth(1))
+        .flat_map(|cell| cell.split('`'))
+        .filter(|code| code.contains(" /"))
+        .map(str::to_owned)
+        .collect();
+    let declared: BTreeSet<_> = ROUTES
+        .iter()
+        .map(|route| format!("{} {}", route.method, route.path))
+        .map(|route| route.replace("/repos/{owner}/{repo}/", "/…/"))
+        .collect();
+    assert_eq!(documented, declared);
+}

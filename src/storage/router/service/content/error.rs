@@ -1,0 +1,138 @@
+//! The errors of the content API, and how those of reads, pushes and creations map to them.
+
+use trued_db::DatabaseError;
+use trued_model::wire::content::{Paged, TreePath};
+use trued_replication::content::ContentReadError;
+use trued_replication::creation::CreateError;
+use trued_replication::push::{AccessError, SubmitError};
+use trued_replication::reads::ReadError;
+use trued_runtime::memory::MemoryError;
+
+use crate::service::GitError;
+
+/// Why an operation failed. The `Display` form is meant for the client. A write changed nothing
+/// unless the error is [`Self::OutcomeUnknown`] or says otherwise.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ContentError {
+    #[error(transparent)]
+    Git(#[from] GitError),
+    /// Something in the repository does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    /// The repository has no commits.
+    #[error("Git Repository is empty.")]
+    Empty,
+    #[error("{0}")]
+    Invalid(String),
+    #[error("{0}")]
+    BodyTooLarge(String),
+    /// The answer, or the work for it, would exceed a limit.
+    #[error("{0}")]
+    TooLarge(String),
+    /// A ref or a file does not have the value that the client expected.
+    #[error("{0}")]
+    Conflict(String),
+    #[error("Merge conflict")]
+    MergeConflict(Paged<TreePath>),
+    /// A branch rule, the token, the hook or a mirror forbids the write.
+    #[error("{0}")]
+    Rejected(String),
+    #[error("{0}")]
+    Overloaded(String),
+    #[error("{0}")]
+    Unavailable(String),
+    /// The write may have happened.
+    #[error("{0}")]
+    OutcomeUnknown(String),
+}
+
+impl ContentError {
+    /// A replica's answer does not fit its query.
+    pub(super) fn unexpected_answer() -> Self {
+        GitError::Failed("a fileserver sent an unexpected answer; tell an operator".to_owned())
+            .into()
+    }
+
+    /// Returns the `outcome` label of a read that failed with this error.
+    pub(super) const fn outcome(&self) -> &'static str {
+        match self {
+            Self::Overloaded(_) => "overloaded",
+            Self::Unavailable(_) | Self::Git(GitError::Unavailable(_) | GitError::Failed(_)) => {
+                "unavailable"
+            }
+            _ => "refused",
+        }
+    }
+}
+
+impl From<MemoryError> for ContentError {
+    fn from(error: MemoryError) -> Self {
+        match error {
+            MemoryError::InUse(_) => Self::Overloaded(error.to_string()),
+            MemoryError::TooLarge(_) => Self::TooLarge(error.to_string()),
+        }
+    }
+}
+
+impl From<AccessError> for ContentError {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Revoked => Self::Rejected(error.to_string()),
+            AccessError::Unavailable => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+impl From<DatabaseError> for ContentError {
+    /// Logs the error, which clients must not see.
+    fn from(error: DatabaseError) -> Self {
+        tracing::warn!(error = &error as &dyn std::error::Error, "content request failed");
+        Self::Unavailable("the database is down: try again".to_owned())
+    }
+}
+
+impl From<ContentReadError> for ContentError {
+    fn from(error: ContentReadError) -> Self {
+        match error {
+            ContentReadError::Read(ReadError::InvalidRequest(reason))
+            | ContentReadError::Refused(reason) => Self::Invalid(reason),
+            ContentReadError::Read(ReadError::OverShare(reason))
+            | ContentReadError::Overloaded(reason) => Self::Overloaded(reason),
+            ContentReadError::Read(error) => Self::Unavailable(error.to_string()),
+            ContentReadError::Failed(reason) => Self::Unavailable(reason),
+            ContentReadError::Memory(error) => error.into(),
+        }
+    }
+}
+
+impl From<SubmitError> for ContentError {
+    fn from(error: SubmitError) -> Self {
+        match error {
+            SubmitError::NotFound => GitError::NotFound.into(),
+            SubmitError::Stale => Self::Conflict("the ref changed during the request".to_owned()),
+            SubmitError::NotFastForward => Self::Invalid("Update is not a fast forward".to_owned()),
+            SubmitError::Forbidden(reason) => Self::Rejected(reason),
+            SubmitError::Invalid(reason) => Self::Invalid(reason),
+            SubmitError::Overloaded(reason) => Self::Overloaded(reason),
+            SubmitError::Unavailable(reason) => Self::Unavailable(reason),
+            SubmitError::Unknown(reason) => Self::OutcomeUnknown(reason),
+        }
+    }
+}
+
+impl From<CreateError> for ContentError {
+    fn from(error: CreateError) -> Self {
+        let message = error.to_string();
+        match error {
+            CreateError::InvalidName(_) | CreateError::GitSuffix(_) | CreateError::Reserved(_) => {
+                Self::Invalid(message)
+            }
+            CreateError::QuotaExceeded(_) => Self::Overloaded(message),
+            CreateError::ImportInProgress(_) => Self::Conflict(message),
+            CreateError::Database(error) => error.into(),
+            CreateError::DiskFull
+            | CreateError::TooFewReplicas { .. }
+            | CreateError::PlacementRule(_) => Self::Unavailable(message),
+        }
+    }
+}

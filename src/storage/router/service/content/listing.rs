@@ -1,0 +1,254 @@
+//! Lists the repositories of one owner that a client may read.
+//!
+//! A request examines a bounded number of names, so a page can be short although more follow. It is
+//! never empty then, because clients stop at an empty page. Only the ranges that the client's
+//! patterns can match are read.
+
+use std::fmt;
+use std::net::IpAddr;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use trued_db::Database;
+use trued_db::repositories::{self, RepositorySummary};
+use trued_model::fleet::is_repository_name;
+use trued_model::permissions::matches_glob;
+use trued_model::wire::content::Page;
+
+use super::{ContentError, RepositoryInfo};
+use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCredentials};
+use crate::service::{ConcurrencyLimits, GitError, RejectionCounter, log_denial};
+
+/// Names that one request compares with patterns.
+const MAX_MATCHED_NAMES: usize = 10_000;
+/// Names about which one request asks the forge.
+const MAX_FORGE_QUESTIONS: usize = 1_024;
+/// Rows that are read at once. The forge is asked about its rows concurrently.
+const MATCHED_BATCH: u32 = 128;
+const FORGE_BATCH: u32 = 16;
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub struct ListRequest {
+    /// Selects the names that start with this and a slash.
+    pub owner: String,
+    pub credentials: Option<ClientCredentials>,
+    pub address: IpAddr,
+    /// A value of [`RepositoryList::next`]. It replaces `page.skip`.
+    pub after: Option<String>,
+    pub page: Page,
+}
+
+#[derive(Debug)]
+pub struct RepositoryList {
+    /// In bytewise order of their names.
+    pub items: Vec<RepositoryInfo>,
+    /// The name of the last item, if there may be more.
+    pub next: Option<String>,
+}
+
+/// Serves listings, which concern no single repository and so bypass the service's layers.
+pub struct RepositoryLister {
+    database: Database,
+    authorizer: Arc<Authorizer>,
+    limits: Arc<ConcurrencyLimits>,
+    rejections: Arc<RejectionCounter>,
+}
+
+impl fmt::Debug for RepositoryLister {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RepositoryLister").finish_non_exhaustive()
+    }
+}
+
+impl RepositoryLister {
+    pub(crate) fn new(
+        database: Database,
+        authorizer: Arc<Authorizer>,
+        limits: Arc<ConcurrencyLimits>,
+        rejections: Arc<RejectionCounter>,
+    ) -> Self {
+        Self { database, authorizer, limits, rejections }
+    }
+
+    pub async fn list(&self, request: ListRequest) -> Result<RepositoryList, ContentError> {
+        let listed = tokio::time::timeout(TIMEOUT, Box::pin(self.authorize_and_list(&request)));
+        let result = listed.await.unwrap_or_else(|_| {
+            Err(ContentError::Unavailable("the listing timed out: try again".to_owned()))
+        });
+        match &result {
+            Ok(_) => self.rejections.reads.count_read("served"),
+            Err(ContentError::Git(GitError::Unauthenticated)) if request.credentials.is_none() => {}
+            Err(error) => {
+                if *error == ContentError::Git(GitError::Unauthenticated) {
+                    let reason = "the credentials are not valid";
+                    log_denial(request.address, &request.owner, Access::Read, reason);
+                }
+                self.rejections.count(Access::Read, error.outcome());
+            }
+        }
+        result
+    }
+
+    async fn authorize_and_list(
+        &self,
+        request: &ListRequest,
+    ) -> Result<RepositoryList, ContentError> {
+        // The whole request is authorization, and its user need not be known.
+        let _permit = self
+            .limits
+            .begin_authorization(request.address)
+            .map_err(|reached| ContentError::Overloaded(reached.to_string()))?;
+        let probe = format!("{}/-", request.owner);
+        if !is_repository_name(&probe) {
+            return Err(GitError::NotFound.into());
+        }
+        // Verifies the credentials in the same way whether or not the owner has repositories.
+        self.may_read(request, AuthTarget { name: &probe, id: None }).await?;
+
+        if request.after.as_ref().is_some_and(|name| name.contains(char::is_control)) {
+            return Err(ContentError::Invalid("after must be a repository's name".to_owned()));
+        }
+        let credentials = request.credentials.as_ref();
+        let patterns = self.authorizer.readable_patterns(credentials, request.address).await;
+        self.scan(request, patterns.as_deref()).await
+    }
+
+    /// Returns the name after which the scan starts. A client that could start it anywhere could
+    /// find a hidden name by bisection, from whether the scan reaches a given repository. So it
+    /// starts at the beginning unless the client can read the repository that it names.
+    async fn start<'a>(
+        &self,
+        request: &'a ListRequest,
+        patterns: Option<&[String]>,
+    ) -> Result<&'a str, ContentError> {
+        let Some(name) = request.after.as_deref() else { return Ok("") };
+        let range = name.to_owned()..successor(name);
+        let rows = repositories::summaries(&self.database, &range, 1).await?;
+        let is_readable = self.readable(request, patterns, &rows).await?.contains(&true);
+        Ok(if is_readable { name } else { "" })
+    }
+
+    async fn scan(
+        &self,
+        request: &ListRequest,
+        patterns: Option<&[String]>,
+    ) -> Result<RepositoryList, ContentError> {
+        let batch = if patterns.is_some() { MATCHED_BATCH } else { FORGE_BATCH };
+        let mut budget = if patterns.is_some() { MAX_MATCHED_NAMES } else { MAX_FORGE_QUESTIONS };
+        let after = request.after.as_deref().unwrap_or_default();
+        let mut skip = if after.is_empty() { request.page.skip } else { 0 };
+        let mut examined = self.start(request, patterns).await?.to_owned();
+        let mut items = Vec::new();
+
+        for mut range in name_ranges(&request.owner, patterns) {
+            loop {
+                range.start = range.start.max(successor(&examined));
+                if range.is_empty() {
+                    break;
+                }
+                if budget == 0 {
+                    return unfinished(items);
+                }
+
+                let rows = repositories::summaries(&self.database, &range, batch).await?;
+                let is_last_batch = rows.len() < batch as usize;
+                budget = budget.saturating_sub(rows.len());
+                let readable = self.readable(request, patterns, &rows).await?;
+                for (row, is_readable) in rows.into_iter().zip(readable) {
+                    examined.clone_from(&row.name);
+                    if !is_readable || row.name.as_str() <= after {
+                        continue;
+                    }
+                    if skip > 0 {
+                        skip -= 1;
+                    } else if items.len() < request.page.limit {
+                        items.push(RepositoryInfo::from(row));
+                    } else {
+                        return unfinished(items);
+                    }
+                }
+                if is_last_batch {
+                    break;
+                }
+            }
+        }
+        Ok(RepositoryList { items, next: None })
+    }
+
+    async fn readable(
+        &self,
+        request: &ListRequest,
+        patterns: Option<&[String]>,
+        rows: &[RepositorySummary],
+    ) -> Result<Vec<bool>, ContentError> {
+        if let Some(patterns) = patterns {
+            let is_match = |row: &RepositorySummary| {
+                patterns.iter().any(|pattern| matches_glob(pattern.as_bytes(), row.name.as_bytes()))
+            };
+            return Ok(rows.iter().map(is_match).collect());
+        }
+        let questions: Vec<_> = rows
+            .iter()
+            .map(|row| self.may_read(request, AuthTarget { name: &row.name, id: Some(row.id) }))
+            .collect();
+        try_join_all(questions).await
+    }
+
+    async fn may_read(
+        &self,
+        request: &ListRequest,
+        target: AuthTarget<'_>,
+    ) -> Result<bool, ContentError> {
+        let credentials = request.credentials.as_ref();
+        match self.authorizer.authorize(Access::Read, target, credentials, request.address).await {
+            AuthDecision::Allowed(_) => Ok(true),
+            AuthDecision::Hidden | AuthDecision::ReadOnly => Ok(false),
+            AuthDecision::Unauthenticated => Err(GitError::Unauthenticated.into()),
+            AuthDecision::Unavailable => Err(ContentError::Unavailable(
+                "the authorization service is unavailable".to_owned(),
+            )),
+        }
+    }
+}
+
+/// Returns a page that more may follow.
+fn unfinished(items: Vec<RepositoryInfo>) -> Result<RepositoryList, ContentError> {
+    let Some(last) = items.last() else {
+        let message = "too many repositories precede this page: follow the Link header, or use a \
+                       token whose patterns start with more of the name";
+        return Err(ContentError::TooLarge(message.to_owned()));
+    };
+    let next = Some(last.name.clone());
+    Ok(RepositoryList { items, next })
+}
+
+/// Returns a bound just above `name`. No name contains a control character.
+fn successor(name: &str) -> String {
+    format!("{name}\u{1}")
+}
+
+/// Returns ranges that contain the owner's names which can match, ordered by their start. They may
+/// overlap.
+fn name_ranges(owner: &str, patterns: Option<&[String]>) -> Vec<Range<String>> {
+    let directory = format!("{owner}/");
+    let below = |prefix: &str| prefix.to_owned()..format!("{prefix}{}", char::MAX);
+    let Some(patterns) = patterns else { return vec![below(&directory)] };
+    let mut ranges: Vec<_> = patterns
+        .iter()
+        .filter(|pattern| !pattern.contains(char::is_control))
+        .filter_map(|pattern| match pattern.split_once('*') {
+            None => pattern.starts_with(&directory).then(|| pattern.clone()..successor(pattern)),
+            Some((literal, _)) if literal.starts_with(&directory) => Some(below(literal)),
+            Some((literal, _)) => directory.starts_with(literal).then(|| below(&directory)),
+        })
+        .collect();
+    ranges.sort_by(|one, other| one.start.cmp(&other.start));
+    ranges.dedup();
+    ranges
+}
+
+#[cfg(test)]
+mod tests;

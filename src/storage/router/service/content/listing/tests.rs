@@ -1,0 +1,91 @@
+//! Tests listings against a database, with Git tokens.
+
+use super::*;
+use crate::authorize::tokens::tests::{ADDRESS, create_token, new_cache};
+use trued_db::fileservers;
+use trued_db::scratch::ScratchDatabase;
+use trued_model::ByteSize;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::Role;
+use trued_runtime::telemetry::metrics::Registry;
+use trued_testkit::mtls::component;
+
+async fn lister(db: &Database, names: &[&str]) -> RepositoryLister {
+    let agent = component("fs-1", Role::Agent, 1);
+    let server = fileservers::add(db, "fs-1", "rack", "https://127.0.0.1:1", &agent).await.unwrap();
+    let size = ByteSize::new(1);
+    for name in names {
+        let planned = repositories::plan_import(db, name, ObjectFormat::Sha1, 1, size, &[server])
+            .await
+            .unwrap();
+        let checksum = Checksum { key: 1, sum: [1; 32] };
+        repositories::finish_import(db, planned.id, &checksum, &[(server, size)]).await.unwrap();
+    }
+    let pushes = Registry::default().register();
+    RepositoryLister::new(
+        db.clone(),
+        Arc::new(Authorizer::new(None, None).with_tokens(new_cache(db))),
+        Arc::new(ConcurrencyLimits::new(&crate::tests::settings())),
+        Arc::new(RejectionCounter { reads: Arc::default(), pushes }),
+    )
+}
+
+fn request(owner: &str, secret: &str, skip: usize, after: Option<String>) -> ListRequest {
+    ListRequest {
+        owner: owner.to_owned(),
+        credentials: ClientCredentials::parse(&format!("Bearer {secret}")),
+        address: ADDRESS,
+        after,
+        page: Page { skip, limit: 2 },
+    }
+}
+
+fn names(list: &RepositoryList) -> Vec<&str> {
+    list.items.iter().map(|item| item.name.as_str()).collect()
+}
+
+#[tokio::test]
+async fn pages_through_readable_repositories_only() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    let lister = lister(db, &["a/1-x", "a/2", "a/3-x", "a/4-x", "a/5", "ab/6-x", "b/7"]).await;
+    let secret = create_token(db, 1, Access::Read, "*/*-x", None).await;
+
+    let first = lister.list(request("a", &secret, 0, None)).await.unwrap();
+    assert_eq!(names(&first), ["a/1-x", "a/3-x"]);
+    assert_eq!(first.next.as_deref(), Some("a/3-x"));
+    for (skip, after) in [(2, None), (2, first.next)] {
+        let second = lister.list(request("a", &secret, skip, after)).await.unwrap();
+        assert_eq!(names(&second), ["a/4-x"]);
+        assert_eq!(second.next, None);
+    }
+
+    for owner in ["b", "missing"] {
+        let empty = lister.list(request(owner, &secret, 0, None)).await.unwrap();
+        assert!(empty.items.is_empty() && empty.next.is_none(), "{owner}");
+        let refused = lister.list(request(owner, "guess", 0, None)).await.unwrap_err();
+        assert_eq!(refused, ContentError::Git(GitError::Unauthenticated));
+    }
+    for hidden_or_missing in ["a/2", "a/2-missing"] {
+        let after = Some(hidden_or_missing.to_owned());
+        let rest = lister.list(request("a", &secret, 0, after)).await.unwrap();
+        assert_eq!(names(&rest), ["a/3-x", "a/4-x"]);
+    }
+    let malformed = lister.list(request("a", &secret, 0, Some("a/\0".to_owned()))).await;
+    assert!(matches!(malformed, Err(ContentError::Invalid(_))));
+}
+
+#[test]
+fn reads_only_the_names_that_a_pattern_can_match() {
+    let covers = |pattern: &str, name: &str| {
+        let ranges = name_ranges("a", Some(&[pattern.to_owned()]));
+        ranges.iter().any(|range| range.contains(&name.to_owned()))
+    };
+    for (pattern, name) in [("a/x", "a/x"), ("a/x*", "a/x"), ("a/x*", "a/xy"), ("**", "a/b/c")] {
+        assert!(covers(pattern, name), "{pattern} {name}");
+    }
+    for (pattern, name) in [("a/x", "a/xy"), ("a/x*", "a/y"), ("**", "ab/c"), ("b/*", "a/x")] {
+        assert!(!covers(pattern, name), "{pattern} {name}");
+    }
+}

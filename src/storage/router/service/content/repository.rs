@@ -1,0 +1,166 @@
+//! Describes, creates and removes a repository.
+
+use trued_db::audit::AuditEvent;
+use trued_db::repositories::{self, RepositorySummary};
+use trued_db::{DatabaseError, route_leases};
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::content::{GitBytes, Identity, NewCommit};
+use trued_model::{ByteSize, Timestamp};
+use trued_replication::creation::CreateRequest;
+use trued_replication::push::AccessCheck as _;
+use trued_runtime::clock;
+
+use super::validate::is_delimiter;
+use super::{CommitRequest, ContentError, ContentSession, EditAction, ExpectedFile, FileEdit};
+use crate::authorize::Access;
+use crate::service::GitError;
+
+/// The address in a commit that names none. `.invalid` is reserved, so it belongs to nobody.
+pub const NO_REPLY_ADDRESS: &str = "noreply@trued.invalid";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RepositoryInfo {
+    pub id: RepositoryId,
+    pub name: String,
+    /// The short name. Only replicas know it, so listings omit it.
+    pub default_branch: Option<GitBytes>,
+    pub size: ByteSize,
+    pub format: ObjectFormat,
+    pub created_at: Option<Timestamp>,
+    pub pushed_at: Option<Timestamp>,
+    pub is_mirror: bool,
+}
+
+impl From<RepositorySummary> for RepositoryInfo {
+    fn from(summary: RepositorySummary) -> Self {
+        Self {
+            id: summary.id,
+            name: summary.name,
+            default_branch: None,
+            size: summary.bytes,
+            format: summary.object_format,
+            created_at: Some(summary.created_at),
+            pushed_at: summary.last_pushed_at,
+            is_mirror: summary.is_mirror,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NewRepository {
+    pub format: ObjectFormat,
+    /// Whether to make a first commit with a `README.md`.
+    pub auto_init: bool,
+}
+
+impl ContentSession {
+    pub async fn describe(&self) -> Result<RepositoryInfo, ContentError> {
+        let info = self.summary().await?;
+        Ok(RepositoryInfo { default_branch: self.head().await?.branch, ..info })
+    }
+
+    /// Creates the repository for a client that has [`Access::Admin`], or that could create it by
+    /// pushing. As for a push, the former name of another repository is not free.
+    pub async fn create(&self, options: NewRepository) -> Result<RepositoryInfo, ContentError> {
+        let already_exists = || ContentError::Invalid("name already exists on this account".into());
+        let creator = &self.dispatcher.creator;
+        let claim = &self.context.claim;
+        Box::pin(claim.recheck(self.auth_target())).await?;
+        let is_admin = Box::pin(claim.allows(Access::Admin, self.auth_target())).await;
+        let may_push_to_create = creator.enabled && claim.ref_limit().is_none();
+        if !is_admin && !may_push_to_create {
+            let message = "creating a repository requires admin access to its name";
+            return Err(ContentError::Rejected(message.to_owned()));
+        }
+        if self.exists() {
+            return Err(already_exists());
+        }
+
+        let request = CreateRequest {
+            name: &self.name,
+            user: self.user(),
+            object_format: options.format,
+            is_charged: !is_admin,
+            reason: "created through the content API",
+        };
+        if !Box::pin(creator.create_new(request)).await? {
+            return Err(already_exists());
+        }
+        Box::pin(self.initialize(options)).await.map_err(|error| {
+            let message = format!("the repository was created, but then: {error}");
+            match error {
+                ContentError::Rejected(_) => ContentError::Rejected(message),
+                _ => ContentError::OutcomeUnknown(message),
+            }
+        })
+    }
+
+    /// Removes the repository as `trued repo remove` does, so an operator can undelete it.
+    ///
+    /// A router may not write removal markers to agents. A controller delivers them within seconds.
+    pub async fn remove(&self) -> Result<(), ContentError> {
+        let id = self.id()?;
+        if self.context.claim.access < Access::Admin {
+            let message = "deleting a repository requires admin access";
+            return Err(ContentError::Rejected(message.to_owned()));
+        }
+        if self.context.claim.ref_limit().is_some() {
+            let message = "a token that is limited to some refs cannot delete a repository";
+            return Err(ContentError::Rejected(message.to_owned()));
+        }
+        // Otherwise a repeated deletion of `NAME.git` would delete `NAME`.
+        if self.context.target.name != self.name {
+            let message = format!("to delete this repository, use its exact name, {}", self.name);
+            return Err(ContentError::Conflict(message));
+        }
+        let db = &self.dispatcher.creator.database;
+        let replicas = repositories::replicas_of(db, &[id]).await?.len();
+        let audited = db.with_audit(&AuditEvent {
+            actor: self.user(),
+            action: "repo.remove",
+            subject: &self.name,
+            reason: Some("deleted through the content API"),
+            detail: serde_json::json!({ "id": id, "replicas": replicas }),
+        });
+        Box::pin(repositories::remove(&audited, id)).await.map_err(|error| match error {
+            DatabaseError::Rejected(_) => ContentError::Git(GitError::NotFound),
+            // The transaction may have committed.
+            error => ContentError::OutcomeUnknown(ContentError::from(error).to_string()),
+        })?;
+        Box::pin(route_leases::wait_for_outdated(db, id)).await;
+        Ok(())
+    }
+
+    async fn summary(&self) -> Result<RepositoryInfo, ContentError> {
+        let id = self.id()?;
+        let summary = repositories::summary(&self.dispatcher.creator.database, id).await?;
+        Ok(summary.ok_or(GitError::NotFound)?.into())
+    }
+
+    /// Binds the session to the repository that it has created, and makes the first commit.
+    async fn initialize(&self, options: NewRepository) -> Result<RepositoryInfo, ContentError> {
+        let route = self.resolve().await?.filter(|route| route.name == self.name);
+        *self.route.lock() = route;
+        if options.auto_init {
+            let title = self.name.rsplit('/').next().unwrap_or_default();
+            let readme = FileEdit {
+                path: "README.md".into(),
+                action: EditAction::Write { content: format!("# {title}\n").into(), mode: None },
+                expected: ExpectedFile::Absent,
+            };
+            let author = Identity {
+                name: self.user().replace(is_delimiter, "_"),
+                email: NO_REPLY_ADDRESS.to_owned(),
+                time: clock::now(),
+                offset_minutes: 0,
+            };
+            let message = "Initial commit".to_owned();
+            let commit = NewCommit { committer: author.clone(), author, message };
+            let changes = vec![readme];
+            self.commit(CommitRequest { branch: None, expected_head: None, commit, changes })
+                .await?;
+        }
+        self.describe().await
+    }
+}

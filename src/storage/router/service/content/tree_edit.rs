@@ -1,0 +1,316 @@
+//! Builds the blobs, trees and commit for edits of files, without I/O. Entries that no edit names
+//! keep their bytes.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, HashMap};
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::content::{Commit, DirectorySize, FileMode, NewCommit, TreeEntry, TreePath};
+use trued_pack::{Declined, ObjectKind, PackBuilder};
+
+use super::ContentError;
+
+/// Linux cannot check out a symbolic link with a longer target.
+const MAX_LINK_BYTES: usize = 4_095;
+
+/// A change to one file.
+#[derive(Debug, Clone)]
+pub struct FileEdit {
+    pub path: TreePath,
+    pub action: EditAction,
+    pub expected: ExpectedFile,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EditAction {
+    /// Without a mode, an existing file keeps its own and a new one is [`FileMode::File`].
+    Write {
+        content: Bytes,
+        mode: Option<FileMode>,
+    },
+    Delete,
+}
+
+/// What the client requires to be at the path before the edit.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ExpectedFile {
+    Any,
+    Absent,
+    Blob(String),
+}
+
+impl FileEdit {
+    pub(super) fn components(&self) -> impl Iterator<Item = &[u8]> {
+        self.path.0.split(|byte| *byte == b'/')
+    }
+
+    /// Returns the number of components of the path.
+    pub(super) fn depth(&self) -> usize {
+        self.components().count()
+    }
+
+    /// Returns the size of the new content.
+    pub(super) fn bytes(&self) -> usize {
+        match &self.action {
+            EditAction::Write { content, .. } => content.len(),
+            EditAction::Delete => 0,
+        }
+    }
+
+    /// Returns the component of the path that starts at `offset`.
+    fn component(&self, offset: usize) -> &[u8] {
+        self.path.0[offset..].split(|byte| *byte == b'/').next().unwrap_or_default()
+    }
+}
+
+/// The tree objects of the existing directories above the edited paths.
+pub(super) struct Directories {
+    format: ObjectFormat,
+    trees: HashMap<Vec<u8>, Bytes>,
+}
+
+impl Directories {
+    /// The start of a root commit.
+    pub(super) fn empty(format: ObjectFormat) -> Self {
+        Self { format, trees: HashMap::from([(Vec::new(), Bytes::new())]) }
+    }
+
+    /// Returns `None` unless `data` has exactly the announced sizes.
+    pub(super) fn split(
+        format: ObjectFormat,
+        sizes: Vec<DirectorySize>,
+        mut data: Bytes,
+    ) -> Option<Self> {
+        let mut trees = HashMap::new();
+        for DirectorySize { path, size } in sizes {
+            if size.as_usize() > data.len() {
+                return None;
+            }
+            trees.insert(path.0, data.split_to(size.as_usize()));
+        }
+        data.is_empty().then_some(Self { format, trees })
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.trees.values().map(Bytes::len).sum()
+    }
+
+    /// A directory that is missing here must not be taken for an empty one, which would delete its
+    /// files.
+    fn entries(&self, path: &[u8]) -> Result<Entries<'_>, ContentError> {
+        let tree = self.trees.get(path).ok_or_else(ContentError::unexpected_answer)?;
+        parse_tree(tree, self.format.hex_len() / 2).ok_or_else(|| {
+            let path = String::from_utf8_lossy(path);
+            ContentError::Invalid(format!("the tree at /{path} is malformed: change it with Git"))
+        })
+    }
+}
+
+/// The entries of a tree by name.
+type Entries<'a> = BTreeMap<&'a [u8], Entry<'a>>;
+
+struct Entry<'a> {
+    mode: FileMode,
+    /// The mode as the tree spells it.
+    octal: &'a [u8],
+    id: Cow<'a, [u8]>,
+}
+
+impl Entry<'_> {
+    fn new(mode: FileMode, id: Vec<u8>) -> Self {
+        Self { mode, octal: mode.as_str().trim_start_matches('0').as_bytes(), id: Cow::Owned(id) }
+    }
+}
+
+/// Returns `None` if the tree is malformed or has a name twice.
+fn parse_tree(mut rest: &[u8], id_len: usize) -> Option<Entries<'_>> {
+    let mut entries = Entries::new();
+    while !rest.is_empty() {
+        let (header, tail) = rest.split_at(rest.iter().position(|byte| *byte == 0)?);
+        let (octal, name) = header.split_at(header.iter().position(|byte| *byte == b' ')?);
+        let (id, tail) = tail[1..].split_at_checked(id_len)?;
+        let entry = Entry { mode: FileMode::parse(octal)?, octal, id: Cow::Borrowed(id) };
+        if entries.insert(&name[1..], entry).is_some() {
+            return None;
+        }
+        rest = tail;
+    }
+    Some(entries)
+}
+
+fn encode_tree(entries: Entries<'_>) -> Vec<u8> {
+    // Git sorts a directory as if its name ended in a slash.
+    fn sort_key(name: &[u8], mode: FileMode) -> impl Iterator<Item = u8> {
+        name.iter().copied().chain((mode == FileMode::Directory).then_some(b'/'))
+    }
+    let mut sorted: Vec<_> = entries.into_iter().collect();
+    sorted.sort_by(|one, other| sort_key(one.0, one.1.mode).cmp(sort_key(other.0, other.1.mode)));
+    let mut tree = Vec::new();
+    for (name, entry) in sorted {
+        tree.extend_from_slice(entry.octal);
+        tree.push(b' ');
+        tree.extend_from_slice(name);
+        tree.push(0);
+        tree.extend_from_slice(&entry.id);
+    }
+    tree
+}
+
+pub(super) struct BuiltCommit {
+    pub(super) commit: Commit,
+    /// The files that were written.
+    pub(super) files: Vec<TreeEntry>,
+    pub(super) pack: Vec<u8>,
+}
+
+/// The edits must have passed [`sort_edits`](super::validate::sort_edits).
+pub(super) fn build_commit(
+    directories: &Directories,
+    edits: &[FileEdit],
+    commit: NewCommit,
+    parent: Option<String>,
+) -> Result<BuiltCommit, ContentError> {
+    let pack = PackBuilder::new(trued_git::hash_kind(directories.format));
+    let mut editor = Editor { directories, pack, files: Vec::new() };
+    let root = editor.edit_directory(directories.entries(b"")?, edits, 0)?;
+    let Editor { mut pack, mut files, .. } = editor;
+    files.sort_by(|one, other| one.path.cmp(&other.path));
+    let tree = hex(&pack.add(ObjectKind::Tree, &root)?);
+    let parents: Vec<String> = parent.into_iter().collect();
+    let id = hex(&pack.add(ObjectKind::Commit, &commit.encode(&tree, &parents))?);
+    Ok(BuiltCommit { commit: commit.into_commit(id, tree, parents), files, pack: pack.finish()? })
+}
+
+struct Editor<'a> {
+    directories: &'a Directories,
+    pack: PackBuilder,
+    files: Vec<TreeEntry>,
+}
+
+impl<'a> Editor<'a> {
+    /// Returns the new tree of a directory. The first `offset` bytes of each path name it.
+    fn edit_directory(
+        &mut self,
+        mut entries: Entries<'a>,
+        edits: &'a [FileEdit],
+        offset: usize,
+    ) -> Result<Vec<u8>, ContentError> {
+        for group in edits.chunk_by(|one, next| one.component(offset) == next.component(offset)) {
+            let first = &group[0];
+            let name = first.component(offset);
+            let end = offset + name.len();
+            let old = entries.remove(name);
+            let new = if end < first.path.0.len() {
+                self.edit_subdirectory(old.as_ref(), group, end)?
+            } else if group.len() == 1 {
+                self.edit_file(old.as_ref(), first)?
+            } else if first.action == EditAction::Delete {
+                // A directory replaces the file.
+                check_precondition(old.as_ref(), first)?;
+                self.edit_subdirectory(None, &group[1..], end)?
+            } else {
+                // A file replaces the directory, if the deletions leave nothing of it.
+                let remainder = self.edit_subdirectory(old.as_ref(), &group[1..], end)?;
+                self.edit_file(remainder.as_ref(), first)?
+            };
+            entries.extend(new.map(|entry| (name, entry)));
+        }
+        Ok(encode_tree(entries))
+    }
+
+    /// Returns `None` if the directory, whose path has `length` bytes, becomes empty.
+    fn edit_subdirectory(
+        &mut self,
+        old: Option<&Entry<'a>>,
+        edits: &'a [FileEdit],
+        length: usize,
+    ) -> Result<Option<Entry<'a>>, ContentError> {
+        let first = &edits[0];
+        let path = &first.path.0[..length];
+        let directories = self.directories;
+        let entries = match old.map(|entry| entry.mode) {
+            None => Entries::new(),
+            Some(FileMode::Directory) => directories.entries(path)?,
+            Some(_) if first.action == EditAction::Delete => return Err(not_found(first)),
+            Some(_) => {
+                let path = String::from_utf8_lossy(path);
+                return Err(ContentError::Invalid(format!("{path} is not a directory")));
+            }
+        };
+        let tree = self.edit_directory(entries, edits, length + 1)?;
+        if tree.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Entry::new(FileMode::Directory, self.pack.add(ObjectKind::Tree, &tree)?)))
+    }
+
+    fn edit_file(
+        &mut self,
+        old: Option<&Entry<'a>>,
+        edit: &FileEdit,
+    ) -> Result<Option<Entry<'a>>, ContentError> {
+        check_precondition(old, edit)?;
+        let EditAction::Write { content, mode } = &edit.action else { return Ok(None) };
+        let path = edit.path.clone();
+        let mode = mode.or(old.map(|entry| entry.mode)).unwrap_or(FileMode::File);
+        if mode == FileMode::Submodule {
+            return Err(ContentError::Invalid(format!("{path} is a submodule")));
+        }
+        if mode == FileMode::Symlink && !is_link_target(content) {
+            return Err(ContentError::Invalid(format!(
+                "{path} is a symbolic link: its target must have 1 to {MAX_LINK_BYTES} bytes, and \
+                 no NUL"
+            )));
+        }
+        let id = self.pack.add(ObjectKind::Blob, content)?;
+        let size = Some(ByteSize::from_usize(content.len()));
+        self.files.push(TreeEntry { path, mode, id: hex(&id), size });
+        Ok(Some(Entry::new(mode, id)))
+    }
+}
+
+fn is_link_target(content: &[u8]) -> bool {
+    (1..=MAX_LINK_BYTES).contains(&content.len()) && !content.contains(&0)
+}
+
+fn check_precondition(old: Option<&Entry<'_>>, edit: &FileEdit) -> Result<(), ContentError> {
+    let path = &edit.path;
+    match (old, &edit.expected) {
+        (Some(old), _) if old.mode == FileMode::Directory => {
+            Err(ContentError::Invalid(format!("{path} is a directory")))
+        }
+        (None, _) if edit.action == EditAction::Delete => Err(not_found(edit)),
+        (Some(_), ExpectedFile::Absent) => {
+            Err(ContentError::Invalid(format!("{path} exists, and \"sha\" wasn't supplied")))
+        }
+        (_, ExpectedFile::Blob(id))
+            if !old.is_some_and(|old| hex(&old.id).eq_ignore_ascii_case(id)) =>
+        {
+            Err(ContentError::Conflict(format!("{path} does not match {id:.64}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn not_found(edit: &FileEdit) -> ContentError {
+    ContentError::NotFound(format!("{} does not exist", edit.path))
+}
+
+fn hex(id: &[u8]) -> String {
+    id.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+impl From<Declined> for ContentError {
+    fn from(error: Declined) -> Self {
+        Self::Invalid(format!("cannot build the commit: {error}"))
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

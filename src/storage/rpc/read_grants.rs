@@ -1,0 +1,44 @@
+//! Lets the reads of one repository from one agent share a signature.
+//!
+//! Signing is deterministic, so the text of an equal grant is what signing would produce again.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use ed25519_dalek::SigningKey;
+use parking_lot::Mutex;
+use trued_model::grant::Grant;
+use trued_model::id::RepositoryId;
+
+/// The expiry is rounded up to a multiple of this, which makes successive grants equal.
+const EXPIRY_STEP: Duration = Duration::from_secs(1);
+/// Limit on remembered grants.
+const MAX_GRANTS: usize = 1_024;
+
+/// A repository and the name of an agent.
+type Target = (Option<RepositoryId>, String);
+
+/// The latest grant for each target, and its signed text.
+#[derive(Default)]
+pub(super) struct ReadGrants(Mutex<HashMap<Target, (Grant, String)>>);
+
+impl ReadGrants {
+    /// `key` must be the same in every call.
+    pub(super) fn sign(&self, mut grant: Grant, key: &SigningKey) -> String {
+        grant.expires_at = (grant.expires_at + EXPIRY_STEP).floor(EXPIRY_STEP);
+        let target = (grant.repository, grant.destination.name.clone());
+        if let Some((known, text)) = self.0.lock().get(&target)
+            && *known == grant
+        {
+            return text.clone();
+        }
+
+        let text = grant.sign(key);
+        let mut grants = self.0.lock();
+        if grants.len() >= MAX_GRANTS {
+            grants.clear();
+        }
+        grants.insert(target, (grant, text.clone()));
+        text
+    }
+}

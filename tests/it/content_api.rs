@@ -1,0 +1,111 @@
+//! The content API, signed tokens and branch rules, as their clients see them.
+//!
+//! Each test starts one fleet and runs several steps against it. A step is a function of a Python
+//! module in `content_api/`; `harness.py` there lists the variables that it receives.
+
+mod fixture;
+mod tutorial;
+
+use crate::lfs::require_git_lfs;
+use crate::push::wait_for_identical_refs;
+use fixture::{Fixture, SCRIPTS, has_python_modules};
+use std::path::Path;
+use std::process::Command;
+use trued_testkit::git::git_command;
+use trued_testkit::port::free_port;
+use trued_testkit::ssh::{SshClient, require_openssh};
+use trued_testkit::{is_full_run, skip};
+
+#[test]
+fn reads_and_merges_equal_stock_git_and_resist_hostile_requests() {
+    let mut fixture = Fixture::start(1, "");
+    fixture.step("stock_git", "awkward_sha1_history");
+    fixture.step("stock_git", "awkward_sha256_history");
+    if has_own_history() {
+        fixture.set("CHECKOUT", env!("CARGO_MANIFEST_DIR"));
+        fixture.set("COMMITS", if is_full_run() { "1000" } else { "40" });
+        fixture.step("stock_git", "own_history");
+    }
+    fixture.step("hostile", "forbidden_looks_like_missing");
+    fixture.step("hostile", "names_are_never_options");
+    fixture.step("hostile", "huge_file_is_streamed");
+    fixture.step("hostile", "tree_bomb_is_truncated");
+    fixture.finish();
+}
+
+#[test]
+fn writes_are_ordinary_pushes_through_any_router() {
+    let port = free_port();
+    let secret = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(secret.path(), "s3cret\n").unwrap();
+    let webhook = format!(
+        "[webhooks.ci]\nurl = \"http://127.0.0.1:{port}/\"\nsecret_file = \"{}\"\n\
+         events = [\"push\"]\n",
+        secret.path().display()
+    );
+    let mut fixture = Fixture::start(2, &webhook);
+    fixture.set("WEBHOOK_PORT", &port.to_string());
+    // Comes first, because events that nobody received would delay later ones.
+    fixture.step("writes", "hook_log_events_and_undo");
+    fixture.step("writes", "concurrent_commits");
+    fixture.step("writes", "no_precondition_is_ignored");
+    fixture.step("writes", "paths_and_owners");
+
+    fixture.step("rules", "rules_over_http");
+    fixture.step("rules", "rules_over_the_api");
+    fixture.step("rules", "token_limited_to_refs");
+    if require_openssh() {
+        let key = SshClient::generate(&fixture.fleet.directory, "ann");
+        fixture.fleet.run_ok(&["ssh-key", "add", "ann", &key.public_key(), "--write", "acme/*"]);
+        fixture.set("GIT_SSH_COMMAND", &key.command_line());
+        fixture.step("rules", "rules_over_ssh");
+    }
+    if require_git_lfs() {
+        fixture.step("rules", "lfs_with_a_signed_token");
+    }
+
+    fixture.step("writes", "prepare_failover");
+    wait_for_identical_refs(|| fixture.fleet.replicas("acme/failover"), 3);
+    fixture.step("writes", "no_request_fails_with_a_dead_fileserver");
+    fixture.finish();
+}
+
+#[test]
+fn pygithub_and_octokit_use_every_route_that_they_know() {
+    if !has_python_modules("jwt, cryptography") {
+        return;
+    }
+    let mut fixture = Fixture::start(1, "");
+    if has_python_modules("github") {
+        fixture.step("libraries", "pygithub");
+    }
+    if has_octokit() {
+        fixture.set("OCTOKIT_SCRIPT", &format!("{SCRIPTS}/octokit.mjs"));
+        fixture.step("libraries", "octokit");
+    }
+    fixture.finish();
+}
+
+/// Whether this checkout has its whole history. If not, records a skip.
+fn has_own_history() -> bool {
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let output = git_command(checkout).args(["rev-parse", "--is-shallow-repository"]).output();
+    let is_complete = checkout.join(".git").exists() && output.unwrap().stdout == b"false\n";
+    if !is_complete {
+        skip("the checkout's history is missing or shallow");
+    }
+    is_complete
+}
+
+/// Whether Node.js can load Octokit from where `script/test` installs it. If not, records a skip.
+fn has_octokit() -> bool {
+    let is_installed = std::env::var_os("TRUED_TEST_NODE_PREFIX").is_some_and(|prefix| {
+        let mut node = Command::new("node");
+        node.args(["--input-type=module", "-e", "import '@octokit/rest'"]).current_dir(prefix);
+        node.output().is_ok_and(|output| output.status.success())
+    });
+    if !is_installed {
+        skip("Node.js or @octokit/rest is not installed");
+    }
+    is_installed
+}
