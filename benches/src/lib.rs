@@ -1,11 +1,12 @@
 //! Benchmarks of trued itself, run against synthetic fleets.
 //!
 //! The `trued-bench` binary ([`cli`]) runs them and prints their results. Benchmarks write only to
-//! synthetic fleets and reject a database that contains anything else. `evacuate`, `herd`,
-//! `pushes` and `routing` instead start real processes in a temporary directory.
+//! synthetic fleets and reject a database that contains anything else. `content`, `evacuate`,
+//! `herd`, `pushes` and `routing` instead start real processes in a temporary directory.
 
 pub mod agents;
 pub mod cli;
+mod content;
 mod cpu;
 mod dispatch;
 mod evacuate;

@@ -27,7 +27,7 @@ const WRITERS: u32 = 16;
 /// Turns that each server gets in a scenario that measures pushes.
 const ROUNDS: u32 = 4;
 /// Time for the work that a server does after its last response, such as merging packs.
-const SETTLE_TIME: Duration = Duration::from_millis(50);
+pub(crate) const SETTLE_TIME: Duration = Duration::from_millis(50);
 /// Limit on the samples of the `clone` scenario.
 const MAX_CLONES: u32 = 9;
 const FEW_REFS: u32 = 10;
@@ -177,7 +177,7 @@ impl Servers {
 }
 
 /// Returns the sides in an order in which drift affects both equally, each `rounds` times.
-fn turns(rounds: u32) -> impl Iterator<Item = usize> {
+pub(crate) fn turns(rounds: u32) -> impl Iterator<Item = usize> {
     (0..rounds).flat_map(|round| if round % 2 == 0 { [0, 1] } else { [1, 0] })
 }
 

@@ -86,9 +86,21 @@ pub enum Benchmark {
     /// Measure pushes, fetches and clones beside stock git, on real processes. Set TMPDIR to choose
     /// the disk.
     Pushes(PushBenchArgs),
+    /// Measure reads and commits through the content API and the cost of branch rules, on real
+    /// processes. Set TMPDIR to choose the disk.
+    Content(ContentBenchArgs),
     /// Measure the import, evacuation and creation of tiny repositories, on real processes. Set
     /// TMPDIR to choose the disk.
     Evacuate(EvacuateBenchArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct ContentBenchArgs {
+    #[command(flatten)]
+    pub sizes: crate::content::ContentSizes,
+    /// The `trued` binary to measure. Default: the one next to `trued-bench`.
+    #[arg(long, value_name = "FILE")]
+    pub trued: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

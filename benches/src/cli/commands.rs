@@ -1,15 +1,15 @@
 //! Generates synthetic fleets, runs benchmarks and prints their results.
 
 use super::args::{
-    BenchDatabaseArgs, Benchmark, EvacuateBenchArgs, GrowthBenchArgs, LossBenchArgs, PushBenchArgs,
-    RoutingBenchArgs, SyntheticFleetArgs,
+    BenchDatabaseArgs, Benchmark, ContentBenchArgs, EvacuateBenchArgs, GrowthBenchArgs,
+    LossBenchArgs, PushBenchArgs, RoutingBenchArgs, SyntheticFleetArgs,
 };
 use super::tables::{
     dispatch_table, figure_table, goals_table, growth_table, loss_table, measurement_table,
 };
 use crate::agents::AgentBehaviour;
 use crate::synthetic_fleet::{self, SyntheticFleet};
-use crate::{dispatch, evacuate, goals, growth, herd, loss, pushes, routing};
+use crate::{content, dispatch, evacuate, goals, growth, herd, loss, pushes, routing};
 use anyhow::Context as _;
 use serde_json::json;
 use std::path::PathBuf;
@@ -69,6 +69,7 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
         }
         Benchmark::Routing(args) => measure_routing(global, args).await?,
         Benchmark::Pushes(args) => measure_pushes(global, args).await?,
+        Benchmark::Content(args) => measure_content(global, args).await?,
         Benchmark::Evacuate(args) => measure_evacuation(global, args).await?,
     }
     Ok(Exit::Done)
@@ -101,6 +102,15 @@ async fn measure_pushes(global: &GlobalArgs, args: PushBenchArgs) -> anyhow::Res
         eprintln!("running scenario {scenario:?}");
         figures.extend(Box::pin(pushes::measure(scenario, &program, args.sizes)).await?);
     }
+    output::print_value(global.output, &json!({ "measurements": figures }), || {
+        figure_table(&figures)
+    })
+}
+
+async fn measure_content(global: &GlobalArgs, args: ContentBenchArgs) -> anyhow::Result<()> {
+    let program = trued_binary(args.trued)?;
+    warn_if_data_is_in_memory();
+    let figures = Box::pin(content::measure(&program, args.sizes)).await?;
     output::print_value(global.output, &json!({ "measurements": figures }), || {
         figure_table(&figures)
     })

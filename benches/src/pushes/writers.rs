@@ -48,7 +48,7 @@ async fn run(command: Command) -> anyhow::Result<String> {
 }
 
 /// Returns the `git fast-import` command for a commit that rewrites the file named after `branch`.
-fn commit(branch: &str, number: u32, parent: &str) -> String {
+pub(crate) fn commit(branch: &str, number: u32, parent: &str) -> String {
     let time = FIRST_COMMIT_TIME + number;
     let content = format!("{branch} {number}\n");
     format!(
@@ -58,7 +58,7 @@ fn commit(branch: &str, number: u32, parent: &str) -> String {
     )
 }
 
-fn fast_import(repository: &Path, commands: impl AsRef<[u8]>) -> anyhow::Result<()> {
+pub(crate) fn fast_import(repository: &Path, commands: impl AsRef<[u8]>) -> anyhow::Result<()> {
     let mut input = tempfile::tempfile()?;
     input.write_all(commands.as_ref())?;
     input.rewind()?;
