@@ -9,7 +9,8 @@
 -- An untracked replica may be the only remaining one, for example after a database rollback. It is
 -- returned only if its repository has a tombstone or is fully replicated without it. All others
 -- raise UNKNOWN_REPOSITORY for an operator to review. A copy that a strict rule forbids, such as
--- the leftover of an abandoned move, does not wait for :age.
+-- the leftover of an abandoned move, does not wait for :age. Nor does an abandoned fork, which may
+-- hold objects that are purged from its source.
 SELECT i.repository_id, i.fileserver_id, 10 AS priority, i.since,
        CASE WHEN p.id IS NULL THEN 'orphaned replica of deleted repository ' || t.name
             ELSE 'untracked replica of ' || p.name END AS reason
@@ -19,7 +20,8 @@ SELECT i.repository_id, i.fileserver_id, 10 AS priority, i.since,
   LEFT JOIN tombstones t ON t.repository_id = i.repository_id
  WHERE i.found = 'untracked' AND f.health = 'online'
    AND (i.since < :now - :age OR i.fileserver_id IN (
-     SELECT x.fileserver_id FROM forbidden_placements x WHERE x.repository_id = p.id AND x.strict))
+     SELECT x.fileserver_id FROM forbidden_placements x WHERE x.repository_id = p.id AND x.strict)
+     OR t.fork_source_id IS NOT NULL)
    AND ((p.id IS NULL AND t.repository_id IS NOT NULL)
         OR (p.removed_at IS NULL AND p.replication_factor <= (
           SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id

@@ -106,3 +106,28 @@ CREATE TRIGGER fileservers_inserted AFTER INSERT ON fileservers
     REFERENCING NEW TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION rows_counted();
 CREATE TRIGGER fileservers_deleted AFTER DELETE ON fileservers
     REFERENCING OLD TABLE AS touched FOR EACH STATEMENT EXECUTE FUNCTION rows_counted();
+
+-- == Bases ==
+
+-- OLD is NULL in an insert, and NEW in a deletion.
+CREATE FUNCTION bases_recount() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    -- Inserts and deletions need this lock anyway. Taking it first prevents deadlocks.
+    PERFORM 1 FROM counters WHERE name = 'replicas' FOR NO KEY UPDATE;
+    UPDATE fileserver_bases SET links = links - 1 WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id;
+    DELETE FROM fileserver_bases WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id AND links = 0;
+    INSERT INTO fileserver_bases (base_id, fileserver_id, bytes, links)
+    SELECT NEW.base_id, NEW.fileserver_id, NEW.shared_bytes, 1
+     WHERE NEW.base_id IS NOT NULL
+        ON CONFLICT (base_id, fileserver_id) DO UPDATE
+       SET links = fileserver_bases.links + 1, bytes = excluded.bytes;
+    RETURN NULL;
+END $$;
+-- A push or a verification that reports the same base as before takes no lock.
+CREATE TRIGGER base_linked AFTER INSERT ON replicas
+    FOR EACH ROW WHEN (NEW.base_id IS NOT NULL) EXECUTE FUNCTION bases_recount();
+CREATE TRIGGER base_unlinked AFTER DELETE ON replicas
+    FOR EACH ROW WHEN (OLD.base_id IS NOT NULL) EXECUTE FUNCTION bases_recount();
+CREATE TRIGGER base_changed AFTER UPDATE OF base_id, shared_bytes ON replicas
+    FOR EACH ROW WHEN (OLD.base_id IS DISTINCT FROM NEW.base_id OR OLD.shared_bytes <> NEW.shared_bytes)
+    EXECUTE FUNCTION bases_recount();

@@ -89,3 +89,28 @@ END;
 CREATE TRIGGER fileserver_count_deleted AFTER DELETE ON replicas BEGIN
     UPDATE counters SET value = value - 1 WHERE name = 'replicas@' || OLD.fileserver_id;
 END;
+
+-- == Bases ==
+
+-- A push or a verification that reports the same base as before changes nothing here.
+CREATE TRIGGER base_linked AFTER INSERT ON replicas WHEN NEW.base_id IS NOT NULL BEGIN
+    INSERT INTO fileserver_bases (base_id, fileserver_id, bytes, links)
+    SELECT NEW.base_id, NEW.fileserver_id, NEW.shared_bytes, 1
+     WHERE NEW.base_id IS NOT NULL
+        ON CONFLICT (base_id, fileserver_id) DO UPDATE
+       SET links = fileserver_bases.links + 1, bytes = excluded.bytes;
+END;
+CREATE TRIGGER base_unlinked AFTER DELETE ON replicas WHEN OLD.base_id IS NOT NULL BEGIN
+    UPDATE fileserver_bases SET links = links - 1 WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id;
+    DELETE FROM fileserver_bases WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id AND links = 0;
+END;
+CREATE TRIGGER base_changed AFTER UPDATE OF base_id, shared_bytes ON replicas
+    WHEN OLD.base_id IS NOT NEW.base_id OR OLD.shared_bytes <> NEW.shared_bytes BEGIN
+    UPDATE fileserver_bases SET links = links - 1 WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id;
+    DELETE FROM fileserver_bases WHERE base_id = OLD.base_id AND fileserver_id = OLD.fileserver_id AND links = 0;
+    INSERT INTO fileserver_bases (base_id, fileserver_id, bytes, links)
+    SELECT NEW.base_id, NEW.fileserver_id, NEW.shared_bytes, 1
+     WHERE NEW.base_id IS NOT NULL
+        ON CONFLICT (base_id, fileserver_id) DO UPDATE
+       SET links = fileserver_bases.links + 1, bytes = excluded.bytes;
+END;

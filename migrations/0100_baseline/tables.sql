@@ -367,8 +367,10 @@ CREATE TABLE repositories (
     -- triggers. NULL if no zone has two replicas, or the fleet has no zones.
     uneven_from         BIGINT,
     restriction_id      BIGINT NOT NULL DEFAULT 0,        -- row in restrictions, or 0 if no rule's result is known
+    parent_id           BIGINT,                           -- repository that this one was forked from, which may be gone
     CHECK ((checksum IS NULL) = (checksum_key IS NULL))
 );
+CREATE INDEX repositories_by_parent ON repositories (parent_id, id) WHERE parent_id IS NOT NULL;
 CREATE INDEX repositories_uneven ON repositories (restriction_id, uneven_from, id)
     WHERE uneven_from IS NOT NULL;
 CREATE INDEX repositories_miscounted ON repositories (id) WHERE miscounted;
@@ -457,7 +459,9 @@ CREATE TABLE tombstones (
     name          TEXT NOT NULL,             -- last name
     removed_at    BIGINT NOT NULL,           -- when the repository was removed or the import abandoned
     backup_due_since BIGINT,                 -- set until the backup store records the removal
-    repair_epoch  BIGINT NOT NULL DEFAULT 0  -- highest epoch issued to a repair
+    repair_epoch  BIGINT NOT NULL DEFAULT 0,  -- highest epoch issued to a repair
+    fork_source_id BIGINT,                   -- for an abandoned fork, the repository that it copied
+    fork_source_version BIGINT               -- version of the source that its refs were read at
 );
 CREATE INDEX tombstones_backup_due ON tombstones (backup_due_since) WHERE backup_due_since IS NOT NULL;
 
@@ -505,7 +509,10 @@ CREATE TABLE removal_markers (
 -- Imports and creations in progress.
 CREATE TABLE imports (
     id                 BIGINT PRIMARY KEY,               -- reserved repository ID
-    name               TEXT NOT NULL UNIQUE,             -- reserved name
+    name               TEXT NOT NULL UNIQUE,             -- reserved name, or @<id> for a fork
+    fork_name          TEXT,                             -- name that a fork takes when it finishes
+    fork_source_id     BIGINT,                           -- repository that a fork copies
+    fork_source_version BIGINT,                          -- version that its refs were read at
     object_format      TEXT NOT NULL CHECK (object_format IN ('sha1', 'sha256')),  -- Git hash algorithm
     replication_factor BIGINT NOT NULL                   -- desired number of replicas
         CHECK (replication_factor BETWEEN 1 AND 64),
@@ -514,6 +521,18 @@ CREATE TABLE imports (
     labels             JSONB NOT NULL DEFAULT '{}',      -- labels that the repository starts with
     created_at         BIGINT NOT NULL                   -- start time
 );
+
+-- The bases that forks have linked, by what they forked. Later forks link them again if they can.
+CREATE TABLE bases (
+    id         TEXT NOT NULL,     -- base ID
+    spec       JSONB NOT NULL,    -- family and tips
+    source_id  BIGINT NOT NULL,   -- repository that was forked, which may be gone
+    branch     TEXT NOT NULL,     -- the only branch that was forked, or empty for all
+    fork_id    BIGINT NOT NULL,   -- last of these forks to change to this base
+    PRIMARY KEY (id, source_id, branch)
+);
+CREATE INDEX bases_by_branch ON bases (source_id, branch, fork_id);
+CREATE INDEX bases_by_source ON bases (source_id, fork_id);
 
 -- One repository on one fileserver.
 CREATE TABLE replicas (
@@ -541,17 +560,29 @@ CREATE TABLE replicas (
     unpacked_bytes    BIGINT NOT NULL DEFAULT 0,
     repacked_at       BIGINT,                           -- last repack
     copied_from       BIGINT,                           -- source fileserver while creating, so a retry can resume
+    base_id           TEXT,                             -- base that the replica links, if any
+    shared_bytes      BIGINT NOT NULL DEFAULT 0,        -- the part of bytes that belongs to the base
     CHECK ((checksum IS NULL) = (checksum_key IS NULL)),
     PRIMARY KEY (repository_id, fileserver_id)
 ) /* WITHOUT ROWID */;
 CREATE INDEX replicas_by_fileserver ON replicas (fileserver_id, repository_id);
 CREATE INDEX replicas_not_in_sync ON replicas (repository_id, fileserver_id) WHERE NOT in_sync;
 CREATE INDEX replicas_not_live ON replicas (repository_id, fileserver_id) WHERE state <> 'live';
-CREATE INDEX replicas_leaving ON replicas (fileserver_id, bytes) WHERE state IN ('leaving', 'removing');
+CREATE INDEX replicas_leaving ON replicas (fileserver_id, base_id, bytes, shared_bytes)
+    WHERE state IN ('leaving', 'removing');
 -- Repack candidates. A goal with lower thresholds scans the table instead.
 CREATE INDEX replicas_unpacked ON replicas (repository_id, fileserver_id)
     WHERE packs > 50 OR loose > 2000 OR unpacked_bytes > 1048576
        OR (bytes > 67108864 AND NOT indexed);
+
+-- The bases that replicas link on each fileserver. Triggers on replicas maintain it.
+CREATE TABLE fileserver_bases (
+    base_id       TEXT NOT NULL,    -- base
+    fileserver_id BIGINT NOT NULL,  -- fileserver
+    bytes         BIGINT NOT NULL,  -- size, as the latest link reported it
+    links         BIGINT NOT NULL,  -- replicas that link it, in any state
+    PRIMARY KEY (base_id, fileserver_id)
+) /* WITHOUT ROWID */;
 
 -- Differences between fileserver disks and the replicas table.
 CREATE TABLE inventory_drift (

@@ -95,6 +95,7 @@ CREATE VIEW live_candidates AS
 --   landed    transfers that finished since the last heartbeat
 --   leaving   replicas being moved or removed, plus quarantine if whole_disk is set, or else
 --             replicas quarantined since the last heartbeat
+-- A base leaves only with the last replica that links it.
 -- Correlated subqueries force index lookups regardless of planner estimates.
 CREATE VIEW fileserver_flows AS
   SELECT f.id AS fileserver_id, CAST(COALESCE(sum(m.arriving), 0) AS BIGINT) AS arriving,
@@ -110,14 +111,25 @@ CREATE VIEW fileserver_flows AS
                                    AND h.outcome = 'succeeded' AND h.step IN ('replicate', 'move')), 0
                  FROM fileservers g
                UNION ALL
-               SELECT (SELECT d.fileserver_id FROM findings d WHERE d.id = a.finding_id), 0, 0, a.bytes
+               SELECT (SELECT d.fileserver_id FROM findings d WHERE d.id = a.finding_id), 0, 0,
+                      COALESCE((SELECT r.bytes - COALESCE((SELECT r.shared_bytes FROM fileserver_bases b
+                                                            WHERE b.base_id = r.base_id
+                                                              AND b.fileserver_id = r.fileserver_id AND b.links > 1), 0)
+                                  FROM replicas r
+                                 WHERE r.repository_id = a.repository_id AND r.base_id IS NOT NULL
+                                   AND r.fileserver_id = (SELECT d.fileserver_id FROM findings d
+                                                           WHERE d.id = a.finding_id)), a.bytes)
                  FROM attempts a
                 WHERE a.step = 'move'
                UNION ALL
-               SELECT fileserver_id, 0, 0, sum(bytes)
-                 FROM replicas
-                WHERE state IN ('leaving', 'removing')
-                GROUP BY fileserver_id
+               SELECT gone.fileserver_id, 0, 0,
+                      gone.own_bytes + COALESCE((SELECT b.bytes FROM fileserver_bases b
+                                                  WHERE b.base_id = gone.base_id AND b.fileserver_id = gone.fileserver_id
+                                                    AND b.links = gone.links), 0)
+                 FROM (SELECT fileserver_id, base_id, count(*) AS links, sum(bytes - shared_bytes) AS own_bytes
+                         FROM replicas
+                        WHERE state IN ('leaving', 'removing')
+                        GROUP BY fileserver_id, base_id) AS gone
                UNION ALL
                SELECT q.fileserver_id, 0, 0, sum(q.bytes)
                  FROM fileservers g
@@ -197,7 +209,8 @@ CREATE VIEW replica_details AS
            WHERE i.repository_id = r.repository_id AND i.fileserver_id = r.fileserver_id
              AND i.found <> 'untracked') AS drift,
          r.repacked_at, COALESCE(r.repacked_at, r.state_since) AS last_repacked,
-         p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
+         p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at,
+         p.parent_id, r.base_id, r.shared_bytes
     FROM replicas r
     LEFT JOIN repositories p ON p.id = r.repository_id AND p.removed_at IS NULL;
 

@@ -1,5 +1,6 @@
 //! Tests what a placement rule sees of a repository that does not exist yet, on both engines.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::{query, scratch_databases};
@@ -46,6 +47,8 @@ async fn forbidden(
         replication_factor: 2,
         bytes: ByteSize::new(7),
         labels: LabelChange::parse(&["home=eu", "secret"]).unwrap().set,
+        preferred: BTreeSet::new(),
+        shared_bytes: ByteSize::ZERO,
     };
     let found = evaluator.forbidden_for_new_repository(&rule, &repository).await?;
     Ok(found.into_iter().map(|id| id.0).collect())

@@ -30,6 +30,12 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("init", "--credentials /nonexistent/controller.json --database-url DATABASE", 2),
     ("repo import", "SOURCE --name demo --reason moved", 0),
     ("repo create", "other", 0),
+    ("repo fork", "demo copy --branch main --dry-run", 0),
+    ("repo fork", "demo copy --branch missing --dry-run", 2),
+    ("repo fork", "demo other", 1),
+    ("repo fork", "demo copy --label team=a --reason experiment", 0),
+    ("repo forks", "demo", 0),
+    ("repo show", "copy", 0),
     ("repo list", "", 0),
     ("repo show", "demo", 0),
     ("repo set-head", "demo v --reason x --dry-run", 0),
@@ -366,12 +372,17 @@ fn up_passes_its_log_settings_to_agents() {
     assert!(!logs.contains("TRUED_LOG_LEVEL"), "the variable is not unknown: {logs}");
 }
 
-/// Checks the results of the `label`, `weight` and `default-replicas` entries in [`COMMANDS`].
+/// Checks the results of the `fork`, `label`, `weight` and `default-replicas` entries in
+/// [`COMMANDS`].
 fn assert_policy_commands_took_effect(up: &LocalFleet) {
     for (args, expected) in [
         (&["fileserver", "list"][..], " 50 cold,disk=hdd fs-2 "),
         (&["fileserver", "show", "fs-2"], "weight 100 labels disk=hdd,old=1 "),
         (&["repo", "show", "other"], "labels tier=prod target 3 replicas"),
+        (&["repo", "show", "copy"], "labels team=a fork of demo (repository "),
+        (&["repo", "forks", "demo"], " copy "),
+        (&["repo", "remove", "demo", "--reason", "x", "--dry-run"], "not reach 1 fork: copy"),
+        (&["audit", "--limit", "500"], "repo.fork"),
         (&["repo", "create", "pair"], "target 2 replicas"),
     ] {
         let text = output_text(&piped(up, args));

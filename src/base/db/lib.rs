@@ -44,7 +44,7 @@ pub use reconcile::{
 };
 pub use serving::{pushes, route_leases, routing, traffic_minutes, use_times, webhook_events};
 pub use storage::{
-    backups, inventory, lfs, maintenance, mirrors, prunes, purges, quarantine, rebuild,
+    backups, bases, inventory, lfs, maintenance, mirrors, prunes, purges, quarantine, rebuild,
     removal_markers, removals, removed_replicas, replicas, repositories, scrubs,
 };
 pub use topology::{drains, fileservers, fleet, flows, labels, maintenance_leases};

@@ -4,6 +4,7 @@
 //! checks its epoch there, so a superseded attempt changes nothing.
 
 pub mod backups;
+pub mod bases;
 pub mod inventory;
 pub mod lfs;
 pub mod maintenance;

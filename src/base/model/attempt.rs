@@ -109,7 +109,7 @@ pub struct Plan {
     pub source_id: Option<FileserverId>,
     /// The fileserver to modify or inspect. Only an operator-supplied program may have none.
     pub destination_id: Option<FileserverId>,
-    /// Expected size of the transfer.
+    /// Expected size of the transfer, without a base that the destination has.
     pub bytes: ByteSize,
     /// Maximum time without progress. Also the base of the overall deadline.
     pub deadline_ms: Millis,

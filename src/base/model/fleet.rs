@@ -1,5 +1,6 @@
 //! Database records of racks, fileservers, repositories and replicas.
 
+use crate::base::{BaseId, SharedBase};
 use crate::checksum::Checksum;
 use crate::grant::Endpoint;
 use crate::id::{FileserverId, RackId, RepositoryId};
@@ -297,10 +298,15 @@ pub struct Replica {
     pub corruption: Option<String>,
     /// In state `creating`, the source fileserver from which an interrupted copy resumes.
     pub copied_from: Option<FileserverId>,
+    /// The base that the replica links. `bytes` includes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<SharedBase>,
 }
 
 impl<R: EngineRow> FromRow<'_, R> for Replica {
     fn from_row(row: &R) -> sqlx::Result<Self> {
+        let base_id: Option<BaseId> = row.read("base_id")?;
+        let shared_bytes = row.read("shared_bytes")?;
         Ok(Self {
             repository_id: row.read("repository_id")?,
             fileserver_id: row.read("fileserver_id")?,
@@ -313,6 +319,7 @@ impl<R: EngineRow> FromRow<'_, R> for Replica {
             verified_at: row.read("verified_at")?,
             corruption: row.read("corruption")?,
             copied_from: row.read("copied_from")?,
+            base: base_id.map(|id| SharedBase { id, bytes: shared_bytes }),
         })
     }
 }

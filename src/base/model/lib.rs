@@ -5,6 +5,7 @@
 
 pub mod attempt;
 pub mod backoff;
+pub mod base;
 pub mod branch_rules;
 pub mod checksum;
 pub mod circuit_breaker;

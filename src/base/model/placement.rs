@@ -20,6 +20,11 @@ pub struct NewRepository {
     /// Estimated size of one replica. 0 for an empty repository.
     pub bytes: ByteSize,
     pub labels: Labels,
+    /// For a fork, the fileservers on which it can link a base. They win among fileservers that
+    /// are equal in zones, racks and rules and have enough space.
+    pub preferred: BTreeSet<FileserverId>,
+    /// The part of `bytes` that takes no space on a `preferred` fileserver.
+    pub shared_bytes: ByteSize,
 }
 
 /// The result of one placement rule for one repository.

@@ -4,7 +4,7 @@
 //! if a table is in none of them.
 
 /// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 64] = [
+pub const PUBLISHED: [&str; 65] = [
     "adoptions",
     "attempt_history",
     "attempts",
@@ -21,6 +21,7 @@ pub const PUBLISHED: [&str; 64] = [
     "evaluations",
     "expirable_backup_chains",
     "failure_domains",
+    "fileserver_bases",
     "fileserver_flows",
     "fileserver_labels",
     "fileserver_usage",
@@ -72,8 +73,9 @@ pub const PUBLISHED: [&str; 64] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 23] = [
+pub const PRIVATE: [&str; 24] = [
     "_sqlx_migrations",
+    "bases",
     "branch_rules",
     "components",
     "debug_rules",

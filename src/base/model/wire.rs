@@ -27,6 +27,7 @@ pub mod scope;
 mod branch_rules;
 mod copy;
 mod error;
+mod fork;
 mod import;
 mod inventory;
 mod maintenance;
@@ -37,15 +38,16 @@ mod trust;
 
 pub use branch_rules::BranchRulesCopy;
 pub use copy::{
-    CopyResponse, Manifest, ManifestFile, ReplicaIdentity, ReplicateRequest, ResyncRequest,
-    SalvageRequest,
+    CopyResponse, Manifest, ManifestBase, ManifestFile, ReplicaIdentity, ReplicateRequest,
+    ResyncRequest, SalvageRequest,
 };
 pub use error::{RpcError, RpcErrorCode};
+pub use fork::{ForkRequest, ForkResponse};
 pub use import::{ImportRequest, ImportResponse, PackResponse};
 pub use inventory::{InventoryEntry, InventoryPage, QuarantineEntry, QuarantinePage};
 pub use maintenance::{
     ChecksumRequest, ChecksumResponse, PackStats, PruneRequest, PruneResponse, RepackResponse,
-    VerifyResponse,
+    ScrubRequest, VerifyResponse,
 };
 pub use progress::{OperationProgress, StreamMessage};
 pub use removal::{

@@ -3,6 +3,7 @@
 pub mod adopt;
 pub mod backups;
 pub mod compare;
+pub mod forks;
 pub mod imports;
 pub mod lfs;
 pub mod mirrors;

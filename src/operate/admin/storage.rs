@@ -1,11 +1,13 @@
 //! What admin operations need from the replicas themselves.
 
 use futures::future::BoxFuture;
-use trued_model::fleet::Fileserver;
+use trued_model::fleet::{Fileserver, Repository};
 use trued_model::id::RepositoryId;
+use trued_model::labels::Labels;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_replication::creation::fork::ForkError;
 use trued_runtime::body::ByteStream;
 
 /// What became of one command of [`Storage::update_refs`].
@@ -14,6 +16,20 @@ pub struct RefOutcome {
     pub name: RefName,
     /// Why the ref was left unchanged, if it was.
     pub rejection: Option<String>,
+}
+
+/// A fork that an operator has requested.
+#[derive(Debug)]
+pub struct ForkOrder {
+    pub source: RepositoryId,
+    pub name: String,
+    /// The short name of the only branch to copy.
+    pub branch: Option<String>,
+    pub actor: String,
+    pub reason: Option<String>,
+    pub replication_factor: Option<u32>,
+    /// Added to those of the source.
+    pub labels: Labels,
 }
 
 /// Access to the replicas on the fileservers. Ref changes go through the same quorum vote as a
@@ -65,6 +81,9 @@ pub trait Storage: Send + Sync {
         listing: RefListing,
         pack: ByteStream,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>>;
+
+    /// Creates and audits a fork. It continues if the future is dropped.
+    fn fork(&self, order: ForkOrder) -> BoxFuture<'_, Result<Repository, ForkError>>;
 
     /// Reverts pushes.
     fn undo(

@@ -71,6 +71,9 @@ pub struct PurgeProgress {
     pub requested_at: Timestamp,
     /// Fileservers that may still store the objects, by name.
     pub remaining: Vec<PendingFileserver>,
+    /// IDs of up to 1,000 forks that began before the purge and are running or were interrupted.
+    /// Their replicas may store the objects until the forks are abandoned.
+    pub unfinished_forks: Vec<i64>,
     /// Start times of the backup chains that may still store the objects, oldest first.
     pub backup_chains: Vec<Timestamp>,
 }
@@ -82,6 +85,6 @@ pub struct PendingFileserver {
     pub fileserver: String,
     /// `queued`, `waiting for repair`, `no healthy replica`, `too few replicas` or `unavailable`.
     pub state: PendingPruneState,
-    /// Whether it is known to store a replica, or a quarantined or orphaned one.
+    /// Whether it is known to store a replica, a quarantined or orphaned one, or an abandoned fork.
     pub has_copy: bool,
 }

@@ -1,7 +1,9 @@
 //! API types for repositories and their replicas.
 
 use crate::operation::operations;
-use crate::{BackupStatus, ChangeResponse, MirrorDetails, PageQuery, QuarantinedReplicaDetails};
+use crate::{
+    BackupStatus, ChangeResponse, ForkParent, MirrorDetails, PageQuery, QuarantinedReplicaDetails,
+};
 use serde::{Deserialize, Serialize};
 use trued_model::fleet::{Availability, ObjectFormat, ReplicaState};
 use trued_model::id::RepositoryId;
@@ -196,6 +198,12 @@ pub struct RepositoryDetails {
     /// The upstream and the lag; absent unless the repository is a mirror.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mirror: Option<MirrorDetails>,
+    /// The repository that it was forked from; absent unless it is a fork.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<ForkParent>,
+    /// The largest `shared_bytes` of its replicas; absent if none has a base.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_bytes: Option<ByteSize>,
     /// The state of its backup; absent if backups are disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
@@ -244,6 +252,9 @@ pub struct ReplicaDetails {
     pub scrub_pending: bool,
     /// The corruption that a check found; null once the replica has been rebuilt.
     pub corruption: Option<String>,
+    /// Size of its base, which its fileserver stores once for all forks; absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared_bytes: Option<ByteSize>,
 }
 
 const HEALTHY: &str = "healthy";

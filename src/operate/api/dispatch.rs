@@ -4,8 +4,8 @@ use super::endpoint::Endpoint;
 use trued_admin::access::{branch_rules, components, git_tokens, join, ssh_keys, tokens};
 use trued_admin::audit_log;
 use trued_admin::content::{
-    adopt, backups, compare, imports, lfs, mirrors, populate, purges, push_log, refs, removals,
-    repositories,
+    adopt, backups, compare, forks, imports, lfs, mirrors, populate, purges, push_log, refs,
+    removals, repositories,
 };
 use trued_admin::fleet::{drains, fileservers, labels, maintenance_leases};
 use trued_admin::monitoring::{mutes, status};
@@ -70,6 +70,10 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             SetUrl => fileservers::set_url,
             SetWeight => fileservers::set_weight,
             SetZone => fileservers::set_zone,
+        }
+        ForkOperation {
+            ForkRepository => forks::create,
+            ListForks => forks::list,
         }
         GitTokenOperation {
             ListGitTokens => git_tokens::list,

@@ -60,6 +60,11 @@ impl ApiClient {
         Self { timeout: LONG_TIMEOUT, ..self }
     }
 
+    /// Uses the timeout of an upload, for a request that may copy a whole repository.
+    pub fn with_transfer_timeout(self) -> Self {
+        Self { timeout: UPLOAD_TIMEOUT, ..self }
+    }
+
     /// Calls an operation that takes no request.
     pub async fn call<O>(&self, operation: O) -> anyhow::Result<O::Response>
     where

@@ -4,17 +4,23 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
-use trued_admin::storage::{RefOutcome, Storage};
+use tokio::sync::oneshot;
+use tracing::Instrument as _;
+use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
 use trued_agent::layout::RootLayout;
 use trued_controller::distribution::{branch_rules, removal_markers};
 use trued_db::routing;
 use trued_model::client::Client;
-use trued_model::fleet::Fileserver;
+use trued_model::fleet::{Fileserver, Repository};
+use trued_model::hidden_refs::HiddenRefs;
 use trued_model::id::RepositoryId;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::RefCommand;
+use trued_object_store::lfs::LfsStore;
 use trued_replication::content;
+use trued_replication::creation::RepositoryCreator;
+use trued_replication::creation::fork::{ForkError, ForkOptions};
 use trued_replication::push::{self, PushCoordinator};
 use trued_runtime::body::ByteStream;
 
@@ -24,7 +30,33 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY_USER: &str = "trued-ui";
 
 /// Reaches the agents through a controller's push coordinator.
-pub(crate) struct AgentStorage(pub(crate) Arc<PushCoordinator>);
+#[derive(Clone)]
+pub(crate) struct AgentStorage {
+    pub(crate) coordinator: Arc<PushCoordinator>,
+    pub(crate) creator: Arc<RepositoryCreator>,
+    /// The refs that routers hide, which a fork does not get.
+    pub(crate) hidden_refs: HiddenRefs,
+    pub(crate) lfs: Option<LfsStore>,
+}
+
+impl AgentStorage {
+    async fn run_fork(&self, order: ForkOrder) -> Result<Repository, ForkError> {
+        let options = ForkOptions {
+            source: order.source,
+            name: &order.name,
+            branch: order.branch.as_deref().map(str::as_bytes),
+            hidden_refs: &self.hidden_refs,
+            user: &order.actor,
+            reason: order.reason.as_deref(),
+            is_charged: false,
+            replication_factor: order.replication_factor,
+            labels: order.labels,
+            lfs: self.lfs.as_ref(),
+            access_check: None,
+        };
+        Box::pin(self.creator.fork(&self.coordinator, options)).await
+    }
+}
 
 impl Storage for AgentStorage {
     fn replica_path(&self, fileserver: &Fileserver, id: RepositoryId) -> String {
@@ -32,14 +64,15 @@ impl Storage for AgentStorage {
     }
 
     fn is_empty(&self, id: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>> {
-        push::is_empty(&self.0, id).boxed()
+        push::is_empty(&self.coordinator, id).boxed()
     }
 
     fn query<'a>(&'a self, name: &'a str, query: ContentQuery) -> BoxFuture<'a, Option<Answer>> {
         Box::pin(async move {
-            let route = routing::by_name(&self.0.database, name, name).await.ok()??;
+            let route = routing::by_name(&self.coordinator.database, name, name).await.ok()??;
             let client = Client { user: QUERY_USER.to_owned(), ..Client::default() };
-            content::query_any(&self.0.agents, &route, &client, &query, QUERY_TIMEOUT).await
+            content::query_any(&self.coordinator.agents, &route, &client, &query, QUERY_TIMEOUT)
+                .await
         })
     }
 
@@ -48,7 +81,7 @@ impl Storage for AgentStorage {
         id: RepositoryId,
         updates: Vec<(String, String)>,
     ) -> BoxFuture<'_, Vec<Option<bool>>> {
-        push::find_forced(&self.0, id, updates).boxed()
+        push::find_forced(&self.coordinator, id, updates).boxed()
     }
 
     fn update_refs<'a>(
@@ -59,7 +92,7 @@ impl Storage for AgentStorage {
         atomic: bool,
     ) -> BoxFuture<'a, Result<Vec<RefOutcome>, RefUpdateError>> {
         Box::pin(async move {
-            let results = push::update_refs(&self.0, id, actor, commands, atomic).await?;
+            let results = push::update_refs(&self.coordinator, id, actor, commands, atomic).await?;
             Ok(results
                 .into_iter()
                 .map(|(name, rejection)| RefOutcome { name, rejection })
@@ -73,7 +106,7 @@ impl Storage for AgentStorage {
         actor: &'a str,
         branch: &'a str,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
-        push::set_head(&self.0, id, actor, branch).boxed()
+        push::set_head(&self.coordinator, id, actor, branch).boxed()
     }
 
     fn populate<'a>(
@@ -83,7 +116,19 @@ impl Storage for AgentStorage {
         listing: RefListing,
         pack: ByteStream,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
-        push::populate(&self.0, id, actor, listing, pack).boxed()
+        push::populate(&self.coordinator, id, actor, listing, pack).boxed()
+    }
+
+    fn fork(&self, order: ForkOrder) -> BoxFuture<'_, Result<Repository, ForkError>> {
+        let (sender, receiver) = oneshot::channel();
+        let storage = self.clone();
+        let work = async move {
+            // The client may have disconnected.
+            let _ = sender.send(storage.run_fork(order).await);
+        };
+        self.coordinator.tasks.spawn_once(work.in_current_span());
+        let interrupted = || ForkError::Unavailable("the fork was interrupted".to_owned());
+        Box::pin(async move { receiver.await.unwrap_or_else(|_| Err(interrupted())) })
     }
 
     fn undo(
@@ -91,19 +136,21 @@ impl Storage for AgentStorage {
         id: RepositoryId,
         order: UndoOrder,
     ) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {
-        push::undo(&self.0, id, order).boxed()
+        push::undo(&self.coordinator, id, order).boxed()
     }
 
     fn deliver_branch_rules(&self) -> BoxFuture<'_, trued_db::Result<usize>> {
-        branch_rules::deliver(&self.0.database, &self.0.agents).boxed()
+        branch_rules::deliver(&self.coordinator.database, &self.coordinator.agents).boxed()
     }
 
     fn newest_branch_rules_version(&self) -> BoxFuture<'_, trued_db::Result<i64>> {
-        branch_rules::newest_version(&self.0.database, &self.0.agents).boxed()
+        branch_rules::newest_version(&self.coordinator.database, &self.coordinator.agents).boxed()
     }
 
     fn deliver_removal_markers(&self, id: RepositoryId) -> BoxFuture<'_, ()> {
-        removal_markers::deliver(&self.0.database, &self.0.agents, id..=id).map(drop).boxed()
+        removal_markers::deliver(&self.coordinator.database, &self.coordinator.agents, id..=id)
+            .map(drop)
+            .boxed()
     }
 }
 

@@ -12,8 +12,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
-use trued_db::{Database, attempts, fileservers, findings, repositories};
+use trued_db::{Database, attempts, bases, fileservers, findings, repositories};
 use trued_model::attempt::{Attempt, Plan};
+use trued_model::base::BaseId;
 use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::finding::Finding;
 use trued_model::fleet::Fileserver;
@@ -374,7 +375,15 @@ async fn load_fleet_view(
     let unreported = async { if needs_flows { outflow.refresh(db).await } else { Ok(Vec::new()) } };
     let (repositories, unreported) = tokio::try_join!(load_repository_views(db, &ids), unreported)?;
 
+    let linked: BTreeSet<BaseId> = repositories
+        .values()
+        .flat_map(|view| &view.replicas)
+        .filter_map(|replica| Some(replica.base?.id))
+        .collect();
+    let base_holders = bases::holders(db, &linked).await?;
+
     let mut view = FleetView {
+        base_holders,
         fileservers: fileservers.into_iter().map(|server| (server.id, server)).collect(),
         repositories,
         arriving: arriving_bytes(running),

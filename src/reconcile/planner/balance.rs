@@ -17,8 +17,11 @@ const MAX_SOURCES: usize = 16;
 /// Maximum moves per disk and evaluation, which is enough work until the next evaluation.
 const MAX_MOVES: usize = 200;
 
-/// Maximum destinations listed per move. The emptiest disks are kept.
+/// Maximum destinations listed per move. Disks with the replica's base are kept, then the emptiest.
 const MAX_DESTINATIONS: usize = 64;
+
+/// A fork that frees less stays, because moving any number of them would hardly change a disk.
+const MIN_FREED_BY_FORK: ByteSize = ByteSize::mib(1);
 
 /// A disk in a pool.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -71,6 +74,23 @@ pub struct MovableReplica {
     pub fileservers: Vec<FileserverId>,
     /// Fileservers that a placement rule forbids for the repository.
     pub forbidden: BTreeSet<FileserverId>,
+    /// The part of `bytes` that belongs to the replica's base, if it links one.
+    pub shared_bytes: ByteSize,
+    /// Whether other replicas on the source link that base, which then stays there.
+    pub base_stays: bool,
+    /// The fileservers that store that base.
+    pub base_holders: BTreeSet<FileserverId>,
+}
+
+impl MovableReplica {
+    fn freed(&self) -> ByteSize {
+        if self.base_stays { self.bytes.saturating_sub(self.shared_bytes) } else { self.bytes }
+    }
+
+    fn needed_on(&self, id: FileserverId) -> ByteSize {
+        let has_base = self.base_holders.contains(&id);
+        if has_base { self.bytes.saturating_sub(self.shared_bytes) } else { self.bytes }
+    }
 }
 
 /// A replica to move off a source.
@@ -182,9 +202,11 @@ impl Pool {
             other_racks.iter().filter(|&&other| self.zone(other) == self.zone(rack)).count()
         };
         let is_eligible = |disk: &&Disk| {
-            let after =
-                disk.utilization + replica.bytes.as_u64() as f64 / disk.capacity.as_u64() as f64;
+            let needed = replica.needed_on(disk.id);
+            let after = disk.utilization + needed.as_u64() as f64 / disk.capacity.as_u64() as f64;
             disk.accepts_replicas
+                // Another copy of a base must not cost the fleet more than the move frees.
+                && needed.saturating_sub(replica.freed()) <= replica.freed()
                 && after < source.destination_limit
                 && !replica.fileservers.contains(&disk.id)
                 && !replica.forbidden.contains(&disk.id)
@@ -193,7 +215,10 @@ impl Pool {
         };
 
         let mut eligible: Vec<&Disk> = self.disks.iter().filter(is_eligible).collect();
-        eligible.sort_by(|left, right| left.utilization.total_cmp(&right.utilization));
+        eligible.sort_by(|left, right| {
+            let by_need = replica.needed_on(left.id).cmp(&replica.needed_on(right.id));
+            by_need.then(left.utilization.total_cmp(&right.utilization))
+        });
         let mut ids: Vec<_> = eligible.iter().take(MAX_DESTINATIONS).map(|disk| disk.id).collect();
         ids.sort_unstable();
         ids
@@ -217,10 +242,11 @@ fn take_turns<K: Ord>(disks: Vec<&Disk>, group: impl Fn(&Disk) -> K) -> Vec<&Dis
 /// replica has an eligible destination.
 ///
 /// Large replicas go first, because a new disk that was filled with small ones has no space left
-/// for them.
+/// for them. A replica's size includes its base only if no other replica on `source` links it.
 pub fn plan_moves(pool: &Pool, source: &Source, mut replicas: Vec<MovableReplica>) -> Vec<Move> {
-    replicas.retain(|replica| (replica.bytes.as_u64() as f64) < source.max_replica_bytes);
-    replicas.sort_by_key(|replica| (std::cmp::Reverse(replica.bytes), replica.repository_id));
+    replicas.retain(|replica| (replica.freed().as_u64() as f64) < source.max_replica_bytes);
+    replicas.retain(|replica| !replica.base_stays || replica.freed() >= MIN_FREED_BY_FORK);
+    replicas.sort_by_key(|replica| (std::cmp::Reverse(replica.freed()), replica.repository_id));
 
     let mut moves = Vec::new();
     let mut moved_bytes = 0.0;
@@ -230,7 +256,7 @@ pub fn plan_moves(pool: &Pool, source: &Source, mut replicas: Vec<MovableReplica
         }
         let destinations = pool.destinations(source, &replica);
         if !destinations.is_empty() {
-            moved_bytes += replica.bytes.as_u64() as f64;
+            moved_bytes += replica.freed().as_u64() as f64;
             let MovableReplica { repository_id, bytes, .. } = replica;
             moves.push(Move { repository_id, bytes, destinations });
         }
@@ -262,7 +288,7 @@ mod tests {
             repository_id: RepositoryId(id),
             bytes: ByteSize::new(bytes),
             fileservers: vec![FileserverId(1), FileserverId(2)],
-            forbidden: BTreeSet::new(),
+            ..MovableReplica::default()
         }
     }
 
@@ -305,6 +331,29 @@ mod tests {
             pool.zones.insert(disk.rack_id, zone.to_owned());
         }
         assert_eq!(pool.sources()[1].disk.id, pool.disks[MAX_SOURCES].id);
+    }
+
+    #[test]
+    fn fork_moves_only_if_that_frees_space() {
+        let mut pool = pool(&[0.7, 0.5, 0.3, 0.3]);
+        for disk in &mut pool.disks {
+            disk.capacity = ByteSize::mib(1_000);
+        }
+        let destinations = |own_kib, base_stays| -> Vec<i64> {
+            let fork = MovableReplica {
+                bytes: ByteSize::mib(50) + ByteSize::kib(own_kib),
+                shared_bytes: ByteSize::mib(50),
+                base_stays,
+                base_holders: [1, 2, 4].map(FileserverId).into(),
+                ..replica(1, 0)
+            };
+            let planned = moves(&pool, vec![fork]);
+            planned.iter().flat_map(|planned| &planned.destinations).map(|id| id.0).collect()
+        };
+        assert_eq!(destinations(100, true), [0_i64; 0]);
+        assert_eq!(destinations(100, false), [3, 4], "the last link frees the base");
+        assert_eq!(destinations(10_240, true), [4], "too little to justify another base");
+        assert_eq!(destinations(61_440, true), [3, 4]);
     }
 
     #[test]

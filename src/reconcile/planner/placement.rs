@@ -5,12 +5,14 @@
 //! utilization limit after the reservation. Only eligible fileservers in the zones with the fewest
 //! replicas are considered, and there only those in the racks with the fewest, so replicas share a
 //! zone or rack only when unavoidable. A few of those are sampled at random, weighted by capacity,
-//! and the least utilized wins. This avoids a stampede on the emptiest disk.
+//! and the least utilized wins. This avoids a stampede on the emptiest disk. If some of them
+//! have the base that a fork links, only those are sampled.
 //!
 //! Sampling is seeded and its sequence never changes between versions, so a seed gives the same
 //! decision everywhere.
 
 mod sampler;
+mod sharing;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +25,7 @@ use trued_model::placement::{NewRepository, Placement, RuleResult, Selection};
 use crate::diversity::{self, Crowding};
 use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, is_available};
 use sampler::WeightedSampler;
+pub(crate) use sharing::Sharing;
 
 /// Makes a full disk reject even an empty repository.
 const MIN_RESERVATION: ByteSize = ByteSize::new(1);
@@ -62,8 +65,9 @@ pub(crate) struct PlacementRequest<'a> {
     countable: Vec<&'a Fileserver>,
     /// Those of `countable` that no rule forbids.
     staying: Vec<&'a Fileserver>,
-    /// Bytes to reserve.
+    /// Bytes to reserve, including the base.
     bytes: ByteSize,
+    sharing: Sharing,
     requirement: DiversityRequirement<'a>,
     restrictions: Restrictions<'a>,
 }
@@ -221,7 +225,9 @@ pub fn place_new_repository(
     bytes: ByteSize,
     seed: u64,
 ) -> Vec<FileserverId> {
-    complete_placement(fleet, Vec::new(), &[], replication_factor, bytes, seed).fileservers
+    let sharing = Sharing::default();
+    complete_placement(fleet, Vec::new(), &[], replication_factor, bytes, &sharing, seed)
+        .fileservers
 }
 
 /// Extends `chosen` with fileservers for a new repository, best first and in distinct zones and
@@ -232,14 +238,17 @@ fn complete_placement(
     rules: &[RuleResult],
     replication_factor: u32,
     bytes: ByteSize,
+    sharing: &Sharing,
     seed: u64,
 ) -> Selection {
     let sampler = WeightedSampler::new(seed);
     let strict = strict_rules(rules);
     chosen.retain(|id| !strict.iter().any(|rule| rule.forbids(*id)));
     while chosen.len() < replication_factor as usize {
-        let preferred = PlacementRequest::for_new_repository(fleet, &chosen, bytes, rules);
-        let mut fallback = PlacementRequest::for_new_repository(fleet, &chosen, bytes, &strict);
+        let preferred = PlacementRequest::for_new_repository(fleet, &chosen, bytes, rules)
+            .with_sharing(sharing.clone());
+        let mut fallback = PlacementRequest::for_new_repository(fleet, &chosen, bytes, &strict)
+            .with_sharing(sharing.clone());
         let pick = |request: &PlacementRequest<'_>| choose(fleet, request, &NoLoad, &sampler);
         let fewest_in_rack = preferred
             .eligible(fleet, &NoLoad)
@@ -290,7 +299,9 @@ impl Placement for WeightedPlacement {
             ..FleetView::default()
         };
         let NewRepository { replication_factor, bytes, .. } = *repository;
-        complete_placement(&fleet, retained, rules, replication_factor, bytes, seed)
+        let sharing =
+            Sharing { holders: repository.preferred.clone(), bytes: repository.shared_bytes };
+        complete_placement(&fleet, retained, rules, replication_factor, bytes, &sharing, seed)
     }
 
     fn accepts_replicas(&self, fileserver: &Fileserver) -> bool {
@@ -312,6 +323,7 @@ impl<'a> PlacementRequest<'a> {
             countable,
             staying,
             bytes: bytes.max(MIN_RESERVATION),
+            sharing: Sharing::default(),
             requirement: DiversityRequirement::Any,
             restrictions,
         }
@@ -338,6 +350,14 @@ impl<'a> PlacementRequest<'a> {
             };
         }
         request
+    }
+
+    pub(crate) fn with_sharing(self, sharing: Sharing) -> Self {
+        Self { sharing, ..self }
+    }
+
+    fn bytes_on(&self, server: &Fileserver) -> ByteSize {
+        self.sharing.needed_on(server.id, self.bytes).max(MIN_RESERVATION)
     }
 
     /// Turns the request into a move of the live replica on `from`. The move may reduce zone
@@ -444,7 +464,7 @@ impl<'a> PlacementRequest<'a> {
         }
         let free_bytes =
             fleet.available_bytes(server).saturating_sub(in_flight.incoming_bytes(server.id));
-        if free_bytes < self.bytes {
+        if free_bytes < self.bytes_on(server) {
             return Some(ExclusionCause::NoSpace(free_bytes));
         }
         let ceiling = u128::from(self.restrictions.utilization_limit?);
@@ -460,7 +480,8 @@ impl<'a> PlacementRequest<'a> {
         in_flight: &dyn InFlightLoad,
         server: &Fileserver,
     ) -> u128 {
-        let used = fleet.projected_usage(server) + in_flight.incoming_bytes(server.id) + self.bytes;
+        let incoming = in_flight.incoming_bytes(server.id) + self.bytes_on(server);
+        let used = fleet.projected_usage(server) + incoming;
         u128::from(used.as_u64()) * 10_000 / u128::from(server.capacity.as_u64()).max(1)
     }
 }
@@ -490,8 +511,13 @@ fn choose(
 
     // Limits are temporary but a poor zone or rack is permanent, so apply limits only within the
     // best ones.
-    let unthrottled: Vec<&Fileserver> =
+    let mut unthrottled: Vec<&Fileserver> =
         eligible.iter().filter(|server| !in_flight.is_at_limit(server)).copied().collect();
+    // Waiting for a busy holder would make one fileserver restore every fork of a large family.
+    let has_base = |server: &&Fileserver| request.sharing.holders.contains(&server.id);
+    if unthrottled.iter().any(has_base) {
+        unthrottled.retain(has_base);
+    }
     least_utilized(fleet, request, in_flight, &unthrottled, sampler).ok_or_else(|| {
         let throttled = eligible.iter().find_map(|server| in_flight.limit_deferral(server.id));
         throttled.unwrap_or_else(|| to_deferral(request, &causes))

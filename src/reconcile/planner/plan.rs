@@ -5,7 +5,7 @@
 //! agent.
 
 use trued_model::ByteSize;
-use trued_model::attempt::Plan;
+use trued_model::attempt::{Plan, SMALL_REPOSITORY};
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
@@ -13,7 +13,7 @@ use trued_model::placement::RuleResult;
 use trued_model::step::Step;
 
 use crate::file::Repair;
-use crate::placement::{self, PlacementRequest, Restrictions};
+use crate::placement::{self, PlacementRequest, Restrictions, Sharing};
 use crate::safety::check_removal;
 use crate::view::{FleetView, InFlightLoad, NoLoad, RepositoryView, is_available};
 
@@ -173,14 +173,24 @@ impl<'a> Planner<'a> {
     }
 
     fn build_plan(&self, source_id: Option<FileserverId>, destination_id: FileserverId) -> Plan {
-        let bytes = self.repository.repository.bytes;
+        let size = self.repository.repository.bytes;
+        // A resync may have to replace the destination's base as well.
+        let source = source_id.filter(|_| self.repair.step != Step::Resync);
+        let base = source.and_then(|id| self.repository.replica_on(id)?.base);
+        let sharing = Sharing::of(base, self.fleet, self.in_flight);
+        let mut bytes = sharing.needed_on(destination_id, size);
+        // However little it adds, the copy of a large fork runs git, so it must not be batched.
+        if size > SMALL_REPOSITORY {
+            bytes = bytes.max(SMALL_REPOSITORY + ByteSize::new(1));
+        }
         Plan {
             step: self.repair.step,
             repository_id: Some(self.repository.repository.id),
             source_id,
             destination_id: Some(destination_id),
             bytes,
-            deadline_ms: self.repair.deadline.for_bytes(bytes).into(),
+            // The destination may turn out to lack the base.
+            deadline_ms: self.repair.deadline.for_bytes(size).into(),
             bytes_per_second: self.repair.throttle.bytes_per_second,
             // Checks and maintenance never block pushes.
             write_lock: !self.repair.is_preemptible()
@@ -279,6 +289,7 @@ impl<'a> Planner<'a> {
             utilization_limit: hints.utilization_limit,
         };
         PlacementRequest::additional_replica(self.fleet, self.repository, bytes, restrictions)
+            .with_sharing(Sharing::of(self.repository.base(), self.fleet, self.in_flight))
     }
 
     /// Chooses the destination of an additional replica. A last replica is copied to a forbidden
@@ -379,6 +390,10 @@ impl<'a> Planner<'a> {
             });
         }
 
+        // Only a source that links the base passes the sharing on.
+        let base = self.repository.base().map(|base| base.id);
+        let base_on = |id| Some(self.repository.replica_on(id)?.base?.id);
+
         let throttled = sources.iter().find_map(|server| self.in_flight.limit_deferral(server.id));
         sources.retain(|server| self.in_flight.limit_deferral(server.id).is_none());
         sources
@@ -388,6 +403,7 @@ impl<'a> Planner<'a> {
                 (
                     not_hinted,
                     server.intent == Intent::Quiesce,
+                    base_on(server.id) != base,
                     usage(server.id),
                     self.in_flight.active_attempts(server.id),
                     server.load,

@@ -4,7 +4,7 @@
 //! deferral, or an attempt to preempt first. Usage of limits is recomputed from the live attempts
 //! in every round.
 
-mod limits;
+pub(crate) mod limits;
 mod order;
 pub mod oscillation;
 mod round;

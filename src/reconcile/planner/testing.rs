@@ -105,6 +105,7 @@ pub fn replica(repository: i64, fileserver: i64) -> Replica {
         verified_at: Some(Timestamp::EPOCH),
         corruption: None,
         copied_from: None,
+        base: None,
     }
 }
 

@@ -3,9 +3,10 @@
 //! A snapshot is small. It has all fileservers, of which there are hundreds, but only the
 //! repositories involved in the round's findings.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use trued_model::ByteSize;
+use trued_model::base::{BaseId, SharedBase};
 use trued_model::finding::Deferral;
 use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
@@ -30,6 +31,8 @@ pub struct FleetView {
     pub min_replication_factor: u32,
     /// Results of the placement rules, for the repositories that may gain or lose a replica.
     pub rule_results: BTreeMap<RepositoryId, Vec<RuleResult>>,
+    /// The fileservers that store or are receiving each base that the repositories link.
+    pub base_holders: BTreeMap<BaseId, BTreeSet<FileserverId>>,
 }
 
 /// One repository with its replicas.
@@ -92,6 +95,12 @@ impl RepositoryView {
     pub fn is_authoritative(&self, replica: &Replica) -> bool {
         replica.is_authoritative(&self.repository)
     }
+
+    /// Returns the base that a new replica can get from a copy source.
+    pub fn base(&self) -> Option<SharedBase> {
+        let sources = self.replicas.iter().filter(|replica| self.is_authoritative(replica));
+        sources.filter_map(|replica| replica.base).max_by_key(|base| (base.bytes, base.id))
+    }
 }
 
 /// Returns whether a fileserver is online and has its original root directory.
@@ -105,6 +114,11 @@ pub fn is_available(fileserver: &Fileserver) -> bool {
 pub trait InFlightLoad {
     /// Returns the bytes that this round has assigned to a fileserver, in addition to the snapshot.
     fn incoming_bytes(&self, id: FileserverId) -> ByteSize;
+
+    /// Returns the fileservers to which this round has assigned a copy that brings a base.
+    fn base_receivers(&self, _base: BaseId) -> BTreeSet<FileserverId> {
+        BTreeSet::new()
+    }
 
     /// Returns the number of attempts of any repair that involve a fileserver.
     fn active_attempts(&self, id: FileserverId) -> u32;

@@ -464,6 +464,7 @@ async fn handle_rpc(
                 loose: 0,
                 indexed: true,
                 unpacked_bytes: ByteSize::ZERO,
+                base: None,
             },
             message: "packed".to_owned(),
         }),

@@ -9,8 +9,10 @@ mod change;
 mod failures;
 pub(super) mod fingerprint;
 pub(super) mod scan;
+mod shared_inodes;
 
 pub(super) use change::{ChangedFiles, TrackedChange};
+pub(super) use shared_inodes::FileIdentity;
 
 use super::durable::{self, Durability};
 use super::fetch_cache::{FetchCache, Scope};
@@ -21,6 +23,7 @@ use failures::FailureTracker;
 use fingerprint::{DiskSnapshot, MetadataDigest};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};
+use shared_inodes::SharedInodes;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::ops::Bound;
@@ -65,6 +68,8 @@ pub(super) struct Inventory {
     inner: Mutex<InventoryState>,
     /// Notified when a repository leaves `InventoryState::locked`.
     unlocked: Condvar,
+    /// Orders the writes of the list of corrupt files.
+    writing_corrupt_files: Mutex<()>,
 }
 
 /// The mutable state of the [`Inventory`]. Every update of an entry increments `generation`.
@@ -76,6 +81,7 @@ struct InventoryState {
     complete: bool,
     /// Total size of all entries.
     used: ByteSize,
+    shared: SharedInodes,
     scan_error: Option<String>,
     locks_removed: u64,
     failed: FailureTracker,
@@ -130,7 +136,13 @@ struct PersistedEntry {
 
 impl Inventory {
     pub(super) fn new(layout: RootLayout) -> Arc<Self> {
-        Arc::new(Self { layout, inner: Mutex::default(), unlocked: Condvar::new() })
+        let shared = SharedInodes::load(&layout);
+        Arc::new(Self {
+            layout,
+            inner: Mutex::new(InventoryState { shared, ..InventoryState::default() }),
+            unlocked: Condvar::new(),
+            writing_corrupt_files: Mutex::default(),
+        })
     }
 
     /// Makes every flag and external change remove the repository's cached responses.
@@ -342,9 +354,10 @@ impl Inventory {
         self.inner.lock().entries.get(&id).map_or(ByteSize::ZERO, |entry| entry.bytes)
     }
 
-    /// Returns the total size of all repositories.
+    /// Returns the total size of all repositories and cached bases. A shared file counts once.
     pub(super) fn used(&self) -> ByteSize {
-        self.inner.lock().used
+        let inner = self.inner.lock();
+        inner.used.saturating_sub(inner.shared.repeated) + inner.shared.cached
     }
 
     /// Returns the error that made the last scan incomplete, if any.
@@ -371,11 +384,12 @@ impl Inventory {
             .entries
             .get(&id)
             .is_some_and(|entry| entry.changed && entry.generation > snapshot_generation);
+        let links_corrupt = inner.record_links(id, snapshot);
         let digest = snapshot.map(|snapshot| snapshot.digest);
         let generation = inner.update_entry(id, |entry| {
             entry.expected = digest;
             entry.observed = digest;
-            entry.changed = changed_since;
+            entry.changed = changed_since || links_corrupt;
             entry.bytes = bytes;
             entry.version = version;
             entry.non_pack_bytes = snapshot.map_or(0, |snapshot| snapshot.non_pack_bytes(bytes));
@@ -425,6 +439,11 @@ impl Inventory {
 impl InventoryState {
     fn is_being_written(&self, id: RepositoryId) -> bool {
         self.activity.get(&id).is_some_and(|activity| activity.writing > 0)
+    }
+
+    /// Records the replica's shared files. Returns whether it has begun to link a corrupt one.
+    fn record_links(&mut self, id: RepositoryId, snapshot: Option<&DiskSnapshot>) -> bool {
+        self.shared.set(id, snapshot.map(|snapshot| snapshot.linked.as_slice()).unwrap_or_default())
     }
 
     /// Updates an entry under a new generation and maintains the byte total.

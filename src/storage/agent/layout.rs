@@ -5,12 +5,18 @@
 //! ROOT/agent.lock                       locked (flock) by the running agent
 //! ROOT/trusted-keys.json                trusted components, as last sent by the controller
 //! ROOT/branch-rules.json                newest branch rules, for rebuilding the database
+//! ROOT/corrupt-files.json               shared files that were found corrupt
 //! ROOT/repositories/ab/cd/<id>.git      replica; ab and cd are the ID's two low bytes in hex
 //! ROOT/repositories/ab/cd/<id>.json     identity, for rebuilding the database from disk
 //! ROOT/repositories/ab/cd/<id>.seen     fingerprint after the agent's last write
 //! ROOT/repositories/ab/cd/<id>.lock     locked (flock) by writers and their git processes
 //! ROOT/repositories/ab/cd/<id>.removal  latest removal or undelete
+//! ROOT/bases/<base>/                    cached base: links that forks share, and their record
+//! ROOT/bases/<base>/top-ups/<hash>/     cached pack of what a set of tips adds to that base
+//! ROOT/staging/base-<number>            entry of that cache while it is added or removed
+//! ROOT/staging/<id>-fork.git            running fork
 //! ROOT/staging/<id>-copy.git            running or resumable transfer
+//! ROOT/staging/<id>-base-copy.git       the base that such a transfer is downloading
 //! ROOT/staging/<id>-<ingest>-push       objects of a push that is not yet prepared
 //! ROOT/staging/merge-<random>           objects of a merge that the content API is building
 //! ROOT/staging/archive-<random>         repository without refs, for an archive of that API
@@ -28,6 +34,7 @@
 //! ```
 
 use std::path::{Path, PathBuf};
+use trued_model::base::BaseId;
 use trued_model::id::RepositoryId;
 
 /// Builds the paths under an agent's root directory.
@@ -65,6 +72,11 @@ impl RootLayout {
         self.root.join("branch-rules.json")
     }
 
+    /// The file that lists the shared files that were found corrupt.
+    pub fn corrupt_files(&self) -> PathBuf {
+        self.root.join("corrupt-files.json")
+    }
+
     /// The directory that contains all replicas.
     pub fn repositories(&self) -> PathBuf {
         self.root.join("repositories")
@@ -73,6 +85,16 @@ impl RootLayout {
     /// The directory for incomplete transfers, imports and pushes.
     pub fn staging(&self) -> PathBuf {
         self.root.join("staging")
+    }
+
+    /// The directory of the base cache.
+    pub fn bases(&self) -> PathBuf {
+        self.root.join("bases")
+    }
+
+    /// The cache entry of a base.
+    pub fn base(&self, id: BaseId) -> PathBuf {
+        self.bases().join(id.to_string())
     }
 
     pub fn quarantine(&self) -> PathBuf {

@@ -385,8 +385,10 @@ async fn spawn_background_tasks(
     let layout = store.layout.clone();
     let space = Arc::clone(&store.space);
     let epochs = Arc::clone(&agent.epochs);
+    let bases = Arc::clone(&store.bases);
     tasks.spawn("staging-gc", move |stop| {
-        staging_gc::run(layout.clone(), Arc::clone(&space), Arc::clone(&epochs), stop)
+        let bases = Arc::clone(&bases);
+        staging_gc::run(layout.clone(), Arc::clone(&space), Arc::clone(&epochs), bases, stop)
     });
 
     let cache = Arc::clone(&store.cache);

@@ -1,7 +1,8 @@
 //! Disk space accounting: capacity, usage and reservations for running transfers.
 //!
 //! With a configured capacity, several agents can share a disk, each counting only its own
-//! repositories. Reported free space never exceeds that of the disk.
+//! repositories, and the files that they share once. Reported free space never exceeds that of the
+//! disk.
 
 pub(super) mod ballast;
 

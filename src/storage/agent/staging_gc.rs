@@ -8,6 +8,7 @@
 use super::fencing::EpochRegistry;
 use super::layout::{INGEST_SUFFIX, RootLayout};
 use super::space::SpaceTracker;
+use super::storage::base::BaseCache;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,11 +42,12 @@ pub(super) fn collect_at_startup(layout: &RootLayout, now: SystemTime) -> io::Re
     collect(layout, now, MAX_RETAINED_BYTES, |_| Some(()))
 }
 
-/// Periodically deletes abandoned entries until cancelled.
+/// Periodically deletes abandoned entries and unused bases until cancelled.
 pub(super) async fn run(
     layout: RootLayout,
     space: Arc<SpaceTracker>,
     epochs: Arc<EpochRegistry>,
+    bases: Arc<BaseCache>,
     cancel: CancellationToken,
 ) {
     let mut last_run = tokio::time::Instant::now();
@@ -54,6 +56,7 @@ pub(super) async fn run(
         let layout = layout.clone();
         let space = Arc::clone(&space);
         let epochs = Arc::clone(&epochs);
+        let bases = Arc::clone(&bases);
         let due = last_run.elapsed() >= GC_INTERVAL;
         if due {
             last_run = tokio::time::Instant::now();
@@ -65,7 +68,14 @@ pub(super) async fn run(
             }
             let max_bytes = if is_full { ByteSize::ZERO } else { MAX_RETAINED_BYTES };
             let now = super::system_time(trued_runtime::clock::now());
-            collect(&layout, now, max_bytes, |id| epochs.try_write(id?))
+            let cleared = collect(&layout, now, max_bytes, |id| epochs.try_write(id?));
+            // This comes second, because an abandoned transfer may hold the last link to a base.
+            match bases.collect(now, is_full) {
+                Ok(0) => {}
+                Ok(removed) => tracing::info!(removed, "removed unused bases and top-ups"),
+                Err(error) => tracing::warn!(%error, "cannot clean the base cache"),
+            }
+            cleared
         });
         match cleared.await.map_err(io::Error::other).flatten() {
             Ok(0) => {}

@@ -4,11 +4,14 @@
 //! change. New replicas are built in staging and installed atomically. Replaced or corrupt replicas
 //! are quarantined, never deleted.
 
+pub(crate) mod base;
 mod derived;
 pub(super) mod disk;
+mod fork;
 pub(super) mod identity;
 mod import;
 mod inspect;
+mod lfs_pointers;
 mod manifest;
 mod objects;
 mod pack_moves;
@@ -28,15 +31,19 @@ mod resync;
 mod salvage;
 pub(crate) mod sanitize;
 mod scrub;
+mod shared_files;
 mod small_copy;
 mod staging;
 mod verify;
 
+pub use self::fork::fork;
 pub use self::import::{import_finish, import_pack};
 pub use self::inspect::inspect;
+pub use self::lfs_pointers::find_lfs_pointers;
 #[cfg(test)]
 pub use self::manifest::PinOwner;
 pub use self::manifest::{is_pinned, open_file, pin, release_pin, release_stale_pins, renew_pins};
+pub(crate) use self::packs::has_shared_pack;
 pub use self::prune::prune;
 pub use self::push::{
     PreparedPush, SeverityError, StagedObjects, ingest, interrupted_pushes, pack_loose_refs,
@@ -48,7 +55,8 @@ pub use self::repack::repack;
 pub use self::replicate::replicate;
 pub use self::resync::resync;
 pub use self::salvage::salvage;
-pub use self::scrub::scrub;
+pub use self::scrub::{routine_scrub, scrub};
+pub(crate) use self::shared_files::{SharedReads, has_corrupt_shared_file};
 pub use self::small_copy::SmallCopies;
 pub use self::verify::verify;
 

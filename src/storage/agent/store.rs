@@ -12,9 +12,10 @@ use super::pins::PackPins;
 use super::ref_cache::RefCache;
 use super::shared_syncs::SharedSyncs;
 use super::space::SpaceTracker;
-use super::storage::PackCounts;
+use super::storage::base::BaseCache;
 use super::storage::pack_verifier::CheckQueue;
 use super::storage::ref_check::RefChecks;
+use super::storage::{PackCounts, SharedReads};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,10 +58,14 @@ pub struct ReplicaStore {
     pub(super) space: Arc<SpaceTracker>,
     /// Shared with the epoch registry, which knows when a push waits for a writer.
     pub(super) syncs: Arc<SharedSyncs>,
+    /// The bases that new replicas link.
+    pub(super) bases: Arc<BaseCache>,
     /// Pack pins of current readers.
     pub(super) pins: Arc<PackPins>,
     /// Replicas that served reads and need their pack checksums verified.
     pub(super) pack_checks: CheckQueue,
+    /// When the files that forks share were last verified.
+    pub(super) shared_reads: SharedReads,
     /// Checks small pushes and merges small packs without git.
     pub(super) pack_checker: Arc<PackChecker>,
     pub(super) pack_counts: PackCounts,
@@ -99,6 +104,7 @@ impl ReplicaStore {
         let fleet = credentials.fleet.clone();
         let fileserver = credentials.component.name.clone();
         Ok(Self {
+            bases: Arc::new(BaseCache::new(layout.clone())),
             layout,
             client_git: git.clone(),
             git,
@@ -115,6 +121,7 @@ impl ReplicaStore {
             syncs: Arc::default(),
             pins: Arc::default(),
             pack_checks: CheckQueue::default(),
+            shared_reads: SharedReads::default(),
             pack_checker: Arc::new(PackChecker::new(PackCheckerMode::Threads, None)),
             pack_counts: PackCounts::default(),
             merge_permits: Semaphore::new(MAX_MERGES as usize),
@@ -237,6 +244,20 @@ impl OperationContext {
     /// Reports that `bytes` of `total` are done. `total` is zero if it is unknown.
     pub(super) fn report_bytes(&self, phase: impl Into<String>, bytes: ByteSize, total: ByteSize) {
         (self.progress)(OperationProgress { phase: phase.into(), bytes, total });
+    }
+
+    /// Awaits a phase that has no measure of progress, and reports its duration so that the caller
+    /// does not take it for stalled. Returns `None` if the operation is cancelled.
+    pub(super) async fn wait_for<F: Future>(&self, phase: &str, pending: F) -> Option<F::Output> {
+        let mut pending = std::pin::pin!(self.cancel.run_until_cancelled(pending));
+        let mut seconds = 0_u64;
+        loop {
+            if let Ok(output) = tokio::time::timeout(Duration::from_secs(1), &mut pending).await {
+                return output;
+            }
+            seconds += 1;
+            self.report(format!("{phase}: {seconds} s"));
+        }
     }
 
     /// Returns a callback that reports git's CPU time as progress, for phases without a byte count.

@@ -9,6 +9,7 @@
 //! parse what Git clients send.
 
 pub mod io_error;
+pub mod lfs;
 mod memory;
 pub mod pack;
 pub mod pktline;

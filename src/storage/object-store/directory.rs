@@ -90,6 +90,20 @@ impl Directory {
         Err(StoreError::AlreadyExists(key.to_owned()))
     }
 
+    /// Durably gives an object a second key. A write replaces a file, so neither affects the other.
+    pub(crate) async fn link(&self, from: &str, to: &str) -> Result<(), StoreError> {
+        let original = self.files.path_to_filesystem(&from.into())?;
+        let path = self.files.path_to_filesystem(&to.into())?;
+        let directory = self.clone();
+        let destination = path.clone();
+        blocking(&path, move || {
+            directory.create_parents(&destination)?;
+            fs::hard_link(original, &destination)?;
+            sync_parent(&destination)
+        })
+        .await
+    }
+
     /// Deletes what listings do not show below `prefix`: the staged files of killed writers.
     pub(crate) async fn delete_leftovers(&self, prefix: &str) -> Result<(), StoreError> {
         let path = self.files.path_to_filesystem(&prefix.into())?;

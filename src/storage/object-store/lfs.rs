@@ -1,6 +1,6 @@
 //! Git LFS objects, stored under `lfs/FLEET/REPOSITORY_ID/OID`.
 //!
-//! Repositories share no objects, so knowing an object ID never gives access to its content.
+//! Each repository has its own keys, so knowing an object ID never gives access to its content.
 
 mod directory;
 
@@ -94,6 +94,16 @@ impl LfsStore {
         let (size, body) = self.store.download(&self.key(id, oid), offset).await?;
         let body = if offset == 0 { verify(body, Digest { sha256: *oid, size }) } else { body };
         Ok((size, body))
+    }
+
+    /// Gives a new repository an object of another, without verifying it. See [`Store::try_copy`].
+    pub async fn try_copy(
+        &self,
+        from: RepositoryId,
+        to: RepositoryId,
+        oid: &LfsOid,
+    ) -> Result<bool, StoreError> {
+        self.store.try_copy(&self.key(from, oid), &self.key(to, oid)).await
     }
 
     /// Returns the objects of one repository.

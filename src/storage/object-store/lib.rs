@@ -351,6 +351,18 @@ impl Store {
         Ok(expected.unwrap_or_else(|| digest.finish()))
     }
 
+    /// Copies an object within the store, without reading it: by a hard link, or on the S3 server.
+    /// Returns `false` if that failed, as it does beyond 5 GiB on S3. Stream the object then.
+    pub async fn try_copy(&self, from: &str, to: &str) -> Result<bool, StoreError> {
+        let copied = match self.connect().await? {
+            Connection::Directory(directory) => directory.link(from, to).await,
+            Connection::S3(bucket) => {
+                bucket.copy(&from.into(), &to.into()).await.map_err(StoreError::from)
+            }
+        };
+        Ok(copied.inspect_err(|error| tracing::debug!(%error, "cannot copy in the store")).is_ok())
+    }
+
     /// Returns an object's size, or `None` if it does not exist.
     pub async fn size(&self, key: &str) -> Result<Option<ByteSize>, StoreError> {
         let connection = self.connect().await?;

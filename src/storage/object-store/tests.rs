@@ -71,6 +71,18 @@ async fn lfs_objects_belong_to_one_repository_and_are_verified_when_read() {
     assert_eq!(lfs.delete_repository(ten).await.unwrap(), object.size);
 }
 
+#[tokio::test]
+async fn a_linked_copy_outlasts_its_original() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory);
+    store.put("a/x", "old".into()).await.unwrap();
+    assert!(store.try_copy("a/x", "b/x").await.unwrap());
+    assert!(!store.try_copy("a/missing", "b/y").await.unwrap());
+    store.put("a/x", "new".into()).await.unwrap();
+    store.delete_prefix("a").await.unwrap();
+    assert_eq!(store.read("b/x", ByteSize::new(3)).await.unwrap(), "old");
+}
+
 async fn assert_unavailable(store: &Store) {
     let errors = [
         store.put("a/b", Bytes::new()).await.unwrap_err(),

@@ -1,13 +1,14 @@
-//! Creates repositories, for imports, first pushes and the content API.
+//! Creates repositories, for imports, first pushes, forks and the content API.
 //!
 //! A creation has three phases. Its fileservers are chosen and recorded as the name's only import.
 //! The replicas are then written: by the client of an import, or empty by [`RepositoryCreator`].
 //! Finally, one transaction makes the repository visible once a quorum has the same checksum.
-//! Whoever finds an unfinished import of the name continues it.
+//! Whoever finds an unfinished import of the name continues it. Nobody continues a [`fork`].
 //!
 //! Placement rules are evaluated before every choice of fileservers, so they hold from the first
 //! byte.
 
+pub mod fork;
 mod on_push;
 mod quota;
 

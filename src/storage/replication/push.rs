@@ -36,6 +36,7 @@ pub mod commands;
 mod commit;
 mod deadline;
 mod fanout;
+pub(crate) mod forking;
 mod outcome;
 mod policy;
 mod queue;

@@ -31,8 +31,8 @@ use telemetry::Rejection;
 pub(crate) use content::RefLocks;
 pub use content::{
     CommitRequest, Committed, ContentCall, ContentError, ContentSession, EditAction, ExpectedFile,
-    FileEdit, ListRequest, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewRepository,
-    RepositoryInfo, RepositoryList, RepositoryLister,
+    FileEdit, ForkedRefs, ListRequest, MAX_BODY_BYTES, MAX_EDITS, NO_REPLY_ADDRESS, NewFork,
+    NewRepository, RepositoryInfo, RepositoryList, RepositoryLister,
 };
 pub(crate) use dispatch::Dispatcher;
 pub use lfs::{LfsCall, LfsRequest};

@@ -1,4 +1,4 @@
-//! Streams imports to agents under grants signed by the API, and creates empty replicas under the
+//! Streams imports to agents under grants signed by the API, and creates replicas under the
 //! client's own grants.
 
 use super::request::{self, AgentRequest, parse_json};
@@ -57,19 +57,8 @@ impl Importer {
         idle_timeout: Duration,
     ) -> Result<PackResponse, CallError> {
         let call = Invocation::new(calls::UploadImportPack, id, &PackQuery { object_format });
-        let progress = Arc::new(Mutex::new(UploadProgress {
-            last_read: Some(Instant::now()),
-            bytes: 0,
-            ended: false,
-        }));
-        let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));
-        let request = AgentRequest::new(&self.clients, agent, grant, &call).body(body);
-        tokio::select! {
-            response = request.send_bytes() => parse_json(agent, &response?),
-            after = wait_for_stall(&progress, idle_timeout) => {
-                Err(CallError::TimedOut { fileserver: agent.name.clone(), after })
-            }
-        }
+        let request = AgentRequest::new(&self.clients, agent, grant, &call);
+        upload(agent, request, pack, idle_timeout).await
     }
 
     /// Finishes an import on one agent.
@@ -86,7 +75,48 @@ impl Importer {
     }
 }
 
+/// Sends `pack` as the body of `request`. Times out if the agent reads nothing for `idle_timeout`.
+async fn upload(
+    agent: &Endpoint,
+    request: AgentRequest<'_>,
+    pack: reqwest::Body,
+    idle_timeout: Duration,
+) -> Result<PackResponse, CallError> {
+    let progress = UploadProgress { last_read: Some(Instant::now()), bytes: 0, ended: false };
+    let progress = Arc::new(Mutex::new(progress));
+    let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));
+    tokio::select! {
+        response = request.body(body).send_bytes() => parse_json(agent, &response?),
+        after = wait_for_stall(&progress, idle_timeout) => {
+            Err(CallError::TimedOut { fileserver: agent.name.clone(), after })
+        }
+    }
+}
+
 impl AgentClient {
+    /// Like [`Importer::pack`], under this client's own grant.
+    pub async fn import_pack(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        object_format: ObjectFormat,
+        pack: reqwest::Body,
+        idle_timeout: Duration,
+    ) -> Result<PackResponse, CallError> {
+        let call = Invocation::new(calls::UploadImportPack, id, &PackQuery { object_format });
+        upload(agent, self.request(agent, &call), pack, idle_timeout).await
+    }
+
+    /// Like [`Importer::finish`], under this client's own grant.
+    pub async fn finish_import(
+        &self,
+        agent: &Endpoint,
+        request: &ImportRequest,
+    ) -> Result<ImportResponse, CallError> {
+        let call = Invocation::new(calls::FinishImport, request.identity.repository, request);
+        parse_json(agent, &self.request(agent, &call).send_within(FINISH_TIMEOUT).await?)
+    }
+
     /// Creates an empty replica of a new repository.
     pub async fn create(
         &self,

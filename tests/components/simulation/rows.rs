@@ -86,6 +86,7 @@ pub fn replica(
         verified_at: Some(Timestamp::EPOCH),
         corruption: None,
         copied_from: None,
+        base: None,
     }
 }
 

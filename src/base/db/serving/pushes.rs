@@ -423,6 +423,8 @@ async fn record_pack_stats(
                  loose = t.value->1->>'loose',
                  indexed = t.value->1->>'indexed',
                  unpacked_bytes = t.value->1->>'unpacked_bytes',
+                 base_id = t.value->1->'base'->>'id',
+                 shared_bytes = COALESCE(t.value->1->'base'->>'bytes', 0),
                  bytes = CASE WHEN $3 > 0 THEN $3 ELSE bytes END
             FROM json_each($2) t
            WHERE replicas.repository_id = $1
@@ -433,6 +435,8 @@ async fn record_pack_stats(
                  loose = CAST(t.value->1->>'loose' AS BIGINT),
                  indexed = CAST(t.value->1->>'indexed' AS BOOLEAN),
                  unpacked_bytes = CAST(t.value->1->>'unpacked_bytes' AS BIGINT),
+                 base_id = t.value->1->'base'->>'id',
+                 shared_bytes = COALESCE(CAST(t.value->1->'base'->>'bytes' AS BIGINT), 0),
                  bytes = CASE WHEN CAST($3 AS BIGINT) > 0 THEN $3 ELSE bytes END
             FROM jsonb_array_elements($2) t (value)
            WHERE replicas.repository_id = $1

@@ -18,11 +18,12 @@ const HISTORIES: [&str; 6] =
     ["attempt_history", "audit_log", "evaluations", "finding_history", "webhook_events", "pushes"];
 const HISTORY_ROWS: i64 = 10_000;
 /// Published tables that the copy derives, or that belong to running processes.
-const NOT_COPIED: [&str; 7] = [
+const NOT_COPIED: [&str; 8] = [
     "candidates",
     "clock",
     "counters",
     "definition_texts",
+    "fileserver_bases",
     "leases",
     "revision_files",
     "revisions",

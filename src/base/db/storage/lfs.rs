@@ -190,6 +190,52 @@ pub async fn record_unchecked(
     tx.commit().await
 }
 
+/// Gives a new fork these records of its source, which the caller has locked. Returns `false` if
+/// one of them is no longer intact.
+pub(crate) async fn copy_records(
+    tx: &mut Tx,
+    source: RepositoryId,
+    fork: RepositoryId,
+    oids: &[String],
+) -> Result<bool> {
+    const BATCH_SIZE: usize = 5_000;
+    if oids.is_empty() {
+        return Ok(true);
+    }
+    // `|| ''` hides the indexes on the state, so each row is found by its primary key.
+    let sql = tx.engine().sql(
+        r"/* lfs::copy_records, sqlite */
+          INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+          SELECT $1, oid, bytes, state, checked_at
+            FROM lfs_objects
+           WHERE repository_id = $2
+             AND oid IN (SELECT value FROM json_each($3))
+             AND state || '' = 'intact'",
+        r"/* lfs::copy_records, postgres */
+          INSERT INTO lfs_objects (repository_id, oid, bytes, state, checked_at)
+          SELECT $1, oid, bytes, state, checked_at
+            FROM lfs_objects
+           WHERE repository_id = $2
+             AND oid = ANY($3)
+             AND state || '' = 'intact'",
+    );
+    for batch in oids.chunks(BATCH_SIZE) {
+        let copied = tx
+            .query(sql)
+            .bind(fork)
+            .bind(source)
+            .bind(Strings(batch.to_vec()))
+            .execute()
+            .await
+            .sql_context("recording the LFS objects of a fork")?;
+        if copied != batch.len() as u64 {
+            return Ok(false);
+        }
+    }
+    mark_changed(tx, fork).await?;
+    Ok(true)
+}
+
 /// Gives each record a new state. A record that has changed since it was read keeps its state,
 /// because an upload or a purge is more recent than the caller's check.
 pub async fn record_states(

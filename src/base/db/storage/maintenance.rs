@@ -3,12 +3,34 @@
 //! Corruption applies at every version, so it is recorded regardless of concurrent pushes. A
 //! corrupt replica gets no checksum (see [`record`](crate::replicas::record)) until it is rebuilt.
 
-use trued_model::ByteSize;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::{ByteSize, Millis};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::replicas::{PackStats, WriteOutcome, lock_and_check};
 use crate::{Database, Result, SqlContext};
+
+/// Returns the time since a replica's last scrub, or since its last change of state if it has had
+/// none. Returns `None` if an operator has requested a scrub.
+pub async fn scrub_period(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+) -> Result<Option<Millis>> {
+    db.read(
+        r"/* maintenance::scrub_period */
+          SELECT (SELECT now FROM clock) - COALESCE(scrubbed_at, state_since)
+            FROM replicas
+           WHERE repository_id = $1
+             AND fileserver_id = $2
+             AND COALESCE(scrubbed_at, 1) <> 0",
+    )
+    .bind(repository)
+    .bind(fileserver)
+    .optional_scalar()
+    .await
+    .sql_context("reading the time since a scrub")
+}
 
 /// Records that a scrub found no corruption.
 pub async fn record_scrub(
@@ -168,6 +190,8 @@ async fn try_record_pack_stats(
                  indexed = $5,
                  bytes = $6,
                  unpacked_bytes = $7,
+                 base_id = $8,
+                 shared_bytes = $9,
                  repacked_at = (SELECT now FROM clock)
            WHERE repository_id = $1 AND fileserver_id = $2",
     )
@@ -178,6 +202,8 @@ async fn try_record_pack_stats(
     .bind(stats.indexed)
     .bind(bytes)
     .bind(stats.unpacked_bytes)
+    .bind(stats.base.map(|base| base.id))
+    .bind(stats.base.map_or(ByteSize::ZERO, |base| base.bytes))
     .execute()
     .await
     .sql_context("recording pack statistics")?;

@@ -228,8 +228,64 @@ pub struct PendingPrune {
     pub has_copy: bool,
 }
 
-/// Returns the pending fileservers, ordered by name.
+/// Returns the fileservers that are pending or may store the objects in an abandoned fork, ordered
+/// by name.
 pub async fn pending(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
+    let mut pending = marked(db, id).await?;
+    for holder in with_abandoned_fork(db, id).await? {
+        match pending.iter_mut().find(|other| other.fileserver == holder.fileserver) {
+            Some(other) => other.has_copy = true,
+            None => pending.push(holder),
+        }
+    }
+    pending.sort_by(|a, b| a.fileserver.cmp(&b.fileserver));
+    Ok(pending)
+}
+
+/// Returns up to 1,000 forks that are neither finished nor abandoned, and whose refs predate the
+/// latest request. Call it before [`pending`], which takes over when one is abandoned.
+pub async fn unfinished_forks(db: &Database, id: RepositoryId) -> Result<Vec<RepositoryId>> {
+    db.read(
+        r"/* prunes::unfinished_forks */
+          SELECT m.id
+            FROM imports m
+            JOIN prune_requests q ON q.repository_id = m.fork_source_id
+           WHERE q.repository_id = $1 AND m.fork_source_version < q.version
+           ORDER BY m.id
+           LIMIT 1000",
+    )
+    .bind(id)
+    .scalars()
+    .await
+    .sql_context("reading the unfinished forks of a purged repository")
+}
+
+async fn with_abandoned_fork(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
+    db.read(
+        r"/* prunes::with_abandoned_fork */
+          SELECT f.name AS fileserver,
+                 CASE
+                   WHEN f.health = 'offline' OR f.empty_since IS NOT NULL THEN 'unavailable'
+                   ELSE 'queued'
+                 END AS state,
+                 TRUE AS has_copy
+            FROM fileservers f
+           WHERE f.intent <> 'retire'
+             AND f.id IN (SELECT i.fileserver_id
+                            FROM inventory_drift i
+                            JOIN tombstones t ON t.repository_id = i.repository_id
+                            JOIN prune_requests q ON q.repository_id = t.fork_source_id
+                           WHERE i.found = 'untracked'
+                             AND q.repository_id = $1
+                             AND t.fork_source_version < q.version)",
+    )
+    .bind(id)
+    .fetch_all()
+    .await
+    .sql_context("reading the abandoned forks of a purged repository")
+}
+
+async fn marked(db: &Database, id: RepositoryId) -> Result<Vec<PendingPrune>> {
     db.read(
         r"/* prunes::pending */
           SELECT f.name AS fileserver,

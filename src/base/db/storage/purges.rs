@@ -250,7 +250,12 @@ async fn check_untracked(
         }
     }
 
-    let Some(row) = row else { return Ok(PurgeDecision::Allowed(None)) };
+    let Some(row) = row else {
+        // An operator may have abandoned a fork that a restored database had lost. If it has
+        // received a push, the agent refuses the purge.
+        let is_fork = is_abandoned_fork(tx, purge.repository).await?;
+        return Ok(PurgeDecision::Allowed(is_fork.then_some(1)));
+    };
     let others = count_healthy(tx, purge.repository, confirmed).await?;
     if others < i64::from(row.replication_factor) {
         return Ok(PurgeDecision::Denied(format!(
@@ -259,6 +264,19 @@ async fn check_untracked(
         )));
     }
     Ok(PurgeDecision::Allowed(Some(row.version)))
+}
+
+async fn is_abandoned_fork(tx: &mut Tx, id: RepositoryId) -> Result<bool> {
+    tx.query(
+        r"/* purges::is_abandoned_fork */
+          SELECT EXISTS (SELECT 1
+                           FROM tombstones
+                          WHERE repository_id = $1 AND fork_source_id IS NOT NULL)",
+    )
+    .bind(id)
+    .scalar()
+    .await
+    .sql_context("reading a tombstone")
 }
 
 async fn tombstone_name(tx: &mut Tx, id: RepositoryId) -> Result<Option<String>> {

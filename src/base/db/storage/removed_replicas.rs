@@ -5,6 +5,7 @@
 //! it, and after an undelete a resync rebuilds it.
 
 use trued_model::ByteSize;
+use trued_model::base::SharedBase;
 use trued_model::id::{FileserverId, RepositoryId};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
@@ -86,15 +87,17 @@ pub async fn finish_copy(
     db: &Database,
     copy: RemovedReplica,
     bytes: ByteSize,
+    base: Option<SharedBase>,
     replaces: FileserverId,
 ) -> Result<WriteOutcome> {
-    retry_conflicts(|| try_finish_copy(db, copy, bytes, replaces)).await
+    retry_conflicts(|| try_finish_copy(db, copy, bytes, base, replaces)).await
 }
 
 async fn try_finish_copy(
     db: &Database,
     copy: RemovedReplica,
     bytes: ByteSize,
+    base: Option<SharedBase>,
     replaces: FileserverId,
 ) -> Result<WriteOutcome> {
     let mut tx = Tx::begin(db).await?;
@@ -110,6 +113,8 @@ async fn try_finish_copy(
                      out_of_sync_since = NULL,
                      corruption = NULL,
                      bytes = $3,
+                     base_id = $4,
+                     shared_bytes = $5,
                      version = p.version,
                      checksum = p.checksum,
                      checksum_key = p.checksum_key,
@@ -122,6 +127,8 @@ async fn try_finish_copy(
         .bind(copy.repository)
         .bind(copy.fileserver)
         .bind(bytes)
+        .bind(base.map(|base| base.id))
+        .bind(base.map_or(ByteSize::ZERO, |base| base.bytes))
         .execute()
         .await
         .sql_context("recording a removed repository's new replica")?;

@@ -6,6 +6,7 @@
 
 use sqlx::types::Json;
 use trued_model::ByteSize;
+use trued_model::base::BaseId;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Repository;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -63,6 +64,9 @@ struct MeasurementRow {
     loose: Option<i64>,
     indexed: Option<bool>,
     unpacked_bytes: Option<ByteSize>,
+    base_id: Option<BaseId>,
+    /// `None` leaves the recorded base as it is.
+    shared_bytes: Option<ByteSize>,
     generation: Option<i64>,
 }
 
@@ -81,6 +85,10 @@ impl MeasurementRow {
             loose: measured.pack_stats.map(|stats| stats.loose),
             indexed: measured.pack_stats.map(|stats| stats.indexed),
             unpacked_bytes: measured.pack_stats.map(|stats| stats.unpacked_bytes),
+            base_id: measured.pack_stats.and_then(|stats| stats.base).map(|base| base.id),
+            shared_bytes: measured
+                .pack_stats
+                .map(|stats| stats.base.map_or(ByteSize::ZERO, |base| base.bytes)),
             generation: measured.verified_generation,
         }
     }
@@ -152,6 +160,109 @@ pub(crate) async fn lock_and_check(
     Ok(Ok(row))
 }
 
+const RECORD_SQLITE: &str = r"/* replicas::record, sqlite */
+    UPDATE replicas
+       SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
+           state_since = CASE
+                           WHEN $3 THEN (SELECT now FROM clock)
+                           ELSE replicas.state_since
+                         END,
+           checksum = unhex(t.checksum),
+           checksum_key = t.checksum_key,
+           in_sync = t.in_sync,
+           version = CASE WHEN $3 OR t.in_sync THEN t.version ELSE replicas.version END,
+           out_of_sync_since = CASE
+                                 WHEN t.in_sync THEN NULL
+                                 ELSE COALESCE(replicas.out_of_sync_since,
+                                               (SELECT now FROM clock))
+                               END,
+           bytes = COALESCE(t.bytes, replicas.bytes),
+           packs = COALESCE(t.packs, replicas.packs),
+           loose = COALESCE(t.loose, replicas.loose),
+           indexed = COALESCE(t.indexed, replicas.indexed),
+           unpacked_bytes = COALESCE(t.unpacked_bytes, replicas.unpacked_bytes),
+           base_id = CASE
+                       WHEN t.shared_bytes IS NULL THEN replicas.base_id
+                       ELSE t.base_id
+                     END,
+           shared_bytes = COALESCE(t.shared_bytes, replicas.shared_bytes),
+           verified_at = CASE
+                           WHEN $3 OR t.generation IS NOT NULL THEN (SELECT now FROM clock)
+                           ELSE replicas.verified_at
+                         END
+      FROM (SELECT key AS place,
+                   value->>'version' AS version,
+                   value->>'fileserver_id' AS fileserver_id,
+                   value->>'checksum' AS checksum,
+                   value->>'checksum_key' AS checksum_key,
+                   value->>'in_sync' AS in_sync,
+                   value->>'bytes' AS bytes,
+                   value->>'packs' AS packs,
+                   value->>'loose' AS loose,
+                   value->>'indexed' AS indexed,
+                   value->>'unpacked_bytes' AS unpacked_bytes,
+                   value->>'base_id' AS base_id,
+                   value->>'shared_bytes' AS shared_bytes,
+                   value->>'generation' AS generation
+              FROM json_each($2)) AS t
+     WHERE replicas.repository_id = $1 ->> t.place
+       AND replicas.fileserver_id = t.fileserver_id
+       AND (replicas.state = 'creating') = $3
+       AND replicas.corruption IS NULL
+    RETURNING replicas.repository_id";
+
+/// `+ 0` forces a lookup by the IDs in `$1`. The planner expects 100 rows of any JSON.
+const RECORD_POSTGRES: &str = r"/* replicas::record, postgres */
+    UPDATE replicas
+       SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
+           state_since = CASE
+                           WHEN $3 THEN (SELECT now FROM clock)
+                           ELSE replicas.state_since
+                         END,
+           checksum = decode(t.checksum, 'hex'),
+           checksum_key = t.checksum_key,
+           in_sync = t.in_sync,
+           version = CASE WHEN $3 OR t.in_sync THEN t.version ELSE replicas.version END,
+           out_of_sync_since = CASE
+                                 WHEN t.in_sync THEN NULL
+                                 ELSE COALESCE(replicas.out_of_sync_since,
+                                               (SELECT now FROM clock))
+                               END,
+           bytes = COALESCE(t.bytes, replicas.bytes),
+           packs = COALESCE(t.packs, replicas.packs),
+           loose = COALESCE(t.loose, replicas.loose),
+           indexed = COALESCE(t.indexed, replicas.indexed),
+           unpacked_bytes = COALESCE(t.unpacked_bytes, replicas.unpacked_bytes),
+           base_id = CASE
+                       WHEN t.shared_bytes IS NULL THEN replicas.base_id
+                       ELSE t.base_id
+                     END,
+           shared_bytes = COALESCE(t.shared_bytes, replicas.shared_bytes),
+           verified_at = CASE
+                           WHEN $3 OR t.generation IS NOT NULL THEN (SELECT now FROM clock)
+                           ELSE replicas.verified_at
+                         END
+      FROM jsonb_to_recordset($2) AS t (repository_id BIGINT,
+                                        version BIGINT,
+                                        fileserver_id BIGINT,
+                                        checksum TEXT,
+                                        checksum_key BIGINT,
+                                        in_sync BOOLEAN,
+                                        bytes BIGINT,
+                                        packs BIGINT,
+                                        loose BIGINT,
+                                        indexed BOOLEAN,
+                                        unpacked_bytes BIGINT,
+                                        base_id TEXT,
+                                        shared_bytes BIGINT,
+                                        generation BIGINT)
+     WHERE replicas.repository_id = ANY($1)
+       AND replicas.repository_id + 0 = t.repository_id
+       AND replicas.fileserver_id + 0 = t.fileserver_id
+       AND (replicas.state = 'creating') = $3
+       AND replicas.corruption IS NULL
+    RETURNING replicas.repository_id";
+
 /// Stores measurements, and returns the repository of each replica that it changed. If they
 /// `are_new`, it changes only replicas in state `creating`, which become live. Otherwise it changes
 /// only the others.
@@ -164,95 +275,7 @@ async fn write_measurements(
         return Ok(Vec::new());
     }
     let ids = Ids(rows.iter().map(|row| row.repository_id.0).collect());
-    let sql = tx.engine().sql(
-        r"/* replicas::record, sqlite */
-          UPDATE replicas
-             SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
-                 state_since = CASE
-                                 WHEN $3 THEN (SELECT now FROM clock)
-                                 ELSE replicas.state_since
-                               END,
-                 checksum = unhex(t.checksum),
-                 checksum_key = t.checksum_key,
-                 in_sync = t.in_sync,
-                 version = CASE WHEN $3 OR t.in_sync THEN t.version ELSE replicas.version END,
-                 out_of_sync_since = CASE
-                                       WHEN t.in_sync THEN NULL
-                                       ELSE COALESCE(replicas.out_of_sync_since,
-                                                     (SELECT now FROM clock))
-                                     END,
-                 bytes = COALESCE(t.bytes, replicas.bytes),
-                 packs = COALESCE(t.packs, replicas.packs),
-                 loose = COALESCE(t.loose, replicas.loose),
-                 indexed = COALESCE(t.indexed, replicas.indexed),
-                 unpacked_bytes = COALESCE(t.unpacked_bytes, replicas.unpacked_bytes),
-                 verified_at = CASE
-                                 WHEN $3 OR t.generation IS NOT NULL THEN (SELECT now FROM clock)
-                                 ELSE replicas.verified_at
-                               END
-            FROM (SELECT key AS place,
-                         value->>'version' AS version,
-                         value->>'fileserver_id' AS fileserver_id,
-                         value->>'checksum' AS checksum,
-                         value->>'checksum_key' AS checksum_key,
-                         value->>'in_sync' AS in_sync,
-                         value->>'bytes' AS bytes,
-                         value->>'packs' AS packs,
-                         value->>'loose' AS loose,
-                         value->>'indexed' AS indexed,
-                         value->>'unpacked_bytes' AS unpacked_bytes,
-                         value->>'generation' AS generation
-                    FROM json_each($2)) AS t
-           WHERE replicas.repository_id = $1 ->> t.place
-             AND replicas.fileserver_id = t.fileserver_id
-             AND (replicas.state = 'creating') = $3
-             AND replicas.corruption IS NULL
-          RETURNING replicas.repository_id",
-        // `+ 0` forces a lookup by the IDs in `$1`. The planner expects 100 rows of any JSON.
-        r"/* replicas::record, postgres */
-          UPDATE replicas
-             SET state = CASE WHEN $3 THEN 'live' ELSE replicas.state END,
-                 state_since = CASE
-                                 WHEN $3 THEN (SELECT now FROM clock)
-                                 ELSE replicas.state_since
-                               END,
-                 checksum = decode(t.checksum, 'hex'),
-                 checksum_key = t.checksum_key,
-                 in_sync = t.in_sync,
-                 version = CASE WHEN $3 OR t.in_sync THEN t.version ELSE replicas.version END,
-                 out_of_sync_since = CASE
-                                       WHEN t.in_sync THEN NULL
-                                       ELSE COALESCE(replicas.out_of_sync_since,
-                                                     (SELECT now FROM clock))
-                                     END,
-                 bytes = COALESCE(t.bytes, replicas.bytes),
-                 packs = COALESCE(t.packs, replicas.packs),
-                 loose = COALESCE(t.loose, replicas.loose),
-                 indexed = COALESCE(t.indexed, replicas.indexed),
-                 unpacked_bytes = COALESCE(t.unpacked_bytes, replicas.unpacked_bytes),
-                 verified_at = CASE
-                                 WHEN $3 OR t.generation IS NOT NULL THEN (SELECT now FROM clock)
-                                 ELSE replicas.verified_at
-                               END
-            FROM jsonb_to_recordset($2) AS t (repository_id BIGINT,
-                                              version BIGINT,
-                                              fileserver_id BIGINT,
-                                              checksum TEXT,
-                                              checksum_key BIGINT,
-                                              in_sync BOOLEAN,
-                                              bytes BIGINT,
-                                              packs BIGINT,
-                                              loose BIGINT,
-                                              indexed BOOLEAN,
-                                              unpacked_bytes BIGINT,
-                                              generation BIGINT)
-           WHERE replicas.repository_id = ANY($1)
-             AND replicas.repository_id + 0 = t.repository_id
-             AND replicas.fileserver_id + 0 = t.fileserver_id
-             AND (replicas.state = 'creating') = $3
-             AND replicas.corruption IS NULL
-          RETURNING replicas.repository_id",
-    );
+    let sql = tx.engine().sql(RECORD_SQLITE, RECORD_POSTGRES);
     tx.query(sql)
         .bind(&ids)
         .bind(Json(rows))

@@ -23,13 +23,16 @@ use import::ensure_name_unused;
 #[cfg(any(test, feature = "test-util"))]
 pub use import::plan_import;
 pub use import::{Import, abandon_import, begin_import, find_import, finish_import, replan_import};
+pub use lineage::{Descendant, descendants, parent_of};
 pub use state::{RepositoryState, state};
-pub use summary::{RepositorySummary, summaries, summary};
+pub use summary::{RepositorySummary, fork_summaries, summaries, summary};
 pub use trued_model::fleet::MAX_REPLICATION_FACTOR;
 
 pub(crate) use state::StateRead;
 
+pub mod forking;
 mod import;
+mod lineage;
 mod state;
 mod summary;
 
@@ -184,13 +187,15 @@ pub async fn replicas_of(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repl
     let sql = db.engine().sql(
         r"/* repositories::replicas_of, sqlite */
           SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
-                 out_of_sync_since, bytes, verified_at, corruption, copied_from
+                 out_of_sync_since, bytes, verified_at, corruption, copied_from, base_id,
+                 shared_bytes
             FROM replicas
            WHERE repository_id IN (SELECT value FROM json_each($1))
            ORDER BY repository_id, fileserver_id",
         r"/* repositories::replicas_of, postgres */
           SELECT repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
-                 out_of_sync_since, bytes, verified_at, corruption, copied_from
+                 out_of_sync_since, bytes, verified_at, corruption, copied_from, base_id,
+                 shared_bytes
             FROM replicas
            WHERE repository_id = ANY($1)
            ORDER BY repository_id, fileserver_id",

@@ -50,7 +50,13 @@ impl<'a> Fleet<'a> {
             fileserver_id: self.on[3],
             checksum: Some(test_checksum(1)),
             bytes: Some(ByteSize::new(1_000 + id.0.cast_unsigned())),
-            pack_stats: Some(PackStats { packs: 1, loose: 0, indexed: true, unpacked_bytes }),
+            pack_stats: Some(PackStats {
+                packs: 1,
+                loose: 0,
+                indexed: true,
+                unpacked_bytes,
+                base: None,
+            }),
             verified_generation: None,
         };
         replicas::finish_move(self.db, id, 1, 0, &measured, Some(self.on[0])).await.unwrap()

@@ -252,7 +252,7 @@ on_each_engine! {
         let copy = RemovedReplica { repository: both.id, fileserver: on[2], epoch };
         removed_replicas::invalidate(db, copy).await.unwrap();
         assert_eq!(delete().await, 0);
-        removed_replicas::finish_copy(db, copy, ByteSize::new(9), on[0]).await.unwrap();
+        removed_replicas::finish_copy(db, copy, ByteSize::new(9), None, on[0]).await.unwrap();
         assert_eq!(delete().await, 1);
         assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await, 2);
         assert_eq!(query_i64(db, "SELECT count(*) FROM repositories").await, 1);

@@ -369,7 +369,7 @@ on_each_engine! {
         assert_eq!(query_i64(db, most_packs).await, before);
 
         let unpacked_bytes = ByteSize::gib(5);
-        let stats = PackStats { packs: 3, loose: 4, indexed: true, unpacked_bytes };
+        let stats = PackStats { packs: 3, loose: 4, indexed: true, unpacked_bytes, base: None };
         let largest = ByteSize::new(3_000_002);
         push(pushes::ReplicaSizes { largest, pack_stats: vec![(on[1], stats)] }).await;
         let reported = r"

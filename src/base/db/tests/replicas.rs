@@ -142,6 +142,7 @@ on_each_engine! {
                 loose: 3,
                 indexed: true,
                 unpacked_bytes: ByteSize::new(40),
+                base: None,
             }),
             ..measured(on, Some(test_checksum(1)))
         };

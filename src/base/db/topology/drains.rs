@@ -147,101 +147,136 @@ pub(crate) async fn lock(tx: &mut Tx) -> Result<Vec<(FileserverId, Intent)>> {
     tx.query(sql).fetch_all().await.sql_context("locking fileservers")
 }
 
+const TOTALS_SQLITE: &str = r"/* drains::compute_totals, sqlite */
+    WITH leaving AS (SELECT value AS id FROM json_each($1)),
+    wanted AS (
+      SELECT p.id, p.bytes, held.base_id, held.shared_bytes,
+             p.removed_at IS NOT NULL AS is_removed,
+             CASE
+               WHEN p.removed_at IS NOT NULL AND s.remaining < p.replication_factor
+               THEN s.remaining
+               ELSE p.replication_factor
+             END AS factor
+        FROM (SELECT count(*) AS remaining
+                FROM fileservers
+               WHERE id NOT IN (SELECT id FROM leaving)) AS s
+       CROSS JOIN (SELECT repository_id + 0 AS id,
+                          max(base_id) AS base_id,
+                          max(shared_bytes) AS shared_bytes
+                     FROM replicas
+                    WHERE fileserver_id IN (SELECT id FROM leaving)
+                      AND state <> 'creating'
+                    GROUP BY repository_id + 0) AS held
+       CROSS JOIN repositories p
+       WHERE p.id = held.id
+    ),
+    short AS (
+      SELECT w.bytes, w.base_id, w.shared_bytes, w.factor,
+             w.factor - (SELECT count(*)
+                           FROM replicas o
+                           JOIN fileservers f ON f.id = o.fileserver_id
+                          WHERE o.repository_id = w.id
+                            AND f.counts_for_replication
+                            AND (o.state = 'live' OR (w.is_removed AND o.in_sync))
+                            AND f.id NOT IN (SELECT id FROM leaving)) AS missing
+        FROM wanted w
+    ),
+    by_base AS (
+      SELECT count(*) AS repositories,
+             max(factor) AS factor,
+             sum(missing * (bytes - shared_bytes)) + max(missing * shared_bytes) AS bytes,
+             sum(bytes - shared_bytes) + max(shared_bytes) AS unique_bytes,
+             max(bytes) AS largest_bytes
+        FROM short
+       WHERE missing > 0
+       GROUP BY base_id
+    )
+    SELECT CAST(COALESCE(sum(repositories), 0) AS BIGINT) AS repositories,
+           COALESCE(max(factor), 0) AS max_replication_factor,
+           CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS bytes,
+           CAST(COALESCE(sum(unique_bytes), 0) AS BIGINT) AS unique_bytes,
+           COALESCE(max(largest_bytes), 0) AS largest_bytes
+      FROM by_base";
+
+const TOTALS_POSTGRES: &str = r"/* drains::compute_totals, postgres */
+    WITH leaving AS (SELECT unnest(CAST($1 AS BIGINT[])) AS id),
+    wanted AS (
+      SELECT p.id, p.bytes, held.base_id, held.shared_bytes,
+             p.removed_at IS NOT NULL AS is_removed,
+             CASE
+               WHEN p.removed_at IS NOT NULL AND s.remaining < p.replication_factor
+               THEN s.remaining
+               ELSE p.replication_factor
+             END AS factor
+        FROM (SELECT count(*) AS remaining
+                FROM fileservers
+               WHERE id NOT IN (SELECT id FROM leaving)) AS s
+       CROSS JOIN (SELECT repository_id + 0 AS id,
+                          max(base_id) AS base_id,
+                          max(shared_bytes) AS shared_bytes
+                     FROM replicas
+                    WHERE fileserver_id = ANY($1)
+                      AND state <> 'creating'
+                    GROUP BY repository_id + 0) AS held
+       CROSS JOIN repositories p
+       WHERE p.id = held.id
+    ),
+    short AS (
+      SELECT w.bytes, w.base_id, w.shared_bytes, w.factor,
+             w.factor - (SELECT count(*)
+                           FROM replicas o
+                           JOIN fileservers f ON f.id = o.fileserver_id
+                          WHERE o.repository_id = w.id
+                            AND f.counts_for_replication
+                            AND (o.state = 'live' OR (w.is_removed AND o.in_sync))
+                            AND f.id NOT IN (SELECT id FROM leaving)) AS missing
+        FROM wanted w
+    ),
+    by_base AS (
+      SELECT count(*) AS repositories,
+             max(factor) AS factor,
+             sum(missing * (bytes - shared_bytes)) + max(missing * shared_bytes) AS bytes,
+             sum(bytes - shared_bytes) + max(shared_bytes) AS unique_bytes,
+             max(bytes) AS largest_bytes
+        FROM short
+       WHERE missing > 0
+       GROUP BY base_id
+    )
+    SELECT CAST(COALESCE(sum(repositories), 0) AS BIGINT) AS repositories,
+           COALESCE(max(factor), 0) AS max_replication_factor,
+           CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS bytes,
+           CAST(COALESCE(sum(unique_bytes), 0) AS BIGINT) AS unique_bytes,
+           COALESCE(max(largest_bytes), 0) AS largest_bytes
+      FROM by_base";
+
 /// Sums the replicas that must be created if all `leaving` fileservers are evacuated. A removed
-/// repository needs at most one replica on each remaining fileserver.
+/// repository needs at most one replica on each remaining fileserver. The forks of a base can
+/// share their destinations, so it counts once for each replica that one of them lacks.
 async fn compute_totals(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> {
     let context = "computing the capacity needed for an evacuation";
-    let sql = tx.engine().sql(
-        r"/* drains::compute_totals, sqlite */
-          WITH leaving AS (SELECT value AS id FROM json_each($1)),
-          wanted AS (
-            SELECT p.id, p.bytes,
-                   p.removed_at IS NOT NULL AS is_removed,
-                   CASE
-                     WHEN p.removed_at IS NOT NULL AND s.remaining < p.replication_factor
-                     THEN s.remaining
-                     ELSE p.replication_factor
-                   END AS factor
-              FROM (SELECT count(*) AS remaining
-                      FROM fileservers
-                     WHERE id NOT IN (SELECT id FROM leaving)) AS s
-             CROSS JOIN repositories p
-             WHERE p.id IN (SELECT repository_id
-                              FROM replicas
-                             WHERE fileserver_id IN (SELECT id FROM leaving)
-                               AND state <> 'creating')
-          ),
-          short AS (
-            SELECT w.bytes, w.factor,
-                   w.factor - (SELECT count(*)
-                                 FROM replicas o
-                                 JOIN fileservers f ON f.id = o.fileserver_id
-                                WHERE o.repository_id = w.id
-                                  AND f.counts_for_replication
-                                  AND (o.state = 'live' OR (w.is_removed AND o.in_sync))
-                                  AND f.id NOT IN (SELECT id FROM leaving)) AS missing
-              FROM wanted w
-          )
-          SELECT count(*) AS repositories,
-                 COALESCE(max(factor), 0) AS max_replication_factor,
-                 CAST(COALESCE(sum(missing * bytes), 0) AS BIGINT) AS bytes,
-                 CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS unique_bytes,
-                 COALESCE(max(bytes), 0) AS largest_bytes
-            FROM short
-           WHERE missing > 0",
-        r"/* drains::compute_totals, postgres */
-          WITH leaving AS (SELECT unnest(CAST($1 AS BIGINT[])) AS id),
-          wanted AS (
-            SELECT p.id, p.bytes,
-                   p.removed_at IS NOT NULL AS is_removed,
-                   CASE
-                     WHEN p.removed_at IS NOT NULL AND s.remaining < p.replication_factor
-                     THEN s.remaining
-                     ELSE p.replication_factor
-                   END AS factor
-              FROM (SELECT count(*) AS remaining
-                      FROM fileservers
-                     WHERE id NOT IN (SELECT id FROM leaving)) AS s
-             CROSS JOIN repositories p
-             WHERE p.id IN (SELECT repository_id
-                              FROM replicas
-                             WHERE fileserver_id = ANY($1)
-                               AND state <> 'creating')
-          ),
-          short AS (
-            SELECT w.bytes, w.factor,
-                   w.factor - (SELECT count(*)
-                                 FROM replicas o
-                                 JOIN fileservers f ON f.id = o.fileserver_id
-                                WHERE o.repository_id = w.id
-                                  AND f.counts_for_replication
-                                  AND (o.state = 'live' OR (w.is_removed AND o.in_sync))
-                                  AND f.id NOT IN (SELECT id FROM leaving)) AS missing
-              FROM wanted w
-          )
-          SELECT count(*) AS repositories,
-                 COALESCE(max(factor), 0) AS max_replication_factor,
-                 CAST(COALESCE(sum(missing * bytes), 0) AS BIGINT) AS bytes,
-                 CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS unique_bytes,
-                 COALESCE(max(bytes), 0) AS largest_bytes
-            FROM short
-           WHERE missing > 0",
-    );
+    let sql = tx.engine().sql(TOTALS_SQLITE, TOTALS_POSTGRES);
     let totals: EvacuationTotals =
         tx.query(sql).bind(leaving).fetch_one().await.sql_context(context)?;
 
     let sql = tx.engine().sql(
         r"/* drains::bytes_by_fileserver, sqlite */
-          SELECT r.fileserver_id, COALESCE(sum(r.bytes), 0)
-            FROM replicas r
-           WHERE r.fileserver_id IN (SELECT value FROM json_each($1))
-             AND r.state IN ('live', 'leaving')
-           GROUP BY r.fileserver_id",
+          SELECT fileserver_id, CAST(sum(bytes) AS BIGINT)
+            FROM (SELECT r.fileserver_id,
+                         sum(r.bytes - r.shared_bytes) + max(r.shared_bytes) AS bytes
+                    FROM replicas r
+                   WHERE r.fileserver_id IN (SELECT value FROM json_each($1))
+                     AND r.state IN ('live', 'leaving')
+                   GROUP BY r.fileserver_id, r.base_id) AS by_base
+           GROUP BY fileserver_id",
         r"/* drains::bytes_by_fileserver, postgres */
-          SELECT r.fileserver_id, CAST(COALESCE(sum(r.bytes), 0) AS BIGINT)
-            FROM replicas r
-           WHERE r.fileserver_id = ANY($1) AND r.state IN ('live', 'leaving')
-           GROUP BY r.fileserver_id",
+          SELECT fileserver_id, CAST(sum(bytes) AS BIGINT)
+            FROM (SELECT r.fileserver_id,
+                         sum(r.bytes - r.shared_bytes) + max(r.shared_bytes) AS bytes
+                    FROM replicas r
+                   WHERE r.fileserver_id = ANY($1)
+                     AND r.state IN ('live', 'leaving')
+                   GROUP BY r.fileserver_id, r.base_id) AS by_base
+           GROUP BY fileserver_id",
     );
     let bytes_by_fileserver = tx.query(sql).bind(leaving).fetch_all().await.sql_context(context)?;
     Ok(EvacuationTotals { bytes_by_fileserver, ..totals })
@@ -360,6 +395,7 @@ pub async fn record_progress(db: &Database) -> Result<u64> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct ReplicaUsage {
     pub replicas: i64,
+    /// Each base counts once.
     pub bytes: ByteSize,
 }
 
@@ -367,9 +403,12 @@ pub struct ReplicaUsage {
 pub async fn replica_usage(db: &Database, id: FileserverId) -> Result<ReplicaUsage> {
     db.read(
         r"/* drains::replica_usage */
-          SELECT count(*) AS replicas, CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS bytes
-            FROM replicas
-           WHERE fileserver_id = $1",
+          SELECT CAST(COALESCE(sum(links), 0) AS BIGINT) AS replicas,
+                 CAST(COALESCE(sum(bytes), 0) AS BIGINT) AS bytes
+            FROM (SELECT count(*) AS links, sum(bytes - shared_bytes) + max(shared_bytes) AS bytes
+                    FROM replicas
+                   WHERE fileserver_id = $1
+                   GROUP BY base_id) AS by_base",
     )
     .bind(id)
     .fetch_one()

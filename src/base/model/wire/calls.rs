@@ -14,11 +14,11 @@ use super::read::{FailureReport, InspectRequest, InspectResponse, RefState};
 use super::route::Method::{Delete, Get, Post, Put};
 use super::route::{Call, Empty, Progress, Raw, Route};
 use super::{
-    AgentStatus, BranchRulesCopy, ChecksumRequest, ChecksumResponse, CopyResponse, ImportRequest,
-    ImportResponse, InventoryPage, Manifest, PackResponse, PruneRequest, PruneResponse,
-    PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest, QuarantineResponse,
-    RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest, SalvageRequest,
-    SignedKeyList, TrustedComponents, VerifyResponse, scope,
+    AgentStatus, BranchRulesCopy, ChecksumRequest, ChecksumResponse, CopyResponse, ForkRequest,
+    ForkResponse, ImportRequest, ImportResponse, InventoryPage, Manifest, PackResponse,
+    PruneRequest, PruneResponse, PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest,
+    QuarantineResponse, RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest,
+    SalvageRequest, ScrubRequest, SignedKeyList, TrustedComponents, VerifyResponse, scope,
 };
 use crate::branch_rules::MAX_RULES_BYTES;
 use crate::contents::{ContentsPage, EpochsResponse, RemovalMarker};
@@ -238,7 +238,7 @@ impl Call for Scrub {
     const ROUTE: Route =
         Route::new(Post, "/v1/repositories/{id}/scrub", Action::Verify).long_grant();
     type Scope = scope::Epoch;
-    type Request = ChecksumRequest;
+    type Request = ScrubRequest;
     type Response = Progress<VerifyResponse>;
 }
 
@@ -353,6 +353,22 @@ impl Call for FinishImport {
     type Scope = RepositoryId;
     type Request = ImportRequest;
     type Response = ImportResponse;
+}
+
+/// Creates a replica from another repository's replica on the same fileserver. It is idempotent.
+///
+/// It reads the source, so the agent refuses a grant that was delegated to a client. Every role
+/// that may import may also read. Fails with `NotFound` if the source is not here, and with
+/// `SourceFailed` if it cannot supply the objects.
+#[derive(Debug)]
+pub struct Fork;
+
+impl Call for Fork {
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/fork", Action::Import)
+        .max_request_bytes(MAX_IMPORT_REFS_BYTES);
+    type Scope = RepositoryId;
+    type Request = ForkRequest;
+    type Response = Progress<ForkResponse>;
 }
 
 // Pushes and their recovery
@@ -520,6 +536,20 @@ impl Call for Inspect {
     type Scope = RepositoryId;
     type Request = InspectRequest;
     type Response = InspectResponse;
+}
+
+/// Responds with those of the request's LFS object IDs that a pointer in the replica's history
+/// names. It walks every object.
+#[derive(Debug)]
+pub struct FindLfsPointers;
+
+impl Call for FindLfsPointers {
+    const ROUTE: Route = Route::new(Post, "/v1/repositories/{id}/lfs-pointers", Action::Read)
+        .timeout(Duration::from_hours(2))
+        .max_request_bytes(MAX_COMMANDS_BYTES);
+    type Scope = RepositoryId;
+    type Request = Vec<String>;
+    type Response = Vec<String>;
 }
 
 /// Responds with the refs and object files of a small replica, or with an empty body if the replica

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::PackStats;
+use crate::base::BaseSpec;
 use crate::checksum::Checksum;
 use crate::fleet::ObjectFormat;
 use crate::id::RepositoryId;
@@ -96,6 +97,17 @@ pub struct Manifest {
     /// The commit-graph and multi-pack index, which are not pinned, and then the packs with their
     /// related files and the loose objects. Excludes `shallow`.
     pub files: Vec<ManifestFile>,
+    /// The base that the replica links. The destination verifies this claim before it shares.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<ManifestBase>,
+}
+
+/// The part of a manifest that the destination may already have.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ManifestBase {
+    pub spec: BaseSpec,
+    /// The name of its pack, without an extension. The commit-graph belongs to the base too.
+    pub pack: String,
 }
 
 /// One file of a manifest.

@@ -2,14 +2,26 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ByteSize;
+use crate::base::SharedBase;
 use crate::checksum::Checksum;
+use crate::{ByteSize, Millis};
 
 /// Requests a checksum, optionally fencing pushes first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChecksumRequest {
     /// Pushes with this epoch or a lower one are rejected from now on.
     pub fence: Option<i64>,
+}
+
+/// Requests a check of every object, optionally fencing pushes first.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubRequest {
+    /// Pushes with this epoch or a lower one are rejected from now on.
+    pub fence: Option<i64>,
+    /// For a routine scrub, the time since the replica's last one. A base that the agent has read
+    /// within that time is not read again, so that its forks together read it once per period.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub period: Option<Millis>,
 }
 
 /// A replica's checksum and basic metadata.
@@ -80,5 +92,9 @@ pub struct PackStats {
     pub indexed: bool,
     /// Bytes of the packs and loose objects that were added to the main pack: the one with a
     /// bitmap, or else the largest. Cruft packs and packs that await deletion do not count.
+    /// Neither do a base and a shared top-up, beside which the main pack is the last one repacked.
     pub unpacked_bytes: ByteSize,
+    /// The base that the replica links. The replica's size includes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base: Option<SharedBase>,
 }

@@ -76,8 +76,15 @@ pub async fn plan(
     }
 
     let all = fileservers::all(&admin.db).await?;
-    let repository =
-        NewRepository { name: spec.name.clone(), object_format, replication_factor, bytes, labels };
+    let repository = NewRepository {
+        name: spec.name.clone(),
+        object_format,
+        replication_factor,
+        bytes,
+        labels,
+        preferred: BTreeSet::new(),
+        shared_bytes: ByteSize::ZERO,
+    };
     let mut creation = Creation::new(repository, &*admin.placement, &all)
         .await
         .map_err(|error| cannot_place(&spec.name, &error))?;
@@ -288,6 +295,8 @@ async fn record_restriction(
         replication_factor: import.replication_factor,
         bytes: created.bytes,
         labels: import.labels.clone(),
+        preferred: BTreeSet::new(),
+        shared_bytes: ByteSize::ZERO,
     };
     // Without a restriction, strict rules allow no copy until they can be evaluated.
     if let Ok(creation) = Creation::new(repository, &*admin.placement, all).await {

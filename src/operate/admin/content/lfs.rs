@@ -1,6 +1,7 @@
 //! Operations that add a Git LFS object to a repository, for imports and restores, and purge one.
 
 use crate::change::{Change, changed, unchanged};
+use crate::content::forks;
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::state::Admin;
@@ -187,12 +188,13 @@ pub async fn purge(
     require_objects(admin, id, name, &oids).await?;
 
     let objects = format_count(oids.len(), "LFS object");
+    let forks = forks::notice(admin, id).await?;
 
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!(
         "{objects} of {name} would be permanently deleted from the LFS store and from all of \
          the repository's backups, and could never be pushed to it again. Pointer files, \
-         clones and other repositories would not change"
+         clones and other repositories would not change{forks}"
     );
     let write = async {
         let texts: Vec<_> = oids.iter().map(LfsOid::to_string).collect();
@@ -206,7 +208,7 @@ pub async fn purge(
         }
         let message = format!(
             "{objects} of {name} purged; a repair deletes all remaining copies, including those in \
-             backups, and `trued why {name}` shows its progress"
+             backups, and `trued why {name}` shows its progress{forks}"
         );
         Ok(changed(message))
     };

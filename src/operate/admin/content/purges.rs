@@ -1,6 +1,7 @@
 //! Operations that request a purge of unreachable objects and report its progress.
 
 use crate::change::{Change, changed, unchanged};
+use crate::content::forks;
 use crate::error::AdminError;
 use crate::lookup::find_repository;
 use crate::reconciliation::loaded_goals::goals_with_step;
@@ -37,6 +38,7 @@ pub async fn request(
             .hint("install a goal whose repair has the step `purge-unreachable`"));
     }
 
+    let forks = forks::notice(admin, id).await?;
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = async {
         let replicas = repositories::replicas_of(&admin.db, &[id]).await?.len();
@@ -45,7 +47,7 @@ pub async fn request(
         let message = format!(
             "every object that no ref of {name} reaches would be permanently deleted from {}, \
              along with {} and any orphaned ones; earlier force-pushes and deletions could no \
-             longer be undone. {}, LFS objects and a mirror's upstream would not change",
+             longer be undone. {}, LFS objects and a mirror's upstream would not change{forks}",
             format_count(replicas, "replica"),
             format_count(quarantined, "quarantined replica"),
             format_count(chains, "existing backup chain"),
@@ -57,7 +59,7 @@ pub async fn request(
         let db = change.audited("repo.purge-unreachable", name, detail);
         prunes::request(&db, id, &goals).await?;
         admin.trigger.raise(GoalEvent::PurgeUnreachableRequested);
-        let message = format!("purge of the unreachable objects of {name} requested");
+        let message = format!("purge of the unreachable objects of {name} requested{forks}");
         Ok(changed(message))
     };
     change.preview_or_apply(preview, write).await
@@ -69,6 +71,8 @@ pub async fn progress(admin: &Admin, name: String) -> Result<PurgeProgress, Admi
     let Some(last) = prunes::last(&admin.db, id).await? else {
         return Err(AdminError::not_found(format!("no purge was requested for {name}")));
     };
+    let unfinished_forks =
+        prunes::unfinished_forks(&admin.db, id).await?.into_iter().map(|fork| fork.0).collect();
     let remaining = prunes::pending(&admin.db, id)
         .await?
         .into_iter()
@@ -79,7 +83,12 @@ pub async fn progress(admin: &Admin, name: String) -> Result<PurgeProgress, Admi
         })
         .collect();
     let backup_chains = prunes::earlier_chains(&admin.db, id, Before::LastRequest).await?;
-    Ok(PurgeProgress { requested_at: last.requested_at, remaining, backup_chains })
+    Ok(PurgeProgress {
+        requested_at: last.requested_at,
+        remaining,
+        unfinished_forks,
+        backup_chains,
+    })
 }
 
 /// Refuses to undo a push that precedes the last purge, even if the objects still exist: the undo

@@ -1,6 +1,7 @@
 //! Operations that remove, undelete and rename repositories.
 
 use crate::change::{Change, changed, unchanged};
+use crate::content::forks;
 use crate::content::strict_rules::move_notice;
 use crate::error::{AdminError, check_role};
 use crate::lookup::{find_repository, removed_repository};
@@ -32,11 +33,12 @@ pub async fn remove(
         )));
     }
     let replica_count = repositories::replicas_of(&admin.db, &[repository.id]).await?.len();
+    let forks = forks::notice(admin, repository.id).await?;
 
     let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
     let preview = format!(
         "repository {} ({}) would be removed: its {} would stop serving and be deleted after \
-         the retention period",
+         the retention period{forks}",
         repository.name,
         repository.id,
         format_count(replica_count, "replica")
@@ -49,7 +51,7 @@ pub async fn remove(
         route_leases::wait_for_outdated(&admin.db, repository.id).await;
         let message = format!(
             "repository {} ({}) is removed and its name is free; `trued repo undelete {}` restores \
-             it until its {} {} deleted",
+             it until its {} {} deleted{forks}",
             repository.name,
             repository.id,
             repository.id,

@@ -41,6 +41,14 @@ const URL_ESCAPE_SET: &AsciiSet =
 /// name.
 pub async fn list(admin: &Admin, query: RepositoryQuery) -> Result<RepositoryList, AdminError> {
     let (page, next) = read_page(admin, &query).await?;
+    summarize(admin, page, next).await
+}
+
+pub(super) async fn summarize(
+    admin: &Admin,
+    page: Vec<Repository>,
+    next: Option<String>,
+) -> Result<RepositoryList, AdminError> {
     let ids: Vec<_> = page.iter().map(|repository| repository.id).collect();
     let replicas = repositories::replicas_of(&admin.db, &ids).await?;
     let fleet = fileservers_by_id(admin).await?;
@@ -180,6 +188,8 @@ pub async fn details(
         mirror: trued_db::mirrors::by_id(&admin.db, repository.id)
             .await?
             .map(crate::content::mirrors::details),
+        parent: crate::content::forks::parent(admin, repository.id).await?,
+        shared_bytes: replicas.iter().filter_map(|replica| replica.shared_bytes).max(),
         push_wait_reason: push_block_reason(&pushes::blockers(&admin.db, repository.id).await?),
         backup: crate::content::backups::status(admin, repository.id).await?,
         replicas,
@@ -212,6 +222,7 @@ async fn replica_details(
                 scrubbed_at: scrubbed_at.filter(|at| *at != scrubs::REQUESTED),
                 scrub_pending: scrubbed_at == Some(scrubs::REQUESTED),
                 corruption: replica.corruption,
+                shared_bytes: replica.base.map(|base| base.bytes),
             })
         })
         .collect();

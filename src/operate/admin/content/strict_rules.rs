@@ -1,8 +1,11 @@
 //! Tells operators when a new name or label puts a repository under a strict placement rule.
 
+use std::collections::BTreeSet;
+
 use crate::state::Admin;
 use trued_db::labels::{self, LabelOwner};
 use trued_db::{fileservers, repositories};
+use trued_model::ByteSize;
 use trued_model::fleet::Repository;
 use trued_model::labels::Labels;
 use trued_model::placement::NewRepository;
@@ -43,6 +46,8 @@ async fn violated_rule(
         replication_factor: repository.replication_factor,
         bytes: repository.bytes,
         labels,
+        preferred: BTreeSet::new(),
+        shared_bytes: ByteSize::ZERO,
     };
     let fleet = fileservers::all(&admin.db).await?;
     let mut rules = admin.placement.evaluate_rules(&changed, &fleet).await.unwrap_or_default();

@@ -161,6 +161,7 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
         "/tokens",
         "/repositories/{name}/purge-unreachable",
         "/repositories/{name}/purge-lfs",
+        "/repositories/{name}/forks",
         "/git-tokens",
         "/join-tokens",
         "/ssh-keys",

@@ -3,15 +3,16 @@
 use futures::future::BoxFuture;
 use std::sync::Arc;
 use trued_admin::Simulator;
-use trued_admin::storage::{RefOutcome, Storage};
+use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
 use trued_goals::{Goal, SqlEngine};
 use trued_model::Timestamp;
-use trued_model::fleet::Fileserver;
+use trued_model::fleet::{Fileserver, Repository};
 use trued_model::id::RepositoryId;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_model::wire::content::{Answer, Commit, ContentQuery, Identity, Paged, RefEntry};
 use trued_model::wire::push::{RefCommand, RefName};
+use trued_replication::creation::fork::ForkError;
 use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_runtime::body::ByteStream;
 
@@ -73,7 +74,7 @@ fn sample_answer(query: &ContentQuery) -> Answer {
     }
 }
 
-/// Accepts every change and stores nothing. Every repository has refs.
+/// Accepts every change but a fork, and stores nothing. Every repository has refs.
 pub(super) struct AcceptingStorage;
 
 impl Storage for AcceptingStorage {
@@ -130,6 +131,10 @@ impl Storage for AcceptingStorage {
         _: ByteStream,
     ) -> BoxFuture<'a, Result<(), RefUpdateError>> {
         Box::pin(async { Ok(()) })
+    }
+
+    fn fork(&self, _: ForkOrder) -> BoxFuture<'_, Result<Repository, ForkError>> {
+        Box::pin(async { Err(ForkError::Unavailable("there are no agents".to_owned())) })
     }
 
     fn undo(&self, _: RepositoryId, _: UndoOrder) -> BoxFuture<'_, Result<UndoPlan, UndoError>> {

@@ -1,5 +1,5 @@
 //! The repository list, and the repository page with replicas, open findings, branches, commits,
-//! mirror state, backups and the push log.
+//! forks, mirror state, backups and the push log.
 
 use super::attempts::SubjectNames;
 use super::fileserver::{open_findings, unknown_goals};
@@ -12,12 +12,12 @@ use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Redirect, Response};
 use serde::Deserialize;
 use trued_admin::content::overview::{self, ContentOverview};
-use trued_admin::content::{push_log, repositories};
+use trued_admin::content::{forks, push_log, repositories};
 use trued_admin::reconciliation::why;
 use trued_admin::{Admin, lookup};
 use trued_api_types::{
-    PushList, PushLogQuery, RepositoryDetails, RepositoryQuery, RepositorySummary, SubjectQuery,
-    SubjectReport,
+    PageQuery, PushList, PushLogQuery, RepositoryDetails, RepositoryList, RepositoryQuery,
+    RepositorySummary, SubjectQuery, SubjectReport,
 };
 use trued_model::report::BacklogRow;
 
@@ -91,10 +91,12 @@ pub async fn list(
     Ok(html.into_response())
 }
 
-/// Pagination of the push log.
+/// Pagination of the push log and the forks.
 #[derive(Debug, Deserialize)]
-pub struct PushLogParams {
+pub struct RepositoryParams {
     before: Option<i64>,
+    #[serde(default)]
+    after: String,
 }
 
 #[derive(Template)]
@@ -106,18 +108,19 @@ struct RepositoryPage {
     unknown: String,
     names: SubjectNames,
     pushes: PushList,
+    forks: RepositoryList,
     /// `None` for a removed repository.
     content: Option<ContentOverview>,
     repository: RepositoryDetails,
     report: SubjectReport,
 }
 
-/// `GET /repositories/{name}?before=`
+/// `GET /repositories/{name}?before=&after=`
 pub async fn show(
     State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
-    Query(params): Query<PushLogParams>,
+    Query(params): Query<RepositoryParams>,
 ) -> PageResult {
     let id = lookup::find_repository(&admin, &name).await?.id;
     let query = SubjectQuery { subject: format!("repository:{id}") };
@@ -133,6 +136,8 @@ pub async fn show(
         ..PushLogQuery::default()
     };
     let pushes = push_log::page(&admin, Some(id), query).await?;
+    let query = PageQuery { after: params.after, limit: Some(PAGE_SIZE) };
+    let forks = forks::page(&admin, id, &query).await?;
 
     let content = match repository.removed_at {
         None => Some(overview::read(&admin, &repository.name).await),
@@ -147,6 +152,7 @@ pub async fn show(
         unknown: unknown_goals(&report),
         names: SubjectNames::load(&admin, &report.attempts).await?,
         pushes,
+        forks,
         content,
         repository,
         report,

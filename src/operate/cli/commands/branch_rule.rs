@@ -65,8 +65,8 @@ pub struct RuleArgs {
     /// Only repositories with this label. May be repeated; all must match.
     #[arg(long = "label", value_name = "KEY[=VALUE]")]
     pub labels: Vec<String>,
-    /// Branches to protect, such as main. May be repeated.
-    #[arg(long = "branch", value_name = "PATTERN", required_unless_present = "refs")]
+    /// Branches to protect, by name or pattern, such as main. May be repeated.
+    #[arg(long = "branch", value_name = "BRANCH", required_unless_present = "refs")]
     pub branches: Vec<String>,
     /// Refs to protect, by full name or pattern, such as refs/tags/v1. May be repeated.
     #[arg(long = "ref", value_name = "REF")]

@@ -1,6 +1,7 @@
 //! `trued repo`: lists, shows and updates repositories.
 
 mod behind;
+mod fork;
 pub(super) mod import;
 mod purge;
 mod push_log;
@@ -17,6 +18,7 @@ use crate::output::{
     self, counted, format_optional_timestamp, format_rounded_size, format_timestamp,
 };
 use clap::{Args, Subcommand};
+use fork::{ForkArgs, ListForksArgs};
 use import::ImportArgs;
 use purge::{PurgeLfsArgs, PurgeUnreachableArgs};
 use push_log::{PushLogArgs, UndoArgs};
@@ -67,6 +69,17 @@ pub enum RepoSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
+    /// Create a repository with the visible branches and tags of another, sharing its disk space.
+    ///
+    /// Requires the admin role, because access is granted by name.
+    #[command(after_help = examples(&[
+        "trued repo fork team/site ann/site",
+        "trued repo fork team/site ann/preview --branch main",
+    ]))]
+    Fork(ForkArgs),
+    /// List the direct forks of a repository.
+    #[command(after_help = examples(&["trued repo forks team/site"]))]
+    Forks(ListForksArgs),
     /// List repositories.
     #[command(after_help = examples(&[
         "trued repo list --under-replicated",
@@ -232,6 +245,8 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
             let labels = import::parse_labels(&labels)?;
             import::create(global, &name, object_format, replicas, labels, &change).await
         }
+        RepoSubcommand::Fork(args) => fork::create(global, args).await,
+        RepoSubcommand::Forks(args) => fork::list(global, args).await,
         RepoSubcommand::List(args) if args.behind => behind::list(global, args.limit).await,
         RepoSubcommand::List(args) => list(global, args).await,
         RepoSubcommand::Remove { name, yes, change } => remove(global, &name, yes, change).await,
@@ -278,16 +293,17 @@ async fn list(global: &GlobalArgs, args: ListArgs) -> anyhow::Result<Exit> {
     let all: RepositoryList = pages::collect(limit, fetch).await?;
 
     output::print_value(global.output, &all, || {
-        if removed {
-            return removed_table(&all.repositories);
-        }
-        let columns = ["ID", "NAME", "TARGET", "COUNTABLE", "HEALTHY", "VERSION", "SIZE"];
-        output::table(&columns, all.repositories.iter().map(table_row))
+        if removed { removed_table(&all.repositories) } else { table(&all.repositories) }
     })?;
     if all.next.is_some() {
         eprintln!("more repositories exist; raise --limit to show them");
     }
     Ok(if under_replicated && !all.repositories.is_empty() { Exit::Open } else { Exit::Done })
+}
+
+fn table(rows: &[RepositorySummary]) -> String {
+    let columns = ["ID", "NAME", "TARGET", "COUNTABLE", "HEALTHY", "VERSION", "SIZE"];
+    output::table(&columns, rows.iter().map(table_row))
 }
 
 fn table_row(row: &RepositorySummary) -> Vec<String> {
@@ -321,6 +337,7 @@ pub fn render(repository: &RepositoryDetails) -> String {
     if !repository.labels.is_empty() {
         let _ = writeln!(text, "labels {}", repository.labels);
     }
+    text.push_str(&fork::render(repository));
     text.extend(repository.mirror.as_ref().map(mirror::render));
 
     let _ = writeln!(
@@ -443,6 +460,8 @@ async fn remove(
     if !yes && !change.dry_run {
         // The argument may be an ID, but the prompt asks for the name.
         let repository = client.call(GetRepository::new(name)).await?;
+        let preview = RemoveRepositoryRequest { reason: reason.clone(), dry_run: true };
+        eprintln!("{}", client.call_with(RemoveRepository::new(name), &preview).await?.message);
         confirm_removal(&repository.name, repository.replicas.len())?;
     }
 

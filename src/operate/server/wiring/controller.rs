@@ -12,6 +12,7 @@ use trued_controller::simulate::Simulator;
 use trued_controller::webhooks::WebhookDispatcher;
 use trued_controller::{Controller, ControllerSettings};
 use trued_model::grant::Credentials;
+use trued_replication::creation::{CreationQuota, RepositoryCreator};
 use trued_runtime::mtls::Identity;
 use trued_runtime::shutdown::Shutdown;
 
@@ -122,6 +123,19 @@ impl ProcessContext {
         let signing_key =
             credentials.signing_key().context("the credentials contain no valid signing key")?;
         let coordinator = self.push_coordinator(shutdown, credentials)?;
+        let storage = AgentStorage {
+            creator: Arc::new(RepositoryCreator {
+                database: self.db.clone(),
+                agents: coordinator.agents.clone(),
+                // Both concern only the clients of routers.
+                enabled: false,
+                quota: CreationQuota::new(0),
+                placement: Arc::clone(&self.placement),
+            }),
+            coordinator: Arc::new(coordinator),
+            hidden_refs: self.config.router.hide_refs.clone(),
+            lfs: self.lfs_store(),
+        };
         let simulator = Simulator::new(
             self.db.clone(),
             self.evaluator.clone(),
@@ -139,7 +153,7 @@ impl ProcessContext {
             file_watcher,
             review_slots: Arc::default(),
             trigger: self.trigger.clone(),
-            storage: Arc::new(AgentStorage(Arc::new(coordinator))),
+            storage: Arc::new(storage),
             fleet: self.fleet.fleet_id.clone(),
             component_id: credentials.component.id.clone(),
             signing_key: Arc::new(signing_key),

@@ -1,5 +1,5 @@
 //! Deletes expired history. One controller at a time deletes small batches with pauses, so that
-//! other writers are not blocked. It also deletes orphaned removal markers, in one statement.
+//! other writers are not blocked. It also deletes orphaned removal markers and unused bases.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_db::history::{self, HistoryTable, RoutineHistory};
 use trued_db::removal_markers;
+use trued_db::repositories::forking;
 use trued_model::Timestamp;
 use trued_model::push::UNDO_RETENTION_DAYS;
 use trued_runtime::periodic::Ticker;
@@ -70,6 +71,12 @@ async fn round(
     {
         let error = &error as &dyn std::error::Error;
         tracing::warn!(error, "failed to delete orphaned removal markers");
+    }
+    if lease.ensure_held().await
+        && let Err(error) = forking::forget_unused_bases(&shared.database).await
+    {
+        let error = &error as &dyn std::error::Error;
+        tracing::warn!(error, "failed to forget unused bases");
     }
 
     let mut more = false;

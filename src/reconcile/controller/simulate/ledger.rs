@@ -47,12 +47,14 @@ impl Kind {
 pub(super) struct Effect {
     pub(super) kind: Kind,
     pub(super) stored: i64,
+    /// Growth by a base that other repositories link too. A sample's weight does not multiply it.
+    pub(super) shared: i64,
     pub(super) quarantined: i64,
 }
 
 impl Effect {
     pub(super) const fn new(kind: Kind) -> Self {
-        Self { kind, stored: 0, quarantined: 0 }
+        Self { kind, stored: 0, shared: 0, quarantined: 0 }
     }
 }
 

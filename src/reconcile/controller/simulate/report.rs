@@ -40,6 +40,7 @@ pub(super) fn difference(
         actions.iter().filter_map(|action| action.attempt.plan.repository_id).collect();
     let transferred = |action: &&Action| {
         scale(ByteSize::from_i64(action.effect.stored.max(0)).as_u64(), action.weight)
+            .saturating_add(action.effect.shared.max(0).unsigned_abs())
     };
 
     let simulated = actions.iter().map(|action| action.ended_after).max().unwrap_or_default();
@@ -205,7 +206,8 @@ fn disks(actions: &[&Action], outcome: &Outcome) -> Vec<DiskChange> {
     for action in actions {
         if let Some(id) = action.attempt.plan.destination_id {
             let total = growth.entry(id).or_default();
-            *total = total.saturating_add(scale_signed(action.effect.stored, action.weight));
+            let stored = scale_signed(action.effect.stored, action.weight);
+            *total = total.saturating_add(stored).saturating_add(action.effect.shared);
         }
     }
     let mut disks = Vec::new();

@@ -4,10 +4,11 @@
 use trued_db::purges::{self, PendingPurge, PurgeDecision};
 use trued_db::removals::{self, QuarantineRecord, RemovalDecision};
 use trued_db::removed_replicas::{self, RemovedReplica};
-use trued_db::replicas::{self, ReplicaMeasurement, WriteOutcome};
-use trued_db::{Database, DatabaseError, fileservers, maintenance, repositories};
+use trued_db::replicas::{self, PackStats, ReplicaMeasurement, WriteOutcome};
+use trued_db::{Database, DatabaseError, bases, fileservers, maintenance, repositories};
 use trued_model::ByteSize;
 use trued_model::attempt::Attempt;
+use trued_model::base::SharedBase;
 use trued_model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository};
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::step::Step;
@@ -75,6 +76,12 @@ fn written(outcome: WriteOutcome) -> trued_db::Result<()> {
     if outcome == WriteOutcome::Written { Ok(()) } else { Err(refusal("the repository changed")) }
 }
 
+/// The bytes of a replica, divided as in an [`Effect`].
+struct Footprint {
+    own: i64,
+    shared: i64,
+}
+
 /// A step on one replica.
 struct StepRun<'a> {
     db: &'a Database,
@@ -129,6 +136,35 @@ impl StepRun<'_> {
         }
     }
 
+    /// Returns the base that a copy gets from its source.
+    fn source_base(&self) -> Option<SharedBase> {
+        let source = self.attempt.plan.source_id?;
+        self.replicas.iter().find(|replica| replica.fileserver_id == source)?.base
+    }
+
+    /// Returns the space that a replica of this size takes on the target. Its base counts unless
+    /// another repository links it there.
+    async fn footprint(
+        &self,
+        bytes: ByteSize,
+        base: Option<SharedBase>,
+    ) -> trued_db::Result<Footprint> {
+        let whole = Footprint { own: bytes.as_i64(), shared: 0 };
+        let Some(base) = base else { return Ok(whole) };
+        let mut others = bases::links(self.db, base.id).await?;
+        for replica in &self.replicas {
+            if replica.base.is_some_and(|linked| linked.id == base.id) {
+                others.entry(replica.fileserver_id).and_modify(|links| *links -= 1);
+            }
+        }
+        others.retain(|_, links| *links > 0);
+        if others.is_empty() {
+            return Ok(whole);
+        }
+        let shared = if others.contains_key(&self.target) { 0 } else { base.bytes.as_i64() };
+        Ok(Footprint { own: bytes.saturating_sub(base.bytes).as_i64(), shared })
+    }
+
     async fn copy(&self, leaving: Option<FileserverId>) -> trued_db::Result<Effect> {
         let Self { db, id, target, .. } = *self;
         let epoch = self.attempt.epoch;
@@ -140,11 +176,14 @@ impl StepRun<'_> {
         }
         let source = self.attempt.plan.source_id;
         written(replicas::begin_copy(db, id, target, source, epoch).await?)?;
-        let measured = self.measurement(&repository);
+        let base = self.source_base();
+        let Footprint { own, shared } = self.footprint(repository.bytes, base).await?;
+        let pack_stats = Some(PackStats { base, ..PackStats::default() });
+        let measured = ReplicaMeasurement { pack_stats, ..self.measurement(&repository) };
         let version = repository.version;
         written(replicas::finish_move(db, id, version, epoch, &measured, leaving).await?)?;
         let kind = if leaving.is_some() { Kind::Moved } else { Kind::Created };
-        Ok(Effect { stored: repository.bytes.as_i64(), ..Effect::new(kind) })
+        Ok(Effect { stored: own, shared, ..Effect::new(kind) })
     }
 
     async fn resync(&self) -> trued_db::Result<Effect> {
@@ -192,10 +231,13 @@ impl StepRun<'_> {
     async fn quarantine(&self, kind: Kind) -> trued_db::Result<Effect> {
         let Self { db, id, target, attempt, .. } = *self;
         let bytes = self.replica().map_or(ByteSize::ZERO, |replica| replica.bytes);
+        let base = self.replica().and_then(|replica| replica.base);
+        let Footprint { own, shared } = self.footprint(bytes, base).await?;
+        let bytes = ByteSize::from_i64(own);
         let path = format!("simulated/{}", attempt.id);
         let record = QuarantineRecord { path, bytes, reason: attempt.repair.clone() };
         written(removals::finish(db, id, target, attempt.epoch, Some(&record)).await?)?;
-        Ok(Effect { kind, stored: -bytes.as_i64(), quarantined: bytes.as_i64() })
+        Ok(Effect { kind, stored: -own, shared: -shared, quarantined: own })
     }
 
     async fn move_removed(&self) -> trued_db::Result<Effect> {
@@ -205,9 +247,11 @@ impl StepRun<'_> {
         let (Some(_), Some(from)) = (attempt.plan.source_id, attempt.subject.fileserver()) else {
             return self.quarantine(Kind::Vacated).await;
         };
-        let bytes = attempt.plan.bytes;
-        written(removed_replicas::finish_copy(db, replica, bytes, from).await?)?;
-        Ok(Effect { stored: bytes.as_i64(), ..Effect::new(Kind::Moved) })
+        let bytes = self.repository().await?.bytes;
+        let base = self.source_base();
+        let Footprint { own, shared } = self.footprint(bytes, base).await?;
+        written(removed_replicas::finish_copy(db, replica, bytes, base, from).await?)?;
+        Ok(Effect { stored: own, shared, ..Effect::new(Kind::Moved) })
     }
 
     async fn purge(&self) -> trued_db::Result<Effect> {
@@ -225,13 +269,15 @@ impl StepRun<'_> {
                 return Err(refusal("nothing is left to purge"));
             }
         }
+        let bytes = self.replica().map_or(attempt.plan.bytes, |replica| replica.bytes);
+        let base = self.replica().and_then(|replica| replica.base);
+        let Footprint { own, shared } = self.footprint(bytes, base).await?;
         written(purges::finish(db, purge).await?)?;
         let purged = Effect::new(Kind::Purged);
         Ok(if path.is_some() {
             Effect { quarantined: -attempt.plan.bytes.as_i64(), ..purged }
         } else {
-            let bytes = self.replica().map_or(attempt.plan.bytes, |replica| replica.bytes);
-            Effect { stored: -bytes.as_i64(), ..purged }
+            Effect { stored: -own, shared: -shared, ..purged }
         })
     }
 }

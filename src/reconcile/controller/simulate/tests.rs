@@ -174,6 +174,24 @@ on_each_engine! {
 }
 
 #[tokio::test]
+async fn moving_forks_transfers_and_frees_their_base_once() {
+    let fleet = fleet(4, 6).await;
+    let share =
+        "UPDATE replicas SET base_id = '11111111111111111111111111111111', shared_bytes = 90";
+    fleet.fixture.execute(share).await;
+    let report = fleet.plan(&[rule("not-on-1", ON_FS_1)]).await;
+    assert_eq!(counts(&report), [0, 6, 0], "{report:#?}");
+
+    let bytes = 90 + 6 * 10;
+    let growth = |name: &str| {
+        let disk = report.disks.iter().find(|disk| disk.fileserver == name).unwrap();
+        disk.after.as_i64() - disk.before.as_i64()
+    };
+    assert_eq!(report.bytes.as_i64(), bytes, "{report:#?}");
+    assert_eq!([growth("fs-1"), growth("fs-4")], [-bytes, bytes], "{report:#?}");
+}
+
+#[tokio::test]
 async fn impossible_rule_lists_the_blocked_replicas() {
     let report = fleet(3, 2).await.plan(&[rule("not-on-1", ON_FS_1)]).await;
     assert_eq!(counts(&report), [0, 0, 0]);

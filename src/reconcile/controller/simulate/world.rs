@@ -448,6 +448,7 @@ impl World {
         if let Some(fileserver) = attempt.plan.destination_id {
             let [stored, quarantined] =
                 [effect.stored, effect.quarantined].map(|bytes| scale_signed(bytes, weight));
+            let stored = stored.saturating_add(effect.shared);
             self.scratch.change_disk_use(fileserver, stored, quarantined).await?;
         }
         self.touched.extend(repository);

@@ -286,8 +286,16 @@ async fn sample<S: Snapshot>(
                                       $5) <= $5) AS bytes,
                      (SELECT string_agg(CAST(o.fileserver_id AS TEXT), ',')
                         FROM replicas o
-                       WHERE o.repository_id = w.repository_id) AS fileservers
-                FROM (SELECT repository_id
+                       WHERE o.repository_id = w.repository_id) AS fileservers,
+                     w.shared_bytes,
+                     (SELECT b.links
+                        FROM fileserver_bases b
+                       WHERE b.base_id = w.base_id
+                         AND b.fileserver_id = $1) AS links,
+                     (SELECT string_agg(CAST(b.fileserver_id AS TEXT), ',')
+                        FROM fileserver_bases b
+                       WHERE b.base_id = w.base_id) AS base_holders
+                FROM (SELECT repository_id, base_id, shared_bytes
                         FROM replicas
                        WHERE fileserver_id = $1
                          AND repository_id >= $2
@@ -311,6 +319,9 @@ async fn sample<S: Snapshot>(
                 // NULL for a replica that must not move, which is skipped.
                 bytes: ByteSize::from_i64(row.integer("bytes")?),
                 fileservers: parse_id_list(row.get("fileservers")).collect(),
+                shared_bytes: ByteSize::from_i64(row.integer("shared_bytes")?),
+                base_stays: row.integer("links").is_some_and(|links| links > 1),
+                base_holders: parse_id_list(row.get("base_holders")).collect(),
                 ..MovableReplica::default()
             })
         }));

@@ -135,7 +135,15 @@ fn spreads_new_replicas_by_capacity() {
 fn new_repository_breaks_an_ordinary_rule_only_for_the_factor_or_a_rack() {
     let place = |fleet: &FleetView, forbidden: &[i64]| {
         let rules = [rule("hdd", forbidden)];
-        let selection = complete_placement(fleet, Vec::new(), &rules, 3, ByteSize::ZERO, 1);
+        let selection = complete_placement(
+            fleet,
+            Vec::new(),
+            &rules,
+            3,
+            ByteSize::ZERO,
+            &Sharing::default(),
+            1,
+        );
         assert_eq!(selection.shortfall, None);
         selection.fileservers.iter().filter(|id| forbidden.contains(&id.0)).count()
     };
@@ -149,7 +157,15 @@ fn new_repository_breaks_an_ordinary_rule_only_for_the_factor_or_a_rack() {
 fn new_repository_neither_uses_nor_retains_what_a_strict_rule_forbids() {
     let rules = [strict_rule("eu", &[2, 3])];
     let retained = vec![FileserverId(1), FileserverId(2)];
-    let selection = complete_placement(&fleet(3, 4), retained, &rules, 3, ByteSize::ZERO, 1);
+    let selection = complete_placement(
+        &fleet(3, 4),
+        retained,
+        &rules,
+        3,
+        ByteSize::ZERO,
+        &Sharing::default(),
+        1,
+    );
     assert_eq!(selection.fileservers, [1, 4].map(FileserverId));
     assert!(selection.shortfall.unwrap().to_string().contains("2 excluded by goal eu"));
 }

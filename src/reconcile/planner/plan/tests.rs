@@ -13,6 +13,7 @@ use crate::testing::{
 };
 use crate::view::FleetView;
 
+mod forks;
 mod rules;
 mod zones;
 

@@ -15,6 +15,7 @@ use crate::{Repair, RepairSet};
 use std::collections::{BTreeMap, BTreeSet};
 use trued_model::ByteSize;
 use trued_model::attempt::{Attempt, Plan};
+use trued_model::base::BaseId;
 use trued_model::finding::{Deferral, Finding, PriorityClass};
 use trued_model::fleet::Fileserver;
 use trued_model::id::{FileserverId, RackId};
@@ -78,6 +79,8 @@ pub struct LimitTracker<'a> {
     sending: PerId<FileserverId, u32>,
     /// Bytes assigned to each fileserver in this round.
     arriving: PerId<FileserverId, ByteSize>,
+    /// The destinations of this round's copies, by the base that they bring.
+    base_receivers: BTreeMap<BaseId, BTreeSet<FileserverId>>,
 }
 
 impl<'a> LimitTracker<'a> {
@@ -99,6 +102,7 @@ impl<'a> LimitTracker<'a> {
             busy: PerId::default(),
             sending: PerId::default(),
             arriving: PerId::default(),
+            base_receivers: BTreeMap::new(),
         };
         for attempt in running {
             let charge = repairs
@@ -175,6 +179,10 @@ impl<'a> LimitTracker<'a> {
             plan.destination_id.filter(|_| plan.step.properties().transfers_data)
         {
             *self.arriving.slot(destination) += plan.bytes;
+            let repository = plan.repository_id.and_then(|id| self.fleet.repositories.get(&id));
+            if let Some(base) = repository.and_then(|view| view.replica_on(plan.source_id?)?.base) {
+                self.base_receivers.entry(base.id).or_default().insert(destination);
+            }
         }
         Ok(())
     }
@@ -238,6 +246,10 @@ pub struct PoolLoad<'a, 'b> {
 impl InFlightLoad for PoolLoad<'_, '_> {
     fn incoming_bytes(&self, id: FileserverId) -> ByteSize {
         self.limits.arriving.get(id)
+    }
+
+    fn base_receivers(&self, base: BaseId) -> BTreeSet<FileserverId> {
+        self.limits.base_receivers.get(&base).cloned().unwrap_or_default()
     }
 
     fn active_attempts(&self, id: FileserverId) -> u32 {

@@ -93,8 +93,9 @@ async fn copy(
     if Some(response.checksum) != snapshot.repository.checksum {
         return Err(StepOutcome::failed("the copy does not have the authoritative checksum"));
     }
-    let recorded =
-        removed_replicas::finish_copy(db, destination_replica(ctx), response.bytes, from).await?;
+    let copy = destination_replica(ctx);
+    let base = response.pack_stats.base;
+    let recorded = removed_replicas::finish_copy(db, copy, response.bytes, base, from).await?;
     require_written(recorded)?;
     Ok(transfer_outcome(response.message, response.moved))
 }

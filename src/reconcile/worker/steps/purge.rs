@@ -85,10 +85,11 @@ pub(super) async fn run(step: StepContext<'_>) -> StepResult {
 }
 
 /// Deletes the repository's LFS objects if it is removed and has no in-sync replica, which an
-/// undelete requires.
+/// undelete requires. Also deletes those of a tombstone, which an abandoned fork may have left.
+/// A fork that may have been acknowledged has no tombstone.
 async fn delete_lfs_objects(ctx: &ReplicaContext<'_>) -> Result<(), StepOutcome> {
     let Some(store) = &ctx.worker.stores.lfs else { return Ok(()) };
-    let is_final = ctx.load_snapshot().await?.is_some_and(|snapshot| {
+    let is_final = ctx.load_snapshot().await?.is_none_or(|snapshot| {
         snapshot.repository.removed_at.is_some()
             && !snapshot.replicas.iter().any(|replica| replica.in_sync)
     });

@@ -13,7 +13,9 @@ use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Replica;
 use trued_model::units::format_rounded_size;
-use trued_model::wire::{ChecksumRequest, CopyResponse, ResyncRequest, RpcErrorCode, calls};
+use trued_model::wire::{
+    ChecksumRequest, CopyResponse, ResyncRequest, RpcErrorCode, ScrubRequest, calls,
+};
 use trued_rpc::CallError;
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
@@ -151,12 +153,13 @@ async fn verify_source(
     // The agent rejects a fence older than its own, and pushes may have advanced it during the
     // transfer.
     let fence = ctx.load_snapshot().await?.map_or(snapshot.fence, |current| current.fence);
-    let request = ChecksumRequest { fence: Some(fence) };
     let response = match depth {
         VerifyDepth::Quick => {
+            let request = ChecksumRequest { fence: Some(fence) };
             ctx.agents().run(calls::Verify, source, ctx.scope(), &request, ctx.control).await
         }
         VerifyDepth::Full => {
+            let request = ScrubRequest { fence: Some(fence), period: None };
             ctx.agents().run(calls::Scrub, source, ctx.scope(), &request, ctx.control).await
         }
     };
@@ -251,6 +254,7 @@ mod tests {
             verified_at: at(1),
             corruption: None,
             copied_from: None,
+            base: None,
         };
         assert_eq!(last_in_sync(&stale), checksum);
         for verified_at in [None, at(2), at(3)] {

@@ -9,7 +9,7 @@ use crate::outcome::{StepOutcome, require_written};
 use crate::snapshot::RepositorySnapshot;
 use trued_db::maintenance;
 use trued_model::id::FileserverId;
-use trued_model::wire::{ChecksumRequest, VerifyResponse, calls};
+use trued_model::wire::{ScrubRequest, VerifyResponse, calls};
 
 pub(super) async fn run(step: StepContext<'_>) -> StepResult {
     let (ctx, snapshot) = step.load_replica(RepositorySnapshot::require_replica).await?;
@@ -25,7 +25,9 @@ async fn request_scrub(
     ctx: &ReplicaContext<'_>,
     snapshot: &RepositorySnapshot,
 ) -> Result<VerifyResponse, StepOutcome> {
-    let request = ChecksumRequest { fence: Some(snapshot.fence) };
+    let db = &ctx.worker.database;
+    let period = maintenance::scrub_period(db, ctx.repository, ctx.destination_id()).await?;
+    let request = ScrubRequest { fence: Some(snapshot.fence), period };
     let destination = &ctx.endpoints.destination;
     let result =
         ctx.agents().run(calls::Scrub, destination, ctx.scope(), &request, ctx.control).await;

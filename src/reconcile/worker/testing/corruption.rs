@@ -62,7 +62,13 @@ pub(super) fn verify_response(
         problem: corruption.or_else(|| checksum.is_none().then(|| "a pack is cut off".to_owned())),
         journal_version: 1,
         bytes: ByteSize::new(50),
-        pack_stats: PackStats { packs: 1, loose: 0, indexed: true, unpacked_bytes: ByteSize::ZERO },
+        pack_stats: PackStats {
+            packs: 1,
+            loose: 0,
+            indexed: true,
+            unpacked_bytes: ByteSize::ZERO,
+            base: None,
+        },
         generation: GENERATION,
     }
 }

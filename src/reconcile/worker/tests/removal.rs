@@ -1,13 +1,17 @@
 //! Tests of replica removal and purging: safety checks and recovery from a crash at any point.
 
 use crate::testing::{Ended, WorkerTestFleet, fast_settings, fleet, same_engine_as, sum};
+use std::collections::BTreeSet;
 use std::time::Duration;
+use trued_db::repositories::forking;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{attempts, fileservers, findings, inventory, repositories};
 use trued_model::ByteSize;
 use trued_model::attempt::{AttemptState, Plan};
 use trued_model::finding::Subject;
 use trued_model::fleet::{Health, ReplicaState};
+use trued_model::labels::Labels;
+use trued_model::placement::NewRepository;
 use trued_model::rng::Rng;
 use trued_model::step::Step;
 use trued_object_store::lfs::LfsStore;
@@ -328,6 +332,39 @@ on_each_engine! {
         assert!(purge("repeated", 2).await);
         assert_eq!(store.size(&keys[0]).await.unwrap(), None);
         assert_eq!(store.size(&keys[1]).await.unwrap(), stored, "another repository's object");
+    }
+
+    async fn abandoning_a_fork_deletes_its_lfs_objects_even_without_a_replica(scratch) {
+        let mut fleet = fleet(scratch, 2, 2).await;
+        let source = fleet.repository.id;
+        let fork = NewRepository {
+            name: "fork".to_owned(),
+            object_format: fleet.repository.object_format,
+            replication_factor: 1,
+            bytes: ByteSize::new(100),
+            labels: Labels::default(),
+            preferred: BTreeSet::new(),
+            shared_bytes: ByteSize::ZERO,
+        };
+        let id = forking::begin(fleet.db(), source, 1, &fork, &fleet.ids[..1]).await;
+        let id = id.unwrap().unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let url = StoreUrl::Directory(directory.path().to_owned());
+        let store = Store::open(&url, &TrustedRoots::default()).unwrap();
+        let keys = [id.0, source.0].map(|id| format!("lfs/fleet/{id}/object"));
+        for key in &keys {
+            store.put(key, "x".into()).await.unwrap();
+        }
+        let mut worker = fleet.worker(fast_settings());
+        worker.stores.lfs = Some(LfsStore::new(store.clone(), "fleet"));
+        fleet.start(worker);
+
+        repositories::abandon_import(fleet.db(), id).await.unwrap();
+        let plan = Plan { repository_id: Some(id), ..fleet.plan(Step::Purge, None, 1) };
+        fleet.enqueue_plan("orphans", Subject::Replica(id, fleet.ids[0]), plan).await;
+        fleet.wait_until_idle().await;
+        assert_eq!(store.size(&keys[0]).await.unwrap(), None);
+        assert_eq!(store.size(&keys[1]).await.unwrap(), Some(ByteSize::new(1)), "the source's");
     }
 
     // Another system produced a wave of errors for repositories deleted while a node was down.

@@ -12,6 +12,7 @@ mod files;
 mod gitmodules;
 mod history;
 mod merge;
+mod pack_view;
 mod process;
 mod reader;
 mod revisions;

@@ -67,7 +67,9 @@ impl Inventory {
         self.load_if_unknown(id)?;
         let Some(snapshot) = fingerprint::inspect(&path)? else { return Ok(()) };
         let bytes = fingerprint::disk_usage(&path)?;
+        let links_corrupt = self.inner.lock().record_links(id, Some(&snapshot));
         self.update_and_persist(id, |entry| {
+            entry.changed |= links_corrupt;
             entry.bytes = bytes;
             entry.non_pack_bytes = snapshot.non_pack_bytes(bytes);
         })

@@ -4,6 +4,7 @@
 //! through packs and their indexes. The fingerprint is the XOR of one digest per file, so that it
 //! can be updated for a few files.
 
+use super::FileIdentity;
 use rustix::io::Errno;
 use std::fs::{DirEntry, Metadata};
 use std::io;
@@ -48,13 +49,15 @@ pub(crate) struct DiskSnapshot {
     pub(crate) pack_bytes: ByteSize,
     /// Lock files that are held by git or were left behind.
     pub(crate) locks: Vec<PathBuf>,
+    /// Files of packs and commit-graphs that have other links. They do not affect the digest.
+    pub(crate) linked: Vec<FileIdentity>,
 }
 
 impl DiskSnapshot {
     /// Placeholder for a repository that exists but is unreadable. Differs from every real
     /// snapshot.
     pub(crate) fn unreadable() -> Self {
-        Self { digest: [0; 16], pack_bytes: ByteSize::ZERO, locks: Vec::new() }
+        Self { digest: [0; 16], pack_bytes: ByteSize::ZERO, locks: Vec::new(), linked: Vec::new() }
     }
 
     /// Returns the part of `total` that is outside packs. It can be negative, because a pack may be
@@ -72,8 +75,8 @@ pub(crate) fn inspect(repository: &Path) -> io::Result<Option<DiskSnapshot>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     }
-    let Inspector { summary, locks, .. } = Inspector::walk(repository)?;
-    Ok(Some(DiskSnapshot { digest: summary.digest, pack_bytes: summary.pack_bytes, locks }))
+    let Inspector { summary, locks, linked, .. } = Inspector::walk(repository)?;
+    Ok(Some(DiskSnapshot { digest: summary.digest, pack_bytes: summary.pack_bytes, locks, linked }))
 }
 
 /// Summarizes the files at these distinct paths, which are relative to the repository.
@@ -125,11 +128,12 @@ struct Inspector<'a> {
     repository: &'a Path,
     summary: FileSummary,
     locks: Vec<PathBuf>,
+    linked: Vec<FileIdentity>,
 }
 
 impl<'a> Inspector<'a> {
     fn new(repository: &'a Path) -> Self {
-        Self { repository, summary: FileSummary::default(), locks: Vec::new() }
+        Self { repository, summary: FileSummary::default(), locks: Vec::new(), linked: Vec::new() }
     }
 
     fn walk(repository: &'a Path) -> io::Result<Self> {
@@ -139,14 +143,20 @@ impl<'a> Inspector<'a> {
         }
         inspector.add_path(Path::new("refs"))?;
 
-        // These directories are searched only for lock files.
+        inspector.add_directory(Path::new(PACK_DIRECTORY), 1)?;
+
+        // These directories are searched only for lock files, and for the commit-graph of a base.
         for directory in ["", "objects/info", "objects/info/commit-graphs"] {
             for entry in sorted_entries(&repository.join(directory))? {
                 inspector.collect_if_lock(&entry);
+                if !inspector.linked.is_empty()
+                    && let Ok(metadata) = entry.metadata()
+                {
+                    inspector.collect_if_linked(&metadata);
+                }
             }
         }
 
-        inspector.add_directory(Path::new(PACK_DIRECTORY), 1)?;
         inspector.add_directory(Path::new("reftable"), 1)?;
         inspector.add_directory(Path::new("refs"), MAX_DEPTH)?;
         Ok(inspector)
@@ -188,6 +198,12 @@ impl<'a> Inspector<'a> {
         is_lock
     }
 
+    fn collect_if_linked(&mut self, metadata: &Metadata) {
+        if metadata.is_file() && metadata.nlink() > 1 {
+            self.linked.push(metadata.into());
+        }
+    }
+
     fn add_file(&mut self, path: &Path, metadata: &Metadata) {
         let mut hasher = blake3::Hasher::new();
         hasher.update(path.as_os_str().as_bytes()).update(b"\0");
@@ -198,6 +214,7 @@ impl<'a> Inspector<'a> {
             }
             hasher.update(&metadata.mode().to_le_bytes());
         } else if path.starts_with(PACK_DIRECTORY) {
+            self.collect_if_linked(metadata);
             if path.extension().is_none_or(|extension| extension != "pack" && extension != "idx") {
                 return;
             }

@@ -14,6 +14,7 @@ use super::fingerprint::{DiskSnapshot, contents_if_readable, disk_usage, inspect
 use super::{Inventory, InventoryState, PersistedEntry};
 use crate::fencing::EpochRegistry;
 use crate::root::{self, RootOwner};
+use crate::storage::disk;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -107,6 +108,9 @@ impl InventoryScanner {
     /// state of the remaining ones is unknown.
     async fn scan(self: &Arc<Self>, mut pass: ScanPass) -> io::Result<()> {
         self.check_root().await?;
+        let bases = self.inventory.layout.bases();
+        let cached = blocking(move || Ok(disk::unshared_usage(&bases))).await?;
+        self.inventory.inner.lock().shared.cached = cached;
         for shard in self.list_shards().await? {
             let this = Arc::clone(self);
             let ids = blocking(move || this.ids_in(&shard)).await?;
@@ -392,7 +396,8 @@ impl InventoryState {
         let old = self.entries.get(&id).copied().unwrap_or_default();
         let snapshot = inspection.snapshot.as_ref();
         let digest = snapshot.map(|snapshot| snapshot.digest);
-        if before.known && old.observed == digest {
+        let links_corrupt = self.record_links(id, snapshot);
+        if before.known && old.observed == digest && !links_corrupt {
             return false;
         }
         self.update_entry(id, |entry| {
@@ -408,7 +413,7 @@ impl InventoryState {
                     snapshot.pack_bytes.as_i64().saturating_add(entry.non_pack_bytes),
                 )
             });
-            entry.changed = entry.changed || entry.expected != digest;
+            entry.changed = entry.changed || entry.expected != digest || links_corrupt;
         });
         true
     }

@@ -1,4 +1,4 @@
-//! Handlers that create a replica from a client's pack and refs.
+//! Handlers that create a replica from a client's pack and refs, or as a fork.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +9,16 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio_util::io::StreamReader;
 use trued_model::grant::Grant;
 use trued_model::id::RepositoryId;
-use trued_model::wire::{ImportResponse, PackResponse, RpcError, calls};
+use trued_model::wire::{
+    ForkResponse, ImportResponse, PackResponse, RpcError, RpcErrorCode, calls,
+};
 use trued_runtime::body::with_idle_timeout;
 
 use super::AgentState;
 use super::guards::{WriterGuards, check_same_repository, lock_exclusive};
 use super::handler::Authorized;
-use crate::{operation, storage};
+use crate::operation::{self, ProgressStream};
+use crate::storage;
 
 /// Idle timeout for a pack upload. It exceeds the time that the client waits for its slowest
 /// replica; otherwise one hung replica would make the others time out.
@@ -65,6 +68,28 @@ pub(super) async fn finish(
             storage::import_finish(&store, id, &request, permit).await
         });
     Ok(Json(response.await?))
+}
+
+pub(super) async fn fork(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::Fork>,
+) -> Result<ProgressStream<ForkResponse>, RpcError> {
+    // A component that may import may also read every repository. A client may not.
+    if call.verified.grant.holder.is_some() {
+        let reason = "a grant that was delegated to a client does not permit a fork";
+        return Err(RpcError::new(RpcErrorCode::Forbidden, reason));
+    }
+    let id = call.repository()?;
+    // As for an import, the permit limits the memory of the ref lists.
+    let mut guards = lock_or_drain(&agent, id, &call.verified.grant, &mut call.body).await?;
+    let request = call.json().await?;
+    check_same_repository(id, request.identity.repository)?;
+    let store = Arc::clone(&agent.store);
+    let permit = guards.take_permit();
+    Ok(operation::ndjson_stream(&agent.tasks, guards.cancel_token(), move |work| async move {
+        let _guards = guards;
+        Box::pin(storage::fork(&store, &request, permit, &work)).await
+    }))
 }
 
 /// Like [`lock_exclusive`], but drains the body on rejection. A client with a large body would

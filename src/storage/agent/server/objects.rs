@@ -70,6 +70,17 @@ pub(super) async fn inspect(
     Ok(Json(storage::inspect(&agent.store, id, &request).await?))
 }
 
+pub(super) async fn lfs_pointers(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::FindLfsPointers>,
+) -> Result<Json<Vec<String>>, RpcError> {
+    let id = call.repository()?;
+    // The permit also limits the memory of the requests.
+    let _permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
+    let oids = call.json().await?;
+    Ok(Json(storage::find_lfs_pointers(&agent.store, id, oids).await?))
+}
+
 pub(super) async fn small_replica(
     agent: Arc<AgentState>,
     call: Authorized<calls::ReadSmallReplica>,

@@ -6,16 +6,18 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Json;
 use tokio::sync::OwnedSemaphorePermit;
 use trued_git::GitThrottle;
+use trued_model::Millis;
 use trued_model::grant::Grant;
 use trued_model::id::RepositoryId;
 use trued_model::wire::route::Call as _;
 use trued_model::wire::{
-    ChecksumRequest, CopyResponse, PruneResponse, PurgeResponse, QuarantineResponse,
-    RepackResponse, RpcError, RpcErrorCode, VerifyResponse, calls,
+    CopyResponse, PruneResponse, PurgeResponse, QuarantineResponse, RepackResponse, RpcError,
+    RpcErrorCode, VerifyResponse, calls,
 };
 
 use super::guards::{
@@ -36,6 +38,8 @@ enum Depth {
     /// Refs, their tips and pack trailers.
     Shallow,
     EveryObject,
+    /// Every object, except those of a base that was read within this time.
+    Routine(Duration),
 }
 
 /// The guards held during a verification, in drop order.
@@ -51,7 +55,7 @@ pub(super) async fn verify(
 ) -> Result<ProgressStream<VerifyResponse>, RpcError> {
     let id = call.repository()?;
     let request = call.json().await?;
-    check_replica(&agent, id, &call.verified.grant, &request, Depth::Shallow).await
+    check_replica(&agent, id, &call.verified.grant, request.fence, Depth::Shallow).await
 }
 
 pub(super) async fn scrub(
@@ -60,7 +64,8 @@ pub(super) async fn scrub(
 ) -> Result<ProgressStream<VerifyResponse>, RpcError> {
     let id = call.repository()?;
     let request = call.json().await?;
-    check_replica(&agent, id, &call.verified.grant, &request, Depth::EveryObject).await
+    let depth = request.period.map(Millis::to_duration).map_or(Depth::EveryObject, Depth::Routine);
+    check_replica(&agent, id, &call.verified.grant, request.fence, depth).await
 }
 
 /// Verifies a replica, at least to this depth.
@@ -68,10 +73,10 @@ async fn check_replica(
     agent: &AgentState,
     id: RepositoryId,
     grant: &Grant,
-    request: &ChecksumRequest,
+    fenced_epoch: Option<i64>,
     depth: Depth,
 ) -> Result<ProgressStream<VerifyResponse>, RpcError> {
-    fence(agent, id, grant, request.fence).await?;
+    fence(agent, id, grant, fenced_epoch).await?;
     let writer = agent.epochs.write_concurrent(id, grant.epoch, &agent.tasks.token()).await?;
     let permit = acquire_permit(&agent.transfer_permits, "transfers").await?;
     let (activity, fingerprint) = begin_verification(agent, id).await?;
@@ -79,7 +84,7 @@ async fn check_replica(
 
     // Git failed while serving this replica, and refs and pack trailers may not reveal the cause.
     let is_suspected = store.inventory.needs_full_check(id, trued_runtime::clock::now());
-    let deep = depth == Depth::EveryObject || is_suspected;
+    let depth = if is_suspected { Depth::EveryObject } else { depth };
     // A check of suspected corruption keeps other repairs waiting, so it must not pause for load.
     let throttle = if is_suspected { GitThrottle::steady() } else { GitThrottle::default() };
 
@@ -87,10 +92,12 @@ async fn check_replica(
     let guards = VerificationGuards { _activity: activity, _permit: permit, _writer: writer };
     Ok(operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
         let _guards = guards;
-        let mut response = if deep {
-            storage::scrub(&store, id, throttle, &work).await?
-        } else {
-            storage::verify(&store, id, &work).await?
+        let mut response = match depth {
+            Depth::Shallow => storage::verify(&store, id, &work).await?,
+            Depth::EveryObject => storage::scrub(&store, id, throttle, &work).await?,
+            Depth::Routine(period) => {
+                storage::routine_scrub(&store, id, throttle, period, &work).await?
+            }
         };
         response.generation = store.accept(id, fingerprint).await;
         Ok(response)

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use trued_git::io_error::write_error_code;
 use trued_model::ByteSize;
@@ -98,6 +99,18 @@ pub(crate) fn usage(path: &Path) -> ByteSize {
     // Ignore errors caused by concurrent deletion.
     let _ = walk(path, &mut |_, metadata| {
         bytes += ByteSize::new(metadata.len());
+        Ok(())
+    });
+    bytes
+}
+
+/// Like [`usage`], without the files that have other links: what deleting the tree would free.
+pub(crate) fn unshared_usage(path: &Path) -> ByteSize {
+    let mut bytes = ByteSize::ZERO;
+    let _ = walk(path, &mut |_, metadata| {
+        if metadata.is_dir() || metadata.nlink() == 1 {
+            bytes += ByteSize::new(metadata.len());
+        }
         Ok(())
     });
     bytes

@@ -18,7 +18,7 @@ use trued_git::refs::RefSnapshot;
 use trued_git::{RunningGit, hash_kind};
 use trued_model::ByteSize;
 use trued_model::attempt::SMALL_REPOSITORY;
-use trued_model::checksum::Checksum;
+use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::fleet::ObjectFormat;
 use trued_model::grant::Receipt;
 use trued_model::id::RepositoryId;
@@ -150,7 +150,7 @@ pub async fn import_finish(
     if request.identity.repository != id {
         return Err(bad_request("the request body and path name different repositories"));
     }
-    let refs = decode_refs(request)?;
+    let refs = decode_refs(&request.refs, &request.head, format)?;
     let checksum = refs.checksum(&store.key, format);
     if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
         return confirm_existing(store, id, checksum).await;
@@ -173,17 +173,17 @@ pub async fn import_finish(
 }
 
 /// Decodes the request's ref list and checks it against the request's HEAD.
-fn decode_refs(request: &ImportRequest) -> Result<RefSnapshot, RpcError> {
-    let text = base64::engine::general_purpose::STANDARD.decode(&request.refs);
+pub(super) fn decode_refs(
+    encoded: &str,
+    head: &RefTarget,
+    format: ObjectFormat,
+) -> Result<RefSnapshot, RpcError> {
+    let text = base64::engine::general_purpose::STANDARD.decode(encoded);
     let text =
         text.map_err(|error| bad_request(&format!("the ref list is not valid base64: {error}")))?;
-    let refs = RefSnapshot::parse(&text, request.identity.object_format)
-        .map_err(|error| bad_request(&error.to_string()))?;
-    if refs.head == request.head {
-        Ok(refs)
-    } else {
-        Err(bad_request("HEAD does not match the ref list"))
-    }
+    let refs =
+        RefSnapshot::parse(&text, format).map_err(|error| bad_request(&error.to_string()))?;
+    if refs.head == *head { Ok(refs) } else { Err(bad_request("HEAD does not match the ref list")) }
 }
 
 /// Returns `false`, having written nothing, if git must decide.
@@ -254,7 +254,7 @@ async fn check_and_write_refs(
 }
 
 /// Handles a repeated import: succeeds if the existing replica has the same content.
-async fn confirm_existing(
+pub(super) async fn confirm_existing(
     store: &ReplicaStore,
     id: RepositoryId,
     expected: Checksum,

@@ -14,7 +14,7 @@ use std::time::Duration;
 use trued_model::Timestamp;
 use trued_model::grant::{Action, Grant};
 use trued_model::id::RepositoryId;
-use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
+use trued_model::wire::{Manifest, ManifestBase, RpcError, RpcErrorCode};
 use trued_runtime::clock;
 
 /// Lifetime of a pin unless it is renewed.
@@ -70,9 +70,11 @@ pub async fn pin(
     }
 
     let path = replica.path.clone();
-    match disk::blocking(move || Ok(list_files(&path)?.files)).await {
-        Ok(files) => {
-            Ok(Manifest { pin, until: now + PIN_TTL, object_format: replica.format, files })
+    match disk::blocking(move || list_files(&path)).await {
+        Ok(objects) => {
+            let files = objects.files;
+            let base = objects.base.map(|base| ManifestBase { spec: base.spec, pack: base.pack });
+            Ok(Manifest { pin, until: now + PIN_TTL, object_format: replica.format, files, base })
         }
         Err(error) => {
             PINS.lock().remove(&(replica.path, pin));

@@ -75,7 +75,7 @@ impl GitContext<'_> {
         self.run_command(command, input, max_output).await
     }
 
-    async fn run_command(
+    pub(super) async fn run_command(
         &self,
         command: GitCommand,
         input: &[u8],
@@ -156,8 +156,18 @@ pub(super) async fn verify_files(
     context: GitContext<'_>,
     format: ObjectFormat,
 ) -> Result<(), RpcError> {
+    verify_files_except(context, format, None).await
+}
+
+/// Like [`verify_files`], without reading the pack named `checked`.
+pub(super) async fn verify_files_except(
+    context: GitContext<'_>,
+    format: ObjectFormat,
+    checked: Option<String>,
+) -> Result<(), RpcError> {
     let path = context.repository.to_path_buf();
-    let objects = disk::blocking(move || packs::verify_pack_files(&path, format)).await?;
+    let verify = move || packs::verify_pack_files_except(&path, format, checked.as_deref());
+    let objects = disk::blocking(verify).await?;
     let loose: Vec<String> = objects.loose_paths().cloned().collect();
     verify_loose(context, &loose).await
 }
@@ -226,11 +236,22 @@ pub(super) async fn fetch(
         "--stdin",
         "--end-of-options",
     ];
+    let path = context.repository.to_path_buf();
+    let shares_packs = disk::blocking(move || {
+        let objects = path.join("objects");
+        packs::has_shared_pack(&objects)
+            .map_err(|error| disk::io_error("cannot inspect", &objects, &error))
+    })
+    .await?;
     for batch in oids.chunks(FETCH_BATCH_SIZE) {
         let mut arguments: Vec<OsString> = base_arguments.map(OsString::from).to_vec();
         arguments.push(peer.git_url(id).into());
         let mut command =
             peer.configure_git(context.git.command(Some(context.repository), arguments));
+        if shares_packs {
+            // `unpack-objects` sets the modification time of a pack that already has an object.
+            command = command.setting("fetch.unpackLimit", "1");
+        }
         if let Some(lock) = context.lock {
             command = command.inherit_lock(lock.to_path_buf());
         }

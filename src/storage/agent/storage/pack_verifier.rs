@@ -5,6 +5,7 @@
 //! agent sees a success. A mismatch flags the replica in the inventory. The deep check that follows
 //! decides whether to rebuild it.
 
+use super::shared_files::{Reuse, SharedFiles};
 use super::{disk, packs, replica_dir};
 use crate::store::{BandwidthLimiter, ReplicaStore};
 use futures::future::join_all;
@@ -76,10 +77,13 @@ impl CheckQueue {
 
     /// Starts the cooldown of a replica whose check has ended.
     fn finish(&self, id: RepositoryId, started: Instant, now: Instant) {
-        let cooldown =
-            (now - started).saturating_mul(COOLDOWN_FACTOR).clamp(MIN_COOLDOWN, MAX_COOLDOWN);
-        self.0.lock().due.insert((now + cooldown, id));
+        self.0.lock().due.insert((now + cooldown(now - started), id));
     }
+}
+
+/// Returns the time until the next check, after one that took this long.
+pub(super) fn cooldown(took: Duration) -> Duration {
+    took.saturating_mul(COOLDOWN_FACTOR).clamp(MIN_COOLDOWN, MAX_COOLDOWN)
 }
 
 /// Checks queued replicas until stopped, reading at most `bytes_per_second` in total.
@@ -114,22 +118,28 @@ async fn check_queued_replicas(store: &ReplicaStore, budget: &BandwidthLimiter) 
     }
 }
 
-/// Returns the name of the first pack or index that is unreadable or does not match its checksum.
+/// Names the first pack or index that is unreadable or does not match its checksum.
 async fn find_corrupt_file(
     store: &ReplicaStore,
     id: RepositoryId,
     budget: &BandwidthLimiter,
 ) -> Result<Option<String>, RpcError> {
     let replica = replica_dir::open(store, id).await?;
+    let shared = SharedFiles::of(store, id, replica.format).await;
+    if let Some(shared) = &shared {
+        match shared.check(store, Reuse::Cooldown, budget).await {
+            Err(error) if error.code == RpcErrorCode::Corrupt => return Ok(Some(error.message)),
+            result => result?,
+        }
+    }
     let root = replica.path.clone();
     for pack in disk::blocking(move || Ok(packs::scan(&root)?.packs)).await? {
+        if shared.as_ref().is_some_and(|shared| shared.has_pack(&pack)) {
+            continue;
+        }
         for name in [format!("{pack}.pack"), format!("{pack}.idx")] {
             let path = replica.path.join("objects/pack").join(&name);
-            let matches = match replica.format {
-                ObjectFormat::Sha1 => checksum_matches::<sha1::Sha1>(&path, budget).await,
-                ObjectFormat::Sha256 => checksum_matches::<sha2::Sha256>(&path, budget).await,
-            };
-            let is_corrupt = match matches {
+            let is_corrupt = match matches_checksum(&path, replica.format, budget).await {
                 Ok(matches) => !matches,
                 // A repack may have deleted the file since the scan.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => false,
@@ -144,6 +154,17 @@ async fn find_corrupt_file(
 }
 
 /// Whether a file ends with the hash of all its preceding bytes.
+pub(super) async fn matches_checksum(
+    path: &Path,
+    format: ObjectFormat,
+    budget: &BandwidthLimiter,
+) -> io::Result<bool> {
+    match format {
+        ObjectFormat::Sha1 => checksum_matches::<sha1::Sha1>(path, budget).await,
+        ObjectFormat::Sha256 => checksum_matches::<sha2::Sha256>(path, budget).await,
+    }
+}
+
 async fn checksum_matches<D: sha1::Digest>(
     path: &Path,
     budget: &BandwidthLimiter,

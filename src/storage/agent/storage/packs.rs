@@ -4,15 +4,18 @@
 //! index, which detects truncated or mismatched files in a few reads. The *full* check hashes every
 //! byte against the trailer and is used after a transfer.
 
+use super::base::{self, LinkedBase};
 use super::{derived, disk, pack_moves};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
+use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 use trued_git::io_error::read_error;
 use trued_git::pack::PackHeader;
 use trued_model::ByteSize;
+use trued_model::base::SharedBase;
 use trued_model::fleet::ObjectFormat;
 use trued_model::wire::{ManifestFile, PackStats, RpcError, RpcErrorCode};
 use trued_pack::NewPack;
@@ -23,6 +26,10 @@ const PACK_EXTENSIONS: &[&str] = &["pack", "idx", "rev", "bitmap", "mtimes"];
 const INDEX_SIGNATURE: &[u8] = b"\xfftOc";
 /// Offset of the last of the 256 four-byte counters in an index's fan-out table.
 const LAST_FANOUT_OFFSET: u64 = 255 * 4;
+/// Offset of the sorted object IDs in an index of version 2.
+const OBJECT_IDS_OFFSET: usize = 8 + 256 * 4;
+/// A top-up with an index of up to this size, some 30,000 objects, is cheap to walk.
+const SMALL_INDEX_BYTES: ByteSize = ByteSize::new(1 << 20);
 const HASH_BUFFER_SIZE: usize = 256 * 1024;
 
 /// The object files of a repository.
@@ -36,6 +43,9 @@ pub(super) struct ObjectListing {
     indexed: bool,
     /// The packs that a repack has replaced, and that await deletion.
     replaced: BTreeSet<String>,
+    pub(super) base: Option<LinkedBase>,
+    /// The packs that have other hard links. Their content and times must not change.
+    pub(super) linked: BTreeSet<String>,
     /// All object files with their sizes, packs first.
     pub(super) files: Vec<ManifestFile>,
 }
@@ -50,38 +60,123 @@ impl ObjectListing {
         self.files.iter().map(|file| file.bytes).sum()
     }
 
+    /// The size of one file of a pack, if it exists.
+    pub(super) fn file_bytes(&self, stem: &str, extension: &str) -> Option<ByteSize> {
+        let path = format!("objects/pack/{stem}.{extension}");
+        self.files.iter().find(|file| file.path == path).map(|file| file.bytes)
+    }
+
+    /// The size of all files of a pack.
+    pub(super) fn pack_bytes(&self, stem: &str) -> ByteSize {
+        PACK_EXTENSIONS.iter().filter_map(|extension| self.file_bytes(stem, extension)).sum()
+    }
+
+    /// The pack besides its base that a fork shares, and that repacks leave in place if they can.
+    /// One with many objects, and more than the base, does not count: its fetches need a bitmap.
+    pub(super) fn top_up(&self) -> Option<&str> {
+        let base = self.base.as_ref()?;
+        let max_index = self.file_bytes(&base.pack, "idx")?.max(SMALL_INDEX_BYTES);
+        let shared = self.linked.difference(&self.replaced).map(String::as_str);
+        let top_ups = shared.filter(|stem| {
+            *stem != base.pack
+                && self.file_bytes(stem, "rev").is_some()
+                && self.file_bytes(stem, "mtimes").is_none()
+                && self.file_bytes(stem, "idx").is_some_and(|bytes| bytes <= max_index)
+        });
+        top_ups.max_by_key(|stem| self.file_bytes(stem, "pack"))
+    }
+
+    /// Whether a fork's own objects are larger than its base, whose bitmap then covers too little.
+    pub(super) fn has_outgrown_base(&self) -> bool {
+        self.base.is_some() && self.sizes().own_exceeds_base()
+    }
+
     pub(super) fn stats(&self) -> PackStats {
+        let sizes = self.sizes();
+        // A fork that has outgrown its base is due for the repack that ends the sharing.
+        let packed = if self.has_outgrown_base() { ByteSize::ZERO } else { sizes.main };
+        PackStats {
+            packs: i64::try_from(self.packs.len()).unwrap_or(i64::MAX),
+            loose: self.loose,
+            // No repack would write indexes for a replica that is empty or has only cruft.
+            indexed: self.indexed || sizes.base + sizes.own == ByteSize::ZERO,
+            unpacked_bytes: sizes.own.saturating_sub(packed),
+            base: self.base.as_ref().map(|base| SharedBase { id: base.id, bytes: base.bytes }),
+        }
+    }
+
+    fn sizes(&self) -> ObjectSizes {
         let names: BTreeSet<&str> =
             self.files.iter().filter_map(|file| file.path.strip_prefix("objects/pack/")).collect();
         let has = |stem: &str, extension: &str| names.contains(&*format!("{stem}.{extension}"));
 
-        let mut total = ByteSize::ZERO;
+        let top_up = self.top_up();
+        let mut sizes = ObjectSizes::default();
         // Whether the main pack has a bitmap, and its size.
         let mut main = (false, ByteSize::ZERO);
         for file in &self.files {
             let Some(name) = file.path.strip_prefix("objects/pack/") else {
-                total += file.bytes;
+                sizes.own += file.bytes;
                 continue;
             };
             if let Some(stem) = name.strip_suffix(".pack")
                 && !has(stem, "mtimes")
                 && !self.replaced.contains(stem)
+                && top_up != Some(stem)
             {
-                total += file.bytes;
-                main = main.max((has(stem, "bitmap"), file.bytes));
+                if self.base.as_ref().is_some_and(|base| base.pack == stem) {
+                    sizes.base = file.bytes;
+                    continue;
+                }
+                sizes.own += file.bytes;
+                // A fork's main pack has no bitmap. Unlike a pushed pack, it has a reverse index.
+                if self.base.is_none() || has(stem, "rev") {
+                    main = main.max((has(stem, "bitmap"), file.bytes));
+                }
             }
         }
-        PackStats {
-            packs: i64::try_from(self.packs.len()).unwrap_or(i64::MAX),
-            loose: self.loose,
-            // No repack would write indexes for a replica that is empty or has only cruft.
-            indexed: self.indexed || total == ByteSize::ZERO,
-            unpacked_bytes: total.saturating_sub(main.1),
-        }
+        ObjectSizes { main: main.1, ..sizes }
     }
 }
 
-/// Measures how a repository's objects are stored, without reading any file. Blocks.
+/// Bytes of packs and loose objects, without a top-up, cruft packs and packs that await deletion.
+#[derive(Debug, Default)]
+struct ObjectSizes {
+    base: ByteSize,
+    /// Everything but the base.
+    own: ByteSize,
+    /// The main pack, which is part of `own`.
+    main: ByteSize,
+}
+
+impl ObjectSizes {
+    fn own_exceeds_base(&self) -> bool {
+        self.own > self.base
+    }
+}
+
+/// Whether a pack in the object directory `objects` has other hard links, or is a base and may get
+/// them. Blocks.
+pub(crate) fn has_shared_pack(objects: &Path) -> std::io::Result<bool> {
+    let entries = match fs::read_dir(objects.join("pack")) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(false),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let is_shared = match entry.path().extension().and_then(std::ffi::OsStr::to_str) {
+            Some("keep") => true,
+            Some("pack") => entry.metadata().is_ok_and(|metadata| metadata.nlink() > 1),
+            _ => false,
+        };
+        if is_shared {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// Measures how a repository's objects are stored, without reading any of them. Blocks.
 pub(super) fn stats(repository: &Path) -> Result<PackStats, RpcError> {
     Ok(scan(repository)?.stats())
 }
@@ -159,6 +254,14 @@ fn scan_directory(
     let files = list_object_directory(&repository.join(directory))?;
     let incomplete = pack_moves::incomplete(&files);
     into.replaced.append(&mut pack_moves::stems_with_extension(&files, pack_moves::REPLACED));
+    // Most replicas have no `.keep` file. The length of a pack's name gives the object format.
+    let kept = pack_moves::stems_with_extension(&files, "keep");
+    if let Some(stem) = kept.iter().find(|stem| is_pack_name(stem)) {
+        let is_sha1 = stem.len() == "pack-".len() + ObjectFormat::Sha1.hex_len();
+        let format = if is_sha1 { ObjectFormat::Sha1 } else { ObjectFormat::Sha256 };
+        let found = base::of_replica(repository, format)?;
+        into.base = found.filter(|base| !into.replaced.contains(&base.pack));
+    }
     for name in files {
         if name.split_once('.').is_some_and(|(stem, _)| incomplete.contains(stem)) {
             continue;
@@ -185,7 +288,10 @@ fn scan_directory(
 
         match path.strip_prefix("objects/pack/").and_then(|name| name.split_once('.')) {
             // Either file counts, so that the trailer check notices if the other is missing.
-            Some((stem, "pack" | "idx")) => {
+            Some((stem, extension @ ("pack" | "idx"))) => {
+                if extension == "pack" && metadata.nlink() > 1 {
+                    into.linked.insert(stem.to_owned());
+                }
                 into.packs.insert(stem.to_owned());
             }
             Some(_) => {}
@@ -293,6 +399,27 @@ fn read_index(path: &Path, hash_len: usize) -> std::io::Result<IndexSummary> {
     Ok(IndexSummary { pack_checksum, objects: u32::from_be_bytes(count) })
 }
 
+/// Returns the object IDs in an index, or `None` if it is not a whole index of version 2.
+pub(super) fn object_ids(
+    path: &Path,
+    format: ObjectFormat,
+) -> Result<Option<HashSet<String>>, RpcError> {
+    let unreadable = |error: std::io::Error| read_error("cannot read an index", &error);
+    let hash_len = format.hex_len() / 2;
+    let count = read_index(path, hash_len).map_err(unreadable)?.objects as usize;
+    let index = fs::read(path).map_err(unreadable)?;
+    let to_hex = |id: &[u8]| {
+        let mut hex = String::with_capacity(format.hex_len());
+        for byte in id {
+            let _ = write!(hex, "{byte:02x}");
+        }
+        hex
+    };
+    let table = index.get(OBJECT_IDS_OFFSET..OBJECT_IDS_OFFSET + count * hash_len);
+    let table = table.filter(|_| index.starts_with(INDEX_SIGNATURE));
+    Ok(table.map(|table| table.chunks_exact(hash_len).map(to_hex).collect()))
+}
+
 /// Reads a pack's trailer of `hash_len` bytes and its header.
 fn read_pack(path: &Path, hash_len: usize) -> std::io::Result<PackEnds> {
     let mut file = File::open(path)?;
@@ -356,9 +483,22 @@ pub(super) fn verify_pack_files(
     repository: &Path,
     format: ObjectFormat,
 ) -> Result<ObjectListing, RpcError> {
+    verify_pack_files_except(repository, format, None)
+}
+
+/// Like [`verify_pack_files`], without hashing the pack named `checked`.
+pub(super) fn verify_pack_files_except(
+    repository: &Path,
+    format: ObjectFormat,
+    checked: Option<&str>,
+) -> Result<ObjectListing, RpcError> {
     derived::remove_corrupt(repository, format)?;
     let objects = scan(repository)?;
-    for file in objects.files.iter().filter(|file| file.path.starts_with("objects/pack/")) {
+    let is_due = |name: &str| checked.is_none_or(|stem| !name.starts_with(stem));
+    for file in &objects.files {
+        if !file.path.strip_prefix("objects/pack/").is_some_and(is_due) {
+            continue;
+        }
         verify_checksum(&repository.join(&file.path), format)
             .map_err(|error| with_subject(&file.path, &error))?;
     }

@@ -5,13 +5,15 @@ use super::{disk, repack};
 use crate::layout::{INGEST_SUFFIX, RootLayout};
 use crate::store::{OperationContext, ReplicaStore};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 use trued_model::id::RepositoryId;
 use trued_model::wire::{PruneRequest, PruneResponse, RpcError};
 
 /// Prunes the replica, if the database has one here, and then deletes quarantined replicas,
-/// unfinished transfers and ref backups. The repack reads every reachable object, so a replica that
-/// lacks one fails before its quarantined copy is deleted.
+/// unfinished transfers, ref backups and what the base cache has from the repository. The repack
+/// reads every reachable object, so a replica that lacks one fails before its quarantined copy is
+/// deleted.
 ///
 /// # Errors
 /// Like [`repack`](super::repack()). Returns `Busy` if readers still use the old packs.
@@ -27,8 +29,11 @@ pub async fn prune(
     };
 
     let layout = store.layout.clone();
+    let bases = Arc::clone(&store.bases);
     disk::blocking(move || {
         let quarantined = remove_leftovers(&layout, id)?;
+        // This comes last, because the leftovers may link a base.
+        bases.forget_source(id)?;
         let orphan = repack.is_none() && fs::symlink_metadata(layout.repository(id)).is_ok();
         Ok(PruneResponse { repack, quarantined, orphan })
     })
@@ -44,8 +49,8 @@ fn remove_leftovers(layout: &RootLayout, id: RepositoryId) -> Result<usize, RpcE
     remove_entries(&layout.quarantine(), id)
 }
 
-/// Deletes the entries named `<id>-…`, except the objects of running pushes. Returns the number of
-/// directories among them.
+/// Deletes the entries named `<id>-…`, except the objects of running pushes. Returns the number
+/// of directories among them.
 fn remove_entries(directory: &Path, id: RepositoryId) -> Result<usize, RpcError> {
     let prefix = format!("{id}-");
     let paths = list(directory)?.into_iter().filter(|path| {

@@ -8,6 +8,7 @@
 //! replica is ignored. Quarantined replicas are never served.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -221,7 +222,7 @@ impl PlannedMove {
         if std::fs::symlink_metadata(&from).is_err() {
             return Ok(None);
         }
-        let bytes = disk::usage(&from);
+        let bytes = disk::unshared_usage(&from);
         let quarantine = layout.quarantine();
         disk::create_directories(layout.root(), &quarantine)?;
         let identity = identity::try_read(&layout.identity(id))?;
@@ -357,6 +358,7 @@ pub async fn purge(
         }
     };
     let layout = store.layout.clone();
+    let bases = Arc::clone(&store.bases);
     let response = disk::blocking(move || {
         remove_identity(&layout, id)?;
         let Some(path) = path else {
@@ -369,8 +371,8 @@ pub async fn purge(
 
         let replica = layout.quarantine().join(name);
         let existed = std::fs::symlink_metadata(&replica).is_ok();
-        let bytes = if existed { disk::usage(&replica) } else { ByteSize::ZERO };
-        disk::remove_tree(&replica)?;
+        let bytes = if existed { disk::unshared_usage(&replica) } else { ByteSize::ZERO };
+        bases.remove_replica(&replica)?;
 
         let metadata_path = replica.with_extension("json");
         match std::fs::remove_file(&metadata_path) {
@@ -386,6 +388,10 @@ pub async fn purge(
     })
     .await?;
     store.record_write(id).await;
+
+    // Also if nothing existed, because an earlier attempt may have failed here.
+    let bases = Arc::clone(&store.bases);
+    disk::blocking(move || bases.sweep_if_due(id)).await?;
     Ok(response)
 }
 

@@ -9,11 +9,19 @@
 //! Unreachable objects are kept for 30 days from the first repack that finds them unreachable. A
 //! push may need them, and so may an operator who restores overwritten refs. A prune
 //! writes no cruft pack, and deletes them at once.
+//!
+//! A fork keeps its base and top-up for as long as [`sharing`] allows. Only its own objects are
+//! then rewritten, and it gets no bitmap, commit-graph or multi-pack index of its own.
 
 pub(super) mod geometric;
+mod sharing;
+mod top_up;
+mod unreached;
 
+use super::base::{LinkedBase, pack_file};
 use super::objects::{self, GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
 use super::packs::{self, ObjectListing};
+use super::shared_files::{Reuse, SharedFiles, diagnose_shared_files};
 use super::{derived, disk, is_pinned, pack_moves, replica_dir, sanitize};
 use crate::pins::DeletionGuard;
 use crate::store::{OperationContext, ReplicaStore};
@@ -32,11 +40,11 @@ use trued_model::push::UNDO_RETENTION_DAYS;
 use trued_model::wire::{RepackResponse, RpcError, RpcErrorCode};
 use trued_runtime::clock;
 
-/// Pack count that needs no repack: one pack and one cruft pack.
+/// Pack count that needs no repack: one pack and one cruft pack, besides shared ones.
 const MAX_PACKS: usize = 2;
 /// Settings of `pack-objects`. Git's defaults use every CPU and unlimited memory per thread. With
 /// these, it compresses less instead of using more than about 1.5 GiB beyond its list of objects.
-const PACK_SETTINGS: [(&str, &str); 5] = [
+pub(super) const PACK_SETTINGS: [(&str, &str); 5] = [
     ("pack.threads", "2"),
     ("pack.windowMemory", "256m"),
     ("pack.deltaCacheSize", "128m"),
@@ -89,6 +97,9 @@ pub(super) async fn repack_or_prune(
         let _ = disk::blocking(move || sanitize::remove_temporary(&path)).await;
     }
     store.record_repack(id).await;
+    if result.as_ref().is_err_and(|error| error.code == RpcErrorCode::Corrupt) {
+        diagnose_shared_files(store, id, work).await;
+    }
     result
 }
 
@@ -121,6 +132,9 @@ impl<'a> Repacker<'a> {
     }
 
     async fn run(&self, keep: Option<&[String]>) -> Result<RepackResponse, RpcError> {
+        if let Some(shared) = SharedFiles::of(self.store, self.id, self.format).await {
+            shared.check_indexes(self.store, self.work).await?;
+        }
         // A corrupt commit-graph or bitmap could make git omit reachable objects from the new pack.
         let path = self.path();
         let format = self.format;
@@ -132,18 +146,40 @@ impl<'a> Repacker<'a> {
         let before =
             if self.delete_previously_replaced().await? { self.scan().await? } else { found };
 
-        let _reservation = self.store.reserve(before.bytes())?;
-        let has_bitmap = before.files.iter().any(|file| file.path.ends_with(".bitmap"));
-        let well_packed = before.packs.len() <= MAX_PACKS
-            && before.stats().unpacked_bytes == ByteSize::ZERO
-            && has_bitmap;
-        let retained = match keep {
-            Some(keep) => {
-                self.prune(&before, keep).await?;
-                0
+        let mut tips = self.tips().await?;
+        if let Some(keep) = keep {
+            tips.extend(self.complete_histories(keep).await?);
+            // Tips are looked up by binary search.
+            tips.sort_unstable();
+        }
+        let decision = sharing::decide(self, &before, &tips, keep.is_some()).await?;
+        let base = decision.kept;
+        // A prune is followed by the deletion of quarantined copies, and git does not read a kept
+        // base's blobs. Once a pack is unlinked, its corruption cannot be traced to other forks.
+        if let Some(linked) = &before.base {
+            let mut shared = SharedFiles::new(self.id, &self.path(), format, linked.clone());
+            shared.add_top_ups(&before.linked);
+            if keep.is_none() && base.is_some() {
+                shared.skip_base();
             }
-            None if well_packed => 0,
-            None => self.pack(&before).await?,
+            shared.check_now(self.store, Reuse::Never, self.work).await?;
+        }
+        let kept_bytes: ByteSize = decision.kept_packs().map(|stem| before.pack_bytes(stem)).sum();
+        let _reservation = self.store.reserve(before.bytes().saturating_sub(kept_bytes))?;
+
+        let has_bitmap = before.files.iter().any(|file| file.path.ends_with(".bitmap"));
+        let well_packed = before.packs.len() <= MAX_PACKS + decision.kept_packs().count()
+            && before.stats().unpacked_bytes == ByteSize::ZERO
+            && has_bitmap
+            && base.is_some() == before.base.is_some()
+            && decision.top_up == before.top_up();
+        let retained = if keep.is_some() {
+            self.prune(&before, decision, &tips).await?;
+            0
+        } else if well_packed {
+            0
+        } else {
+            self.pack(&before, decision, &tips).await?
         };
         self.write_indexes().await?;
 
@@ -193,33 +229,40 @@ impl<'a> Repacker<'a> {
     }
 
     /// Writes new packs and deletes the old ones. Returns how many could not be deleted.
-    async fn pack(&self, before: &ObjectListing) -> Result<usize, RpcError> {
-        self.refresh_mtimes(before).await?;
-        let tips = self.tips().await?;
-        let reachable = self.pack_reachable(&tips).await?;
+    async fn pack(
+        &self,
+        before: &ObjectListing,
+        decision: sharing::Decision<'_>,
+        tips: &[String],
+    ) -> Result<usize, RpcError> {
+        self.refresh_mtimes(before, decision).await?;
+        let reachable = self.pack_reachable(tips, decision).await?;
         let cruft = self.pack_unreachable(&reachable, &before.packs).await?;
         let old = &before.packs - &(&reachable | &cruft);
         let count = old.len();
         self.replace(old).await?;
-        let deleted = self.delete_replaced(&tips, Vec::new()).await?;
+        let deleted = self.delete_replaced(tips, Vec::new()).await?;
         Ok(if deleted { 0 } else { count })
     }
 
-    /// Packs the history of the refs and of `keep`, and deletes all other objects of `before`.
-    async fn prune(&self, before: &ObjectListing, keep: &[String]) -> Result<(), RpcError> {
-        // Git trusts a commit-graph, so it would accept a push whose parent was deleted.
-        let path = self.path();
-        disk::blocking(move || derived::remove_commit_graph(&path)).await?;
+    /// Packs the history of the refs and of `tips`, and deletes all other objects of `before`.
+    async fn prune(
+        &self,
+        before: &ObjectListing,
+        decision: sharing::Decision<'_>,
+        tips: &[String],
+    ) -> Result<(), RpcError> {
+        if decision.kept.is_none() {
+            sharing::end(self, before).await?;
+            // Git trusts a commit-graph, so it would accept a push whose parent was deleted.
+            let path = self.path();
+            disk::blocking(move || derived::remove_commit_graph(&path)).await?;
+        }
 
-        let mut tips = self.tips().await?;
-        tips.extend(self.complete_histories(keep).await?);
-        // `pack_newly_reachable` looks up known tips by binary search.
-        tips.sort_unstable();
-
-        let old = &before.packs - &self.pack_reachable(&tips).await?;
+        let old = &before.packs - &self.pack_reachable(tips, decision).await?;
         self.replace(old).await?;
         let loose = before.loose_paths().map(|path| self.path().join(path)).collect();
-        if self.delete_replaced(&tips, loose).await? {
+        if self.delete_replaced(tips, loose).await? {
             return Ok(());
         }
         let message = "not pruned yet: old packs stay because readers are still using them";
@@ -259,15 +302,29 @@ impl<'a> Repacker<'a> {
 
     /// Starts the retention period of newly unreachable objects. Git uses a file's modification
     /// time as the age of its objects, but an object in an old pack may have become unreachable
-    /// just now.
-    async fn refresh_mtimes(&self, before: &ObjectListing) -> Result<(), RpcError> {
+    /// just now. A shared pack that stays is not touched, and any other is copied first. The
+    /// copy of a base continues the retention period that began while it was shared.
+    async fn refresh_mtimes(
+        &self,
+        before: &ObjectListing,
+        decision: sharing::Decision<'_>,
+    ) -> Result<(), RpcError> {
+        sharing::unshare(self, before, decision).await?;
         let path = self.path();
-        let files = files_without_mtimes(before);
-        let now = crate::system_time(clock::now());
+        let base = before.base.as_ref().map(|base| path.join(pack_file(&base.pack, "pack")));
+        let kept: Vec<PathBuf> =
+            decision.kept_packs().map(|stem| path.join(pack_file(stem, "pack"))).collect();
+        let files = files_without_mtimes(before).into_iter().map(move |file| path.join(file));
+        let now = clock::now();
+        let base_time = decision.unreached_since.unwrap_or(now);
         disk::blocking(move || {
             for file in files {
-                let file = path.join(file);
-                let touched = File::open(&file).and_then(|open| open.set_modified(now));
+                if kept.contains(&file) {
+                    continue;
+                }
+                let is_base = Some(&file) == base.as_ref();
+                let time = crate::system_time(if is_base { base_time } else { now });
+                let touched = File::open(&file).and_then(|open| open.set_modified(time));
                 touched.map_err(|error| {
                     disk::io_error("cannot set the modification time of", &file, &error)
                 })?;
@@ -285,10 +342,22 @@ impl<'a> Repacker<'a> {
     }
 
     /// Writes all reachable objects to one pack with a bitmap. Git reads the refs later, so `tips`
-    /// is passed to include their history even if the refs have moved.
-    async fn pack_reachable(&self, tips: &[String]) -> Result<BTreeSet<String>, RpcError> {
-        let arguments = ["--all", "--write-bitmap-index"].map(str::to_owned).to_vec();
-        self.pack_objects(arguments, &lines(tips), "packing reachable objects", None).await
+    /// is passed to include their history even if the refs have moved. If shared packs stay, writes
+    /// only the objects that they lack, and no bitmap. Returns the packs that hold the history.
+    async fn pack_reachable(
+        &self,
+        tips: &[String],
+        decision: sharing::Decision<'_>,
+    ) -> Result<BTreeSet<String>, RpcError> {
+        let mut arguments = vec!["--all".to_owned()];
+        arguments.extend(decision.kept_packs().map(|stem| format!("--keep-pack={stem}.pack")));
+        if decision.kept.is_none() {
+            arguments.push("--write-bitmap-index".to_owned());
+        }
+        let mut packs =
+            self.pack_objects(arguments, &lines(tips), "packing reachable objects", None).await?;
+        packs.extend(decision.kept_packs().map(str::to_owned));
+        Ok(packs)
     }
 
     /// Writes unexpired unreachable objects to a cruft pack.
@@ -411,7 +480,8 @@ impl<'a> Repacker<'a> {
     async fn write_indexes(&self) -> Result<(), RpcError> {
         self.work.report("writing indexes");
         let objects = self.scan().await?;
-        if objects.packs.is_empty() {
+        // A fork's indexes would be as large as the base's, and would not be shared.
+        if objects.packs.is_empty() || objects.base.is_some() {
             return Ok(());
         }
 

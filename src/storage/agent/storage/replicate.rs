@@ -6,6 +6,9 @@
 //! read again at the end, and git fetches the difference. Only object files and their indexes
 //! are transferred; configuration, hooks, alternates and symlinks never are.
 
+mod sharing;
+
+use super::base::LinkedBase;
 use super::objects::{self, GitContext};
 use super::peer::{self, PeerClient};
 use super::staging::StagingDir;
@@ -23,7 +26,7 @@ use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
 use trued_model::wire::query::ReleaseQuery;
 use trued_model::wire::{
-    CopyResponse, Manifest, ReplicaIdentity, ReplicateRequest, RpcError, RpcErrorCode,
+    CopyResponse, Manifest, ManifestFile, ReplicaIdentity, ReplicateRequest, RpcError, RpcErrorCode,
 };
 
 /// Number of concurrent file downloads.
@@ -105,51 +108,114 @@ pub(super) async fn prepare(
     let initial_refs = peer.list_refs(id, format).await?;
     let manifest = peer.pin(id, format).await?;
 
-    let mut transferred = ByteSize::ZERO;
-    let result = loop {
-        let (staging, resumed_bytes) =
-            StagingDir::resume_transfer(store, id, "copy", format, &manifest.files).await?;
-        let lock = store.layout.lock(id);
-        let transfer = ReplicaTransfer {
-            store,
-            peer: &peer,
-            identity,
-            work,
-            staging: &staging,
-            lock,
-            transferred: AtomicU64::new(transferred.as_u64()),
-            resumed_bytes,
-        };
-        let result = transfer.run(&initial_refs, &manifest, bytes_per_second).await;
-        transferred = ByteSize::new(transfer.transferred.into_inner());
-
-        match result {
-            Ok(refs) => {
-                let checksum = refs.checksum(&store.key, format);
-                break Ok(StagedReplica {
-                    checksum,
-                    ref_count: refs.count(),
-                    transferred,
-                    staging,
-                });
-            }
-            // Resumed data may have been corrupted by a power failure or come from another source.
-            // Start over before blaming this source.
-            Err(error) if is_source_corrupt(&error) && resumed_bytes > ByteSize::ZERO => {
-                staging.discard().await;
-            }
-            Err(error) => {
-                if !is_resumable(error.code) {
-                    staging.discard().await;
-                }
-                break Err(error);
-            }
-        }
-    };
+    let transferred = ByteSize::ZERO;
+    let mut transfers =
+        Transfers { store, peer: &peer, identity, work, bytes_per_second, transferred };
+    let result = transfers.stage(&initial_refs, &manifest).boxed().await;
 
     let corrupt = result.as_ref().is_err_and(is_source_corrupt);
     peer.release(id, &manifest.pin, ReleaseQuery { corrupt }).await;
     result
+}
+
+/// What the attempts to transfer one replica and its base have in common.
+struct Transfers<'a> {
+    store: &'a ReplicaStore,
+    peer: &'a PeerClient<'a>,
+    identity: &'a ReplicaIdentity,
+    work: &'a OperationContext,
+    bytes_per_second: i64,
+    /// Bytes received by the attempts that have ended.
+    transferred: ByteSize,
+}
+
+impl Transfers<'_> {
+    async fn stage(
+        &mut self,
+        initial_refs: &RefSnapshot,
+        manifest: &Manifest,
+    ) -> Result<StagedReplica, RpcError> {
+        let id = self.identity.repository;
+        let format = self.identity.object_format;
+        let mut claim = sharing::claim(manifest);
+        let mut needs_proof = false;
+        loop {
+            let mut files = match claim {
+                Some(claim) => sharing::own_files(manifest, claim),
+                None => manifest.files.clone(),
+            };
+            let (staging, resumed_bytes) =
+                StagingDir::resume_transfer(self.store, id, "copy", format, &files).await?;
+            let obtained = match claim {
+                Some(claim) if needs_proof => {
+                    self.obtain_from_source(manifest, claim, staging.path()).boxed().await
+                }
+                Some(claim) => self.obtain_base(manifest, claim, staging.path()).boxed().await,
+                None => Ok(None),
+            };
+            let base = match obtained {
+                Ok(None) if claim.is_some() => {
+                    claim = None;
+                    continue;
+                }
+                Ok(base) => base,
+                Err(error) => return Err(abandon(staging, error).await),
+            };
+            if let Some(base) = &base {
+                // The source may have this fileserver's base pack as an ordinary one.
+                files.retain(|file| !sharing::belongs_to_pack(file, &base.linked.pack));
+            }
+
+            let transfer = self.begin(&staging, resumed_bytes);
+            let result = transfer.run(initial_refs, &files, base.as_ref()).await;
+            let received = ByteSize::new(transfer.transferred.into_inner());
+            self.transferred += received;
+            match result {
+                Ok(Some(refs)) => {
+                    return Ok(StagedReplica {
+                        checksum: refs.checksum(&self.store.key, format),
+                        ref_count: refs.count(),
+                        transferred: self.transferred,
+                        staging,
+                    });
+                }
+                Ok(None) => needs_proof = true,
+                // Resumed data may have been corrupted by a power failure or come from another
+                // source. Start over before blaming this source.
+                Err(error) if is_source_corrupt(&error) && resumed_bytes > ByteSize::ZERO => {
+                    staging.discard().await;
+                }
+                // The missing objects may be in a pack that the source wrongly calls a base.
+                Err(error) if is_source_corrupt(&error) && claim.is_some() => {
+                    staging.discard().await;
+                    claim = None;
+                }
+                Err(error) => return Err(abandon(staging, error).await),
+            }
+        }
+    }
+
+    fn begin<'a>(&'a self, staging: &'a StagingDir, resumed: ByteSize) -> ReplicaTransfer<'a> {
+        ReplicaTransfer {
+            store: self.store,
+            peer: self.peer,
+            identity: self.identity,
+            work: self.work,
+            staging,
+            lock: self.store.layout.lock(self.identity.repository),
+            bytes_per_second: self.bytes_per_second,
+            transferred: AtomicU64::new(0),
+            resumed_bytes: resumed,
+        }
+    }
+}
+
+/// Removes a failed transfer unless the next attempt can resume it. Returns the error.
+async fn abandon(staging: StagingDir, error: RpcError) -> RpcError {
+    if !is_resumable(error.code) {
+        staging.discard().await;
+    }
+    error
 }
 
 fn is_source_corrupt(error: &RpcError) -> bool {
@@ -171,35 +237,56 @@ struct ReplicaTransfer<'a> {
     work: &'a OperationContext,
     staging: &'a StagingDir,
     lock: PathBuf,
+    bytes_per_second: i64,
     transferred: AtomicU64,
     /// Bytes kept from an earlier attempt.
     resumed_bytes: ByteSize,
 }
 
 impl ReplicaTransfer<'_> {
+    /// Returns the replica's refs, or `None` if the source must first prove that it has `base`.
     async fn run(
         &self,
         initial_refs: &RefSnapshot,
-        manifest: &Manifest,
-        bytes_per_second: i64,
-    ) -> Result<RefSnapshot, RpcError> {
-        let total: ByteSize = manifest.files.iter().map(|file| file.bytes).sum();
-        let reservation =
-            self.store.reserve(total.saturating_sub(self.resumed_bytes) + SPACE_MARGIN)?;
-        self.download_files(manifest, total, bytes_per_second, &reservation).await?;
-
-        self.report("checking packs", total);
-        self.check_files().await?;
-        self.check_indexes(total).await?;
+        files: &[ManifestFile],
+        base: Option<&sharing::ObtainedBase>,
+    ) -> Result<Option<RefSnapshot>, RpcError> {
+        let linked = base.map(|base| &base.linked);
+        let (total, _reservation) = self.receive(files, linked).await?;
 
         let final_refs =
             self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;
         self.report("checking connectivity", total);
-        self.catch_up(initial_refs, &final_refs, total).await?;
+        self.catch_up(initial_refs, &final_refs, linked, total).await?;
+        if let Some(base) = base
+            && !self.may_keep(base, &final_refs).await?
+        {
+            return Ok(None);
+        }
 
         self.report("writing refs", total);
         ref_writer::write_initial(self.context(), &final_refs, self.identity.object_format).await?;
-        Ok(final_refs)
+        Ok(Some(final_refs))
+    }
+
+    /// Downloads and checks files. Returns their size and the space reserved for them. A linked
+    /// `base` has been checked, and has the only indexes.
+    async fn receive(
+        &self,
+        files: &[ManifestFile],
+        base: Option<&LinkedBase>,
+    ) -> Result<(ByteSize, Reservation), RpcError> {
+        let total: ByteSize = files.iter().map(|file| file.bytes).sum();
+        let reservation =
+            self.store.reserve(total.saturating_sub(self.resumed_bytes) + SPACE_MARGIN)?;
+        self.download_files(files, total, &reservation).await?;
+
+        self.report("checking packs", total);
+        self.check_files(base).await?;
+        if base.is_none() {
+            self.check_indexes(total).await?;
+        }
+        Ok((total, reservation))
     }
 
     fn context(&self) -> GitContext<'_> {
@@ -224,9 +311,8 @@ impl ReplicaTransfer<'_> {
     /// Downloads all files, a few at a time, within the bandwidth limits.
     async fn download_files(
         &self,
-        manifest: &Manifest,
+        files: &[ManifestFile],
         total: ByteSize,
-        bytes_per_second: i64,
         reservation: &Reservation,
     ) -> Result<(), RpcError> {
         let started = Instant::now();
@@ -236,7 +322,7 @@ impl ReplicaTransfer<'_> {
             let before = self.transferred.fetch_add(bytes.as_u64(), Ordering::Relaxed);
             let transferred = ByteSize::new(before) + bytes;
             self.report("copying packs", total);
-            let due = earliest_elapsed(transferred, bytes_per_second);
+            let due = earliest_elapsed(transferred, self.bytes_per_second);
             async move {
                 if let Some(due) = due {
                     tokio::time::sleep_until(started + due).await;
@@ -245,7 +331,7 @@ impl ReplicaTransfer<'_> {
             }
         };
 
-        let files = manifest.files.iter().map(|file| {
+        let files = files.iter().map(|file| {
             let id = self.identity.repository;
             let on_chunk = &on_chunk;
             // The source may have replaced an index since it was listed. The checks delete a
@@ -273,8 +359,9 @@ impl ReplicaTransfer<'_> {
     }
 
     /// Verifies the checksums of all packs and loose objects, to detect corruption in transit.
-    async fn check_files(&self) -> Result<(), RpcError> {
-        objects::verify_files(self.context(), self.identity.object_format)
+    async fn check_files(&self, base: Option<&LinkedBase>) -> Result<(), RpcError> {
+        let checked = base.map(|base| base.pack.clone());
+        objects::verify_files_except(self.context(), self.identity.object_format, checked)
             .await
             .map_err(|error| self.attribute_to_source(error))
     }
@@ -293,9 +380,10 @@ impl ReplicaTransfer<'_> {
         &self,
         initial_refs: &RefSnapshot,
         final_refs: &RefSnapshot,
+        base: Option<&LinkedBase>,
         total: ByteSize,
     ) -> Result<(), RpcError> {
-        let tips = final_refs.tips();
+        let mut tips = final_refs.tips();
         if tips.is_empty() {
             return Ok(());
         }
@@ -313,6 +401,10 @@ impl ReplicaTransfer<'_> {
             let fetched =
                 objects::fetch(context, self.peer, self.identity.repository, &missing).await;
             fetched.map_err(|error| self.attribute_to_source(error))?;
+        }
+        if let Some(base) = base {
+            // A base has all that its tips reach, so the walk stops there.
+            tips.extend(base.spec.tips.iter().map(|tip| format!("^{tip}")));
         }
         objects::check_connectivity(context, &tips)
             .await

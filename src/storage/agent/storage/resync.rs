@@ -22,6 +22,7 @@ use super::objects::{self, GitContext};
 use super::peer::{self, PeerClient};
 use super::ref_backups::back_up_refs;
 use super::ref_writer::RefDiff;
+use super::shared_files::{SharedFiles, diagnose_shared_files};
 use super::{derived, disk, identity, packs, quarantine, replicate, sanitize};
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 
@@ -59,6 +60,7 @@ pub async fn resync(
         Err(error) if error.code == RpcErrorCode::Corrupt => {
             // If the rebuild fails, the next resync must not trust this replica.
             store.inventory.record_failure(id);
+            diagnose_shared_files(store, id, work).await;
             rebuild(store, source, request, work, &error.message).await
         }
         result => result,
@@ -146,6 +148,12 @@ async fn repair_in_place(
 impl InPlaceResync<'_> {
     async fn run(&self) -> Result<CopyResponse, RpcError> {
         self.work.report("inspecting the replica");
+        let id = self.identity.repository;
+        if !self.incremental
+            && let Some(shared) = SharedFiles::of(self.store, id, self.identity.object_format).await
+        {
+            shared.check_indexes(self.store, self.work).await?;
+        }
         let InspectedReplica { removed, refs: local_refs, is_trusted } = self.inspect().await?;
         let desired =
             self.peer.list_refs(self.identity.repository, self.identity.object_format).await?;

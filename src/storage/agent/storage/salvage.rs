@@ -7,6 +7,7 @@
 mod pack_builder;
 
 use self::pack_builder::PackBuilder;
+use super::fork::salvaged::Salvaged;
 use super::objects::{self, GitContext};
 use super::peer::{self, PeerClient};
 use super::replicate::{self, StagedReplica};
@@ -62,6 +63,11 @@ pub async fn salvage(
     if let Err(error) = built {
         staging.discard().await;
         return Err(error);
+    }
+    let salvaged = Salvaged { store, identity, staging: &staging, refs: &refs, work };
+    let fork = Box::pin(salvaged.with_base()).await;
+    if let Some(fork) = fork {
+        std::mem::replace(&mut staging, fork).discard().await;
     }
     staging.make_durable().await?;
     if work.cancel.is_cancelled() {

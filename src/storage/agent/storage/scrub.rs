@@ -4,7 +4,11 @@
 //! cannot be repaired. The commit-graph and multi-pack index are checked too; invalid ones are
 //! deleted and recreated by the next repack.
 
+mod fork;
+
+use self::fork::ForkScrub;
 use super::objects::{GitContext, exit_error, process_error, verify_files};
+use super::shared_files::{Reuse, SharedFiles};
 use super::{disk, packs, replica_dir, verify};
 use crate::store::{OperationContext, ReplicaStore};
 use std::collections::BTreeSet;
@@ -52,6 +56,29 @@ pub async fn scrub(
     throttle: GitThrottle,
     work: &OperationContext,
 ) -> Result<VerifyResponse, RpcError> {
+    check_objects(store, id, throttle, Reuse::Untouched, work).await
+}
+
+/// Like [`scrub`], but does not read a base that was read within `period`.
+pub async fn routine_scrub(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    throttle: GitThrottle,
+    period: Duration,
+    work: &OperationContext,
+) -> Result<VerifyResponse, RpcError> {
+    let is_suspected = store.inventory.failures(id) > 0;
+    let reuse = if is_suspected { Reuse::Untouched } else { Reuse::Period(period) };
+    check_objects(store, id, throttle, reuse, work).await
+}
+
+async fn check_objects(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    throttle: GitThrottle,
+    reuse: Reuse,
+    work: &OperationContext,
+) -> Result<VerifyResponse, RpcError> {
     let failures = store.inventory.failures(id);
     let mut response = verify::verify(store, id, work).await?;
     if response.checksum.is_none() {
@@ -66,8 +93,15 @@ pub async fn scrub(
         cancel: &work.cancel,
         on_progress: None,
     };
-    let problem = find_corruption(context, replica.format, throttle, work).await?;
-    if problem.is_none() {
+    let format = replica.format;
+    let (problem, has_own_indexes) = match SharedFiles::of(store, id, format).await {
+        Some(shared) => {
+            let fork = ForkScrub { store, shared: &shared, context, format, throttle, work };
+            (Box::pin(fork.find_corruption(reuse)).await?, fork.has_own_indexes().await?)
+        }
+        None => (find_corruption(context, format, throttle, work).await?, true),
+    };
+    if problem.is_none() && has_own_indexes {
         remove_invalid_indexes(context).await?;
         response.pack_stats.indexed &= packs::has_commit_graph(&replica.path.join("objects"));
     }
@@ -157,13 +191,7 @@ async fn run_fsck(
     throttle: GitThrottle,
     work: &OperationContext,
 ) -> Result<Option<String>, RpcError> {
-    let on_progress = |state: &str, run_time: Duration| {
-        work.report(format!("checking all objects, {state}: {} s", run_time.as_secs()));
-    };
-    let command =
-        context.git.command(Some(context.repository), fsck_arguments()).with_noise(is_benign);
-    let git = command.spawn().map_err(|error| process_error(&error))?;
-    match git.finish_throttled(b"", throttle, SCRUB_TIMEOUT, context.cancel, on_progress).await {
+    match run_throttled(context, fsck_arguments("--full"), "", throttle, work).await {
         Ok(output) => classify(&output),
         Err(GitError::OutputTooLarge(_)) => {
             Ok(Some("git fsck reported more errors than the output limit allows".to_owned()))
@@ -172,7 +200,24 @@ async fn run_fsck(
     }
 }
 
-fn fsck_arguments() -> Vec<OsString> {
+async fn run_throttled(
+    context: GitContext<'_>,
+    arguments: Vec<OsString>,
+    input: &str,
+    throttle: GitThrottle,
+    work: &OperationContext,
+) -> Result<GitOutput, GitError> {
+    let on_progress = |state: &str, run_time: Duration| {
+        work.report(format!("checking all objects, {state}: {} s", run_time.as_secs()));
+    };
+    let git = context.git.command(Some(context.repository), arguments).with_noise(is_benign);
+    git.spawn()?
+        .finish_throttled(input.as_bytes(), throttle, SCRUB_TIMEOUT, context.cancel, on_progress)
+        .await
+}
+
+/// `extent` is `--full`, or `--no-full` to leave out the packs.
+fn fsck_arguments(extent: &str) -> Vec<OsString> {
     // Read the objects themselves, not these caches.
     let mut arguments: Vec<OsString> =
         ["-c", "core.commitGraph=false", "-c", "core.multiPackIndex=false"]
@@ -182,7 +227,7 @@ fn fsck_arguments() -> Vec<OsString> {
         arguments.extend(["-c".into(), format!("fsck.{name}=ignore").into()]);
     }
     arguments.extend(
-        ["fsck", "--full", "--no-dangling", "--no-reflogs", "--no-progress"].map(OsString::from),
+        ["fsck", extent, "--no-dangling", "--no-reflogs", "--no-progress"].map(OsString::from),
     );
     arguments
 }

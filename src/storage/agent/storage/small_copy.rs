@@ -217,7 +217,8 @@ fn encode(layout: &RootLayout, id: RepositoryId, max_bytes: ByteSize) -> Option<
     let is_small = refs.list.len() <= MAX_REFS
         && objects.files.len() <= MAX_FILES
         && objects.bytes() <= max_bytes;
-    if !is_small || objects.loose > 0 {
+    // Only an ordinary transfer shares a base.
+    if !is_small || objects.loose > 0 || objects.base.is_some() {
         return None;
     }
 

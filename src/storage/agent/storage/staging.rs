@@ -14,6 +14,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use trued_model::ByteSize;
@@ -313,7 +314,8 @@ fn retain_file(
     let path = staging.join(name);
     let bytes = fs::symlink_metadata(&path)
         .ok()
-        .filter(fs::Metadata::is_file)
+        // A download must never append to a shared file, or pass it off as a new copy.
+        .filter(|metadata| metadata.is_file() && metadata.nlink() == 1)
         .map(|metadata| ByteSize::new(metadata.len()));
     let max_bytes = listed.get(name).filter(|_| packs::is_object_path(name)).copied();
     match (bytes, max_bytes) {
@@ -407,6 +409,19 @@ mod tests {
             assert_eq!(publication.rename().unwrap(), [shard, layout.staging()]);
             assert_eq!(publication.prepare().unwrap_err().code, RpcErrorCode::Exists);
         }
+    }
+
+    #[test]
+    fn does_not_resume_a_file_with_other_links() {
+        let temp = tempfile::tempdir().unwrap();
+        let staging = temp.path().join("staging");
+        let name = format!("objects/pack/pack-{:040}.pack", 1);
+        fs::create_dir_all(staging.join("objects/pack")).unwrap();
+        fs::write(temp.path().join("shared"), "x").unwrap();
+        fs::hard_link(temp.path().join("shared"), staging.join(&name)).unwrap();
+        let listed = BTreeMap::from([(name.clone(), ByteSize::new(2))]);
+        assert_eq!(retain_listed(&staging, &listed).unwrap(), ByteSize::ZERO);
+        assert!(!staging.join(name).exists());
     }
 
     #[test]

@@ -3,7 +3,11 @@
 mod corruption;
 mod fast_path;
 mod fidelity;
+mod fork_maintenance;
+mod fork_transfers;
+mod forks;
 mod large_repositories;
+mod lfs_pointers;
 mod maintenance;
 mod merging;
 mod pruning;

@@ -5,6 +5,7 @@
 //! changes are usually made to every replica, which would leave no healthy source for a repair.
 
 use super::objects::{self, GitContext};
+use super::shared_files::{SharedFiles, diagnose_shared_files};
 use super::{derived, disk, identity, packs, replica_dir, sanitize};
 use crate::store::{OperationContext, ReplicaStore};
 use trued_git::refs::RefSnapshot;
@@ -36,7 +37,11 @@ pub async fn verify(
         Ok(checksum) => response.checksum = Some(checksum),
         Err(error) => match error.code {
             RpcErrorCode::NotFound => response.problem = Some("missing".to_owned()),
-            RpcErrorCode::Corrupt => response.problem = Some(error.message),
+            RpcErrorCode::Corrupt => {
+                response.problem = Some(error.message);
+                // Only a rebuild replaces a shared file, as after a failed scrub.
+                response.deep = diagnose_shared_files(store, id, work).await;
+            }
             _ => return Err(error),
         },
     }
@@ -54,6 +59,10 @@ async fn inspect(
     let replica = replica_dir::open(store, id).await?;
     if let Some(fix) = &replica.fix_applied {
         tracing::warn!(repository.id = id.0, detail = fix, "fixed replica configuration");
+    }
+
+    if let Some(shared) = SharedFiles::of(store, id, replica.format).await {
+        shared.check_indexes(store, work).await?;
     }
 
     work.report("measuring");

@@ -65,6 +65,8 @@ impl ReadTests {
         match tokio::time::timeout(TIMEOUT, find_fault(store, id, cancel)).await {
             Ok(Ok(Some(reason))) => {
                 tracing::warn!(repository.id = id.0, reason, "read test failed; replica flagged");
+                // This flags the other forks too, if the fault is in their base.
+                storage::has_corrupt_shared_file(store, id).await;
                 store.inventory.flag(id);
                 return;
             }

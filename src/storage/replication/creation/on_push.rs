@@ -9,6 +9,7 @@ use super::{
 };
 use crate::push::CreationFailure;
 use futures::future::join_all;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
 use trued_db::repositories::{self, Import};
@@ -156,17 +157,13 @@ impl RepositoryCreator {
             replication_factor: fleet_settings::default_replication_factor(db).await?,
             bytes: ByteSize::ZERO,
             labels: Labels::default(),
+            preferred: BTreeSet::new(),
+            shared_bytes: ByteSize::ZERO,
         };
 
         let fleet = fileservers::all(db).await?;
         let mut creation = Creation::new(repository, &*self.placement, &fleet).await?;
-        let chosen = creation.place(Vec::new()).map_err(|error| {
-            let is_full = fleet.iter().any(|server| server.disk_state == DiskState::Full);
-            match error {
-                PlacementError::NoQuorum(_) if is_full => CreateError::DiskFull,
-                error => error.into(),
-            }
-        })?;
+        let chosen = place_first(&creation)?;
 
         // A failure after this point counts too, because it can leave a plan and replicas behind.
         if request.is_charged {
@@ -308,6 +305,17 @@ impl RepositoryCreator {
             }
         }
     }
+}
+
+/// Chooses the fileservers of a new repository, and names a full disk as the cause of a failure.
+pub(super) fn place_first(creation: &Creation<'_>) -> Result<Vec<FileserverId>, CreateError> {
+    creation.place(Vec::new()).map_err(|error| {
+        let is_full = creation.fleet.iter().any(|server| server.disk_state == DiskState::Full);
+        match error {
+            PlacementError::NoQuorum(_) if is_full => CreateError::DiskFull,
+            error => error.into(),
+        }
+    })
 }
 
 /// Returns `None` if the repository already exists or its import was finished concurrently.

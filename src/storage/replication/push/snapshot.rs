@@ -49,7 +49,14 @@ pub(super) struct AuthoritativeRefs {
     pub(super) base: Checksum,
     /// The selected refs.
     pub(super) listing: RefListing,
-    _memory: Option<Reservation>,
+    memory: Option<Reservation>,
+}
+
+impl AuthoritativeRefs {
+    /// Returns the refs, and the reservation that must be held as long as they are.
+    pub(super) fn into_listing(self) -> (RefListing, Option<Reservation>) {
+        (self.listing, self.memory)
+    }
 }
 
 impl PushSnapshot {
@@ -106,7 +113,7 @@ impl PushSnapshot {
         let base = self.repository.checksum?;
         let text = &push.staged.selected_refs(&push.request.commands, base)?.listing;
         let listing = RefListing::parse(text.as_bytes(), self.repository.object_format).ok()?;
-        Some(AuthoritativeRefs { version: self.repository.version, base, listing, _memory: None })
+        Some(AuthoritativeRefs { version: self.repository.version, base, listing, memory: None })
     }
 
     /// Returns the selected refs from a replica that matches the authoritative checksum, if any.
@@ -190,7 +197,7 @@ impl PushSnapshot {
             tracing::debug!(fileserver.name = agent.name, "replica is not at the expected version");
             return Ok(None);
         };
-        Ok(Some(AuthoritativeRefs { version, base, listing, _memory: memory }))
+        Ok(Some(AuthoritativeRefs { version, base, listing, memory }))
     }
 
     /// Returns the repository's version, if `checksum` is the authoritative one.

@@ -10,6 +10,7 @@ mod context;
 mod dates;
 mod edits;
 mod errors;
+mod forks;
 mod links;
 mod objects;
 mod openapi;
@@ -122,16 +123,17 @@ async fn serve(
 
     match route.action {
         Action::Repository(access, handler) => {
+            let is_write = method != Method::GET;
             let run = move |session: ContentSession| async move {
                 if !session.exists() {
                     return Err(ContentError::Git(GitError::NotFound));
                 }
-                if access != Access::Read {
+                if is_write {
                     preconditions::check_query(&request, route.query)?;
                 }
                 handler(Context::new(session, request, body)).await
             };
-            call(frontend, caller, name, access, run).await
+            call(frontend, caller, name, access, is_write, run).await
         }
         Action::CreateRepository => {
             repositories::create(frontend, caller, &name, request, body).await
@@ -148,6 +150,7 @@ async fn call<Work>(
     caller: Caller,
     name: String,
     access: Access,
+    is_write: bool,
     operation: impl FnOnce(ContentSession) -> Work + Send + 'static,
 ) -> Result<Reply, ContentError>
 where
@@ -175,7 +178,7 @@ where
         connection,
         protocol: None,
         route_override,
-        call: GitCall::Content(ContentCall { access, run: Box::new(run) }),
+        call: GitCall::Content(ContentCall { access, is_write, run: Box::new(run) }),
     };
     let GitResponse { head, body, .. } = frontend.service.clone().oneshot(request).await?;
     Ok(Reply::from_parts(*head.ok_or_else(errors::unexpected_answer)?, body))

@@ -5,6 +5,7 @@
 
 mod commit;
 mod error;
+mod forks;
 mod listing;
 mod locks;
 mod refs;
@@ -36,6 +37,7 @@ use crate::authorize::{Access, AuthTarget};
 
 pub use commit::{CommitRequest, Committed};
 pub use error::ContentError;
+pub use forks::{ForkedRefs, NewFork};
 pub use listing::{ListRequest, RepositoryList, RepositoryLister};
 pub(crate) use locks::RefLocks;
 pub use repository::{NO_REPLY_ADDRESS, NewRepository, RepositoryInfo};
@@ -53,6 +55,8 @@ type Handler =
 /// A request to the content API.
 pub struct ContentCall {
     pub access: Access,
+    /// Whether it changes anything. A fork does, with only read access to its source.
+    pub is_write: bool,
     /// Runs once the client is authorized. It must reserve the memory of a large response.
     pub run: Handler,
 }

@@ -13,7 +13,6 @@ use tower::ServiceExt as _;
 use trued_runtime::body::ByteStream;
 
 use super::{GitCall, GitRequest, GitResponse, LfsCall, LfsRequest, Next, Rejection};
-use crate::authorize::Access;
 
 /// Time allowed in addition to `router.deadline`, for authorization and name resolution.
 const MARGIN: Duration = Duration::from_mins(1);
@@ -46,7 +45,7 @@ impl Deadline {
                 GitCall::Lfs(LfsRequest { token, base_url, call })
             }
             call @ (GitCall::AdvertiseFetch | GitCall::Lfs(_)) => call,
-            GitCall::Content(call) if call.access == Access::Read => GitCall::Content(call),
+            GitCall::Content(call) if !call.is_write => GitCall::Content(call),
             // They wait for `push.queue_timeout`, and may have to recover another push. A write
             // through the content API limits each of its steps.
             GitCall::AdvertisePush | GitCall::Content(_) => return next.oneshot(request).await,

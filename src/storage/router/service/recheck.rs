@@ -17,7 +17,7 @@ use crate::authorize::{
 use crate::lfs::LfsToken;
 
 /// What a client presented to obtain access.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) enum Proof {
     /// `None` for an anonymous client.
     Credentials(Option<ClientCredentials>),

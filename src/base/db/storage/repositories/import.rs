@@ -67,6 +67,8 @@ pub async fn plan_import(
         replication_factor,
         bytes,
         labels: Labels::default(),
+        preferred: std::collections::BTreeSet::new(),
+        shared_bytes: ByteSize::ZERO,
     };
     begin_import(db, &repository, fileservers).await
 }
@@ -168,7 +170,7 @@ async fn add_labels(mut tx: Tx, import: Import, added: &Labels) -> Result<Import
 ///
 /// A restored or failed-over database does not know the IDs that it forgot, but the clock has moved
 /// past them. See `docs/decisions/0017-repository-ids.md`.
-async fn allocate_id(tx: &mut Tx) -> Result<RepositoryId> {
+pub(super) async fn allocate_id(tx: &mut Tx) -> Result<RepositoryId> {
     let context = "allocating a repository ID";
     // IDs also exceed every known one, because the clock can stall or step back.
     let id: RepositoryId = tx
@@ -260,7 +262,7 @@ pub async fn replan_import(
     tx.commit().await
 }
 
-fn import_not_found(id: RepositoryId) -> DatabaseError {
+pub(super) fn import_not_found(id: RepositoryId) -> DatabaseError {
     DatabaseError::Rejected(format!("no import of repository {id} is in progress"))
 }
 
@@ -281,35 +283,76 @@ pub async fn find_import(db: &Database, id: RepositoryId) -> Result<Option<Impor
 /// Abandons an import and leaves a tombstone. The tombstone identifies published replicas as
 /// orphans of the import rather than of a repository that the database lost.
 pub async fn abandon_import(db: &Database, id: RepositoryId) -> Result<()> {
+    abandon(db, id).await.map(drop)
+}
+
+/// What outlives the row of an abandoned import.
+#[derive(sqlx_macros::FromRow)]
+struct AbandonedImport {
+    name: String,
+    fork_source_id: Option<RepositoryId>,
+    fork_source_version: Option<i64>,
+    fileserver_ids: Json<Vec<i64>>,
+}
+
+/// Returns whether the import was in progress.
+pub(super) async fn abandon(db: &Database, id: RepositoryId) -> Result<bool> {
+    let context = "abandoning an import";
     let mut tx = Tx::begin(db).await?;
-    if let Some(name) = delete_import(&mut tx, id).await? {
+    let deleted: Option<AbandonedImport> = tx
+        .query(
+            r"/* repositories::abandon_import */
+              DELETE FROM imports
+               WHERE id = $1
+              RETURNING COALESCE(fork_name, name) AS name, fork_source_id, fork_source_version,
+                        fileserver_ids",
+        )
+        .bind(id)
+        .fetch_optional()
+        .await
+        .sql_context(context)?;
+    if let Some(import) = &deleted {
         tx.query(
             r"/* repositories::tombstone_import */
-              INSERT INTO tombstones (repository_id, name, removed_at)
-              SELECT $1, $2, now
+              INSERT INTO tombstones
+                     (repository_id, name, removed_at, fork_source_id, fork_source_version)
+              SELECT $1, $2, now, $3, $4
                 FROM clock",
         )
         .bind(id)
-        .bind(&name)
+        .bind(&import.name)
+        .bind(import.fork_source_id)
+        .bind(import.fork_source_version)
         .execute()
         .await
-        .sql_context("abandoning an import")?;
+        .sql_context(context)?;
+        if import.fork_source_id.is_some() {
+            flag_orphans(&mut tx, id, &import.fileserver_ids.0).await?;
+        }
     }
-    tx.commit().await
+    tx.commit().await?;
+    Ok(deleted.is_some())
 }
 
-/// Deletes an import row and returns its name.
-async fn delete_import(tx: &mut Tx, id: RepositoryId) -> Result<Option<String>> {
-    tx.query(
-        r"/* repositories::abandon_import */
-          DELETE FROM imports
-           WHERE id = $1
-          RETURNING name",
-    )
-    .bind(id)
-    .optional_scalar()
-    .await
-    .sql_context("deleting an import")
+/// Flags the replicas that a fork may have left. Inventory comparisons have skipped them as part of
+/// an import, and only a full one would look at them again.
+async fn flag_orphans(tx: &mut Tx, id: RepositoryId, fileservers: &[i64]) -> Result<()> {
+    for &fileserver in fileservers {
+        tx.query(
+            r"/* repositories::flag_orphan */
+              INSERT INTO inventory_drift (repository_id, fileserver_id, found, generation, since)
+              SELECT $1, id, 'untracked', 0, (SELECT now FROM clock)
+                FROM fileservers
+               WHERE id = $2 AND intent <> 'retire'
+                  ON CONFLICT DO NOTHING",
+        )
+        .bind(id)
+        .bind(fileserver)
+        .execute()
+        .await
+        .sql_context("flagging the replicas of an abandoned fork")?;
+    }
+    Ok(())
 }
 
 /// Completes an import in one transaction. Creates the repository at version 1 and a live, in-sync,
@@ -340,7 +383,7 @@ async fn try_finish(
         .query(
             r"/* repositories::end_import */
               DELETE FROM imports
-               WHERE id = $1
+               WHERE id = $1 AND fork_name IS NULL
               RETURNING id, name, object_format, replication_factor, bytes, fileserver_ids, labels",
         )
         .bind(id)
@@ -348,7 +391,20 @@ async fn try_finish(
         .await
         .sql_context(context)?;
     let import = row.ok_or_else(|| import_not_found(id))?;
+    let created = create(&mut tx, &import, checksum, replica_sizes).await?;
+    tx.commit().await?;
+    Ok(created)
+}
 
+/// Inserts the repository of an import whose row the transaction has deleted.
+pub(super) async fn create(
+    tx: &mut Tx,
+    import: &Import,
+    checksum: &Checksum,
+    replica_sizes: &BTreeMap<FileserverId, ByteSize>,
+) -> Result<Repository> {
+    let context = "finishing an import";
+    let id = import.id;
     let needed = quorum(import.replication_factor);
     if replica_sizes.len() < needed as usize {
         return Err(DatabaseError::Rejected(format!(
@@ -359,7 +415,7 @@ async fn try_finish(
         )));
     }
     // Another repository may have taken the name since the import was planned.
-    ensure_name_unused(&mut tx, &import.name).await?;
+    ensure_name_unused(tx, &import.name).await?;
 
     let bytes = replica_sizes.values().copied().max().unwrap_or_default();
     tx.query(
@@ -380,12 +436,9 @@ async fn try_finish(
     .execute()
     .await
     .sql_context(context)?;
-    insert_replicas(&mut tx, id, checksum, replica_sizes).await?;
-    insert_labels(&mut tx, id, &import.labels).await?;
-
-    let created = lock(&mut tx, id).await?.ok_or_else(|| import_not_found(id))?;
-    tx.commit().await?;
-    Ok(created)
+    insert_replicas(tx, id, checksum, replica_sizes).await?;
+    insert_labels(tx, id, &import.labels).await?;
+    lock(tx, id).await?.ok_or_else(|| import_not_found(id))
 }
 
 async fn insert_labels(tx: &mut Tx, id: RepositoryId, labels: &Labels) -> Result<()> {

@@ -17,6 +17,8 @@ pub struct RepositorySummary {
     pub created_at: Timestamp,
     pub last_pushed_at: Option<Timestamp>,
     pub is_mirror: bool,
+    /// The repository that it was forked from, which may no longer exist.
+    pub parent_id: Option<RepositoryId>,
 }
 
 /// Returns `None` if the repository does not exist or was removed.
@@ -24,6 +26,7 @@ pub async fn summary(db: &Database, id: RepositoryId) -> Result<Option<Repositor
     db.read(
         r"/* repositories::summary */
           SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
+                 r.parent_id,
                  EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
             FROM repositories r
            WHERE r.id = $1 AND r.removed_at IS NULL",
@@ -44,6 +47,7 @@ pub async fn summaries(
     let sql = db.engine().sql(
         r"/* repositories::summaries, sqlite */
           SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
+                 r.parent_id,
                  EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
             FROM repositories r
            WHERE r.name >= $1 AND r.name < $2 AND r.removed_at IS NULL
@@ -51,6 +55,7 @@ pub async fn summaries(
            LIMIT $3",
         r#"/* repositories::summaries, postgres */
            SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
+                  r.parent_id,
                   EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
              FROM repositories r
             WHERE r.name COLLATE "C" >= $1 AND r.name COLLATE "C" < $2 AND r.removed_at IS NULL
@@ -64,4 +69,29 @@ pub async fn summaries(
         .fetch_all()
         .await
         .sql_context("listing repositories by name")
+}
+
+/// Returns the direct forks of `parent` whose IDs follow `after`, by ID. Omits removed ones.
+pub async fn fork_summaries(
+    db: &Database,
+    parent: RepositoryId,
+    after: RepositoryId,
+    limit: i64,
+) -> Result<Vec<RepositorySummary>> {
+    db.read(
+        r"/* repositories::fork_summaries */
+          SELECT r.id, r.name, r.object_format, r.bytes, r.created_at, r.last_pushed_at,
+                 r.parent_id,
+                 EXISTS (SELECT 1 FROM mirrors m WHERE m.repository_id = r.id) AS is_mirror
+            FROM repositories r
+           WHERE r.parent_id = $1 AND r.id > $2 AND r.removed_at IS NULL
+           ORDER BY r.id
+           LIMIT $3",
+    )
+    .bind(parent)
+    .bind(after)
+    .bind(limit)
+    .fetch_all()
+    .await
+    .sql_context("listing forks")
 }

@@ -17,8 +17,9 @@ const REASON: &str = "because";
 
 /// Non-`GET` routes that change nothing: they check, preview, compare or trigger an early
 /// evaluation. An LFS upload only adds content, and is part of an import or restore that is
-/// audited.
-const UNAUDITED_ROUTES: [&str; 7] = [
+/// audited. A fork needs agents, so `tests/it/commands.rs` checks its entry.
+const UNAUDITED_ROUTES: [&str; 8] = [
+    "/repositories/{name}/forks",
     "/repositories/{name}/lfs-objects",
     "/repositories/{name}/lfs-objects/missing",
     "/goals/check",

@@ -111,10 +111,11 @@ fn can_progress(pending: &PendingFileserver) -> bool {
 
 /// A large fleet always has unavailable fileservers, so those count only if they have a known copy.
 fn is_complete(progress: &PurgeProgress) -> bool {
-    progress
-        .remaining
-        .iter()
-        .all(|pending| !pending.has_copy && pending.state == PendingPruneState::Unavailable)
+    progress.unfinished_forks.is_empty()
+        && progress
+            .remaining
+            .iter()
+            .all(|pending| !pending.has_copy && pending.state == PendingPruneState::Unavailable)
 }
 
 fn render(name: &str, progress: &PurgeProgress) -> String {
@@ -132,6 +133,15 @@ fn render(name: &str, progress: &PurgeProgress) -> String {
         let others = format_count(others.len(), "fileserver");
         lines.push(format!("  {others} without a known copy will be checked for leftovers"));
     }
+    if !progress.unfinished_forks.is_empty() {
+        let ids: Vec<_> = progress.unfinished_forks.iter().map(ToString::to_string).collect();
+        lines.push(format!("  unfinished forks that may hold the objects: {}", ids.join(", ")));
+        lines.push(
+            "  if the database was restored or failed over, run `trued inventory import` first; \
+             then abandon those that remain with POST /api/v1/imports/ID/abandon"
+                .to_owned(),
+        );
+    }
 
     if progress.backup_chains.is_empty() {
         lines.push("no recorded backup chain predates the purge".to_owned());
@@ -140,6 +150,8 @@ fn render(name: &str, progress: &PurgeProgress) -> String {
             progress.backup_chains.iter().map(|chain| chain.as_millis().to_string()).collect();
         lines.push(format!("backup chains that may still hold the objects: {}", chains.join(", ")));
     }
-    lines.push("not changed: LFS objects, clones, a mirror's upstream and worker cache".to_owned());
+    lines.push(
+        "not changed: LFS objects, clones, a mirror's upstream and worker cache, forks".to_owned(),
+    );
     lines.join("\n")
 }

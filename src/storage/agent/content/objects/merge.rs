@@ -17,8 +17,10 @@ use trued_model::wire::read::FailureKind;
 use super::budget::Budget;
 use super::process::{Process, interrupted};
 use super::scratch::Scratch;
-use super::{Answered, MAX_PATH_LEN, QueryContext, QueryError, Stop, attributes, history};
-use crate::storage::disk;
+use super::{
+    Answered, MAX_PATH_LEN, QueryContext, QueryError, Stop, attributes, history, pack_view,
+};
+use crate::storage::{disk, has_shared_pack};
 use crate::store::Reservation;
 
 const MAX_PACK_BYTES: usize = 64 << 20;
@@ -153,7 +155,12 @@ fn no_space(error: &RpcError) -> QueryError {
 fn prepare(context: QueryContext<'_>, directory: &Path) -> io::Result<()> {
     fs::create_dir(directory.join(WORK_TREE))?;
     fs::create_dir(directory.join("info"))?;
-    let objects = std::path::absolute(context.repository.join("objects"))?;
+    let mut objects = std::path::absolute(context.repository.join("objects"))?;
+    if has_shared_pack(&objects)? {
+        let view = std::path::absolute(directory.join("view"))?;
+        pack_view::create(&objects, &view)?;
+        objects = view;
+    }
     fs::write(directory.join("info/alternates"), objects.as_os_str().as_bytes())
 }
 

@@ -31,6 +31,7 @@ const ROUTES: &str = "\
     POST /v1/repositories/{id}/prune repair
     PUT /v1/repositories/{id}/import/pack import
     POST /v1/repositories/{id}/import import
+    POST /v1/repositories/{id}/fork import
     POST /v1/repositories/{id}/pushes push
     PUT /v1/repositories/{id}/pushes/{ingest}/pack push
     GET /v1/repositories/{id}/pushes/{ingest}/pack push
@@ -53,6 +54,7 @@ const ROUTES: &str = "\
     POST /v1/repositories/{id}/content read
     POST /v1/repositories/{id}/read-failures read
     POST /v1/repositories/{id}/inspect read
+    POST /v1/repositories/{id}/lfs-pointers read
     GET /v1/repositories/{id}/pushes/{ingest}/git/info/refs read
     POST /v1/repositories/{id}/pushes/{ingest}/git/git-upload-pack read";
 
@@ -90,6 +92,19 @@ async fn every_route_requires_its_action() {
                 assert_eq!(error.code, RpcErrorCode::Forbidden);
             }
         }
+    }
+    agent.stop().await;
+}
+
+#[tokio::test]
+async fn a_delegated_import_grant_does_not_permit_a_fork() {
+    let root = tempfile::tempdir().unwrap();
+    let agent = start(options(root.path())).await;
+    let own = grant(Role::Controller, Action::Import, Some(ID), "alpha");
+    let delegated = Grant { holder: Some(public_key(&own.component)), ..own.clone() };
+    for (grant, status) in [(own, 400), (delegated, 403)] {
+        let response = agent.request(Method::POST, "/v1/repositories/7/fork", &grant, "{}").await;
+        assert_eq!(response.status(), status, "{grant:?}");
     }
     agent.stop().await;
 }

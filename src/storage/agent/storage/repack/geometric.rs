@@ -4,7 +4,7 @@
 //! Packs are merged until each is at least twice as large as all smaller ones together, so an
 //! object is rewritten only a logarithmic number of times. No object is dropped and no ref is read.
 //! The main pack is left to the repack. The pack checker concatenates small packs, and git merges
-//! the others. The commits of a large merge are added to the commit-graph.
+//! the others. The commits of a large merge are added to the commit-graph, except in a fork.
 //!
 //! `git repack --geometric` is not used, because it deletes packs without waiting for readers.
 
@@ -14,6 +14,7 @@ use hashlink::LruCache;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,6 +45,8 @@ struct MergePlan {
     bytes: ByteSize,
     /// Packs that stay, and whose objects the new pack may therefore omit.
     kept: Vec<String>,
+    /// Whether a pack has a `.keep` file, as a base does.
+    may_have_base: bool,
 }
 
 /// How many packs recently pushed replicas have at most, so that few pushes need to list them.
@@ -122,6 +125,8 @@ async fn merge(repacker: &Repacker<'_>, plan: MergePlan) -> Result<(), RpcError>
     // The replica's next push tries again.
     let Ok(permit) = repacker.store.merge_permits.try_acquire() else { return Ok(()) };
     let _reservation = repacker.store.reserve(plan.bytes)?;
+    // Git would turn a base's commit-graph into a layer, and set its modification time.
+    let may_extend_graph = !plan.may_have_base;
 
     let (written, extends_graph) = if let Some(pack) = concatenate(repacker, &plan).await? {
         drop(permit);
@@ -141,7 +146,10 @@ async fn merge(repacker: &Repacker<'_>, plan: MergePlan) -> Result<(), RpcError>
         let old = plan.merged.into_iter().filter(|stem| !written.contains(stem));
         repacker.delete_packs(old.collect()).await?;
     }
-    if extends_graph { extend_commit_graph(repacker, &written).await } else { Ok(()) }
+    if extends_graph && may_extend_graph {
+        extend_commit_graph(repacker, &written).await?;
+    }
+    Ok(())
 }
 
 /// Writes and syncs the merged pack without git. Returns `None` if git must merge the packs.
@@ -225,8 +233,14 @@ fn plan(directory: &Path, names: &[String]) -> Option<MergePlan> {
     }
 
     let unmergeable = &packs_with("bitmap") | &packs_with("keep");
+    let may_have_base = !packs_with("keep").is_empty();
+    let with_reverse_index = packs_with("rev");
     let with_size = |stem: &String| {
         let metadata = std::fs::metadata(directory.join(format!("{stem}.pack"))).ok()?;
+        // Merging a fork's top-up would give it a copy of its own.
+        if may_have_base && metadata.nlink() > 1 && with_reverse_index.contains(stem) {
+            return None;
+        }
         Some((metadata.len(), metadata.modified().ok()?, stem.clone()))
     };
     let mut mergeable: Vec<_> = packs.difference(&unmergeable).filter_map(with_size).collect();
@@ -246,7 +260,7 @@ fn plan(directory: &Path, names: &[String]) -> Option<MergePlan> {
     }
     let kept = packs.into_iter().collect();
     let bytes = ByteSize::new(sizes[..count].iter().sum());
-    (count >= MIN_MERGED_PACKS).then_some(MergePlan { merged, bytes, kept })
+    (count >= MIN_MERGED_PACKS).then_some(MergePlan { merged, bytes, kept, may_have_base })
 }
 
 /// Returns how many of the smallest packs to merge, given their sizes in ascending order.

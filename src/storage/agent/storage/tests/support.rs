@@ -169,6 +169,18 @@ pub(super) fn assert_same_fsck_result(repository: &Path, origin: &Path) {
     assert_eq!(one.0, two.0, "{}", one.2);
 }
 
+/// Moves back the times at which repacks found unreachable objects in a fork's base.
+pub(super) fn age_unreached_base(replica: &Path, days: i64) {
+    let path = replica.join("unreached-base.json");
+    let mut record: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    for field in ["since", "changed"] {
+        let earlier = record[field].as_i64().unwrap() - days * 24 * 3_600_000;
+        record[field] = earlier.into();
+    }
+    std::fs::write(path, record.to_string()).unwrap();
+}
+
 pub(super) fn operation_context() -> OperationContext {
     OperationContext { cancel: CancellationToken::new(), progress: Arc::new(|_| {}) }
 }

@@ -269,6 +269,8 @@ async fn resumed_import_keeps_its_labels_and_leaves_forbidden_fileservers() {
             replication_factor: 3,
             bytes: ByteSize::ZERO,
             labels: LabelChange::parse(&["home=eu"]).unwrap().set,
+            preferred: BTreeSet::new(),
+            shared_bytes: ByteSize::ZERO,
         };
         let id = repositories::begin_import(db, &repository, &ids[..3]).await.unwrap().id.0;
         ruled_creator(db, rule(is_strict, &ids[..2])).create(name, "p").await.unwrap();

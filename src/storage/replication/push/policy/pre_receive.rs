@@ -39,7 +39,7 @@ pub struct PreReceiveHook {
     /// Timeout for one run.
     pub(in crate::push) timeout: Duration,
     /// Whether the hook needs access to the pushed objects.
-    pub(in crate::push) needs_objects: bool,
+    pub needs_objects: bool,
 }
 
 /// How the hook is invoked: as a program at an absolute path, or by an HTTP POST.

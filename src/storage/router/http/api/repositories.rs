@@ -42,7 +42,7 @@ pub(super) fn routes() -> Vec<Route> {
             .returns::<RepositoryJson>(201),
         Route::read("", |context| Box::pin(show(context)))
             .named("get_repository", "Get a repository")
-            .returns::<RepositoryJson>(200),
+            .returns::<RepositoryDetailsJson>(200),
         Route::new(Method::DELETE, REPOSITORY_PATH, deletion)
             .named("delete_repository", "Delete a repository")
             .responds(204, Payload::Empty),
@@ -76,7 +76,7 @@ pub(super) struct RepositoryJson {
     owner: OwnerJson,
     /// False if the router lets anonymous clients read every repository.
     private: bool,
-    url: Link,
+    pub(super) url: Link,
     clone_url: String,
     /// May be absent from a list.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -88,6 +88,17 @@ pub(super) struct RepositoryJson {
     /// `sha1` or `sha256`.
     object_format: &'static str,
     mirror: bool,
+    fork: bool,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = RepositoryDetails)]
+pub(super) struct RepositoryDetailsJson {
+    #[serde(flatten)]
+    pub(super) repository: RepositoryJson,
+    /// Absent unless this is a fork of an existing repository that the client may read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) parent: Option<RepositoryJson>,
 }
 
 impl RepositoryJson {
@@ -108,6 +119,7 @@ impl RepositoryJson {
             pushed_at: info.pushed_at.map(dates::format),
             object_format: info.format.as_str(),
             mirror: info.is_mirror,
+            fork: info.parent.is_some(),
             full_name: info.name,
         }
     }
@@ -180,7 +192,7 @@ pub(super) async fn create(
         let reply = reply::written(StatusCode::CREATED, &session.account(), &created)?;
         Ok(reply::with_header(reply, header::LOCATION, &created.url.to_string()))
     };
-    call(frontend, caller, full_name(owner, &name), Access::Write, operation).await
+    call(frontend, caller, full_name(owner, &name), Access::Write, true, operation).await
 }
 
 /// Returns the name and the options of a new repository.
@@ -206,7 +218,11 @@ pub(super) fn parse_creation(
 
 async fn show(context: Context) -> Result<Reply, ContentError> {
     let info = Box::pin(context.session.describe()).await?;
-    context.json(&RepositoryJson::new(&context.request, info))
+    let parent = Box::pin(context.session.readable_parent(&info)).await?;
+    context.json(&RepositoryDetailsJson {
+        repository: RepositoryJson::new(&context.request, info),
+        parent: parent.map(|parent| RepositoryJson::new(&context.request, parent)),
+    })
 }
 
 async fn delete(context: Context) -> Result<Reply, ContentError> {

@@ -11,7 +11,7 @@ use super::context::Context;
 use super::links::NO_OWNER;
 use super::openapi::{self, Describe};
 use super::reply::Reply;
-use super::{archives, commits, contents, edits, objects, refs, repositories};
+use super::{archives, commits, contents, edits, forks, objects, refs, repositories};
 use crate::authorize::Access;
 use crate::service::ContentError;
 
@@ -20,6 +20,7 @@ pub(super) const REPOSITORY_PATH: &str = "/repos/{owner}/{repo}";
 pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     let areas = [
         repositories::routes(),
+        forks::routes(),
         refs::routes(),
         contents::routes(),
         objects::routes(),

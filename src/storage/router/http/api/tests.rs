@@ -24,10 +24,10 @@ use super::reply::{self, Reply};
 use super::repositories::{RepositoryJson, parse_creation};
 use super::request::{ApiRequest, Media, Rest};
 use super::routes::{NoRoute, ROUTES, find};
-use super::{archives, commits, dates, errors, objects, openapi, preconditions, serves};
+use super::{archives, commits, dates, errors, forks, objects, openapi, preconditions, serves};
 use crate::authorize::ClientCredentials;
 use crate::service::{
-    CommitRequest, ContentError, EditAction, ExpectedFile, GitError, RepositoryInfo,
+    CommitRequest, ContentError, EditAction, ExpectedFile, ForkedRefs, GitError, RepositoryInfo,
 };
 
 const SIGNER: Signer<'static> = Signer { user: "ann", now: Timestamp::from_millis(5_500) };
@@ -150,10 +150,29 @@ fn repository_is_private_only_without_anonymous_reads() {
             created_at: None,
             pushed_at: None,
             is_mirror: false,
+            parent: None,
         };
         let shown = serde_json::to_value(RepositoryJson::new(&request, info)).unwrap();
         assert_eq!(shown["private"], json!(!allows_anonymous_reads));
     }
+}
+
+#[test]
+fn fork_defaults_to_the_users_name_and_all_refs() {
+    let parse = |source: &str, body: Value| {
+        let body: forks::CreateFork = parse_json(body.to_string().as_bytes()).unwrap();
+        body.resolve(source, "ann").map(|fork| (fork.name, fork.refs))
+    };
+    assert_eq!(parse("a/b/c", json!({})), Ok(("ann/b/c".to_owned(), ForkedRefs::All)));
+    assert_eq!(
+        parse("solo", json!({ "organization": "o", "default_branch_only": true })),
+        Ok(("o/solo".to_owned(), ForkedRefs::DefaultBranch))
+    );
+    assert_eq!(
+        parse("a/b", json!({ "organization": "@", "name": "n", "branch": "x" })),
+        Ok(("n".to_owned(), ForkedRefs::Branch("x".into())))
+    );
+    assert!(parse("a/b", json!({ "branch": "x", "default_branch_only": true })).is_err());
 }
 
 #[test]

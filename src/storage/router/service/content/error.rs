@@ -4,6 +4,7 @@ use trued_db::DatabaseError;
 use trued_model::wire::content::{Paged, TreePath};
 use trued_replication::content::ContentReadError;
 use trued_replication::creation::CreateError;
+use trued_replication::creation::fork::ForkError;
 use trued_replication::push::{AccessError, SubmitError};
 use trued_replication::reads::ReadError;
 use trued_runtime::memory::MemoryError;
@@ -51,6 +52,10 @@ impl ContentError {
     pub(super) fn unexpected_answer() -> Self {
         GitError::Failed("a fileserver sent an unexpected answer; tell an operator".to_owned())
             .into()
+    }
+
+    pub(super) fn name_taken() -> Self {
+        Self::Invalid("name already exists on this account".to_owned())
     }
 
     /// Returns the `outcome` label of a read that failed with this error.
@@ -133,6 +138,20 @@ impl From<CreateError> for ContentError {
             CreateError::DiskFull
             | CreateError::TooFewReplicas { .. }
             | CreateError::PlacementRule(_) => Self::Unavailable(message),
+        }
+    }
+}
+
+impl From<ForkError> for ContentError {
+    fn from(error: ForkError) -> Self {
+        let message = error.to_string();
+        match error {
+            ForkError::SourceNotFound => GitError::NotFound.into(),
+            ForkError::NoSuchBranch | ForkError::Invalid(_) => Self::Invalid(message),
+            ForkError::Exists => Self::name_taken(),
+            ForkError::Create(error) => error.into(),
+            ForkError::Forbidden(_) => Self::Rejected(message),
+            ForkError::Unavailable(_) => Self::Unavailable(message),
         }
     }
 }

@@ -22,12 +22,12 @@ use crate::authorize::{Access, AuthDecision, AuthTarget, Authorizer, ClientCrede
 use crate::service::{ConcurrencyLimits, GitError, RejectionCounter, log_denial};
 
 /// Names that one request compares with patterns.
-const MAX_MATCHED_NAMES: usize = 10_000;
+pub(super) const MAX_MATCHED_NAMES: usize = 10_000;
 /// Names about which one request asks the forge.
-const MAX_FORGE_QUESTIONS: usize = 1_024;
+pub(super) const MAX_FORGE_QUESTIONS: usize = 1_024;
 /// Rows that are read at once. The forge is asked about its rows concurrently.
-const MATCHED_BATCH: u32 = 128;
-const FORGE_BATCH: u32 = 16;
+pub(super) const MATCHED_BATCH: u32 = 128;
+pub(super) const FORGE_BATCH: u32 = 16;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]

@@ -30,6 +30,8 @@ pub struct RepositoryInfo {
     pub created_at: Option<Timestamp>,
     pub pushed_at: Option<Timestamp>,
     pub is_mirror: bool,
+    /// The repository that it was forked from, which the client may be unable to read.
+    pub parent: Option<RepositoryId>,
 }
 
 impl From<RepositorySummary> for RepositoryInfo {
@@ -43,6 +45,7 @@ impl From<RepositorySummary> for RepositoryInfo {
             created_at: Some(summary.created_at),
             pushed_at: summary.last_pushed_at,
             is_mirror: summary.is_mirror,
+            parent: summary.parent_id,
         }
     }
 }
@@ -60,10 +63,10 @@ impl ContentSession {
         Ok(RepositoryInfo { default_branch: self.head().await?.branch, ..info })
     }
 
-    /// Creates the repository for a client that has [`Access::Admin`], or that could create it by
-    /// pushing. As for a push, the former name of another repository is not free.
-    pub async fn create(&self, options: NewRepository) -> Result<RepositoryInfo, ContentError> {
-        let already_exists = || ContentError::Invalid("name already exists on this account".into());
+    /// Checks that the client has [`Access::Admin`], or could create the repository by pushing, and
+    /// returns whether it has the former. As for a push, the former name of another repository is
+    /// not free.
+    pub(super) async fn check_creation(&self) -> Result<bool, ContentError> {
         let creator = &self.dispatcher.creator;
         let claim = &self.context.claim;
         Box::pin(claim.recheck(self.auth_target())).await?;
@@ -74,9 +77,14 @@ impl ContentSession {
             return Err(ContentError::Rejected(message.to_owned()));
         }
         if self.exists() {
-            return Err(already_exists());
+            return Err(ContentError::name_taken());
         }
+        Ok(is_admin)
+    }
 
+    /// Creates an empty repository, if the client may.
+    pub async fn create(&self, options: NewRepository) -> Result<RepositoryInfo, ContentError> {
+        let is_admin = self.check_creation().await?;
         let request = CreateRequest {
             name: &self.name,
             user: self.user(),
@@ -84,9 +92,17 @@ impl ContentSession {
             is_charged: !is_admin,
             reason: "created through the content API",
         };
-        if !Box::pin(creator.create_new(request)).await? {
-            return Err(already_exists());
+        if !Box::pin(self.dispatcher.creator.create_new(request)).await? {
+            return Err(ContentError::name_taken());
         }
+        self.finish_creation(options).await
+    }
+
+    /// Initializes and describes the repository that now has the session's name.
+    pub(super) async fn finish_creation(
+        &self,
+        options: NewRepository,
+    ) -> Result<RepositoryInfo, ContentError> {
         Box::pin(self.initialize(options)).await.map_err(|error| {
             let message = format!("the repository was created, but then: {error}");
             match error {
@@ -132,7 +148,8 @@ impl ContentSession {
         Ok(())
     }
 
-    async fn summary(&self) -> Result<RepositoryInfo, ContentError> {
+    /// Like [`Self::describe`], without the default branch.
+    pub async fn summary(&self) -> Result<RepositoryInfo, ContentError> {
         let id = self.id()?;
         let summary = repositories::summary(&self.dispatcher.creator.database, id).await?;
         Ok(summary.ok_or(GitError::NotFound)?.into())

@@ -256,6 +256,25 @@ async fn merges_equal_gits_and_leave_nothing_behind() {
 }
 
 #[tokio::test]
+async fn merges_do_not_change_the_times_of_shared_packs() {
+    let replica = Replica::new(ObjectFormat::Sha1);
+    replica.text(&["repack", "--quiet", "-a", "-d"]);
+    let link = replica.path.with_extension("link");
+    std::fs::hard_link(&crate::testing::pack_files(&replica.path, "pack")[0], &link).unwrap();
+    let time = std::time::UNIX_EPOCH + std::time::Duration::from_hours(24);
+    std::fs::File::open(&link).unwrap().set_modified(time).unwrap();
+    let loose = replica.text(&["commit-tree", "-m", "loose", "-p", "side", "side^{tree}"]);
+
+    // The pack already has the merged tree.
+    let answer = replica.ask(replica.merge_query("main", &loose)).await;
+    let Answer::Merge(MergeResult::Merged(commit)) = answer else { panic!("{answer:?}") };
+    assert_eq!(commit.tree, replica.id("merged:"));
+    assert_eq!(std::fs::metadata(&link).unwrap().modified().unwrap(), time);
+    assert_eq!(std::fs::read_dir(replica.store.layout.staging()).unwrap().count(), 0);
+    replica.text(&["cat-file", "-e", &loose]);
+}
+
+#[tokio::test]
 async fn merges_follow_the_attributes_of_the_base() {
     let replica = Replica::new(ObjectFormat::Sha1);
     let commit = |attributes: &str, content: &str, parents: &[&str]| {

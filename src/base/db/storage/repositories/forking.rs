@@ -1,0 +1,284 @@
+//! The records of a fork while it is created.
+//!
+//! A fork is an [import](super::Import) that nobody can resume. Its row is named after its ID, so a
+//! retry, a first push or an import of the same name gets another ID, and never sees the objects of
+//! a fork that failed. The name is taken only by the transaction that finishes the fork.
+//!
+//! Only its coordinator or an operator abandons a fork. Age proves nothing: a restored database
+//! shows an acknowledged fork exactly as it shows one that a crash interrupted.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use sqlx::types::Json;
+use trued_model::ByteSize;
+use trued_model::base::{BaseSpec, SharedBase};
+use trued_model::checksum::Checksum;
+use trued_model::fleet::Repository;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::placement::NewRepository;
+
+use super::import::{self, Import, allocate_id, import_not_found};
+use super::{check_replication_factor, ensure_name_available, lock_live};
+use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::{Database, DatabaseError, Result, SqlContext, bases, lfs};
+
+/// The longest that a fork may take.
+pub const TIMEOUT: Duration = Duration::from_hours(12);
+
+/// What a fork needs to know about its source, beyond its refs and replicas.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SourceDetails {
+    /// The base that the last fork of the same branches linked, or else the newest of any branch,
+    /// or else the source's own.
+    pub base: Option<BaseSpec>,
+    pub has_lfs_objects: bool,
+}
+
+/// Returns `None` if the source does not exist. `branch` is empty for a fork of all branches.
+pub async fn source_details(
+    db: &Database,
+    source: RepositoryId,
+    branch: &str,
+) -> Result<Option<SourceDetails>> {
+    let row: Option<(Option<Json<BaseSpec>>, bool)> = db
+        .read(
+            r"/* forking::source_details */
+              SELECT COALESCE((SELECT b.spec
+                                 FROM bases b
+                                WHERE b.source_id = $1 AND b.branch = $2
+                                ORDER BY b.fork_id DESC
+                                LIMIT 1),
+                              (SELECT b.spec
+                                 FROM bases b
+                                WHERE b.source_id = $1
+                                ORDER BY b.fork_id DESC
+                                LIMIT 1),
+                              (SELECT b.spec
+                                 FROM bases b
+                                WHERE b.id = (SELECT max(r.base_id)
+                                                FROM replicas r
+                                               WHERE r.repository_id = $1)
+                                LIMIT 1)),
+                     p.lfs_verified_at IS NOT NULL
+                FROM repositories p
+               WHERE p.id = $1",
+        )
+        .bind(source)
+        .bind(branch)
+        .fetch_optional()
+        .await
+        .sql_context("reading the source of a fork")?;
+    Ok(row.map(|(base, has_lfs_objects)| SourceDetails {
+        base: base.map(|Json(spec)| spec),
+        has_lfs_objects,
+    }))
+}
+
+/// Reserves an ID for a fork. Returns `None` if a repository or an import has the name.
+/// The refs of the source were read at `source_version`.
+pub async fn begin(
+    db: &Database,
+    source: RepositoryId,
+    source_version: i64,
+    repository: &NewRepository,
+    fileservers: &[FileserverId],
+) -> Result<Option<RepositoryId>> {
+    check_replication_factor(repository.replication_factor)?;
+    let mut tx = Tx::begin(db).await?;
+    let id = allocate_id(&mut tx).await?;
+    if !is_name_available(&mut tx, &repository.name).await? {
+        return Ok(None);
+    }
+    tx.query(
+        r"/* forking::begin */
+          INSERT INTO imports
+                 (id, name, fork_name, object_format, replication_factor, bytes, fileserver_ids,
+                  labels, fork_source_id, fork_source_version, created_at)
+          SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, $10, now
+            FROM clock",
+    )
+    .bind(id)
+    .bind(format!("@{id}"))
+    .bind(&repository.name)
+    .bind(repository.object_format)
+    .bind(i64::from(repository.replication_factor))
+    .bind(repository.bytes)
+    .bind(Json(fileservers))
+    .bind(Json(&repository.labels))
+    .bind(source)
+    .bind(source_version)
+    .execute()
+    .await
+    .sql_context("planning a fork")?;
+    tx.commit().await?;
+    Ok(Some(id))
+}
+
+async fn is_name_available(tx: &mut Tx, name: &str) -> Result<bool> {
+    match ensure_name_available(tx, name).await {
+        Ok(()) => Ok(true),
+        Err(DatabaseError::Rejected(_)) => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// A replica that an agent has written for a fork.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ForkReplica {
+    pub fileserver: FileserverId,
+    pub bytes: ByteSize,
+    /// The files that it links.
+    pub shared: Option<SharedBase>,
+    pub base: Option<BaseSpec>,
+}
+
+/// A fork whose replicas and LFS objects are stored.
+#[derive(Debug, Clone, Copy)]
+pub struct WrittenFork<'a> {
+    pub id: RepositoryId,
+    pub source: RepositoryId,
+    /// The version of the source that the refs were read at.
+    pub source_version: i64,
+    /// Empty for a fork of all branches.
+    pub branch: &'a str,
+    pub checksum: Checksum,
+    pub replicas: &'a [ForkReplica],
+    /// The LFS objects that were copied.
+    pub lfs_oids: &'a [String],
+}
+
+/// The result of [`finish`]. Only `Created` changes anything.
+#[derive(Debug, Clone, PartialEq)]
+pub enum ForkOutcome {
+    Created(Box<Repository>),
+    NameTaken,
+    SourceRemoved,
+    /// The fork may hold objects that were purged from the source, or found damaged, meanwhile.
+    SourceChanged,
+}
+
+/// Makes a fork visible, in one transaction.
+///
+/// # Errors
+/// Fails if the fork was abandoned or has fewer replicas than a quorum.
+pub async fn finish(db: &Database, fork: &WrittenFork<'_>) -> Result<ForkOutcome> {
+    retry_conflicts(|| try_finish(db, fork)).await
+}
+
+async fn try_finish(db: &Database, fork: &WrittenFork<'_>) -> Result<ForkOutcome> {
+    let context = "finishing a fork";
+    let mut tx = Tx::begin(db).await?;
+    // Purges take this lock too, so each either finds the fork listed or makes it fail.
+    if lock_live(&mut tx, fork.source).await?.is_none() {
+        return Ok(ForkOutcome::SourceRemoved);
+    }
+    let was_pruned: bool = tx
+        .query(
+            r"/* forking::was_pruned */
+              SELECT EXISTS (SELECT 1
+                               FROM prune_requests
+                              WHERE repository_id = $1 AND version > $2)",
+        )
+        .bind(fork.source)
+        .bind(fork.source_version)
+        .scalar()
+        .await
+        .sql_context(context)?;
+    if was_pruned {
+        return Ok(ForkOutcome::SourceChanged);
+    }
+
+    let plan: Option<Import> = tx
+        .query(
+            r"/* forking::end */
+              DELETE FROM imports
+               WHERE id = $1 AND fork_name IS NOT NULL
+              RETURNING id, fork_name AS name, object_format, replication_factor, bytes,
+                        fileserver_ids, labels",
+        )
+        .bind(fork.id)
+        .fetch_optional()
+        .await
+        .sql_context(context)?;
+    let plan = plan.ok_or_else(|| import_not_found(fork.id))?;
+    if !is_name_available(&mut tx, &plan.name).await? {
+        return Ok(ForkOutcome::NameTaken);
+    }
+
+    let sizes: BTreeMap<_, _> =
+        fork.replicas.iter().map(|replica| (replica.fileserver, replica.bytes)).collect();
+    let created = import::create(&mut tx, &plan, &fork.checksum, &sizes).await?;
+    tx.query(
+        r"/* forking::set_parent */
+          UPDATE repositories
+             SET parent_id = $2
+           WHERE id = $1",
+    )
+    .bind(fork.id)
+    .bind(fork.source)
+    .execute()
+    .await
+    .sql_context(context)?;
+    record_bases(&mut tx, &plan, fork).await?;
+    if !lfs::copy_records(&mut tx, fork.source, fork.id, fork.lfs_oids).await? {
+        return Ok(ForkOutcome::SourceChanged);
+    }
+    tx.commit().await?;
+    Ok(ForkOutcome::Created(Box::new(created)))
+}
+
+async fn record_bases(tx: &mut Tx, plan: &Import, fork: &WrittenFork<'_>) -> Result<()> {
+    let context = "recording the base of a fork";
+    let links =
+        fork.replicas.iter().filter_map(|replica| Some((replica.fileserver, replica.shared?)));
+    let links: Vec<_> = links.collect();
+    bases::record(tx, fork.id, &links).await?;
+
+    let specs = fork.replicas.iter().filter_map(|replica| replica.base.as_ref());
+    let specs: BTreeMap<_, _> = specs.map(|spec| (spec.id(plan.object_format), spec)).collect();
+    for (id, spec) in specs {
+        // A fork that links what the last one of its branch linked writes nothing.
+        tx.query(
+            r"/* forking::record_base */
+              INSERT INTO bases (id, spec, source_id, branch, fork_id)
+              VALUES ($1, $2, $3, $4, $5)
+                  ON CONFLICT (id, source_id, branch) DO UPDATE
+                 SET fork_id = excluded.fork_id
+               WHERE bases.fork_id < (SELECT max(b.fork_id)
+                                        FROM bases b
+                                       WHERE b.source_id = $3 AND b.branch = $4)",
+        )
+        .bind(id)
+        .bind(Json(spec))
+        .bind(fork.source)
+        .bind(fork.branch)
+        .bind(fork.id)
+        .execute()
+        .await
+        .sql_context(context)?;
+    }
+    Ok(())
+}
+
+/// Gives up a fork, so that its replicas are deleted as orphans. Returns `false` if it has finished
+/// or was given up before.
+pub async fn abandon(db: &Database, id: RepositoryId) -> Result<bool> {
+    import::abandon(db, id).await
+}
+
+/// Forgets up to 1,000 bases that no replica links.
+pub async fn forget_unused_bases(db: &Database) -> Result<()> {
+    db.write(
+        r"/* forking::forget_bases */
+          DELETE FROM bases
+           WHERE id IN (SELECT b.id
+                          FROM bases b
+                         WHERE NOT EXISTS (SELECT 1 FROM fileserver_bases l WHERE l.base_id = b.id)
+                         LIMIT 1000)",
+    )
+    .execute()
+    .await
+    .sql_context("forgetting unused bases")?;
+    Ok(())
+}

@@ -1,0 +1,230 @@
+//! Tests that a fork appears whole or not at all, and which base the next one is offered.
+
+use std::collections::BTreeSet;
+
+use trued_model::ByteSize;
+use trued_model::base::{BaseSpec, SharedBase};
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::labels::Labels;
+use trued_model::placement::NewRepository;
+
+use super::{execute, fileservers, on_each_engine, query_i64, repository, test_checksum};
+use crate::purges::{self, PendingPurge, PurgeDecision};
+use crate::rebuild::{self, RestoredReplica, RestoredRepository};
+use crate::repositories::forking::{self, ForkOutcome, ForkReplica, WrittenFork};
+use crate::{Database, lfs, prunes, repositories};
+
+struct Parent {
+    id: RepositoryId,
+    on: Vec<FileserverId>,
+    /// What the next forks take.
+    branch: &'static str,
+}
+
+impl Parent {
+    async fn new(db: &Database) -> Self {
+        let on = fileservers(db, 3).await;
+        Self { id: repository(db, "parent", 3, &on).await.id, on, branch: "" }
+    }
+
+    fn base(&self, digit: &str) -> BaseSpec {
+        BaseSpec { family: self.id, tips: vec![digit.repeat(40)] }
+    }
+
+    async fn begin(&self, db: &Database, name: &str) -> Option<RepositoryId> {
+        let fork = NewRepository {
+            name: name.to_owned(),
+            object_format: ObjectFormat::Sha1,
+            replication_factor: 3,
+            bytes: ByteSize::new(100),
+            labels: Labels::default(),
+            preferred: BTreeSet::new(),
+            shared_bytes: ByteSize::ZERO,
+        };
+        forking::begin(db, self.id, 1, &fork, &self.on).await.unwrap()
+    }
+
+    async fn finish(
+        &self,
+        db: &Database,
+        id: RepositoryId,
+        digit: &str,
+        lfs_oids: &[String],
+    ) -> ForkOutcome {
+        let base = self.base(digit);
+        let shared = SharedBase { id: base.id(ObjectFormat::Sha1), bytes: ByteSize::new(90) };
+        let replica = |&fileserver: &FileserverId| ForkReplica {
+            fileserver,
+            bytes: ByteSize::new(100),
+            shared: Some(shared),
+            base: Some(base.clone()),
+        };
+        let replicas: Vec<_> = self.on.iter().map(replica).collect();
+        let fork = WrittenFork {
+            id,
+            source: self.id,
+            source_version: 1,
+            branch: self.branch,
+            checksum: test_checksum(1),
+            replicas: &replicas,
+            lfs_oids,
+        };
+        forking::finish(db, &fork).await.unwrap()
+    }
+
+    async fn fork(&self, db: &Database, name: &str, digit: &str) -> RepositoryId {
+        let id = self.begin(db, name).await.unwrap();
+        assert!(matches!(self.finish(db, id, digit, &[]).await, ForkOutcome::Created(_)));
+        id
+    }
+
+    async fn purge_at_version_2(&self, db: &Database) {
+        prunes::request(db, self.id, &[]).await.unwrap();
+        execute(db, "UPDATE prune_requests SET version = 2").await;
+    }
+}
+
+fn purge_of(repository: RepositoryId, fileserver: FileserverId) -> PendingPurge<'static> {
+    PendingPurge { repository, fileserver, epoch: 0, path: None, name: Some("a") }
+}
+
+async fn offered(db: &Database, source: RepositoryId, branch: &str) -> Option<BaseSpec> {
+    forking::source_details(db, source, branch).await.unwrap().unwrap().base
+}
+
+on_each_engine! {
+    async fn nobody_continues_an_unfinished_fork(db) {
+        let parent = Parent::new(db).await;
+        assert_eq!(parent.begin(db, "parent").await, None);
+        let crashed = parent.begin(db, "a").await.unwrap();
+        assert_ne!(parent.fork(db, "a", "1").await, crashed);
+        assert_eq!(parent.finish(db, crashed, "1", &[]).await, ForkOutcome::NameTaken);
+
+        let other = parent.begin(db, "b").await.unwrap();
+        assert_ne!(repository(db, "b", 3, &parent.on).await.id, other);
+        let sizes: Vec<_> = parent.on.iter().map(|&id| (id, ByteSize::ZERO)).collect();
+        assert!(repositories::finish_import(db, other, &test_checksum(1), &sizes).await.is_err());
+        assert!(forking::abandon(db, other).await.unwrap());
+        assert!(!forking::abandon(db, other).await.unwrap());
+        assert_eq!(query_i64(db, "SELECT count(*) FROM imports").await, 1);
+    }
+
+    // A database that is restored to a time during a fork has only the row of `begin`.
+    async fn a_lost_fork_outlasts_housekeeping_and_a_purge_of_its_source(db) {
+        let parent = Parent::new(db).await;
+        let id = parent.begin(db, "a").await.unwrap();
+        execute(db, "UPDATE imports SET created_at = 0").await;
+        forking::forget_unused_bases(db).await.unwrap();
+        parent.purge_at_version_2(db).await;
+
+        // The worker deletes neither a replica nor LFS objects without this authorization.
+        let decision = purges::begin(db, purge_of(id, parent.on[0]), &[]).await.unwrap();
+        assert!(matches!(decision, PurgeDecision::Denied(_)), "{decision:?}");
+
+        let replica = |&fileserver_id: &FileserverId| RestoredReplica {
+            fileserver_id,
+            version: 1,
+            checksum: Some(test_checksum(1)),
+            in_sync: true,
+            bytes: ByteSize::new(100),
+        };
+        let on_disk = RestoredRepository {
+            id,
+            name: "a".to_owned(),
+            object_format: ObjectFormat::Sha1,
+            replication_factor: 3,
+            version: 1,
+            checksum: Some(test_checksum(1)),
+            bytes: ByteSize::new(100),
+            repair_epoch: 0,
+            push_epoch: 0,
+            removed: false,
+            replicas: parent.on.iter().map(replica).collect(),
+        };
+        assert_eq!(rebuild::restore(db, &[on_disk], false).await.unwrap().created, [id]);
+        assert_eq!(prunes::unfinished_forks(db, parent.id).await.unwrap().len(), 0);
+    }
+
+    async fn a_purge_is_pending_until_the_replicas_of_an_earlier_fork_are_deleted(db) {
+        let parent = Parent::new(db).await;
+        let id = parent.begin(db, "a").await.unwrap();
+        prunes::request(db, parent.id, &[]).await.unwrap();
+        let unfinished = prunes::unfinished_forks(db, parent.id).await.unwrap();
+        assert_eq!(unfinished.len(), 0, "it has only what the purge keeps");
+
+        parent.purge_at_version_2(db).await;
+        execute(db, "DELETE FROM pending_prunes").await;
+        assert_eq!(prunes::unfinished_forks(db, parent.id).await.unwrap(), [id]);
+
+        repositories::abandon_import(db, id).await.unwrap();
+        assert_eq!(prunes::unfinished_forks(db, parent.id).await.unwrap().len(), 0);
+        for (deleted, &fileserver) in parent.on.iter().enumerate() {
+            let pending = prunes::pending(db, parent.id).await.unwrap();
+            assert_eq!(pending.len(), 3 - deleted);
+            assert!(pending.iter().all(|pending| pending.has_copy));
+
+            let purge = purge_of(id, fileserver);
+            let decision = purges::begin(db, purge, &[]).await.unwrap();
+            assert_eq!(decision, PurgeDecision::Allowed(Some(1)));
+            purges::finish(db, purge).await.unwrap();
+        }
+        assert_eq!(prunes::pending(db, parent.id).await.unwrap().len(), 0);
+    }
+
+    async fn the_newest_base_is_offered_and_a_fork_starts_from_its_own(db) {
+        let parent = Parent::new(db).await;
+        assert_eq!(offered(db, parent.id, "").await, None);
+        let first = parent.fork(db, "a", "1").await;
+        parent.fork(db, "b", "2").await;
+        forking::forget_unused_bases(db).await.unwrap();
+        assert_eq!(offered(db, parent.id, "").await, Some(parent.base("2")));
+        assert_eq!(offered(db, parent.id, "main").await, Some(parent.base("2")));
+        assert_eq!(offered(db, first, "main").await, Some(parent.base("1")));
+        let children = "SELECT count(*) FROM repositories WHERE parent_id IS NOT NULL";
+        assert_eq!(query_i64(db, children).await, 2);
+
+        execute(db, "UPDATE replicas SET base_id = NULL, shared_bytes = 0").await;
+        forking::forget_unused_bases(db).await.unwrap();
+        assert_eq!(offered(db, parent.id, "").await, None);
+    }
+
+    async fn a_branch_is_offered_its_last_base_or_else_the_newest(db) {
+        let mut parent = Parent::new(db).await;
+        let forks = [("old", "1"), ("", "3"), ("", "2"), ("", "3"), ("old", "1")];
+        for (number, (branch, digit)) in forks.into_iter().enumerate() {
+            parent.branch = branch;
+            parent.fork(db, &format!("fork-{number}"), digit).await;
+        }
+        assert_eq!(offered(db, parent.id, "old").await, Some(parent.base("1")));
+        assert_eq!(offered(db, parent.id, "").await, Some(parent.base("3")));
+        assert_eq!(offered(db, parent.id, "topic").await, Some(parent.base("3")));
+
+        parent.branch = "topic";
+        let child = parent.fork(db, "topic", "1").await;
+        assert_eq!(offered(db, child, "").await, Some(parent.base("1")));
+    }
+
+    async fn a_purge_or_removal_of_the_source_stops_a_running_fork(db) {
+        let parent = Parent::new(db).await;
+        let oids = ["kept".to_owned(), "secret".to_owned()];
+        for oid in &oids {
+            lfs::record_stored(db, parent.id, oid, ByteSize::new(1)).await.unwrap();
+        }
+        let id = parent.begin(db, "a").await.unwrap();
+        lfs::purge(db, parent.id, &oids[1..]).await.unwrap();
+        assert_eq!(parent.finish(db, id, "1", &oids).await, ForkOutcome::SourceChanged);
+
+        // A purge deletes nothing that the refs of its own version reach.
+        prunes::request(db, parent.id, &[]).await.unwrap();
+        assert!(matches!(parent.finish(db, id, "1", &oids[..1]).await, ForkOutcome::Created(_)));
+        assert_eq!(lfs::page(db, id, "", 10).await.unwrap().len(), 1);
+
+        let id = parent.begin(db, "b").await.unwrap();
+        execute(db, "UPDATE prune_requests SET version = 2").await;
+        assert_eq!(parent.finish(db, id, "1", &[]).await, ForkOutcome::SourceChanged);
+        repositories::remove(db, parent.id).await.unwrap();
+        assert_eq!(parent.finish(db, id, "1", &[]).await, ForkOutcome::SourceRemoved);
+        assert_eq!(repositories::by_name(db, "b").await.unwrap(), None);
+    }
+}

@@ -1,0 +1,197 @@
+//! Operations that create and list forks, and what other operations say about them.
+
+use crate::change::{Change, changed, unchanged};
+use crate::content::repositories::summarize;
+use crate::error::AdminError;
+use crate::lookup::{find_active_repository, find_repository};
+use crate::pagination::truncate_page;
+use crate::state::Admin;
+use crate::storage::ForkOrder;
+use crate::validate::{
+    MAX_REASON_BYTES, check_minimum_factor, check_new_repository_name, check_replication_factor,
+};
+use trued_api_types::{
+    ChangeResponse, ForkParent, ForkRepositoryRequest, PageQuery, RepositoryList,
+};
+use trued_db::repositories::Descendant;
+use trued_db::{fleet_settings, repositories};
+use trued_model::humanize::{format_count, format_list, truncate};
+use trued_model::id::RepositoryId;
+use trued_model::operator::Operator;
+use trued_model::refname::is_valid_ref;
+use trued_model::wire::content::{Answer, ContentQuery};
+use trued_model::wire::push::RefName;
+use trued_replication::creation::fork::ForkError;
+use trued_replication::creation::{CreateError, RepositoryCreator};
+
+const BRANCH_PREFIX: &str = "refs/heads/";
+/// How many forks a notice counts, and how many of them it names.
+const MAX_COUNTED: usize = 1_000;
+const MAX_NAMED: usize = 20;
+
+/// Forks the repository `source`. The fork is completed even if the client disconnects.
+pub async fn create(
+    admin: &Admin,
+    operator: Operator,
+    source: String,
+    request: ForkRepositoryRequest,
+) -> Result<ChangeResponse, AdminError> {
+    check_request(admin, &request).await?;
+    let ForkRepositoryRequest { name, branch, replication_factor, labels, reason, dry_run } =
+        request;
+    let branch = branch.as_deref().map(short_branch).transpose()?;
+    let source = find_active_repository(admin, &source).await?;
+    let explain = |error| explain_failure(error, &source.name, &name, branch);
+    if repositories::by_name(&admin.db, &name).await?.is_some() {
+        return Err(explain(ForkError::Exists));
+    }
+
+    let content = branch.map_or_else(
+        || "its visible branches and tags".to_owned(),
+        |branch| format!("its branch {branch}"),
+    );
+    let preview = async {
+        if let Some(branch) = branch {
+            let query = ContentQuery::Ref(RefName(format!("{BRANCH_PREFIX}{branch}").into_bytes()));
+            if matches!(admin.storage.query(&source.name, query).await, Some(Answer::NotFound(_))) {
+                return Err(explain(ForkError::NoSuchBranch));
+            }
+        }
+        Ok(unchanged(format!("{} would be forked as {name}, with {content}", source.name)))
+    };
+    let write = async {
+        let order = ForkOrder {
+            source: source.id,
+            name: name.clone(),
+            branch: branch.map(str::to_owned),
+            actor: operator.name.clone(),
+            reason: reason.as_deref().map(|reason| truncate(reason, MAX_REASON_BYTES)),
+            replication_factor,
+            labels,
+        };
+        let id = admin.storage.fork(order).await.map_err(explain)?.id;
+        Ok(changed(format!("{} forked as {name} (repository {id}), with {content}", source.name)))
+    };
+    Change::new(&admin.db, &operator.name, None, dry_run).preview_or_apply(preview, write).await
+}
+
+async fn check_request(admin: &Admin, request: &ForkRepositoryRequest) -> Result<(), AdminError> {
+    check_new_repository_name(&request.name)?;
+    RepositoryCreator::validate_name(&request.name)
+        .map_err(|error| AdminError::bad_request(error.to_string()))?;
+    request.labels.check().map_err(|error| AdminError::bad_request(error.to_string()))?;
+    if let Some(factor) = request.replication_factor {
+        check_replication_factor(factor)?;
+        check_minimum_factor(factor, fleet_settings::min_replication_factor(&admin.db).await?)?;
+    }
+    Ok(())
+}
+
+fn short_branch(branch: &str) -> Result<&str, AdminError> {
+    let short = branch.strip_prefix(BRANCH_PREFIX).unwrap_or(branch);
+    if is_valid_ref(format!("{BRANCH_PREFIX}{short}").as_bytes()) {
+        Ok(short)
+    } else {
+        Err(AdminError::bad_request(format!("{branch:?} is not a valid branch name")))
+    }
+}
+
+fn explain_failure(error: ForkError, source: &str, name: &str, branch: Option<&str>) -> AdminError {
+    let message = format!("cannot fork {source}: {error}");
+    match error {
+        ForkError::SourceNotFound => AdminError::not_found(message),
+        ForkError::NoSuchBranch => {
+            let branch = branch.unwrap_or_default();
+            AdminError::not_found(format!("{source} has no visible branch {branch:?}"))
+        }
+        ForkError::Exists => AdminError::refused(format!("repository {name:?} already exists")),
+        ForkError::Create(CreateError::Database(error)) => error.into(),
+        ForkError::Create(_) | ForkError::Forbidden(_) => AdminError::refused(message),
+        ForkError::Unavailable(_) => AdminError::unavailable(message),
+        ForkError::Invalid(_) => AdminError::bad_request(message),
+    }
+}
+
+/// Lists the direct forks of a repository that have not been removed.
+pub async fn list(
+    admin: &Admin,
+    name: String,
+    query: PageQuery,
+) -> Result<RepositoryList, AdminError> {
+    page(admin, find_repository(admin, &name).await?.id, &query).await
+}
+
+/// Like [`list`], for a repository that is already known.
+pub async fn page(
+    admin: &Admin,
+    parent: RepositoryId,
+    query: &PageQuery,
+) -> Result<RepositoryList, AdminError> {
+    let cursor = if query.after.is_empty() { "0" } else { &query.after };
+    let after = cursor
+        .parse()
+        .map(RepositoryId)
+        .map_err(|_| AdminError::bad_request("after must be the `next` value of a page"))?;
+    let limit = query.limit();
+    let rows = repositories::fork_summaries(&admin.db, parent, after, limit + 1).await?;
+    let (rows, has_more) = truncate_page(rows, limit);
+    let ids: Vec<_> = rows.iter().map(|row| row.id).collect();
+    let next = ids.last().filter(|_| has_more).map(ToString::to_string);
+
+    let mut forks = repositories::by_ids(&admin.db, &ids).await?;
+    forks.sort_by_key(|fork| fork.id);
+    summarize(admin, forks, next).await
+}
+
+pub(super) async fn parent(
+    admin: &Admin,
+    fork: RepositoryId,
+) -> Result<Option<ForkParent>, AdminError> {
+    let Some(id) = repositories::parent_of(&admin.db, fork).await? else { return Ok(None) };
+    let name = repositories::summary(&admin.db, id).await?.map(|parent| parent.name);
+    Ok(Some(ForkParent { id, name }))
+}
+
+/// Returns a sentence to append to the message of a purge or a removal, or nothing if the
+/// repository has no forks.
+pub(super) async fn notice(admin: &Admin, id: RepositoryId) -> Result<String, AdminError> {
+    Ok(format_notice(&repositories::descendants(&admin.db, id, MAX_COUNTED).await?))
+}
+
+fn format_notice(forks: &[Descendant]) -> String {
+    if forks.is_empty() {
+        return String::new();
+    }
+    let describe = |fork: &Descendant| {
+        if fork.is_removed {
+            format!("{} (removed, ID {})", fork.name, fork.id)
+        } else {
+            fork.name.clone()
+        }
+    };
+    let names: Vec<_> = forks.iter().map(describe).collect();
+    format!(
+        ". Forks keep their own objects, so this does not reach {}{}: {}",
+        if forks.len() < MAX_COUNTED { "" } else { "at least " },
+        format_count(forks.len(), "fork"),
+        format_list(&names, MAX_NAMED)
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notice_names_a_bounded_number_of_forks() {
+        let fork =
+            |is_removed| Descendant { id: RepositoryId(7), name: "a/b".to_owned(), is_removed };
+        assert_eq!(format_notice(&[]), "");
+        let two = format_notice(&[fork(false), fork(true)]);
+        assert!(two.ends_with("does not reach 2 forks: a/b, a/b (removed, ID 7)"), "{two}");
+
+        let many = format_notice(&vec![fork(false); MAX_COUNTED]);
+        assert!(many.contains("at least"), "{many}");
+        assert_eq!(many.matches("a/b").count(), MAX_NAMED);
+    }
+}

@@ -1,0 +1,65 @@
+//! API types for creating and listing forks.
+
+use crate::operation::operations;
+use crate::{ChangeResponse, PageQuery, RepositoryList};
+use serde::{Deserialize, Serialize};
+use trued_model::id::RepositoryId;
+use trued_model::labels::Labels;
+use utoipa::ToSchema;
+
+operations! {
+    enum ForkOperation;
+
+    /// Requires an admin, because whoever may read the new name can read the source's content.
+    ForkRepository(name: String) {
+        id: "forks_create",
+        summary: "Fork a repository",
+        method: Post,
+        path: "/repositories/{name}/forks",
+        role: Admin,
+        request: Json<ForkRepositoryRequest>,
+        response: ChangeResponse,
+    }
+
+    ListForks(name: String) {
+        id: "forks_list",
+        summary: "List a repository's direct forks by ID",
+        method: Get,
+        path: "/repositories/{name}/forks",
+        role: Viewer,
+        request: Query<PageQuery>,
+        response: RepositoryList,
+    }
+}
+
+/// Request to fork a repository.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ForkRepositoryRequest {
+    /// Name of the fork.
+    pub name: String,
+    /// The only branch to copy, which becomes HEAD. Defaults to all visible branches and tags.
+    #[serde(default)]
+    pub branch: Option<String>,
+    /// Replication factor. Defaults to that of new repositories.
+    #[serde(default)]
+    pub replication_factor: Option<u32>,
+    /// Labels that are added to those of the source, or replace their values.
+    #[serde(default)]
+    pub labels: Labels,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Validate the request without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The repository that a fork was made from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ForkParent {
+    /// Repository ID.
+    pub id: RepositoryId,
+    /// Its current name; null if it was removed.
+    pub name: Option<String>,
+}

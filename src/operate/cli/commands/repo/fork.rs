@@ -1,0 +1,89 @@
+//! `trued repo fork` and `trued repo forks`.
+
+use super::import::parse_labels;
+use crate::args::{ChangeArgs, GlobalArgs, parse_replication_factor};
+use crate::client::{ApiClient, pages};
+use crate::failure::Exit;
+use crate::output::{self, format_rounded_size};
+use clap::Args;
+use std::fmt::Write as _;
+use trued_api_types::{
+    ForkRepository, ForkRepositoryRequest, ListForks, PageQuery, RepositoryDetails, RepositoryList,
+};
+use trued_model::humanize::format_count;
+
+#[derive(Debug, Args)]
+pub struct ForkArgs {
+    /// Name or ID of the repository to fork.
+    source: String,
+    /// Name of the fork.
+    name: String,
+    /// Copy only this branch, and no tags. It becomes HEAD.
+    #[arg(long)]
+    branch: Option<String>,
+    /// Replication factor. Defaults to the value of `trued repo default-replicas`.
+    #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
+    replicas: Option<u32>,
+    /// Label to add to those that the fork inherits, or to give another value. Can be repeated.
+    #[arg(long = "label", value_name = "KEY[=VALUE]")]
+    labels: Vec<String>,
+    #[command(flatten)]
+    change: ChangeArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct ListForksArgs {
+    /// Repository name or ID.
+    name: String,
+    /// Maximum number of rows.
+    #[arg(long, default_value_t = 1_000, value_name = "N")]
+    #[arg(value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
+    limit: usize,
+}
+
+pub(super) async fn create(global: &GlobalArgs, args: ForkArgs) -> anyhow::Result<Exit> {
+    let request = ForkRepositoryRequest {
+        name: args.name,
+        branch: args.branch,
+        replication_factor: args.replicas,
+        labels: parse_labels(&args.labels)?,
+        reason: args.change.reason,
+        dry_run: args.change.dry_run,
+    };
+    // The first fork of a repository packs all of it.
+    let client = ApiClient::new(global)?.with_transfer_timeout();
+    let changed = client.call_with(ForkRepository::new(args.source), &request).await?;
+    output::print_change(global.output, &changed)
+}
+
+pub(super) async fn list(global: &GlobalArgs, args: ListForksArgs) -> anyhow::Result<Exit> {
+    let client = &ApiClient::new(global)?;
+    let name = args.name.as_str();
+    let fetch = |after: Option<String>, wanted: i64| {
+        let limit = Some(wanted.min(super::PAGE_SIZE));
+        let query = PageQuery { after: after.unwrap_or_default(), limit };
+        async move { client.call_with(ListForks::new(name), &query).await }
+    };
+    let all: RepositoryList = pages::collect(args.limit, fetch).await?;
+
+    output::print_value(global.output, &all, || super::table(&all.repositories))?;
+    if all.next.is_some() {
+        eprintln!("more forks exist; raise --limit to show them");
+    }
+    Ok(Exit::Done)
+}
+
+/// Returns the lines of `trued repo show` about the parent and the base, if there are any.
+pub(super) fn render(repository: &RepositoryDetails) -> String {
+    let mut text = String::new();
+    if let Some(parent) = &repository.parent {
+        let name = parent.name.as_deref().unwrap_or("a removed repository");
+        let _ = writeln!(text, "fork of {name} (repository {})", parent.id);
+    }
+    if let Some(bytes) = repository.shared_bytes {
+        let sharing = repository.replicas.iter().filter(|replica| replica.shared_bytes.is_some());
+        let replicas = format_count(sharing.count(), "replica");
+        let _ = writeln!(text, "shares a base of {} on {replicas}", format_rounded_size(bytes));
+    }
+    text
+}

@@ -1,0 +1,91 @@
+//! Scrubs a fork without `git fsck --full`, which would read the whole base for every fork.
+//!
+//! These checks can only pass a replica. If one fails, perhaps because a push has merged its packs
+//! meanwhile, the full check decides.
+
+use super::super::objects::{GitContext, process_error};
+use super::super::shared_files::{self, Reuse, SharedFiles};
+use super::super::{base, derived, disk, packs};
+use super::{check_peeled_refs, find_corruption, fsck_arguments, run_throttled};
+use crate::store::{BandwidthLimiter, OperationContext, ReplicaStore};
+use std::ffi::OsString;
+use trued_git::{GitError, GitThrottle};
+use trued_model::ByteSize;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+/// Bytes per second at which a routine scrub reads a base: a third of a slow disk's rate.
+const ROUTINE_RATE: ByteSize = ByteSize::mib(64);
+
+pub(super) struct ForkScrub<'a> {
+    pub(super) store: &'a ReplicaStore,
+    pub(super) shared: &'a SharedFiles,
+    pub(super) context: GitContext<'a>,
+    pub(super) format: ObjectFormat,
+    pub(super) throttle: GitThrottle,
+    pub(super) work: &'a OperationContext,
+}
+
+impl ForkScrub<'_> {
+    /// Returns a description of the first corruption found, or `None` if the replica is healthy.
+    pub(super) async fn find_corruption(&self, reuse: Reuse) -> Result<Option<String>, RpcError> {
+        if let Some(problem) = self.check_shared(reuse).await? {
+            return Ok(Some(problem));
+        }
+        if self.own_objects_pass().await? {
+            return check_peeled_refs(self.context).await;
+        }
+        match find_corruption(self.context, self.format, self.throttle, self.work).await? {
+            // The base may have been damaged since the read that the first check relied on.
+            Some(problem) => Ok(Some(self.check_shared(Reuse::Never).await?.unwrap_or(problem))),
+            None => Ok(None),
+        }
+    }
+
+    async fn check_shared(&self, reuse: Reuse) -> Result<Option<String>, RpcError> {
+        let rate = if matches!(reuse, Reuse::Period(_)) { ROUTINE_RATE.as_i64() } else { 0 };
+        let budget = BandwidthLimiter::new(rate);
+        let check = self.shared.check(self.store, reuse, &budget);
+        match shared_files::as_phase(self.work, check).await {
+            Err(error) if error.code == RpcErrorCode::Corrupt => Ok(Some(error.message)),
+            result => result.map(|()| None),
+        }
+    }
+
+    /// Checks the loose objects, the refs, the fork's own packs, and connectivity down to the base.
+    async fn own_objects_pass(&self) -> Result<bool, RpcError> {
+        if !self.passes(fsck_arguments("--no-full"), "").await? {
+            return Ok(false);
+        }
+        let path = self.context.repository.to_owned();
+        let Ok(objects) = disk::blocking(move || packs::scan(&path)).await else {
+            return Ok(false);
+        };
+        for pack in &objects.packs {
+            let path = base::pack_file(pack, "pack");
+            let arguments = vec!["index-pack".into(), "--verify".into(), path.into()];
+            if !self.shared.has_pack(pack) && !self.passes(arguments, "").await? {
+                return Ok(false);
+            }
+        }
+
+        let tips = &self.shared.base.spec.tips;
+        let known: String = tips.iter().flat_map(|tip| ["^", tip.as_str(), "\n"]).collect();
+        let walk = "-c core.commitGraph=false rev-list --objects --quiet --all --stdin";
+        self.passes(walk.split(' ').map(OsString::from).collect(), &known).await
+    }
+
+    async fn passes(&self, arguments: Vec<OsString>, input: &str) -> Result<bool, RpcError> {
+        match run_throttled(self.context, arguments, input, self.throttle, self.work).await {
+            Err(error @ GitError::Cancelled) => Err(process_error(&error)),
+            result => Ok(result.is_ok_and(|output| output.ok())),
+        }
+    }
+
+    /// Whether the replica has a commit-graph or multi-pack index that is not part of its base.
+    pub(super) async fn has_own_indexes(&self) -> Result<bool, RpcError> {
+        let path = self.context.repository.to_owned();
+        let indexes = disk::blocking(move || Ok(derived::list_indexes(&path))).await?;
+        Ok(indexes.iter().any(|file| file.path != base::COMMIT_GRAPH))
+    }
+}

@@ -1,0 +1,349 @@
+//! Checks the files that a fork shares with other replicas, once for all of them.
+//!
+//! Shared objects were verified one by one before they were first linked, so a file that still
+//! matches its checksum is intact. A corrupt file is evicted from the base cache, and every replica
+//! that links it is flagged and reported as corrupt until it is rebuilt. That includes a base's
+//! bitmap and commit-graph, which a fork cannot regenerate without ending the sharing.
+
+use super::base::{self, LinkedBase};
+use super::{disk, manifest, pack_verifier, packs, peer, replica_dir};
+use crate::inventory::FileIdentity;
+use crate::store::{BandwidthLimiter, OperationContext, ReplicaStore};
+use hashlink::LruCache;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use trued_git::io_error::read_error;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
+
+/// Files whose last read is remembered. Others are read again.
+const MAX_REMEMBERED: usize = 100_000;
+/// A read is recent for this long, or for as long as it took if that is longer.
+const RECENT: Duration = Duration::from_mins(1);
+
+/// Which earlier read of a file makes another unnecessary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reuse {
+    Never,
+    /// A recent one for another replica, if even the file's change time is the same.
+    Untouched,
+    /// A recent one. New links, which alter the change time, do not matter.
+    Recent,
+    /// One that began within this time.
+    Period(Duration),
+    /// One that is running, or whose cooldown in the pack verifier has not ended.
+    Cooldown,
+}
+
+/// The last clean reads of a fileserver's shared files.
+#[derive(Debug)]
+pub(crate) struct SharedReads(Mutex<LruCache<FileIdentity, Arc<FileReads>>>);
+
+impl Default for SharedReads {
+    fn default() -> Self {
+        Self(Mutex::new(LruCache::new(MAX_REMEMBERED)))
+    }
+}
+
+impl SharedReads {
+    fn of(&self, file: FileIdentity) -> Arc<FileReads> {
+        let mut files = self.0.lock();
+        let reads = files.get(&file).cloned().unwrap_or_default();
+        files.insert(file, Arc::clone(&reads));
+        reads
+    }
+}
+
+#[derive(Debug, Default)]
+struct FileReads {
+    last: Mutex<Option<CleanRead>>,
+    /// Throttled readers take turns among themselves, so that no repair waits for one.
+    throttled: tokio::sync::Mutex<()>,
+    urgent: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct CleanRead {
+    reader: RepositoryId,
+    /// The file's change time in seconds and nanoseconds.
+    changed: [i64; 2],
+    started: Instant,
+    finished: Instant,
+}
+
+impl CleanRead {
+    fn satisfies(&self, reuse: Reuse, reader: RepositoryId, changed: [i64; 2]) -> bool {
+        let took = self.finished - self.started;
+        let is_recent = self.finished.elapsed() < took.max(RECENT);
+        match reuse {
+            Reuse::Never => false,
+            Reuse::Untouched => is_recent && self.reader != reader && self.changed == changed,
+            Reuse::Recent => is_recent,
+            Reuse::Period(period) => self.started.elapsed() < period,
+            Reuse::Cooldown => self.finished.elapsed() < pack_verifier::cooldown(took),
+        }
+    }
+}
+
+/// A fork's base, and the top-ups that it links.
+#[derive(Debug)]
+pub(super) struct SharedFiles {
+    id: RepositoryId,
+    replica: PathBuf,
+    format: ObjectFormat,
+    pub(super) base: LinkedBase,
+    /// The files that end with a checksum, relative to the replica.
+    paths: Vec<PathBuf>,
+}
+
+impl SharedFiles {
+    pub(super) fn new(
+        id: RepositoryId,
+        replica: &Path,
+        format: ObjectFormat,
+        base: LinkedBase,
+    ) -> Self {
+        let mut paths = base.files.clone();
+        paths.retain(|path| path.to_str().is_some_and(manifest::is_listable));
+        Self { id, replica: replica.to_owned(), format, base, paths }
+    }
+
+    /// Returns `None` if the replica has no base or cannot be listed. The caller then checks all
+    /// its files as those of any replica, which reports the failure.
+    pub(super) async fn of(
+        store: &ReplicaStore,
+        id: RepositoryId,
+        format: ObjectFormat,
+    ) -> Option<Self> {
+        let replica = store.layout.repository(id);
+        let listed = disk::blocking(move || {
+            let Some(base) = base::of_replica(&replica, format)? else { return Ok(None) };
+            let mut shared = Self::new(id, &replica, format, base);
+            shared.add_top_ups(&packs::scan(&replica)?.linked);
+            Ok(Some(shared))
+        });
+        listed.await.ok().flatten()
+    }
+
+    /// `linked` names the replica's packs that have other links.
+    pub(super) fn add_top_ups(&mut self, linked: &BTreeSet<String>) {
+        for pack in linked {
+            if *pack != self.base.pack {
+                self.paths.extend(["pack", "idx"].map(|end| base::pack_file(pack, end)));
+            }
+        }
+    }
+
+    /// Restricts the checks to the top-ups.
+    pub(super) fn skip_base(&mut self) {
+        self.paths.retain(|path| !self.base.files.contains(path));
+    }
+
+    pub(super) fn has_pack(&self, pack: &str) -> bool {
+        self.paths.contains(&base::pack_file(pack, "pack"))
+    }
+
+    /// Returns `Corrupt` if a file is known to be corrupt or does not match its checksum.
+    pub(super) async fn check(
+        &self,
+        store: &ReplicaStore,
+        reuse: Reuse,
+        budget: &BandwidthLimiter,
+    ) -> Result<(), RpcError> {
+        self.check_files(store, reuse, budget, |_| true).await
+    }
+
+    /// Like [`Self::check`], at full speed and as a phase of an operation.
+    pub(super) async fn check_now(
+        &self,
+        store: &ReplicaStore,
+        reuse: Reuse,
+        work: &OperationContext,
+    ) -> Result<(), RpcError> {
+        let unlimited = BandwidthLimiter::new(0);
+        as_phase(work, self.check(store, reuse, &unlimited)).await
+    }
+
+    /// Like [`Self::check_now`], without reading the packs. Call this before deleting corrupt
+    /// derived files, which would leave them in the cache and in the other forks.
+    pub(super) async fn check_indexes(
+        &self,
+        store: &ReplicaStore,
+        work: &OperationContext,
+    ) -> Result<(), RpcError> {
+        let unlimited = BandwidthLimiter::new(0);
+        let is_index = |path: &Path| path.extension().is_none_or(|end| end != "pack");
+        as_phase(work, self.check_files(store, Reuse::Untouched, &unlimited, is_index)).await
+    }
+
+    async fn check_files(
+        &self,
+        store: &ReplicaStore,
+        reuse: Reuse,
+        budget: &BandwidthLimiter,
+        is_read: fn(&Path) -> bool,
+    ) -> Result<(), RpcError> {
+        let mut files = Vec::new();
+        for path in &self.paths {
+            let metadata = match tokio::fs::symlink_metadata(self.replica.join(path)).await {
+                Ok(metadata) => metadata,
+                // A repack may have unlinked the file since it was listed.
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                Err(error) => return Err(read_error("cannot inspect a shared file", &error)),
+            };
+            let file = SharedFile {
+                path,
+                identity: FileIdentity::from(&metadata),
+                changed: [metadata.ctime(), metadata.ctime_nsec()],
+            };
+            if store.inventory.is_corrupt(file.identity) {
+                return Err(self.condemn(store, &file).await);
+            }
+            if is_read(path) {
+                files.push(file);
+            }
+        }
+        for file in &files {
+            self.check_file(store, file, reuse, budget).await?;
+        }
+        Ok(())
+    }
+
+    async fn check_file(
+        &self,
+        store: &ReplicaStore,
+        file: &SharedFile<'_>,
+        reuse: Reuse,
+        budget: &BandwidthLimiter,
+    ) -> Result<(), RpcError> {
+        let reads = store.shared_reads.of(file.identity);
+        let _turn = match reuse {
+            Reuse::Cooldown => {
+                // The current reader flags this replica too if it finds corruption.
+                let Ok(turn) = reads.throttled.try_lock() else { return Ok(()) };
+                turn
+            }
+            Reuse::Period(_) => reads.throttled.lock().await,
+            Reuse::Never | Reuse::Untouched | Reuse::Recent => reads.urgent.lock().await,
+        };
+        if store.inventory.is_corrupt(file.identity) {
+            return Err(self.condemn(store, file).await);
+        }
+        let last = *reads.last.lock();
+        if last.is_some_and(|last| last.satisfies(reuse, self.id, file.changed)) {
+            return Ok(());
+        }
+
+        let started = Instant::now();
+        let path = self.replica.join(file.path);
+        match pack_verifier::matches_checksum(&path, self.format, budget).await {
+            Ok(true) => {
+                let finished = Instant::now();
+                let read = CleanRead { reader: self.id, changed: file.changed, started, finished };
+                *reads.last.lock() = Some(read);
+                Ok(())
+            }
+            Ok(false) => Err(self.condemn(store, file).await),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => match read_error("cannot read a shared file", &error) {
+                error if error.code == RpcErrorCode::Corrupt => {
+                    Err(self.condemn(store, file).await)
+                }
+                error => Err(error),
+            },
+        }
+    }
+
+    /// Evicts a corrupt file and then flags the replicas that link it, whose rebuilds must not find
+    /// it in the cache. Returns the error that describes it.
+    async fn condemn(&self, store: &ReplicaStore, file: &SharedFile<'_>) -> RpcError {
+        let bases = Arc::clone(&store.bases);
+        let inventory = Arc::clone(&store.inventory);
+        let replica = self.replica.clone();
+        let base = self.base.clone();
+        let identity = file.identity;
+        let is_of_base = base.files.iter().any(|path| path == file.path);
+        let recorded = disk::blocking(move || {
+            let evict = || {
+                // The entry may already be the new copy that healed forks share.
+                let is_cached = is_of_base && bases.shares(&replica, &base)?;
+                if is_cached { bases.evict(base.id) } else { Ok(()) }
+            };
+            let evicted = evict();
+            let recorded = inventory.record_corrupt(identity).map_err(|error| {
+                RpcError::new(RpcErrorCode::Failed, format!("cannot list it as corrupt: {error}"))
+            });
+            evicted.and(recorded)
+        });
+        let path = file.path.display().to_string();
+        if let Err(error) = recorded.await {
+            tracing::warn!(%error, path, "cannot withdraw a corrupt shared file");
+        }
+        let message = format!("{path}, which forks share, does not match its checksum");
+        RpcError::new(RpcErrorCode::Corrupt, message)
+    }
+}
+
+struct SharedFile<'a> {
+    path: &'a Path,
+    identity: FileIdentity,
+    changed: [i64; 2],
+}
+
+/// Runs a check as a phase of an operation.
+pub(super) async fn as_phase<T>(
+    work: &OperationContext,
+    check: impl Future<Output = Result<T, RpcError>>,
+) -> Result<T, RpcError> {
+    work.wait_for("checking shared files", Box::pin(check)).await.ok_or_else(peer::cancelled)?
+}
+
+/// Call this when a replica appears to be corrupt. Returns whether a shared file is, in which case
+/// the other replicas that link it have been flagged.
+pub(crate) async fn has_corrupt_shared_file(store: &ReplicaStore, id: RepositoryId) -> bool {
+    let Ok(replica) = replica_dir::open(store, id).await else { return false };
+    let Some(shared) = SharedFiles::of(store, id, replica.format).await else { return false };
+    let checked = shared.check(store, Reuse::Untouched, &BandwidthLimiter::new(0)).await;
+    checked.is_err_and(|error| error.code == RpcErrorCode::Corrupt)
+}
+
+/// Like [`has_corrupt_shared_file`], as a phase of an operation.
+pub(super) async fn diagnose_shared_files(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    work: &OperationContext,
+) -> bool {
+    let check = Box::pin(has_corrupt_shared_file(store, id));
+    work.wait_for("checking shared files", check).await == Some(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn only_routine_checks_rely_on_an_old_read() {
+        let sibling = RepositoryId(2);
+        let now = Instant::now();
+        let read =
+            CleanRead { reader: RepositoryId(1), changed: [1, 0], started: now, finished: now };
+        assert!(read.satisfies(Reuse::Untouched, sibling, read.changed));
+        assert!(!read.satisfies(Reuse::Untouched, read.reader, read.changed));
+        assert!(!read.satisfies(Reuse::Untouched, sibling, [2, 0]));
+        assert!(read.satisfies(Reuse::Recent, sibling, [2, 0]));
+        assert!(!read.satisfies(Reuse::Never, sibling, read.changed));
+
+        tokio::time::advance(RECENT).await;
+        for reuse in [Reuse::Untouched, Reuse::Recent, Reuse::Cooldown, Reuse::Period(RECENT)] {
+            assert!(!read.satisfies(reuse, sibling, read.changed), "{reuse:?}");
+        }
+        assert!(read.satisfies(Reuse::Period(2 * RECENT), sibling, [2, 0]));
+    }
+}

@@ -1,0 +1,318 @@
+//! Creates a fork: a new repository with the branches and tags of another, and exactly the objects
+//! that they reach.
+//!
+//! The refs are read once. Agents then write the replicas under a new ID, the LFS objects are
+//! copied, and one transaction makes the fork visible. A fork that fails before that is never
+//! continued: its replicas are deleted as orphans.
+
+mod lfs;
+mod refs;
+mod replicas;
+
+use std::sync::Arc;
+
+use tokio::time::{Instant, timeout};
+use trued_db::labels::{self, LabelOwner};
+use trued_db::repositories::forking::{self, ForkOutcome, SourceDetails, WrittenFork};
+use trued_db::{
+    DatabaseError, audit, branch_rules, fileservers, fleet_settings, repositories, route_leases,
+};
+use trued_model::client::Client;
+use trued_model::fleet::Repository;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::labels::{LabelChange, Labels};
+use trued_model::placement::NewRepository;
+use trued_model::push::RefListing;
+use trued_object_store::lfs::LfsStore;
+use trued_runtime::memory::MemoryError;
+use trued_runtime::shutdown::failpoint;
+
+use super::on_push::place_first;
+use super::{CreateError, Creation, RepositoryCreator};
+use crate::push::forking::{ForkSource, find_refusal, read_source, run_hook};
+use crate::push::{AccessCheck, AccessError, PushCoordinator};
+
+/// What to fork, and for whom. The caller has authorized the request.
+#[derive(Debug, Clone)]
+pub struct ForkOptions<'a> {
+    pub source: RepositoryId,
+    pub name: &'a str,
+    /// The short name of the only branch to take, without tags. It becomes the default branch.
+    pub branch: Option<&'a [u8]>,
+    pub hidden_refs: &'a HiddenRefs,
+    pub user: &'a str,
+    /// For the audit log.
+    pub reason: Option<&'a str>,
+    /// Whether it counts towards [`RepositoryCreator::quota`].
+    pub is_charged: bool,
+    /// `None` for the fleet's default.
+    pub replication_factor: Option<u32>,
+    /// Added to the source's labels, which a fork inherits so that the same rules select it.
+    pub labels: Labels,
+    pub lfs: Option<&'a LfsStore>,
+    /// Set for a Git client, and verified for the source just before the fork becomes visible. The
+    /// branch rules and the pre-receive hook must then allow the user to create every ref of the
+    /// fork. A hook that reads objects does not run, so the caller must decide in its place.
+    pub access_check: Option<Arc<dyn AccessCheck>>,
+}
+
+/// Why a fork was not created. The messages are fit for Git users.
+#[derive(Debug, thiserror::Error)]
+pub enum ForkError {
+    #[error("the repository to fork does not exist")]
+    SourceNotFound,
+    #[error("the repository to fork has no such branch")]
+    NoSuchBranch,
+    /// A repository or an import has the name.
+    #[error("a repository with this name already exists")]
+    Exists,
+    #[error(transparent)]
+    Create(#[from] CreateError),
+    /// A retry may succeed.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The client may not create these refs, or has lost its access.
+    #[error("{0}")]
+    Forbidden(String),
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl From<DatabaseError> for ForkError {
+    fn from(error: DatabaseError) -> Self {
+        Self::Create(error.into())
+    }
+}
+
+impl From<MemoryError> for ForkError {
+    fn from(error: MemoryError) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
+
+impl From<AccessError> for ForkError {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Revoked => Self::Forbidden(error.to_string()),
+            AccessError::Unavailable => Self::Unavailable(error.to_string()),
+        }
+    }
+}
+
+/// A fork that has an ID and is not visible yet.
+struct PendingFork<'a> {
+    id: RepositoryId,
+    creator: &'a RepositoryCreator,
+    coordinator: &'a PushCoordinator,
+    options: &'a ForkOptions<'a>,
+    client: Client,
+    source: ForkSource,
+    details: SourceDetails,
+    /// Empty for a fork of all branches.
+    branch: String,
+    refs: RefListing,
+}
+
+impl RepositoryCreator {
+    /// Creates a fork. The first of a large repository can take minutes. If the future is dropped,
+    /// the fork is complete or absent, and an operator has to abandon what it leaves.
+    pub async fn fork(
+        &self,
+        coordinator: &Arc<PushCoordinator>,
+        options: ForkOptions<'_>,
+    ) -> Result<Repository, ForkError> {
+        Box::pin(self.run_fork(coordinator, &options)).await
+    }
+
+    async fn run_fork(
+        &self,
+        coordinator: &PushCoordinator,
+        options: &ForkOptions<'_>,
+    ) -> Result<Repository, ForkError> {
+        Self::validate_name(options.name)?;
+        let db = &self.database;
+        let client = Client::new(options.user, Client::default().address);
+        let selection = refs::selection(options.branch, options.hidden_refs)?;
+        let source = read_source(coordinator, options.source, &client, &selection).await?;
+        let refs = refs::select(&source.listing, options.branch, options.hidden_refs)?;
+        let branch = String::from_utf8_lossy(options.branch.unwrap_or_default()).into_owned();
+        let details = forking::source_details(db, options.source, &branch).await?;
+        let details = details.ok_or(ForkError::SourceNotFound)?;
+
+        let repository = self.describe_fork(options, &source).await?;
+        let fleet = fileservers::all(db).await?;
+        let creation = Creation::new(repository, &*self.placement, &fleet).await;
+        let mut creation = creation.map_err(CreateError::from)?;
+        let chosen = place_first(&creation)?;
+
+        // A failure after this point counts too, because it can leave a plan and replicas behind.
+        if options.is_charged {
+            self.quota.charge(options.user, options.name, Instant::now())?;
+        }
+        let id = forking::begin(db, options.source, source.version, &creation.repository, &chosen)
+            .await?;
+        let id = id.ok_or(ForkError::Exists)?;
+        failpoint("fork.planned");
+
+        let creator = self;
+        let fork = PendingFork {
+            id,
+            creator,
+            coordinator,
+            options,
+            client,
+            source,
+            details,
+            branch,
+            refs,
+        };
+        let work = Box::pin(fork.complete(&mut creation, chosen));
+        let timed_out = |_| Err(ForkError::Unavailable("the fork timed out".to_owned()));
+        let created = match timeout(forking::TIMEOUT, work).await.unwrap_or_else(timed_out) {
+            Ok(created) => created,
+            Err(error) => return fork.abandon(error).await,
+        };
+
+        creation.record_restriction(db, id).await;
+        // The name may have led to another repository until now.
+        route_leases::wait_for_outdated(db, id).await;
+        tracing::info!(
+            repository.id = %id,
+            name = options.name,
+            source = %options.source,
+            actor = options.user,
+            "repository forked"
+        );
+        Ok(created)
+    }
+
+    async fn describe_fork(
+        &self,
+        options: &ForkOptions<'_>,
+        source: &ForkSource,
+    ) -> Result<NewRepository, ForkError> {
+        let db = &self.database;
+        let replication_factor = match options.replication_factor {
+            Some(requested) => requested,
+            None => fleet_settings::default_replication_factor(db).await?,
+        };
+        let id = options.source.0;
+        let inherited = labels::of(db, LabelOwner::Repository, vec![id]).await?.remove(&id);
+        let change = LabelChange { set: options.labels.clone(), ..LabelChange::default() };
+        let labels = options
+            .labels
+            .check()
+            .and_then(|()| change.apply(&inherited.unwrap_or_default()))
+            .map_err(|error| ForkError::Invalid(format!("cannot label the fork: {error}")))?;
+        Ok(NewRepository {
+            name: options.name.to_owned(),
+            object_format: source.repository.object_format,
+            replication_factor,
+            bytes: source.repository.bytes,
+            labels,
+            preferred: source.holders.iter().map(|holder| holder.id).collect(),
+            shared_bytes: source.repository.bytes,
+        })
+    }
+}
+
+impl PendingFork<'_> {
+    async fn complete(
+        &self,
+        creation: &mut Creation<'_>,
+        chosen: Vec<FileserverId>,
+    ) -> Result<Repository, ForkError> {
+        let db = &self.creator.database;
+        let options = self.options;
+        let replication_factor = creation.repository.replication_factor;
+        if let Err(error) = self.check_refs(&creation.repository.labels).await {
+            // No fileserver has anything to clean up.
+            repositories::replan_import(db, self.id, &[]).await?;
+            return Err(error);
+        }
+
+        let checksum =
+            self.refs.checksum(&self.coordinator.checksum_key, creation.repository.object_format);
+        let mut replicas = Box::pin(self.write_replicas(creation, chosen, checksum)).await?;
+        failpoint("fork.written");
+        // After the replicas, because the purge of an orphan is what deletes leftover LFS objects.
+        let copied = Box::pin(self.copy_lfs_objects(&replicas, creation.fleet)).await?;
+        self.drop_drained(&mut replicas, replication_factor).await?;
+        if let Some(check) = &options.access_check {
+            check.verify(options.source, &self.source.repository.name).await?;
+        }
+
+        let event = audit::AuditEvent {
+            actor: options.user,
+            action: "repo.fork",
+            subject: options.name,
+            reason: options.reason,
+            detail: serde_json::json!({
+                "source": self.source.repository.name,
+                "source_id": options.source,
+                "branch": options.branch.map(|_| &self.branch),
+                "labels": creation.repository.labels,
+                "replicas": replicas.len(),
+                "replication_factor": replication_factor,
+            }),
+        };
+        let written = WrittenFork {
+            id: self.id,
+            source: options.source,
+            source_version: self.source.version,
+            branch: &self.branch,
+            checksum,
+            replicas: &replicas,
+            lfs_oids: &copied.oids,
+        };
+        match forking::finish(&db.with_audit(&event), &written).await? {
+            ForkOutcome::Created(created) => Ok(*created),
+            ForkOutcome::NameTaken => Err(ForkError::Exists),
+            ForkOutcome::SourceRemoved => Err(ForkError::SourceNotFound),
+            ForkOutcome::SourceChanged => {
+                let reason = "objects of the source were purged or lost during the fork: try again";
+                Err(ForkError::Unavailable(reason.to_owned()))
+            }
+        }
+    }
+
+    /// Refuses refs that a Git client could not push, so that a fork is no way around the rules or
+    /// the hook.
+    async fn check_refs(&self, labels: &Labels) -> Result<(), ForkError> {
+        let options = self.options;
+        let Some(check) = &options.access_check else { return Ok(()) };
+        let rules = branch_rules::current(&self.creator.database).await?;
+        let rules = rules.select(self.id, options.name, labels);
+        let refusal = find_refusal(&self.refs, &rules, options.user, check.ref_limit()).await;
+        if let Some(reason) = refusal {
+            return Err(ForkError::Forbidden(reason));
+        }
+        // The hook is told only the name and the ID.
+        let name = options.name.to_owned();
+        let fork = Repository { id: self.id, name, ..self.source.repository.clone() };
+        run_hook(self.coordinator, &fork, &self.client, &self.refs).await
+    }
+
+    /// Cleans up after `error` and returns it, unless the fork turns out to have finished: the
+    /// outcome of a commit that returned an error is unknown.
+    async fn abandon(&self, error: ForkError) -> Result<Repository, ForkError> {
+        let db = &self.creator.database;
+        if !forking::abandon(db, self.id).await? {
+            return repositories::by_id(db, self.id).await?.ok_or(error);
+        }
+        if self.details.has_lfs_objects
+            && let Some(store) = self.options.lfs
+            && let Err(cause) = store.delete_repository(self.id).await
+        {
+            tracing::warn!(error = %cause, "cannot delete the LFS objects of an abandoned fork");
+        }
+        // A creation that wins the name during the last transaction violates a constraint.
+        let is_taken = matches!(error, ForkError::Create(CreateError::Database(_)))
+            && repositories::by_name(db, self.options.name).await?.is_some();
+        Err(if is_taken { ForkError::Exists } else { error })
+    }
+}
+
+#[cfg(test)]
+mod tests;
