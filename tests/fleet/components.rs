@@ -5,7 +5,7 @@ use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Command, Output};
 use trued_db::Database;
 use trued_model::Timestamp;
 use trued_model::revision::DefinitionFiles;
@@ -371,18 +371,25 @@ impl ChaosFleet {
     /// Runs a command against a healthy controller, falling back to the other if it does not
     /// respond.
     pub fn run(&self, arguments: &[&str]) -> Output {
-        let run_on = |node: usize| {
-            let mut command = self.network.command_on(node, OsStr::new("timeout"));
-            command.arg("20").arg(program()).args(arguments);
-            command
-                .env("NO_COLOR", "1")
-                .env("TRUED_URL", format!("http://127.0.0.1:{}", api_port(node)));
-            command.output().expect("run trued")
-        };
+        let run_on = |node: usize| self.command(node, arguments).output().expect("run trued");
         let first = usize::from(self.faulty_nodes.contains(&0));
         let output = run_on(first);
         // The controller is unreachable or the command timed out.
         if matches!(output.status.code(), Some(5 | 124)) { run_on(1 - first) } else { output }
+    }
+
+    /// Starts a command against a healthy controller.
+    pub fn spawn(&self, arguments: &[&str]) -> Process {
+        Process::start(&mut self.command(usize::from(self.faulty_nodes.contains(&0)), arguments))
+    }
+
+    fn command(&self, controller: usize, arguments: &[&str]) -> Command {
+        let mut command = self.network.command_on(controller, OsStr::new("timeout"));
+        command.arg("20").arg(program()).args(arguments);
+        command
+            .env("NO_COLOR", "1")
+            .env("TRUED_URL", format!("http://127.0.0.1:{}", api_port(controller)));
+        command
     }
 
     /// Runs a command that must succeed.
@@ -400,6 +407,13 @@ impl ChaosFleet {
     pub fn replicas(&self, name: &str) -> Vec<ReplicaInfo> {
         let shown = self.json(&["repo", "show", name]).filter(|shown| shown["replicas"].is_array());
         shown.map(|shown| replicas(&shown)).unwrap_or_default()
+    }
+
+    /// Returns the names of all repositories, or `None` if no controller responds.
+    pub fn repository_names(&self) -> Option<Vec<String>> {
+        let listed = self.json(&["repo", "list"])?;
+        let repositories = listed["repositories"].as_array()?.iter();
+        repositories.map(|item| item["name"].as_str().map(ToOwned::to_owned)).collect()
     }
 
     /// Waits until all fileservers are online and countable.

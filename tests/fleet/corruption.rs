@@ -98,6 +98,7 @@ impl<'a> CorruptionTracker<'a> {
         if !self.corrupted.is_empty()
             || !fleet.api_available()
             || !all.clone().all(|repository| healthy_replicas(fleet, repository).is_ok())
+            || !super::forks::are_healthy(fleet)
         {
             return false;
         }
@@ -115,21 +116,26 @@ impl<'a> CorruptionTracker<'a> {
 /// Returns a repository's replicas if there are enough and all are in sync, have identical refs and
 /// pass `git fsck`.
 pub fn healthy_replicas(fleet: &ChaosFleet, repository: usize) -> Result<Vec<ReplicaInfo>, String> {
-    let replicas = fleet.replicas(&format!("r{repository}"));
+    healthy_replicas_of(fleet, &format!("r{repository}"))
+}
+
+/// Like [`healthy_replicas`], by name.
+pub fn healthy_replicas_of(fleet: &ChaosFleet, name: &str) -> Result<Vec<ReplicaInfo>, String> {
+    let replicas = fleet.replicas(name);
     if replicas.len() < REPLICATION_FACTOR
         || !replicas.iter().all(|replica| replica.state == "live" && replica.in_sync)
     {
-        return Err(format!("r{repository}: {replicas:#?}"));
+        return Err(format!("{name}: {replicas:#?}"));
     }
     let references: Vec<_> = replicas.iter().map(|replica| try_references(&replica.path)).collect();
     if references[0].is_none() || references.iter().any(|item| *item != references[0]) {
-        return Err(format!("r{repository}: replicas differ: {references:#?}"));
+        return Err(format!("{name}: replicas differ: {references:#?}"));
     }
     match replicas
         .iter()
         .find(|replica| !git_succeeds(&replica.path, &["fsck", "--full", "--no-dangling"]))
     {
-        Some(replica) => Err(format!("r{repository}: corrupt: {replica:?}")),
+        Some(replica) => Err(format!("{name}: corrupt: {replica:?}")),
         None => Ok(replicas),
     }
 }
@@ -158,7 +164,8 @@ fn flip_a_bit(replica: &Path, random: u64) -> bool {
     let at = (!bytes.is_empty()).then(|| index(random >> 8, bytes.len()));
     if let Some(at) = at {
         bytes[at] ^= 1 << (random % 8);
-        // Keep the same path, as real disk corruption would.
+        // Keep the same path, as real disk corruption would. A new inode spares the other forks
+        // that link the file, which may not be healthy.
         if std::fs::remove_file(file).is_err() {
             // A merge deleted the pack. Writing it again would leave a pack without an index.
             return false;

@@ -19,6 +19,7 @@ mod components;
 mod corruption;
 mod disks;
 mod faults;
+mod forks;
 mod ledger;
 mod network;
 
@@ -26,6 +27,7 @@ use clients::{Client, SHARED_REF, SharedState, SshAccess};
 use components::{AGENTS, COMPONENTS, ChaosFleet, ROUTERS};
 use corruption::{CorruptionTracker, REPLICATION_FACTOR};
 use faults::{FaultInjector, FaultSchedule};
+use forks::{Forker, TEMPLATE};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use trued_testkit::ssh::{SshClient, require_openssh};
@@ -80,22 +82,15 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, cached_routes) else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
-    let repositories = if duration >= LONG_RUN { 12 } else { 8 };
-    for n in 0..repositories {
-        fleet.run_ok(&[
-            "repo",
-            "create",
-            &format!("r{n}"),
-            "--replicas",
-            &REPLICATION_FACTOR.to_string(),
-        ]);
-    }
+    create_repositories(&fleet, if duration >= LONG_RUN { 12 } else { 8 });
+    let mut forker = Forker::new(duration);
     override_params(&fleet, &MAINTENANCE_OVERRIDES, true);
     override_params(&fleet, &[UNFINISHED_OVERRIDE], true);
     let routers = (0..ROUTERS).map(|router| fleet.clone_url(router, "{}")).collect();
     let roots = (1..=AGENTS).map(|n| fleet.disk(n).join("root")).collect();
     let ssh = require_openssh().then(|| register_ssh_key(&fleet));
-    let ids = fleet.postgres.query("trued", "SELECT id FROM repositories ORDER BY id");
+    let ids = format!("SELECT id FROM repositories WHERE name <> '{TEMPLATE}' ORDER BY id");
+    let ids = fleet.postgres.query("trued", &ids);
     let ids = ids.lines().map(|id| id.parse().expect("parse a repository ID")).collect();
     let state = SharedState::new(routers, ssh, roots, ids);
     // Until all replicas are healthy, not all of them vote on pushes.
@@ -109,7 +104,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
             let pushing: Vec<_> =
                 clients.iter_mut().map(|client| scope.spawn(|| client.run())).collect();
             let stop = StopClientsOnDrop(&state);
-            let faults = run_faults(&mut fleet, &state, &mut schedule, duration);
+            let faults = run_faults(&mut fleet, &state, &mut schedule, &mut forker, duration);
             drop(stop);
             for handle in pushing {
                 handle.join().expect("client thread panicked");
@@ -118,7 +113,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         });
         // Catch the panic so that the summary is always printed.
         let healing = std::panic::AssertUnwindSafe(|| {
-            assert_recovers(&mut fleet, &state, &clients, faults.count());
+            assert_recovers(&mut fleet, &state, &clients, &mut forker, faults.count());
         });
         if std::panic::catch_unwind(healing).is_err() {
             state.report_violation(format!(
@@ -138,6 +133,20 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         state.report_violation(format!("these faults were never injected: {never:?}"));
     }
     report_summary(&state, &faults, seed);
+}
+
+/// Creates the repositories that clients push to. Every fourth is a fork.
+fn create_repositories(fleet: &ChaosFleet, count: usize) {
+    forks::import_template(fleet);
+    let replicas = REPLICATION_FACTOR.to_string();
+    for n in 0..count {
+        let name = format!("r{n}");
+        if n.is_multiple_of(4) {
+            fleet.run_ok(&["repo", "fork", TEMPLATE, &name, "--replicas", &replicas]);
+        } else {
+            fleet.run_ok(&["repo", "create", &name, "--replicas", &replicas]);
+        }
+    }
 }
 
 /// Registers the key that all SSH clients use.
@@ -200,6 +209,7 @@ fn run_faults(
     fleet: &mut ChaosFleet,
     state: &SharedState,
     schedule: &mut FaultSchedule,
+    forker: &mut Forker,
     duration: Duration,
 ) -> FaultInjector {
     let mut faults = FaultInjector::default();
@@ -216,6 +226,7 @@ fn run_faults(
         for crash in fleet.crashed() {
             state.report_violation(crash);
         }
+        forker.fork_if_due(fleet);
         faults.inject(fleet, &mut corruption, step);
     }
     wait_until("all faults are reverted", secs(120), || {
@@ -234,7 +245,13 @@ fn wait_until_healthy(fleet: &ChaosFleet, state: &SharedState, timeout: Duration
 
 /// Checks the final state: healthy replicas, all goals met, refs consistent with the ledger and no
 /// leftovers.
-fn assert_recovers(fleet: &mut ChaosFleet, state: &SharedState, clients: &[Client], faults: usize) {
+fn assert_recovers(
+    fleet: &mut ChaosFleet,
+    state: &SharedState,
+    clients: &[Client],
+    forker: &mut Forker,
+    faults: usize,
+) {
     let started = Instant::now();
     let timeout = secs(5 * MAX_EVALUATIONS);
     for crash in fleet.wait_until_started() {
@@ -242,6 +259,7 @@ fn assert_recovers(fleet: &mut ChaosFleet, state: &SharedState, clients: &[Clien
     }
     fleet.wait_until_countable();
     wait_until_healthy(fleet, state, timeout);
+    forker.assert_complete(fleet, timeout);
     println!("healthy after {:?}", started.elapsed());
     override_params(fleet, &MAINTENANCE_OVERRIDES, false);
     let restored_at = trued_runtime::clock::now();

@@ -71,6 +71,19 @@ fn writes_are_ordinary_pushes_through_any_router() {
 }
 
 #[test]
+fn forks_reveal_only_what_their_refs_reach() {
+    let mut fixture = Fixture::start(1, "");
+    fixture.step("forks", "nothing_leaks");
+    fixture.step("forks", "forking_needs_both_rights");
+    fixture.step("forks", "the_hook_checks_a_fork");
+    fixture.step("forks", "writes_leave_shared_files_alone");
+    if require_git_lfs() {
+        fixture.step("forks", "only_reachable_lfs_objects_come_along");
+    }
+    fixture.finish();
+}
+
+#[test]
 fn pygithub_and_octokit_use_every_route_that_they_know() {
     if !has_python_modules("jwt, cryptography") {
         return;
@@ -87,7 +100,7 @@ fn pygithub_and_octokit_use_every_route_that_they_know() {
 }
 
 /// Whether this checkout has its whole history. If not, records a skip.
-fn has_own_history() -> bool {
+pub fn has_own_history() -> bool {
     let checkout = Path::new(env!("CARGO_MANIFEST_DIR"));
     let output = git_command(checkout).args(["rev-parse", "--is-shallow-repository"]).output();
     let is_complete = checkout.join(".git").exists() && output.unwrap().stdout == b"false\n";

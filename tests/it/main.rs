@@ -32,6 +32,7 @@ mod drain;
 mod dulwich;
 mod encryption;
 mod fairness;
+mod forks;
 mod framing;
 mod git_guide;
 mod git_versions;

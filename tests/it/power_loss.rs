@@ -10,6 +10,7 @@ use crate::batches::{
     REPOSITORIES, ReplicaRow, count_on, hasten_repairs, import_tiny_repositories, kill_idle_worker,
     queue_evacuation, replica_rows, wait_until_queued,
 };
+use crate::forks::crashes::repeat_until_it_exists;
 use crate::removal::evaluate_until_met;
 use disks::Disks;
 use pusher::Pusher;
@@ -19,7 +20,7 @@ use std::time::Instant;
 use trued_model::attempt::SMALL_REPOSITORY;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
-use trued_testkit::git::{git_succeeds, output_text};
+use trued_testkit::git::git_succeeds;
 use trued_testkit::process::{Process, trued};
 use trued_testkit::source::{heavy, references, small, try_references};
 use trued_testkit::{require_full_run, secs, wait_until, wait_until_with_diagnostics};
@@ -47,12 +48,13 @@ const REMOVAL_GOAL: &str = "fileservers-evacuate";
 type Workload = fn(&mut Site);
 
 /// These run in order on one fleet. Each cut also tests what the previous workload has finished.
-const WORKLOADS: [(&str, Workload); 6] = [
+const WORKLOADS: [(&str, Workload); 7] = [
     ("small copies", small_copies),
     ("removals", removals),
     ("large copy", large_copy),
     ("pushes", pushes),
     ("creations", creations),
+    ("forks", forks),
     ("pack merge", pack_merge),
 ];
 
@@ -89,11 +91,12 @@ fn small_copies(site: &mut Site) {
 /// Holds the worker when half of an evacuation's copies are recorded. They have started together,
 /// so they share their syncs.
 fn hold_small_copies(site: &mut Site, evacuated: usize, destination: usize) {
+    let enough = count_on(&site.fleet, destination, "live") + REPOSITORIES / 2;
     site.start_pushes();
     queue_evacuation(&mut site.fleet, evacuated);
     site.arm("copy.recorded");
     site.fleet.start_worker();
-    site.hold_at("copy.recorded", |fleet| count_on(fleet, destination, "live") >= REPOSITORIES / 2);
+    site.hold_at("copy.recorded", |fleet| count_on(fleet, destination, "live") >= enough);
 }
 
 fn removals(site: &mut Site) {
@@ -157,12 +160,30 @@ fn creations(site: &mut Site) {
     drop(client);
     site.survive_power_cut();
 
-    wait_until("the interrupted creation can be repeated", secs(90), || {
-        let output = site.fleet.run(&create);
-        let exists = site.fleet.run(&["repo", "show", "interrupted"]).status.success();
-        if exists { Ok(()) } else { Err(output_text(&output)) }
-    });
+    repeat_until_it_exists(&site.fleet, "interrupted", &create);
     site.expect_current_refs("interrupted");
+}
+
+/// The acknowledged forks built and linked a base just before the cut. The repeated fork links
+/// whatever is left of the cache.
+fn forks(site: &mut Site) {
+    let refs = references(&site.fleet.directory.join("sources/large"));
+    site.fleet.wait_until_countable();
+    site.start_pushes();
+    for name in ["fork-cold", "fork-warm"] {
+        site.fleet.run_ok(&["repo", "fork", "large", name]);
+        site.expected.insert(name.to_owned(), Expected::Refs(refs.clone()));
+    }
+    site.arm("staging.publishing");
+    let fork = ["repo", "fork", "large", "fork-interrupted"];
+    let client = Process::start(trued().args(["--url", &site.fleet.url]).args(fork));
+    site.hold_at("staging.publishing", |_| true);
+    drop(client);
+    site.survive_power_cut();
+
+    repeat_until_it_exists(&site.fleet, "fork-interrupted", &fork);
+    site.expected.insert("fork-interrupted".to_owned(), Expected::Refs(refs));
+    site.assert_nothing_is_lost();
 }
 
 /// Every push adds a pack, so the agents merge them from time to time.

@@ -16,6 +16,7 @@ pub const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/content
 
 /// The timeouts keep a busy test machine from looking like a failed fileserver.
 const SETTINGS: &str = "[router]\nper_try_timeout = \"30s\"\ndeadline = \"60s\"\n\
+     hide_refs = [\"refs/heads/embargo\"]\n\
      [heartbeat]\ninterval = \"1s\"\ntimeout = \"30s\"\n";
 const HOOK: &str = "#!/bin/sh\n\
      if grep -q refs/heads/frozen; then echo 'the hook says no'; exit 1; fi\n";

@@ -138,5 +138,17 @@ def pygithub():
     same(repo.get_git_ref("heads/topic/a").object.sha, root)
     ref.delete()
     fails(404, repo.get_branch, "topic/a")
+
+    # Forks.
+    fork = repo.create_fork(organization="acme", name="py-fork")
+    same((fork.full_name, fork.fork, repo.fork), ("acme/py-fork", True, False))
+    same(client.get_repo("acme/py-fork").parent.full_name, "acme/py")
+    same([branch.name for branch in fork.get_branches()], ["main", "topic/b"])
+    single = org.create_fork(repo, name="py-main", default_branch_only=True)
+    same([ref.ref for ref in single.get_git_refs()], ["refs/heads/main"])
+    same(sorted(item.name for item in repo.get_forks()), ["py-fork", "py-main"])
+    fails(422, repo.create_fork, organization="acme", name="py-2")
+
     repo.delete()
     fails(404, client.get_repo, "acme/py")
+    same(fork.get_branch("main").commit.sha, merge.sha)

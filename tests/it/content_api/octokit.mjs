@@ -86,5 +86,15 @@ await fails(422, git.updateRef, rewind);
 assert.equal((await call(git.updateRef, { ...rewind, force: true })).object.sha, root);
 await call(git.deleteRef, { ref: "heads/topic/a" });
 await fails(404, git.getRef, { ref: "heads/topic/a" });
+
+// Forks.
+const fork = await call(repos.createFork, { organization: "acme", name: "js-fork" });
+assert.deepEqual([fork.full_name, fork.fork], ["acme/js-fork", true]);
+assert.equal((await call(repos.get, { repo: "js-fork" })).parent.full_name, "acme/js");
+await call(repos.createFork, { organization: "acme", name: "js-main", default_branch_only: true });
+assert.deepEqual(await all(repos.listTags, { repo: "js-main" }), []);
+assert.deepEqual(pluck(await all(repos.listForks), "name").sort(), ["js-fork", "js-main"]);
+
 await call(repos.delete);
 await fails(404, repos.get);
+assert.deepEqual(pluck(await all(repos.listTags, { repo: "js-fork" }), "name"), ["v1"]);
