@@ -2,7 +2,7 @@
 //!
 //! The `trued-bench` binary ([`cli`]) runs them and prints their results. Benchmarks write only to
 //! synthetic fleets and reject a database that contains anything else. `content`, `evacuate`,
-//! `herd`, `pushes` and `routing` instead start real processes in a temporary directory.
+//! `forks`, `herd`, `pushes` and `routing` instead start real processes in a temporary directory.
 
 pub mod agents;
 pub mod cli;
@@ -10,6 +10,7 @@ mod content;
 mod cpu;
 mod dispatch;
 mod evacuate;
+mod forks;
 mod goals;
 mod growth;
 mod herd;

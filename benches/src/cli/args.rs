@@ -92,6 +92,21 @@ pub enum Benchmark {
     /// Measure the import, evacuation and creation of tiny repositories, on real processes. Set
     /// TMPDIR to choose the disk.
     Evacuate(EvacuateBenchArgs),
+    /// Measure forks, and clones of a fork beside its parent, on real processes. Set TMPDIR to
+    /// choose the disk.
+    Forks(ForkBenchArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct ForkBenchArgs {
+    /// Git repository whose history to fork. It is copied and not modified.
+    #[arg(default_value = ".", value_name = "REPOSITORY")]
+    pub repository: PathBuf,
+    #[command(flatten)]
+    pub sizes: crate::forks::ForkSizes,
+    /// The `trued` binary to measure. Default: the one next to `trued-bench`.
+    #[arg(long, value_name = "FILE")]
+    pub trued: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

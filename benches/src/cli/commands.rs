@@ -1,15 +1,15 @@
 //! Generates synthetic fleets, runs benchmarks and prints their results.
 
 use super::args::{
-    BenchDatabaseArgs, Benchmark, ContentBenchArgs, EvacuateBenchArgs, GrowthBenchArgs,
-    LossBenchArgs, PushBenchArgs, RoutingBenchArgs, SyntheticFleetArgs,
+    BenchDatabaseArgs, Benchmark, ContentBenchArgs, EvacuateBenchArgs, ForkBenchArgs,
+    GrowthBenchArgs, LossBenchArgs, PushBenchArgs, RoutingBenchArgs, SyntheticFleetArgs,
 };
 use super::tables::{
     dispatch_table, figure_table, goals_table, growth_table, loss_table, measurement_table,
 };
 use crate::agents::AgentBehaviour;
 use crate::synthetic_fleet::{self, SyntheticFleet};
-use crate::{content, dispatch, evacuate, goals, growth, herd, loss, pushes, routing};
+use crate::{content, dispatch, evacuate, forks, goals, growth, herd, loss, pushes, routing};
 use anyhow::Context as _;
 use serde_json::json;
 use std::path::PathBuf;
@@ -71,6 +71,7 @@ pub async fn run(global: &GlobalArgs, benchmark: Benchmark) -> anyhow::Result<Ex
         Benchmark::Pushes(args) => measure_pushes(global, args).await?,
         Benchmark::Content(args) => measure_content(global, args).await?,
         Benchmark::Evacuate(args) => measure_evacuation(global, args).await?,
+        Benchmark::Forks(args) => measure_forks(global, args).await?,
     }
     Ok(Exit::Done)
 }
@@ -121,6 +122,15 @@ async fn measure_evacuation(global: &GlobalArgs, args: EvacuateBenchArgs) -> any
     warn_if_data_is_in_memory();
     let figures =
         Box::pin(evacuate::measure(&program, args.repositories, args.push_latency)).await?;
+    output::print_value(global.output, &json!({ "measurements": figures }), || {
+        figure_table(&figures)
+    })
+}
+
+async fn measure_forks(global: &GlobalArgs, args: ForkBenchArgs) -> anyhow::Result<()> {
+    let program = trued_binary(args.trued)?;
+    warn_if_data_is_in_memory();
+    let figures = Box::pin(forks::measure(&program, &args.repository, args.sizes)).await?;
     output::print_value(global.output, &json!({ "measurements": figures }), || {
         figure_table(&figures)
     })
