@@ -19,9 +19,8 @@ SELECT i.repository_id, i.fileserver_id, 10 AS priority, i.since,
   LEFT JOIN repositories p ON p.id = i.repository_id
   LEFT JOIN tombstones t ON t.repository_id = i.repository_id
  WHERE i.found = 'untracked' AND f.health = 'online'
-   AND (i.since < :now - :age OR i.fileserver_id IN (
-     SELECT x.fileserver_id FROM forbidden_placements x WHERE x.repository_id = p.id AND x.strict)
-     OR t.fork_source_id IS NOT NULL)
+   AND (i.since < :now - :age OR t.fork_source_id IS NOT NULL OR i.fileserver_id IN (
+     SELECT x.fileserver_id FROM forbidden_placements x WHERE x.repository_id = p.id AND x.strict))
    AND ((p.id IS NULL AND t.repository_id IS NOT NULL)
         OR (p.removed_at IS NULL AND p.replication_factor <= (
           SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
