@@ -219,6 +219,7 @@ async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Respons
         disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 0,
         inventory_complete: true,
+        catching_up: false,
         components_digest: key_list.digest,
         components_version: key_list.version,
         quotas_digest: String::new(),

@@ -27,7 +27,8 @@ ALTER TABLE fileservers ADD COLUMN git_version_number BIGINT GENERATED ALWAYS AS
 -- Fleet-wide totals skip the far more numerous rows of repositories, users and addresses.
 -- The index includes the measures, because a lookup of each row would be several times slower.
 CREATE INDEX traffic_operations
-    ON traffic_minutes (minute, requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed)
+    ON traffic_minutes (minute, requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed,
+                        failed, duration_ms, fileserver_id)
     WHERE dimension = 'operation';
 
 -- Verification and scrub order per fileserver. Unverified replicas sort first. An unscrubbed replica

@@ -76,6 +76,8 @@ CREATE TABLE fileservers (
     root_id                TEXT,                             -- ID of the storage root that holds the replicas
     -- root ID last reported, adopted after the inventory is compared
     seen_root_id           TEXT,
+    -- redeemed join token that accepts a new root, until any root is adopted
+    disk_token             TEXT,
     capacity               BIGINT NOT NULL DEFAULT 0,        -- bytes the agent may use, 0 before its first heartbeat
     disk_used              BIGINT NOT NULL DEFAULT 0,        -- bytes used
     disk_free              BIGINT NOT NULL DEFAULT 0,        -- bytes available for new replicas
@@ -137,17 +139,42 @@ CREATE TABLE traffic_minutes (
     cache_hits    BIGINT NOT NULL,  -- requests served from the fetch cache
     queued        BIGINT NOT NULL,  -- requests that were queued
     shed          BIGINT NOT NULL,  -- requests that were shed
+    failed        BIGINT NOT NULL DEFAULT 0,  -- requests that git failed or rejected
+    duration_ms   BIGINT NOT NULL DEFAULT 0,  -- total time of the requests, including the wait
     PRIMARY KEY (minute, fileserver_id, dimension, name, bucket)
 ) /* WITHOUT ROWID */;
 CREATE INDEX traffic_by_repository ON traffic_minutes (repository_id, minute)
     WHERE repository_id IS NOT NULL;
+
+-- Clients' requests per minute, summed over all routers. The row with latency_ms = 0 counts every
+-- request. The other rows are a histogram of the requests that have a latency.
+CREATE TABLE request_minutes (
+    minute     BIGINT NOT NULL,  -- start of the minute
+    kind       TEXT NOT NULL,    -- read or push
+    latency_ms BIGINT NOT NULL,  -- upper bound of the bucket, or 0
+    requests   BIGINT NOT NULL,  -- number of requests
+    failed     BIGINT NOT NULL,  -- requests that failed through no fault of the client
+    PRIMARY KEY (minute, kind, latency_ms)
+) /* WITHOUT ROWID */;
+
+-- The first heartbeat of each fileserver in each minute.
+CREATE TABLE fileserver_minutes (
+    fileserver_id BIGINT NOT NULL,  -- fileserver that responded
+    minute        BIGINT NOT NULL,  -- start of the minute
+    disk_used     BIGINT NOT NULL,  -- bytes used
+    disk_free     BIGINT NOT NULL,  -- bytes available for new replicas
+    load          BIGINT NOT NULL,  -- one-minute load average, in thousandths
+    PRIMARY KEY (fileserver_id, minute)
+) /* WITHOUT ROWID */;
+CREATE INDEX fileserver_minutes_by_age ON fileserver_minutes (minute);
 
 -- Permission to stop a fileserver. Later requests treat a leased fileserver as stopped.
 CREATE TABLE maintenance_leases (
     fileserver_id BIGINT PRIMARY KEY REFERENCES fileservers (id),  -- fileserver that may stop
     until         BIGINT NOT NULL,                  -- expiry
     actor         TEXT NOT NULL,                    -- requester
-    reason        TEXT                              -- operator's reason
+    reason        TEXT,                             -- operator's reason
+    holder        TEXT                              -- ID of the roll that renews it, if any
 );
 
 -- Leader election for controller loops.
@@ -170,6 +197,7 @@ CREATE TABLE components (
     created_at BIGINT NOT NULL,   -- registration time
     started_at BIGINT,            -- start of the current run
     seen_at    BIGINT,            -- time of the last heartbeat
+    version    TEXT,              -- version of trued at that time
     saturation TEXT,              -- the limit that last caused the rejection of a Git client
     saturated_at BIGINT,          -- when saturation was last reported
     key_error  TEXT,              -- why the last update of an agent's trusted keys failed
@@ -205,6 +233,7 @@ CREATE TABLE join_tokens (
     name       TEXT PRIMARY KEY,           -- token name
     hash       BYTEA NOT NULL UNIQUE,      -- SHA-256 of the token
     role       TEXT NOT NULL CHECK (role IN ('controller', 'worker', 'router', 'agent')),  -- role that may join
+    fileserver TEXT,                       -- existing fileserver whose key it replaces
     uses       BIGINT NOT NULL DEFAULT 0,  -- components that have joined
     max_uses   BIGINT NOT NULL,            -- components that may join
     created_at BIGINT NOT NULL,            -- creation time

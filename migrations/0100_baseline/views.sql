@@ -598,7 +598,7 @@ CREATE VIEW impaired_repositories AS
 -- Goals can read this view too.
 CREATE VIEW traffic AS
   SELECT minute, fileserver_id, dimension, name, repository_id, requests, cpu_ms, bytes, wait_ms,
-         cache_hits, queued, shed
+         cache_hits, queued, shed, failed, duration_ms
     FROM traffic_minutes;
 
 CREATE VIEW dashboard_views AS

@@ -284,7 +284,8 @@ fn assert_recovers(
     });
     for node in (0..COMPONENTS).rev() {
         fleet.process(node).signal("TERM");
-        let code = fleet.process(node).wait_for_exit(secs(30));
+        // An agent waits up to 30 seconds for its requests before it stops.
+        let code = fleet.process(node).wait_for_exit(secs(60));
         if code != Some(0) {
             state.report_violation(format!("{} exited with {code:?}", fleet.name(node)));
         }

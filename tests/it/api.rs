@@ -217,8 +217,9 @@ fn assert_http_escapes(up: &LocalFleet, name: &str, ids: [&str; 2]) {
         .chain(ids.map(|id| format!("/backlog/{id}")))
         .chain([format!("/repositories/{name}")]);
     let shared_paths: Vec<_> = shared_paths.collect();
-    let pages = ["/", "/traffic", "/fleet", "/goals/nasty", "/goals/loud", "/attempts", "/audit"]
-        .map(str::to_owned);
+    let pages =
+        ["/", "/traffic", "/fileservers", "/goals/nasty", "/goals/loud", "/attempts", "/audit"]
+            .map(str::to_owned);
     for path in pages.iter().chain(&shared_paths) {
         let page = up.get(path);
         let (head, body) = page.split_once("\r\n\r\n").expect("missing body");
@@ -383,6 +384,11 @@ fn remote_access_requires_tls_and_token() {
     );
     let (code, printed) = run(&["component", "list"], "ca.pem", "");
     assert_eq!(code, Some(0), "loopback clients need no token: {printed}");
+    let outbound = file("outbound.toml");
+    std::fs::write(&outbound, format!("[outbound]\nca_file = \"{}\"\n", file("ca.pem")))
+        .expect("written");
+    let (code, printed) = run(&["component", "list", "--config", &outbound], "another.pem", "");
+    assert_eq!(code, Some(0), "commands trust outbound.ca_file: {printed}");
     let Some(external_address) = external_address else {
         return trued_testkit::skip("this machine has no external address");
     };

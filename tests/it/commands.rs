@@ -115,6 +115,7 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("fileserver lost", "fs-1 --yes", 4),
     ("fileserver accept-empty", "fs-1 --yes", 1),
     ("fileserver ok-to-stop", "fs-1 --for 1s", 0),
+    ("fileserver roll", "--dry-run -- true {name}", 0),
     ("goal list", "", 0),
     ("goal show", "always", 0),
     ("goal check", "GOAL", 0),
@@ -314,8 +315,8 @@ fn every_command_has_documented_json_and_exit_code() {
             other => other.replace('_', if *path == "goal set" { " " } else { "_" }),
         };
         let mut args: Vec<String> = path.split(' ').map(str::to_owned).collect();
-        args.extend(arguments.split_whitespace().map(resolve_arg));
         args.extend(["-o".to_owned(), "json".to_owned()]);
+        args.extend(arguments.split_whitespace().map(resolve_arg));
         let output = piped(&up, &args.iter().map(String::as_str).collect::<Vec<_>>());
         if output.status.code() != Some(*code) {
             failures.push(format!(

@@ -9,8 +9,8 @@ use trued_db::testing::postgres_server;
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::port::free_port;
 use trued_testkit::process::{Process, program};
-use trued_testkit::redis::Redis;
 use trued_testkit::source::small;
+use trued_testkit::up::replica_path;
 use trued_testkit::{secs, wait_until, wait_until_with_diagnostics};
 
 const GUIDE: &str = include_str!("../../docs/how-to/deploy.md");
@@ -36,8 +36,8 @@ struct Shell {
 }
 
 impl Shell {
-    /// Writes the guide's configuration with these URLs.
-    fn new(directory: &Path, database: &str, redis: &str) -> Self {
+    /// Writes the guide's configuration with this database URL.
+    fn new(directory: &Path, database: &str) -> Self {
         let local = || format!("127.0.0.1:{}", free_port());
         let path = |name: &str| directory.join(name).display().to_string();
         let api = local();
@@ -70,7 +70,6 @@ impl Shell {
         };
         let setting = |line: &String| match line.split_once("://") {
             Some(("url = \"postgres", _)) => format!("url = \"{database}\""),
-            Some(("url = \"rediss", _)) => format!("url = \"{redis}\""),
             _ => shell.substitute(line),
         };
         let settings: Vec<_> = guide_lines("toml").iter().map(setting).collect();
@@ -120,13 +119,12 @@ impl Shell {
 
 #[test]
 fn deployment_guide_reaches_an_authenticated_push() {
-    let (Some(server), Some(mut redis)) = (postgres_server(), Redis::prepare()) else {
-        return trued_testkit::skip("PostgreSQL or Redis is not available");
+    let Some(server) = postgres_server() else {
+        return trued_testkit::skip("PostgreSQL is not available");
     };
-    redis.start();
     let directory = tempfile::tempdir().expect("create directory");
     let database = TestDatabase::postgres(&server, "deploy_guide");
-    let mut shell = Shell::new(directory.path(), &database.url, &redis.url());
+    let mut shell = Shell::new(directory.path(), &database.url);
     // Writing the configuration counts as a command.
     let mut processes = Vec::new();
     let mut other_commands = 1;
@@ -175,6 +173,54 @@ fn deployment_guide_reaches_an_authenticated_push() {
          --listen 127.0.0.1:0 --join https://ctl-1:7081 --credentials /var/lib/trued/ctl-2.json";
     processes.push(shell.start(serve));
     assert_eq!(shell.join_token("controller")["uses"], 1);
+
+    // The fourth process is the agent of fs-1.
+    drop(processes.remove(3));
+    assert_disks_are_replaced(&mut shell, directory.path());
+}
+
+/// Follows "Replace a disk" for the stopped fs-1: first with credentials that were on the lost
+/// disk, and then with credentials that survive it.
+fn assert_disks_are_replaced(shell: &mut Shell, directory: &Path) {
+    let remove = |lost: &str, suffix: &str| {
+        std::fs::rename(directory.join(lost), directory.join(format!("{lost}.{suffix}")))
+            .expect("remove the disk");
+    };
+    let agent = guide_lines("sh").into_iter().find(|line| line.contains("--name fs-1 "));
+    let agent = agent.expect("the guide starts no fs-1");
+    remove("srv/fs-1", "first");
+    remove("lib/fs-1", "first");
+    let refusal = shell.run(&agent).unwrap_err();
+    assert!(refusal.contains("--fileserver fs-1"), "{refusal}");
+    assert_token_rebuilds_the_replica(shell, directory, &agent, "disk-1");
+    remove("srv/fs-1", "second");
+    assert_token_rebuilds_the_replica(shell, directory, &agent, "disk-2");
+
+    // The spent token does not accept a disk that is unmounted later.
+    remove("srv/fs-1", "unmounted");
+    let process = shell.start(&agent);
+    let reported = || {
+        let accept = "trued --url http://127.0.0.1:7080 fileserver accept-empty fs-1 --dry-run";
+        shell.run(&format!("TRUED_TOKEN=$ADMIN_TOKEN {accept}")).map(drop)
+    };
+    wait_until_with_diagnostics("the root has changed", secs(120), reported, || process.logs());
+    assert!(process.logs().contains("has no uses left"), "{}", process.logs());
+}
+
+fn assert_token_rebuilds_the_replica(shell: &mut Shell, directory: &Path, agent: &str, name: &str) {
+    let created = shell.api(&format!("join-token create {name} --fileserver fs-1 --yes"));
+    let token = created["token"].as_str().expect("token");
+    shell.variables.insert("AGENT_TOKEN".to_owned(), token.to_owned());
+    let process = shell.start(agent);
+
+    let head = shell.run("git rev-parse HEAD");
+    let id = shell.api("repo show demo")["id"].as_i64().expect("repository ID");
+    let replica = directory.join("srv/fs-1").join(replica_path(id));
+    let rebuilt = || {
+        let found = shell.run(&format!("git --git-dir {} rev-parse main", replica.display()));
+        if found == head { Ok(()) } else { Err(format!("{found:?}")) }
+    };
+    wait_until_with_diagnostics("the replica is rebuilt", secs(180), rebuilt, || process.logs());
 }
 
 fn assert_bad_tokens_are_refused(shell: &Shell) {

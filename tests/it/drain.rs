@@ -569,6 +569,13 @@ fn ok_to_stop_protects_quorum_and_quiesce_waits() {
     up.run_ok(&["fileserver", "quiesce", &holders[0], "--wait", "--timeout", "60s"]);
     assert!(started.elapsed() < scaled_timeout(secs(45)));
     up.run_ok(&["fileserver", "serve", &holders[0]]);
+    let wait = ["fileserver", "ok-to-stop", &holders[1], "--wait"];
+    assert_eq!(up.run(&[&wait[..], &["--timeout", "1ms"]].concat()).status.code(), Some(6));
+    let mut command = trued_testkit::process::trued();
+    let mut waiting =
+        trued_testkit::process::Process::start(command.arg("--data").arg(up.data()).args(wait));
+    waiting.wait_for_output("would lose quorum", secs(60));
     up.run_ok(&["fileserver", "ok-to-stop", &holders[0], "--release"]);
+    assert_eq!(waiting.wait_for_exit(secs(60)), Some(0), "{}", waiting.logs());
     up.run_ok(&["fileserver", "ok-to-stop", &holders[1]]);
 }

@@ -297,6 +297,8 @@ fn slow_database_throttles_dispatch_and_recovers_gradually() {
     let mut fleet = TestFleet::start(&dir, &url, 3, SETTINGS);
     fleet.schedule_goals(&["replicas-suffice"], 3);
     fleet.start_worker();
+    // `status` waits for first evaluations, which the delay would slow down.
+    fleet.run_unchecked(&["status"]);
     proxy.delay(Duration::from_millis(200));
     let low = wait_for_rate(&fleet, secs(40), |rate| rate <= 25);
     let reported = fleet.run_unchecked(&["status"]);

@@ -106,14 +106,14 @@ fn postgres_and_redis_use_tls_and_password_files() {
             "--listen",
             &listen,
             "--database-url",
-            &url("verify-full", &ca),
+            &format!("postgres://me@localhost:{}/trued?sslmode=verify-full", server.port),
             "--credentials",
         ])
         .arg(&credentials)
         .env("TRUED_DATABASE__PASSWORD_FILE", &password)
         .env("TRUED_REDIS__URL", format!("rediss://localhost:{}", redis.port))
         .env("TRUED_REDIS__PASSWORD_FILE", &redis_password)
-        .env("SSL_CERT_FILE", &ca);
+        .env("TRUED_OUTBOUND__CA_FILE", &ca);
     let mut serve = Process::start(&mut command);
     // Startup opens two sessions per goal, and SCRAM authentication is slow in a debug build.
     serve.wait_for_output("connected to Redis", secs(180));

@@ -219,7 +219,8 @@ fn assert_search_and_sorting_work(browser: &Browser, base: &str) {
     );
     browser.wait_for("!document.querySelector('#before-refresh')");
     let state = browser.run(
-        "return [Array.from(document.querySelectorAll('tbody th'), (cell) => cell.innerText), \
+        "const cells = document.querySelector('tbody').querySelectorAll('th'); \
+         return [Array.from(cells, (cell) => cell.innerText), \
          document.activeElement.textContent, document.querySelector('.sorted').textContent]",
     );
     let note = "The 4 rows shown are sorted by Name, descending.";
@@ -253,10 +254,9 @@ fn every_page_passes_browser_checks() {
     let pages = [
         ("overview", "/"),
         ("traffic", "/traffic"),
-        ("components", "/components"),
-        ("fleet", "/fleet"),
-        ("fleet-fill", "/fleet?by=fill"),
-        ("fleet-backlog", "/fleet?by=backlog"),
+        ("traffic-day", "/traffic?period=day"),
+        ("fileservers-fill", "/fileservers?by=fill"),
+        ("fileservers-backlog", "/fileservers?by=backlog"),
         ("fileservers", "/fileservers"),
         ("fileserver", "/fileservers/fs-1"),
         ("goals", "/goals"),

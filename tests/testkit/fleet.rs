@@ -95,7 +95,8 @@ impl TestFleet {
         command.args(["--listen", &self.listen]);
         self.controller = Some(Process::start(&mut command));
         wait_until("the controller responds", secs(60), || {
-            let output = self.run(&["status"]);
+            // `status` would wait for the first evaluation of every goal.
+            let output = self.run(&["fileserver", "list"]);
             let unreachable = output.status.code() == Some(5);
             if unreachable {
                 Err(String::from_utf8_lossy(&output.stderr).into_owned())

@@ -42,12 +42,17 @@ pub use reconcile::{
     attempts, budgets, candidates, change_probes, circuit_breakers, events, findings, goals,
     history, leases, programs, revisions,
 };
-pub use serving::{pushes, route_leases, routing, traffic_minutes, use_times, webhook_events};
+pub use serving::{
+    pushes, request_minutes, route_leases, routing, traffic_minutes, use_times, webhook_events,
+};
 pub use storage::{
     backups, bases, inventory, lfs, maintenance, mirrors, prunes, purges, quarantine, rebuild,
     removal_markers, removals, removed_replicas, replicas, repositories, scrubs,
 };
-pub use topology::{drains, fileservers, fleet, flows, labels, maintenance_leases};
+pub use topology::{
+    disk_replacement, drains, fileserver_minutes, fileservers, fleet, flows, labels,
+    maintenance_leases,
+};
 
 // These directories group the modules by subject. Callers name a module without its group.
 mod access;

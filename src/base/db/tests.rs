@@ -55,6 +55,7 @@ mod routing;
 mod row_limit;
 mod statements;
 mod traffic_minutes;
+mod trends;
 mod use_times;
 mod webhook_events;
 

@@ -49,6 +49,7 @@ pub mod ssh_key;
 pub mod step;
 mod time;
 pub mod traffic;
+pub mod trend;
 pub mod units;
 pub mod window;
 pub mod wire;

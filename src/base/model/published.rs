@@ -73,13 +73,14 @@ pub const PUBLISHED: [&str; 65] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 24] = [
+pub const PRIVATE: [&str; 26] = [
     "_sqlx_migrations",
     "bases",
     "branch_rules",
     "components",
     "debug_rules",
     "definition_texts",
+    "fileserver_minutes",
     "fleet",
     "former_names",
     "git_tokens",
@@ -90,6 +91,7 @@ pub const PRIVATE: [&str; 24] = [
     "programs",
     "quota_overrides",
     "removal_markers",
+    "request_minutes",
     "revision_files",
     "revisions",
     "route_leases",

@@ -261,6 +261,12 @@ pub struct TrafficTotals {
     pub queued: i64,
     /// Requests that were shed.
     pub shed: i64,
+    /// Requests that git failed or rejected.
+    #[serde(default)]
+    pub failed: i64,
+    /// Total time of the requests, including the wait.
+    #[serde(default)]
+    pub duration_ms: Millis,
 }
 
 impl TrafficTotals {
@@ -274,6 +280,21 @@ impl TrafficTotals {
             i64::from(matches!(record.cache, CacheResult::Hit | CacheResult::Shared));
         self.queued += i64::from(record.queued);
         self.shed += i64::from(record.outcome == OperationOutcome::Shed);
+        self.failed += i64::from(record.outcome == OperationOutcome::Failed);
+        self.duration_ms += record.duration_ms;
+    }
+
+    /// Adds the requests of `other`. Saturates, because agents report the values.
+    pub fn merge(&mut self, other: &Self) {
+        self.requests = self.requests.saturating_add(other.requests);
+        self.cpu_ms += other.cpu_ms;
+        self.bytes += other.bytes;
+        self.wait_ms += other.wait_ms;
+        self.cache_hits = self.cache_hits.saturating_add(other.cache_hits);
+        self.queued = self.queued.saturating_add(other.queued);
+        self.shed = self.shed.saturating_add(other.shed);
+        self.failed = self.failed.saturating_add(other.failed);
+        self.duration_ms += other.duration_ms;
     }
 }
 

@@ -53,5 +53,5 @@ pub use progress::{OperationProgress, StreamMessage};
 pub use removal::{
     PurgeRequest, PurgeResponse, PurgeTarget, QuarantineRequest, QuarantineResponse,
 };
-pub use status::AgentStatus;
+pub use status::{AgentStatus, ReadinessReport};
 pub use trust::{KeyList, SignedKeyList, TrustedComponents};

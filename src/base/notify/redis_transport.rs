@@ -13,7 +13,8 @@ use super::{AttemptNotifier, ReconcileTrigger, RedisSettings};
 use futures::StreamExt as _;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionInfo, IntoConnectionInfo as _, RedisError, RedisResult,
+    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, IntoConnectionInfo as _,
+    RedisError, RedisResult, TlsCertificates,
 };
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_model::backoff::Backoff;
 use trued_model::rng::Rng;
+use trued_runtime::http::TrustedRoots;
 use trued_runtime::periodic::Ticker;
 
 /// Timeout for connecting and for non-blocking commands.
@@ -76,12 +78,13 @@ impl RedisTransport {
     /// Validates the settings without connecting.
     pub fn new(
         settings: &RedisSettings,
+        roots: &TrustedRoots,
         fleet: &str,
         rng: Arc<Rng>,
     ) -> Result<Self, RedisTransportError> {
         let invalid = |error: RedisError| RedisTransportError::Url(error.to_string());
         let redis = Self {
-            info: settings.url.as_str().into_connection_info().map_err(invalid)?,
+            info: connection_info(&settings.url, roots).map_err(invalid)?,
             password_file: settings.password_file.clone(),
             // Processes of different versions share these keys, so their names cannot change.
             list: format!("trued:{fleet}:reminders"),
@@ -320,6 +323,17 @@ impl RedisTransport {
     }
 }
 
+/// Parses `url`. A `rediss://` server is verified against `roots`.
+fn connection_info(url: &str, roots: &TrustedRoots) -> RedisResult<ConnectionInfo> {
+    let info = url.into_connection_info()?;
+    if !matches!(info.addr(), ConnectionAddr::TcpTls { .. }) {
+        return Ok(info);
+    }
+    let root_cert = Some(roots.to_pem().into_bytes());
+    let client = Client::build_with_tls(info, TlsCertificates { client_tls: None, root_cert })?;
+    Ok(client.get_connection_info().clone())
+}
+
 /// Encodes triggers as channel messages. Each is the sender ID, followed by an event or by nothing
 /// for a dispatch round.
 fn encode_triggers(sender: &str, batch: &OutboxBatch) -> Vec<String> {
@@ -354,7 +368,7 @@ mod tests {
     }
 
     fn redis(settings: &RedisSettings) -> Result<RedisTransport, RedisTransportError> {
-        RedisTransport::new(settings, "fleet", Arc::new(Rng::new(1)))
+        RedisTransport::new(settings, &TrustedRoots::default(), "fleet", Arc::new(Rng::new(1)))
     }
 
     #[test]

@@ -10,6 +10,8 @@ pub use proxy::Proxies;
 
 use crate::tls::{TlsError, read_pem_file};
 use anyhow::Context as _;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use reqwest::{ClientBuilder, Proxy, Url};
 use std::net::IpAddr;
 use std::path::Path;
@@ -19,7 +21,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-/// The certificate authorities trusted for HTTPS: those of the system, which are the default, and
+/// The certificate authorities trusted for TLS: those of the system, which are the default, and
 /// optionally those in a CA file.
 #[derive(Debug, Clone, Default)]
 pub struct TrustedRoots {
@@ -46,8 +48,16 @@ impl TrustedRoots {
     }
 
     /// Returns all trusted certificates, including those of the system.
-    pub fn certificates(&self) -> Vec<CertificateDer<'static>> {
+    fn certificates(&self) -> Vec<CertificateDer<'static>> {
         [self.additional.clone(), rustls_native_certs::load_native_certs().certs].concat()
+    }
+
+    /// Returns the usable trusted certificates as PEM, for clients that take no [`ClientConfig`].
+    pub fn to_pem(&self) -> String {
+        let mut certificates = self.certificates();
+        certificates.retain(|certificate| RootCertStore::empty().add(certificate.clone()).is_ok());
+        let blocks: Vec<_> = certificates.iter().map(encode_pem).collect();
+        blocks.concat()
     }
 
     /// Returns the TLS configuration for requests to `url`. The system's certificates are loaded
@@ -59,6 +69,12 @@ impl TrustedRoots {
         store.add_parsable_certificates(certificates);
         config_trusting(store)
     }
+}
+
+fn encode_pem(certificate: &CertificateDer<'_>) -> String {
+    // 48 bytes make a line of 64 characters.
+    let lines: Vec<_> = certificate.chunks(48).map(|line| STANDARD.encode(line)).collect();
+    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
 /// Returns a builder for a client that sends requests to `url`, which is outside the fleet. The

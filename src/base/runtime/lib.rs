@@ -17,3 +17,6 @@ pub mod shutdown;
 pub mod subprocess;
 pub mod telemetry;
 pub mod tls;
+mod version;
+
+pub use version::version;

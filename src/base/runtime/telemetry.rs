@@ -5,6 +5,7 @@
 //! operator events (target [`EVENT`]) to stdout, one plain line each. Metrics are served at
 //! `/metrics`. Only [`traces`] are pushed, and only if an endpoint is configured.
 
+mod journal;
 mod json;
 mod log_limit;
 pub mod metrics;
@@ -14,18 +15,32 @@ pub mod traces;
 use std::io::Write;
 
 use tracing::field::{Field, Visit};
-use tracing::{Event, Level, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::layer::{Context, SubscriberExt as _};
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer};
 use trued_model::Timestamp;
 use trued_model::humanize::escape_control_chars;
 
+pub use journal::priority_prefix;
 pub use log_limit::LogLimit;
 pub use settings::TelemetrySettings;
 
 /// Log target of operator events, such as a repair or a fileserver going down or coming back.
 pub const EVENT: &str = "trued::event";
+
+/// Logs a warning if the first argument is true, and otherwise the same line at INFO.
+#[macro_export]
+macro_rules! warn_or_info {
+    ($is_failure:expr, $($line:tt)+) => {
+        if $is_failure {
+            ::tracing::warn!($($line)+);
+        } else {
+            ::tracing::info!($($line)+);
+        }
+    };
+}
 
 /// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -71,9 +86,7 @@ pub fn init(
     traces: Option<traces::ExportLayer>,
 ) -> anyhow::Result<()> {
     let filter = EnvFilter::try_new(log_filter(level, events))?;
-    let lines = tracing_subscriber::fmt::layer()
-        .with_writer(|| SingleLineWriter(std::io::stderr()))
-        .with_target(false);
+    let lines = tracing_subscriber::fmt::layer().with_writer(StderrLines).with_target(false);
     let lines = match format {
         LogFormat::Text => {
             let color = std::io::IsTerminal::is_terminal(&std::io::stderr())
@@ -92,23 +105,43 @@ pub fn init(
     Ok(())
 }
 
+/// Creates the writer of each log line.
+struct StderrLines;
+
+impl<'a> MakeWriter<'a> for StderrLines {
+    type Writer = SingleLineWriter<std::io::Stderr>;
+
+    fn make_writer(&'a self) -> Self::Writer {
+        SingleLineWriter { output: std::io::stderr(), prefix: "" }
+    }
+
+    fn make_writer_for(&'a self, metadata: &Metadata<'_>) -> Self::Writer {
+        let output = std::io::stderr();
+        let prefix = priority_prefix(&output, *metadata.level());
+        SingleLineWriter { output, prefix }
+    }
+}
+
 /// Writes each event as one line, so that untrusted text in an error cannot forge log lines.
 /// Terminal control sequences are already escaped at this point.
-struct SingleLineWriter<W>(W);
+struct SingleLineWriter<W> {
+    output: W,
+    prefix: &'static str,
+}
 
 impl<W: Write> Write for SingleLineWriter<W> {
     fn write(&mut self, event: &[u8]) -> std::io::Result<usize> {
-        let mut line = event.to_vec();
+        let mut line = [self.prefix.as_bytes(), event].concat();
         // Keep the event's own trailing newline.
         for byte in line.iter_mut().rev().skip(1).filter(|byte| matches!(**byte, b'\n' | b'\r')) {
             *byte = b' ';
         }
-        self.0.write_all(&line)?;
+        self.output.write_all(&line)?;
         Ok(event.len())
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
-        self.0.flush()
+        self.output.flush()
     }
 }
 
@@ -123,7 +156,8 @@ impl<S: Subscriber> Layer<S> for EventPrinter {
         }
         let mut message = MessageVisitor(String::new());
         event.record(&mut message);
-        let line = format_event_line(crate::clock::now(), &message.0);
+        let mut line = format_event_line(crate::clock::now(), &message.0);
+        line.insert_str(0, priority_prefix(std::io::stdout(), *event.metadata().level()));
         // The output is informational, so ignore a closed stdout.
         let _ = std::io::stdout().lock().write_all(line.as_bytes());
     }
@@ -180,7 +214,7 @@ mod tests {
     fn embedded_newlines_cannot_forge_log_lines() {
         let mut log = Vec::new();
         let event = "WARN git failed error=fatal: no\n14:00:00Z  FORGED\r\n";
-        SingleLineWriter(&mut log).write_all(event.as_bytes()).unwrap();
+        SingleLineWriter { output: &mut log, prefix: "" }.write_all(event.as_bytes()).unwrap();
         assert_eq!(
             String::from_utf8(log).unwrap(),
             "WARN git failed error=fatal: no 14:00:00Z  FORGED \n"

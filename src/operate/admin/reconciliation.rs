@@ -1,6 +1,7 @@
 //! Goals, their findings, and the attempts and limits of their repairs.
 
 pub mod backlog;
+pub mod causes;
 pub mod circuit_breakers;
 pub(crate) mod goal_status;
 pub mod goal_tools;

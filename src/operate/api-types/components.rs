@@ -61,6 +61,9 @@ pub struct ComponentStatus {
     pub role: Role,
     /// Time of its last heartbeat; null if it never sent one.
     pub seen_at: Option<Timestamp>,
+    /// The version of trued that sent that heartbeat.
+    #[serde(default)]
+    pub version: Option<String>,
     /// Whether its heartbeat is overdue.
     pub down: bool,
     /// Whether it is the controller that served this request.

@@ -158,6 +158,10 @@ pub struct MaintenanceLeaseRequest {
     pub fileservers: Vec<String>,
     /// Lease duration in milliseconds.
     pub lease_ms: Millis,
+    /// A unique ID of up to 64 bytes, which makes the lease exclusive. Repeating the request before
+    /// the lease expires renews it without a check, and the response has no counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
     /// Reason for the audit log.
     #[serde(default)]
     pub reason: Option<String>,
@@ -172,10 +176,24 @@ pub struct MaintenanceLeaseRequest {
 pub struct ReleaseLeaseRequest {
     /// Fileserver names.
     pub fileservers: Vec<String>,
+    /// Release only the leases of this holder.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<String>,
+}
+
+/// Planned maintenance of a fileserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MaintenanceLease {
+    /// When the lease expires.
+    pub until: Timestamp,
+    /// User who took it.
+    pub by: String,
+    /// Reason for the maintenance.
+    pub reason: Option<String>,
 }
 
 /// Whether the fileservers can be stopped safely.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MaintenanceLeaseResponse {
     /// True if stopping is safe.
     pub ok: bool,
@@ -187,6 +205,9 @@ pub struct MaintenanceLeaseResponse {
     pub at_risk: i64,
     /// Fileservers covered by other maintenance leases.
     pub stopped_by_others: Vec<String>,
+    /// Requested fileservers whose lease has a different holder.
+    #[serde(default)]
+    pub taken: Vec<String>,
     /// When the lease expires; null if none was granted.
     pub until: Option<Timestamp>,
 }

@@ -1,7 +1,7 @@
 //! API types for fileservers.
 
 use crate::operation::operations;
-use crate::{ChangeResponse, FleetMembership};
+use crate::{ChangeResponse, FleetMembership, MaintenanceLease};
 use serde::{Deserialize, Serialize};
 use trued_model::fleet::{DiskState, Health, Intent};
 use trued_model::humanize::percent;
@@ -115,6 +115,21 @@ pub struct FileserverSummary {
     pub weight: i64,
     /// Labels, for goals to select on.
     pub labels: Labels,
+    /// Its maintenance lease. Absent if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance: Option<MaintenanceLease>,
+}
+
+impl FileserverSummary {
+    /// Whether it is not online, and a maintenance lease says that this is planned.
+    pub fn is_stopped_as_planned(&self) -> bool {
+        self.maintenance.is_some() && self.health != Health::Online
+    }
+
+    /// Returns its health for display: `maintenance` if it is stopped as planned.
+    pub fn condition(&self) -> &'static str {
+        if self.is_stopped_as_planned() { "maintenance" } else { self.health.as_str() }
+    }
 }
 
 /// Full details of a fileserver.
@@ -151,6 +166,13 @@ pub struct FileserverDetails {
     pub git_version: Option<String>,
     /// When its last status was received.
     pub seen_at: Option<Timestamp>,
+    /// An ID that changes each time the agent starts.
+    #[serde(default)]
+    pub start_id: Option<String>,
+    /// Number of stale replicas that can be repaired, up to 100,000; null until the agent's
+    /// inventory has been compared since it started.
+    #[serde(default)]
+    pub stale_replicas: Option<i64>,
 }
 
 impl FileserverDetails {

@@ -49,6 +49,10 @@ pub struct CreateJoinTokenRequest {
     pub name: String,
     /// Role of the components that it admits.
     pub role: Role,
+    /// Existing fileserver whose key the token replaces, instead of admitting a new component.
+    /// It also accepts one empty disk. Requires the role `agent` and one use.
+    #[serde(default)]
+    pub fileserver: Option<String>,
     /// Number of components that may join with it.
     pub max_uses: u16,
     /// Lifetime, at most a year.
@@ -72,6 +76,10 @@ pub struct CreateJoinTokenResponse {
     pub token: Option<String>,
     /// When the token expires. Null in a dry run.
     pub expires_at: Option<Timestamp>,
+    /// Replicas on the token's fileserver that no other replica could rebuild. The token accepts
+    /// an empty disk only if there are none when it is used.
+    #[serde(default)]
+    pub last_replicas: i64,
 }
 
 /// A page of join tokens.
@@ -92,6 +100,8 @@ pub struct JoinTokenDetails {
     pub name: String,
     /// Role of the components that it admits.
     pub role: String,
+    /// Fileserver whose key it replaces; null if it admits new components.
+    pub fileserver: Option<String>,
     /// Number of components that have joined with it.
     pub uses: i64,
     /// Number of components that may join with it.
@@ -112,7 +122,7 @@ pub struct JoinTokenDetails {
 pub struct JoinRequest {
     /// The join token.
     pub token: String,
-    /// Name of the new component.
+    /// Name of the new component, or of the fileserver that the token was created for.
     pub name: String,
     /// Its role, which must be the token's.
     pub role: Role,

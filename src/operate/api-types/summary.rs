@@ -17,12 +17,16 @@ pub struct RoleCount {
     pub up: i64,
     /// Names of the components that do not respond.
     pub down: Vec<String>,
+    /// Names of the fileservers that are offline under a maintenance lease. `down` omits them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub maintenance: Vec<String>,
 }
 
 impl RoleCount {
     /// Returns the number of components of the role.
     pub fn total(&self) -> i64 {
-        self.up.saturating_add(i64::try_from(self.down.len()).unwrap_or(i64::MAX))
+        let stopped = self.down.len() + self.maintenance.len();
+        self.up.saturating_add(i64::try_from(stopped).unwrap_or(i64::MAX))
     }
 
     /// Whether the role has components and all of them are down.

@@ -306,6 +306,7 @@ fn status(name: &str, number: u8) -> AgentStatus {
         disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 1,
         inventory_complete: true,
+        catching_up: false,
         components_digest: String::new(),
         components_version: 0,
         quotas_digest: String::new(),

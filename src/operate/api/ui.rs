@@ -42,8 +42,6 @@ pub fn routes() -> Router<ApiState> {
     let read_routes = Router::new()
         .route("/", get(overview::show))
         .route("/traffic", get(traffic::show))
-        .route("/components", get(components::list))
-        .route("/fleet", get(fleet::map))
         .route("/fileservers", get(fleet::list))
         .route("/fileservers/{name}", get(fileserver::show))
         .route("/goals", get(goal::list))

@@ -1,7 +1,7 @@
 //! API client used by the commands.
 //!
 //! Each request uses its own connection, because a command sends few requests and they can be far
-//! apart. TLS trusts the system's certificate authorities, or those in `SSL_CERT_FILE`.
+//! apart. TLS trusts the system's certificate authorities and those in `outbound.ca_file`.
 
 mod data_directory;
 pub mod pages;
@@ -43,7 +43,7 @@ impl ApiClient {
     /// Creates a client for the API given by `--url` or the data directory.
     pub fn new(global: &GlobalArgs) -> anyhow::Result<Self> {
         if global.config.is_some() {
-            // The configuration is unused here, but an invalid `--config` file is still reported.
+            // Other configuration is optional here, but an invalid `--config` file is reported.
             settings::layers(global)?;
         }
         let text = match &global.url {
@@ -51,7 +51,8 @@ impl ApiClient {
             None => data_directory::api_url(&global.data)?,
         };
         let base = parse_base_url(&text)?;
-        let connector = build_connector(&base)?;
+        let roots = (base.scheme() == "https").then(|| settings::api_roots(global));
+        let connector = build_connector(&base, &roots.unwrap_or_default())?;
         Ok(Self { connector, base, token: read_token(global)?, timeout: REQUEST_TIMEOUT })
     }
 
@@ -191,7 +192,7 @@ impl ApiClient {
         );
         if error.to_string().contains("certificate") {
             return failure.hint(
-                "set SSL_CERT_FILE to the CA certificate that signed the server's certificate",
+                "set outbound.ca_file or SSL_CERT_FILE to the certificate of the server's CA",
             );
         }
         failure.hint(

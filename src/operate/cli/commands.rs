@@ -37,7 +37,7 @@ mod why;
 
 use crate::args::{self, GlobalArgs};
 use crate::failure::Exit;
-use crate::{help, output, settings};
+use crate::{confirm, help, output, settings};
 use clap::{CommandFactory as _, Parser, Subcommand};
 use std::ffi::OsString;
 use tracing::Level;
@@ -159,7 +159,7 @@ pub enum Command {
 
 /// Returns the tree of all commands, with their help.
 pub fn definition() -> clap::Command {
-    help::group_commands(Arguments::command(), GROUPS)
+    help::group_commands(confirm::accept_yes_everywhere(Arguments::command()), GROUPS)
 }
 
 /// Parses a command line. A request for help or the version is also an error.
@@ -359,6 +359,19 @@ mod tests {
         assert!(parse("trued --url http://127.0.0.1:1 status -o json").is_ok());
         assert!(parse("trued status -o json --url http://127.0.0.1:1").is_ok());
         assert!(parse("trued up --data ./d --no-respawn").is_ok());
+    }
+
+    #[test]
+    fn commands_that_ask_nothing_accept_yes() {
+        definition().debug_assert();
+        for line in [
+            "trued fileserver evacuate fs-1 --yes",
+            "trued fileserver retire --yes fs-1",
+            "trued token revoke ann --reason x --yes",
+            "trued migrate --yes",
+        ] {
+            super::parse(line.split(' ').map(Into::into)).expect(line);
+        }
     }
 
     /// Returns every named flag below `command`, with the path of its command.

@@ -1,7 +1,20 @@
 //! Confirmation prompt for dangerous operations.
 
 use crate::failure::{CliError, Exit};
+use clap::{Arg, ArgAction, Command};
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
+
+/// Adds a hidden `--yes` without effect to each command that asks no question, so that a script
+/// need not know which ones do.
+pub(crate) fn accept_yes_everywhere(command: Command) -> Command {
+    if command.has_subcommands() {
+        return command.mut_subcommands(accept_yes_everywhere);
+    }
+    if command.get_arguments().any(|argument| argument.get_long() == Some("yes")) {
+        return command;
+    }
+    command.arg(Arg::new("yes").long("yes").action(ArgAction::SetTrue).hide(true))
+}
 
 /// Requires the user to type `name`, unless `--yes` was given.
 pub fn confirm_by_name(name: &str, consequence: &str, yes: bool) -> Result<(), CliError> {

@@ -1,7 +1,12 @@
-//! The `--timeout` of commands that wait for the fleet.
+//! Waiting for the fleet, and the `--timeout` of commands that do.
 
+use crate::failure::{CliError, Exit, exit_code_of, format_chain};
+use crate::output::escape_control_chars;
+use std::ops::ControlFlow;
 use std::time::Duration;
 use tokio::time::Instant;
+
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When to stop waiting, or never.
 #[derive(Debug, Clone, Copy)]
@@ -16,4 +21,40 @@ impl Deadline {
     pub fn has_passed(self) -> bool {
         self.0.is_some_and(|deadline| Instant::now() >= deadline)
     }
+}
+
+/// Repeats `check` until it breaks. It continues with what it waits for, which is printed when it
+/// changes. An unreachable API is waited for too, because a controller may be restarting.
+pub async fn poll<T, F>(
+    subject: &str,
+    deadline: Deadline,
+    check: impl Fn() -> F,
+) -> anyhow::Result<T>
+where
+    F: Future<Output = anyhow::Result<ControlFlow<T, String>>>,
+{
+    let mut printed = String::new();
+    loop {
+        let started = Instant::now();
+        let obstacle = match Box::pin(check()).await {
+            Ok(ControlFlow::Break(value)) => return Ok(value),
+            Ok(ControlFlow::Continue(obstacle)) => obstacle,
+            Err(error) if is_transient(&error) => format_chain(&error),
+            Err(error) => return Err(error),
+        };
+        if deadline.has_passed() {
+            let message = format!("{subject}: timed out: {obstacle}");
+            return Err(CliError::new(Exit::TimedOut, message).into());
+        }
+        if obstacle != printed {
+            eprintln!("{subject}: waiting: {}", escape_control_chars(&obstacle));
+            printed = obstacle;
+        }
+        // A slow check must not keep the database busy all the time.
+        tokio::time::sleep(started.elapsed().max(MIN_POLL_INTERVAL)).await;
+    }
+}
+
+fn is_transient(error: &anyhow::Error) -> bool {
+    matches!(exit_code_of(error), Exit::Unreachable | Exit::TimedOut)
 }

@@ -82,9 +82,11 @@ pub fn exit_code_of(error: &anyhow::Error) -> Exit {
 
 /// Prints the error chain on one line, followed by the hint.
 pub fn print(error: &anyhow::Error) {
-    eprintln!("trued: {}", escape_control_chars(&format_chain(error)));
+    let prefix =
+        trued_runtime::telemetry::priority_prefix(std::io::stderr(), tracing::Level::ERROR);
+    eprintln!("{prefix}trued: {}", escape_control_chars(&format_chain(error)));
     if let Some(hint) = error.chain().find_map(hint_of) {
-        eprintln!("hint: {}", escape_control_chars(hint));
+        eprintln!("{prefix}hint: {}", escape_control_chars(hint));
     }
 }
 

@@ -56,6 +56,16 @@ pub(crate) fn outbound(global: &GlobalArgs) -> anyhow::Result<OutboundSettings> 
     Ok(outbound)
 }
 
+/// Returns the certificate authorities for the API. An unusable `outbound.ca_file` is only a
+/// warning, because the user may lack access to it, and the system's authorities may suffice.
+pub(crate) fn api_roots(global: &GlobalArgs) -> TrustedRoots {
+    let mut outbound = layers(global).unwrap_or_default().parsed().outbound.clone();
+    if let Err(error) = outbound.load_roots() {
+        tracing::warn!("outbound.ca_file is ignored: {error:#}");
+    }
+    outbound.roots
+}
+
 /// Reads only `worker.git_memory`, which also limits the git processes of commands.
 pub(crate) fn git_memory(global: &GlobalArgs) -> Option<ByteSize> {
     layers(global).unwrap_or_default().parsed().worker.git_memory.nonzero()

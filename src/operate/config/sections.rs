@@ -57,7 +57,7 @@ pub struct Config {
 
 impl Config {
     /// Completes the layered values: adds the named sections, puts the password from
-    /// `database.password_file` into `database.url`, and loads `outbound.ca_file`.
+    /// `database.password_file` into `database.url`, and applies `outbound.ca_file`.
     pub fn from_layers(layers: &ConfigLayers) -> Result<Self, ConfigError> {
         let mut config = layers.parsed().clone();
         if let Some(path) = config.database.password_file.clone() {
@@ -74,6 +74,11 @@ impl Config {
             let key = "outbound.ca_file";
             value_error(key, layers.origin(key), &format!("{error:#}"))
         })?;
+        if let Some(file) = &config.outbound.ca_file {
+            for url in [&mut config.database.url, &mut config.database.goals_url] {
+                *url = value::with_root_certificate(url, file);
+            }
+        }
 
         config.programs = layers.programs()?;
         config.webhooks = layers.webhooks(&config.outbound.roots)?;

@@ -61,8 +61,9 @@ pub fn redis_transport(
     if config.redis.url.is_empty() {
         return Ok(None);
     }
-    let transport = RedisTransport::new(&config.redis, fleet, Arc::clone(rng))
-        .map_err(|problem| ServerError::invalid(problem.to_string()).hint("check redis.url"))?;
+    let transport =
+        RedisTransport::new(&config.redis, &config.outbound.roots, fleet, Arc::clone(rng))
+            .map_err(|problem| ServerError::invalid(problem.to_string()).hint("check redis.url"))?;
     Ok(Some(transport))
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::time::Instant;
 use trued_api_types::{ErrorBody, FleetMembership, JoinRequest, JoiningFileserver};
-use trued_model::grant::Role;
+use trued_model::grant::{Credentials, Role};
 use trued_runtime::http::describe_error;
 use trued_runtime::mtls::{Identity, WRONG_KEY_MESSAGE};
 
@@ -52,8 +52,8 @@ pub struct AgentJoinOptions {
     pub url: Option<String>,
 }
 
-/// Joins the fleet and writes the credentials file at `path`. Does not join if the file exists
-/// or `join.url` is not set.
+/// Joins the fleet and writes the credentials file at `path`. Does not join if `join.url` is not
+/// set, or if the file exists, unless an agent has a token and a new disk.
 ///
 /// # Errors
 /// Fails if the token is missing or rejected, if the controller stays unreachable or has a key that
@@ -64,7 +64,8 @@ pub async fn ensure_credentials(
     options: JoinOptions,
 ) -> anyhow::Result<()> {
     let url = process.config.join.url.as_str();
-    if url.is_empty() || !matches!(path.try_exists(), Ok(false)) {
+    let previous = credentials_of_lost_disk(path, &options);
+    if url.is_empty() || (previous.is_none() && !matches!(path.try_exists(), Ok(false))) {
         log_ignored_flags(path, &options);
         return Ok(());
     }
@@ -77,7 +78,8 @@ pub async fn ensure_credentials(
     // A component that cannot start must not take a name and a use of the token.
     process.validate(&[role]).await?;
     let token = read_token(token_file.as_deref())?;
-    let name = name.unwrap_or_else(|| default_name(role));
+    let previous_name = previous.as_ref().map(|previous| previous.component.name.clone());
+    let name = previous_name.or(name).unwrap_or_else(|| default_name(role));
     let fleet = match &agent {
         Some(agent) => trued_agent::check_before_join(&name, &agent.root, agent.listen)
             .await
@@ -90,12 +92,40 @@ pub async fn ensure_credentials(
         ..locate_agent(agent.listen, agent.rack, agent.url)
     });
     let key = PendingKey::open(path)?;
+    let has_joined = previous.is_some();
+    let fleet = previous.map(|previous| previous.fleet).or(fleet);
     let request = JoinRequest { token, name, role, fileserver, fleet };
-    let membership = request_membership(url, &key, &request).await?;
+    let membership = match request_membership(url, &key, &request).await {
+        // A service keeps its spent token. The fleet then reports the disk as empty.
+        Err(error) if has_joined && is_refusal(&error) => {
+            tracing::warn!(%error, "the storage root is new; keeping the existing credentials");
+            return Ok(());
+        }
+        result => result?,
+    };
     let component = key.component(&request.name, role);
     key.finish(component, membership)?;
     tracing::info!(component = request.name, %role, "joined the fleet");
     Ok(())
+}
+
+/// Returns the credentials of an agent that has a token and an unused storage root.
+fn credentials_of_lost_disk(path: &Path, options: &JoinOptions) -> Option<Credentials> {
+    let agent = options.agent.as_ref()?;
+    if !trued_agent::is_unused_root(&agent.root) {
+        return None;
+    }
+    read_token(options.token_file.as_deref()).ok()?;
+    credentials::read(path, Role::Agent).ok()
+}
+
+/// Returns whether a request certainly had no effect. After any other failure, the controller may
+/// have replaced the key.
+fn is_refusal(error: &anyhow::Error) -> bool {
+    matches!(
+        error.downcast_ref::<ServerError>(),
+        Some(ServerError { kind: ErrorKind::Invalid, .. })
+    )
 }
 
 /// Logs the flags that have no effect because the component has joined already. They are not an

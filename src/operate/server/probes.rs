@@ -6,15 +6,12 @@ use trued_api::probes::Probe;
 use trued_controller::metrics::TrafficMetrics;
 use trued_runtime::telemetry::metrics::Registry;
 
-/// An agent is ready while it serves and passes its self-test.
+/// An agent is ready once it has caught up, and then while it passes its self-test.
 pub(crate) struct AgentProbe(pub StatusHandle);
 
 impl Probe for AgentProbe {
     fn problem(&self) -> Option<String> {
-        match self.0.get() {
-            Some(status) => status.self_test_error,
-            None => Some("the agent is starting".to_owned()),
-        }
+        self.0.get().and_then(|status| status.self_test_error).or_else(|| self.0.waiting_for())
     }
 
     fn metrics(&self) -> String {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::TryFutureExt as _;
 use tokio::io::AsyncReadExt as _;
-use trued_agent::{AgentError, AgentOptions, Listen, PackCheckerMode};
+use trued_agent::{AgentError, AgentOptions, Listen, PackCheckerMode, StatusHandle};
 use trued_config::Config;
 use trued_db::Database;
 use trued_db::fleet::FleetIdentity;
@@ -18,6 +18,7 @@ use trued_model::grant::Role;
 use trued_model::rng::Rng;
 use trued_notify::ReconcileTrigger;
 use trued_rpc::AgentClient;
+use trued_runtime::periodic::Ticker;
 use trued_runtime::random;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::metrics::Registry;
@@ -284,10 +285,12 @@ pub async fn run_agent(
     }
     handle_sighup(&shutdown, file, layers, "an agent has no files to reload");
 
+    shutdown.spawn_once(notify_when_caught_up(options.status.clone(), shutdown.clone()));
     let stop = shutdown.token();
+    let stopping = finish_requests_on_signal(options.status.clone(), shutdown.clone());
     shutdown.spawn_once(async move {
         tokio::select! {
-            () = wait_for_signal() => {}
+            () = stopping => {}
             () = wait_for_stdin_eof(), if has_parent => {}
             () = stop.cancelled() => {}
         }
@@ -295,7 +298,6 @@ pub async fn run_agent(
     });
 
     trued_agent::run(options, shutdown.token(), |address| {
-        notify::ready(&shutdown);
         on_ready(&format!("https://{address}"));
     })
     .await
@@ -303,6 +305,33 @@ pub async fn run_agent(
     notify::stopping(SHUTDOWN_TIMEOUT);
     shutdown.finish(SHUTDOWN_TIMEOUT).await;
     Ok(())
+}
+
+/// Keeps a systemd unit `activating` until the agent has caught up, so that restarting one unit
+/// after another is safe.
+async fn notify_when_caught_up(agent: StatusHandle, shutdown: Shutdown) {
+    let mut ticker = Ticker::immediate(&shutdown.draining());
+    while ticker.tick(Duration::from_millis(500)).await {
+        let Some(reason) = agent.waiting_for() else {
+            notify::ready(&shutdown);
+            return;
+        };
+        // An agent that hangs before it serves must still reach the start timeout.
+        if agent.get().is_some() {
+            notify::starting(&reason);
+        }
+    }
+}
+
+/// Waits for a signal, and then for the agent's running requests or a second signal.
+async fn finish_requests_on_signal(agent: StatusHandle, shutdown: Shutdown) {
+    wait_for_signal().await;
+    shutdown.start_draining();
+    notify::stopping(Duration::from_mins(1));
+    tokio::select! {
+        () = agent.finish_requests() => {}
+        () = wait_for_signal() => {}
+    }
 }
 
 /// Reports everything but an I/O error as a mistake in the agent's options.

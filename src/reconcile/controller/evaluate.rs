@@ -220,10 +220,10 @@ impl Evaluator {
 
             debounce_until = self.shared.now() + elapsed.map_or(RETRY_DELAY, triggers::debounce);
             if elapsed.is_some() {
+                self.count_skipped(&goal, at, previous);
                 previous = PreviousRun::Completed;
                 status = self.load_status(&name).await.or(status);
                 last_digest = Some(overrides::effective_digest(&goal));
-                self.count_skipped(&goal, at);
             } else {
                 previous = PreviousRun::Missed { cause, retry_at: debounce_until };
             }
@@ -343,12 +343,19 @@ impl Evaluator {
         self.timetable(goal).map_or(NextRun::hourly(now), |times| times.next(now))
     }
 
-    fn count_skipped(&self, goal: &Goal, start: Timestamp) {
+    fn count_skipped(&self, goal: &Goal, start: Timestamp, previous: PreviousRun) {
         let Some(times) = self.timetable(goal) else { return };
         let skipped = times.missed(start, self.shared.now());
         if skipped > 0 {
             add(&self.shared.metrics.evaluations_skipped, skipped);
-            tracing::warn!(goal.name, skipped, "goal was due again before its evaluation finished");
+            // At startup all goals run at once, at any distance from their next scheduled time.
+            if previous != PreviousRun::None {
+                tracing::warn!(
+                    goal.name,
+                    skipped,
+                    "goal was due again before its evaluation finished"
+                );
+            }
         }
     }
 

@@ -3,8 +3,8 @@
 //! Every controller polls, so that its circuit breakers use its own observations. Only the lease
 //! holder writes. Each fileserver is polled independently, so a slow one does not delay the others.
 //!
-//! The lease holder also starts inventory comparisons and collects traffic totals. Every controller
-//! distributes trusted keys, quota overrides and branch rules.
+//! The lease holder also starts inventory comparisons, collects traffic totals and reports
+//! readiness. Every controller distributes trusted keys, quota overrides and branch rules.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_db::fileserver_minutes::{self, FileserverMinute};
 use trued_db::routing::{self, PeerReport};
 use trued_db::{components, fileservers};
 use trued_model::Timestamp;
@@ -23,9 +24,9 @@ use trued_model::wire::AgentStatus;
 use trued_rpc::CallError;
 
 use crate::ControllerContext;
-use crate::distribution::branch_rules;
 use crate::distribution::keys::{ExpectedKeys, KeyDistributor};
 use crate::distribution::quotas::ExpectedQuotas;
+use crate::distribution::{branch_rules, readiness};
 use crate::lease::LeaderLease;
 use crate::metrics::add;
 use assessment::{InventoryState, MAX_REPORT_AGE, assess, consensus, root_changed};
@@ -37,6 +38,7 @@ pub mod assessment;
 pub mod detector;
 mod inventory;
 mod log;
+mod new_disk;
 mod quarantine;
 mod traffic;
 
@@ -67,6 +69,10 @@ struct MonitoredFileserver {
     /// The self-test or authentication error that was logged last.
     problem: Option<String>,
     traffic: TrafficCursor,
+    /// The latest attempt to accept a new disk.
+    accepting: Option<AbortHandle>,
+    /// The last minute for which the disk usage and the load were stored.
+    sampled: Option<Timestamp>,
 }
 
 /// State of the heartbeat loop: the monitored fileservers and the RPCs in flight.
@@ -85,7 +91,8 @@ struct HeartbeatMonitor {
     /// Recent observations by other components.
     peer_reports: Vec<PeerReport>,
     heartbeats: JoinSet<(FileserverId, Result<AgentStatus, CallError>)>,
-    /// Trusted keys, quota overrides and branch rules being sent to agents.
+    /// Trusted keys, quota overrides, branch rules and readiness reports being sent to agents, and
+    /// new disks being accepted.
     agent_updates: JoinSet<()>,
     comparisons: JoinSet<(FileserverId, Result<InventorySummary, inventory::CompareError>)>,
     /// Fileservers waiting for a comparison slot. They are queued because their next heartbeat may
@@ -220,6 +227,8 @@ impl HeartbeatMonitor {
                 quarantine_listed_at: None,
                 problem: None,
                 traffic: TrafficCursor::default(),
+                accepting: None,
+                sampled: None,
             });
             if !is_leader {
                 // The lease holder accounts for offline time.
@@ -305,8 +314,10 @@ impl HeartbeatMonitor {
 
         monitored.in_flight = false;
         let mut interval = monitored.detector.interval(&config);
-        if monitored.row.intent == Intent::Evacuate {
-            // A drain is done only after a heartbeat shows that the empty fileserver is idle.
+        let is_catching_up = response.as_ref().is_ok_and(|status| status.catching_up);
+        if monitored.row.intent == Intent::Evacuate || is_catching_up {
+            // A drain is done only after a heartbeat shows that the empty fileserver is idle, and
+            // an agent becomes ready only through the reports that follow heartbeats.
             interval = interval.min(config.offline);
         }
         monitored.poll_at += interval;
@@ -339,6 +350,11 @@ impl HeartbeatMonitor {
         }
         if self.is_leader {
             self.traffic.collect(&monitored.row, &monitored.traffic, status);
+        }
+        if self.is_leader && status.catching_up {
+            let db = self.shared.database.clone();
+            let agents = self.shared.agents.clone();
+            self.agent_updates.spawn(readiness::report(db, agents, &monitored.row, status));
         }
         if let Some(quotas) = &self.expected_quotas
             && quotas.needs_update(status)
@@ -384,8 +400,26 @@ impl HeartbeatMonitor {
             monitored.status = Some(status);
         }
         self.write_assessment(id, empty_since).await?;
+        if empty_since.is_some() {
+            self.start_acceptance(id);
+        }
         self.start_comparison(id);
-        Ok(())
+        self.write_sample(id, now).await
+    }
+
+    /// Stores the first status of each minute, for the fileserver's charts.
+    async fn write_sample(&mut self, id: FileserverId, now: Timestamp) -> trued_db::Result<()> {
+        let minute = now.floor(Duration::from_mins(1));
+        let Some(monitored) = self.monitored.get_mut(&id) else { return Ok(()) };
+        let Some(&AgentStatus { disk_used, disk_free, load, .. }) = monitored.status.as_ref()
+        else {
+            return Ok(());
+        };
+        if monitored.sampled.replace(minute) == Some(minute) {
+            return Ok(());
+        }
+        let sample = FileserverMinute { minute, disk_used, disk_free, load };
+        fileserver_minutes::record(&self.shared.database, id, sample).await
     }
 
     /// Returns the time since which the root has differed from the one that stored the replicas. If

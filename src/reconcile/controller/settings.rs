@@ -172,8 +172,8 @@ settings_section! {
         #[format(duration())]
         audit: Duration = 400 * DAY,
 
-        /// Retention of the per-minute totals in the traffic view. A busy fileserver adds about 100
-        /// rows per minute, and an idle one adds none.
+        /// Retention of the per-minute totals in the traffic view and the web UI's charts. A busy
+        /// fileserver adds about 100 rows per minute, and an idle one adds one.
         #[format(duration())]
         traffic: Duration = DAY,
     }

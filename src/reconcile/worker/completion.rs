@@ -15,6 +15,7 @@ use trued_model::wire::calls;
 use trued_model::wire::route::Empty;
 use trued_planner::file::RetryPolicy;
 use trued_runtime::telemetry::{EVENT, traces};
+use trued_runtime::warn_or_info;
 
 use super::Worker;
 use crate::outcome::StepOutcome;
@@ -297,7 +298,8 @@ impl Worker {
         target: Option<String>,
         elapsed: Duration,
     ) {
-        if !tracing::enabled!(target: EVENT, tracing::Level::INFO) {
+        let has_failed = result.event == AttemptEvent::Fail;
+        if !has_failed && !tracing::enabled!(target: EVENT, tracing::Level::INFO) {
             return;
         }
         let state = attempt.state.transition(result.event).unwrap_or(attempt.state);
@@ -305,7 +307,8 @@ impl Worker {
             Some(target) => target,
             None => self.describe_target(attempt).await,
         };
-        tracing::info!(
+        warn_or_info!(
+            has_failed,
             target: EVENT,
             kind = "attempt.finished",
             attempt = %attempt.id,

@@ -21,6 +21,7 @@ mod pack_checker;
 mod peer_connector;
 mod pins;
 mod push;
+mod readiness;
 mod ref_cache;
 mod root;
 mod server;
@@ -49,6 +50,7 @@ use layout::RootLayout;
 use operation_log::OperationLog;
 use pack_checker::PackChecker;
 use push::PushSessions;
+use readiness::Readiness;
 use server::AgentState;
 use status::StatusMonitor;
 use std::io;
@@ -91,19 +93,39 @@ pub enum Listen {
     Bound(std::net::TcpListener),
 }
 
-/// Gives the agent's own process access to its status. Clones refer to the same agent.
+/// Gives the agent's own process access to it. Clones refer to the same agent.
 #[derive(Debug, Clone, Default)]
 pub struct StatusHandle(Arc<OnceLock<Weak<AgentState>>>);
 
 impl StatusHandle {
     /// Returns the status without disk I/O, or `None` unless the agent is serving.
     pub fn get(&self) -> Option<AgentStatus> {
-        Some(self.0.get()?.upgrade()?.status())
+        Some(self.agent()?.status())
+    }
+
+    /// Returns what the agent is waiting for, or `None` once it has caught up after its start.
+    pub fn waiting_for(&self) -> Option<String> {
+        match self.agent() {
+            Some(agent) => agent.waiting_for(),
+            None => Some("the agent is starting".to_owned()),
+        }
+    }
+
+    /// Makes the agent reject new reads and pushes, and waits up to 30 seconds for the running
+    /// ones. The caller must then stop the agent.
+    pub async fn finish_requests(&self) {
+        if let Some(agent) = self.agent() {
+            agent.finish_requests().await;
+        }
+    }
+
+    fn agent(&self) -> Option<Arc<AgentState>> {
+        self.0.get()?.upgrade()
     }
 
     /// Exports the metrics that the status does not contain, if the agent is serving.
     pub fn add_metrics_to(&self, registry: &Registry) {
-        if let Some(agent) = self.0.get().and_then(Weak::upgrade) {
+        if let Some(agent) = self.agent() {
             agent.store.pack_checker.metrics.add_to(registry);
         }
     }
@@ -271,6 +293,11 @@ pub async fn check_fsck(fsck: &str) -> Result<(), AgentError> {
     find_git(&RootLayout::new(scratch.path()), fsck).await.map(drop)
 }
 
+/// Returns whether no agent has initialized `root`, as on a new or unmounted disk.
+pub fn is_unused_root(root: &Path) -> bool {
+    matches!(root::owner(&RootLayout::new(root)), Ok(None))
+}
+
 /// Checks that an agent named `name`, which has no credentials yet, could start with this root and
 /// listen address. Creates the root directory but does not initialize it. Returns the ID of the
 /// fleet that owns the root, if any.
@@ -333,6 +360,7 @@ fn build_state(
         epochs,
         store,
         monitor: StatusMonitor::new(owner),
+        readiness: Readiness::new(tokio::time::Instant::now()).into(),
         reads: read_server,
         admission,
         operation_log,

@@ -5,8 +5,10 @@ use trued_model::wire::AgentStatus;
 trued_runtime::metrics! {
     /// All but `agent_ready` are absent until the agent has a status.
     pub struct AgentMetrics {
-        #[metric("agent_ready", "1 while the agent passes its self-test")]
+        #[metric("agent_ready", "1 once the agent has caught up, while it passes its self-test")]
         ready: Gauge,
+        #[metric("agent_fileserver", "1 for the name of the agent's fileserver")]
+        fileserver: Gauge[fileserver],
         #[metric("agent_disk_capacity_bytes", "Usable disk capacity")]
         disk_capacity: Gauge[],
         #[metric("agent_disk_used_bytes", "Disk space used")]
@@ -21,8 +23,14 @@ trued_runtime::metrics! {
 }
 
 impl AgentMetrics {
+    /// Lets an alert find the fileserver of a target that no longer responds.
+    pub fn set_fileserver(&self, name: &str) {
+        self.fileserver.with([name]).set(1);
+    }
+
     pub fn set(&self, status: &AgentStatus) {
-        self.ready.set(i64::from(status.self_test_error.is_none()));
+        self.ready.set(i64::from(status.self_test_error.is_none() && !status.catching_up));
+        self.set_fileserver(&status.fileserver);
         self.disk_capacity.with([]).set(status.capacity.as_i64());
         self.disk_used.with([]).set(status.disk_used.as_i64());
         self.disk_free.with([]).set(status.disk_free.as_i64());

@@ -11,6 +11,7 @@ mod objects;
 mod pushes;
 mod repairs;
 mod shares;
+mod stopping;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,6 +21,7 @@ use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -40,6 +42,7 @@ use super::branch_rules::BranchRulesFile;
 use super::fencing::EpochRegistry;
 use super::operation_log::OperationLog;
 use super::push::PushSessions;
+use super::readiness::Readiness;
 use super::status::{ServerStatus, StatusMonitor};
 use super::storage::SmallCopies;
 use super::store::ReplicaStore;
@@ -62,6 +65,7 @@ pub(super) struct AgentState {
     pub(super) branch_rules: BranchRulesFile,
     pub(super) epochs: Arc<EpochRegistry>,
     pub(super) monitor: Arc<StatusMonitor>,
+    pub(super) readiness: Mutex<Readiness>,
     pub(super) reads: Arc<ReadServer>,
     pub(super) admission: Arc<Admission>,
     pub(super) operation_log: Arc<OperationLog>,
@@ -108,8 +112,14 @@ impl AgentState {
             traffic,
             quotas_digest: self.admission.quotas_digest(),
             branch_rules_version: self.branch_rules.version(),
+            catching_up: self.waiting_for().is_some(),
         };
         self.monitor.status(&self.store, server)
+    }
+
+    /// See [`Readiness::waiting_for`].
+    pub(super) fn waiting_for(&self) -> Option<String> {
+        self.readiness.lock().waiting_for(tokio::time::Instant::now())
     }
 }
 
@@ -172,6 +182,7 @@ pub(super) async fn serve(
 fn short_calls() -> Vec<Handler> {
     vec![
         Handler::new(metadata::status),
+        Handler::new(metadata::set_readiness),
         Handler::new(metadata::trusted_keys),
         Handler::new(metadata::set_trusted_keys),
         Handler::new(metadata::set_quota_overrides),

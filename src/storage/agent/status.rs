@@ -49,6 +49,7 @@ pub(super) struct ServerStatus {
     pub(super) traffic: TrafficStatus,
     pub(super) quotas_digest: String,
     pub(super) branch_rules_version: i64,
+    pub(super) catching_up: bool,
 }
 
 /// The latest results of sampling and of the self-test.
@@ -109,10 +110,11 @@ impl StatusMonitor {
             load: latest.load,
             processes: store.git.running(),
             long_reads: server.long_reads,
-            agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+            agent_version: trued_runtime::version(),
             git_version: store.git.version().to_owned(),
             inventory_generation: inventory.generation,
             inventory_complete: inventory.complete,
+            catching_up: server.catching_up,
             components_digest: server.components.digest,
             components_version: server.components.version,
             quotas_digest: server.quotas_digest,

@@ -216,6 +216,10 @@ impl ReadServer {
         ReadGuard { server: Arc::clone(self), read_id, _permit: permit }
     }
 
+    pub(super) fn has_running(&self) -> bool {
+        !self.started.lock().is_empty()
+    }
+
     /// Returns the number of reads that have run for over a minute.
     pub(super) fn long_running_count(&self) -> i64 {
         let started = self.started.lock();

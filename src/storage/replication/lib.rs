@@ -20,5 +20,6 @@ pub mod push_recovery;
 pub mod read_context;
 pub mod reads;
 pub mod replay;
+pub mod request_tally;
 pub mod rule_store;
 mod stragglers;

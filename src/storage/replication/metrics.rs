@@ -4,7 +4,9 @@
 use std::time::Duration;
 
 use trued_model::ByteSize;
-use trued_runtime::telemetry::metrics::gauge_value;
+use trued_runtime::telemetry::metrics::{MetricSet, Registry, gauge_value};
+
+use crate::request_tally::RequestTally;
 
 /// In seconds, from 10 ms to about 11 minutes.
 const PUSH_DURATION_BUCKETS: [f64; 9] =
@@ -51,7 +53,7 @@ impl ReplicaMetrics {
 }
 
 trued_runtime::metrics! {
-    pub struct PushMetrics {
+    struct PushSeries {
         #[metric("pushes", "Completed pushes by outcome")]
         completed: Counter[outcome],
         #[metric("push_tries", "Pack uploads to individual replicas by outcome")]
@@ -80,35 +82,53 @@ trued_runtime::metrics! {
     }
 }
 
+#[derive(Debug, Clone, Default)]
+pub struct PushMetrics {
+    series: PushSeries,
+    /// Feeds the web UI's charts, which need no Prometheus.
+    pub tally: RequestTally,
+}
+
+impl MetricSet for PushMetrics {
+    fn add_to(&self, registry: &Registry) {
+        self.series.add_to(registry);
+    }
+}
+
 impl PushMetrics {
     pub fn batch_opened(&self, pushes: usize) {
-        self.batch_size.observe(f64::from(u32::try_from(pushes).unwrap_or(u32::MAX)));
+        self.series.batch_size.observe(f64::from(u32::try_from(pushes).unwrap_or(u32::MAX)));
     }
 
     /// The outcome is `committed`, `refused`, `unavailable`, `overloaded`, `aborted` or `unknown`.
     pub fn completed(&self, outcome: &str, pack_size: ByteSize, elapsed: Duration) {
-        self.completed.with([outcome]).inc();
-        self.bytes.inc_by(pack_size.as_u64());
-        self.duration.observe(elapsed.as_secs_f64());
+        self.series.completed.with([outcome]).inc();
+        self.tally.count(outcome);
+        self.series.bytes.inc_by(pack_size.as_u64());
+        self.series.duration.observe(elapsed.as_secs_f64());
+        if outcome == "committed" {
+            self.tally.add_latency(elapsed);
+        }
     }
 
     /// Counts a push that was rejected before it started, and therefore has no duration.
     pub fn rejected_early(&self, outcome: &str) {
-        self.completed.with([outcome]).inc();
+        self.series.completed.with([outcome]).inc();
+        self.tally.count(outcome);
     }
 
     /// Counts a pack upload to one replica. The outcome is `ready`, `late` or the RPC error label.
     pub fn uploaded(&self, outcome: &str) {
-        self.uploads.with([outcome]).inc();
+        self.series.uploads.with([outcome]).inc();
     }
 
     /// Counts votes of one kind: `counted`, `diverged` (not the authoritative checksum) or `lost`
     /// (no response).
     pub fn count_votes(&self, vote: &str, count: usize) {
-        self.votes.with([vote]).inc_by(count as u64);
+        self.series.votes.with([vote]).inc_by(count as u64);
     }
 
     pub fn quorum_missed(&self) {
-        self.quorum_missed.inc();
+        self.series.quorum_missed.inc();
     }
 }

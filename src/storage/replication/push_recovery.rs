@@ -256,7 +256,7 @@ impl PushRecovery<'_> {
                 FenceResult::Fenced(FencedVoter { voter, checksum: None, journal_version: 0 })
             }
             Err(error) => {
-                tracing::info!(
+                tracing::warn!(
                     error = &error as &dyn std::error::Error,
                     fileserver.name = agent.name,
                     "cannot fence replica"

@@ -11,6 +11,7 @@ pub mod leased_cache;
 pub mod lfs;
 pub mod metrics;
 mod recent_reads;
+mod request_history;
 pub mod route_cache;
 pub mod service;
 mod settings;
@@ -24,6 +25,7 @@ use authorize::tokens::CredentialCache;
 use leased_cache::LeaseStore;
 use metrics::{RouterMetrics, SshMetrics};
 use recent_reads::RecentReads;
+use request_history::RequestHistory;
 use route_cache::RouteCache;
 use service::{ConcurrencyLimits, Dispatcher, RefLocks, RejectionCounter, RepositoryLister};
 use std::sync::Arc;
@@ -85,6 +87,7 @@ impl Router {
         let route_cache = self.start_route_cache(shutdown, &metrics);
         let reads = self.start_reads(shutdown);
         let recent_reads = self.start_recording_reads(shutdown);
+        self.start_request_history(shutdown, &metrics);
         // A push coordinator belongs to one router, so this cell is still empty.
         let _ = self.push_coordinator.health_tracker.set(Arc::clone(&reads.health_tracker));
         let limits = Arc::new(ConcurrencyLimits::new(&self.settings));
@@ -211,6 +214,15 @@ impl Router {
         shutdown
             .spawn_support("recent reads", move |stop| Arc::clone(&reads).run(db.clone(), stop));
         recent_reads
+    }
+
+    fn start_request_history(&self, shutdown: &Shutdown, metrics: &RouterMetrics) {
+        let reads = metrics.tally.clone();
+        let pushes = self.push_coordinator.metrics.tally.clone();
+        let db = self.database.clone();
+        shutdown.spawn_support("request history", move |stop| {
+            RequestHistory::new(reads.clone(), pushes.clone()).run(db.clone(), stop)
+        });
     }
 
     /// Starts the tasks that record fileserver health and the router's saturation in the database.

@@ -3,12 +3,15 @@
 
 use std::time::Duration;
 
+use trued_replication::request_tally::RequestTally;
+use trued_runtime::telemetry::metrics::{MetricSet, Registry};
+
 /// In seconds. An advertisement takes milliseconds and a failover takes seconds.
 const FIRST_BYTE_BUCKETS: [f64; 11] =
     [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 5.0, 15.0];
 
 trued_runtime::metrics! {
-    pub struct RouterMetrics {
+    struct RouterSeries {
         #[metric("router_reads", "Completed reads by outcome")]
         reads: Counter[outcome],
         #[metric(
@@ -36,34 +39,49 @@ trued_runtime::metrics! {
     }
 }
 
+#[derive(Debug, Clone, Default)]
+pub struct RouterMetrics {
+    series: RouterSeries,
+    /// Feeds the web UI's charts, which need no Prometheus.
+    pub tally: RequestTally,
+}
+
+impl MetricSet for RouterMetrics {
+    fn add_to(&self, registry: &Registry) {
+        self.series.add_to(registry);
+    }
+}
+
 impl RouterMetrics {
     pub fn count_read(&self, outcome: &'static str) {
-        self.reads.with([outcome]).inc();
+        self.series.reads.with([outcome]).inc();
+        self.tally.count(outcome);
     }
 
     pub fn count_failover(&self) {
-        self.failovers.inc();
+        self.series.failovers.inc();
     }
 
     pub fn count_bytes_sent(&self, count: usize) {
-        self.bytes.inc_by(count as u64);
+        self.series.bytes.inc_by(count as u64);
     }
 
     pub fn observe_first_byte(&self, after: Duration) {
-        self.first_byte.observe(after.as_secs_f64());
+        self.series.first_byte.observe(after.as_secs_f64());
+        self.tally.add_latency(after);
     }
 
     pub fn adjust_running_reads(&self, change: i64) {
-        self.running.inc_by(change);
+        self.series.running.inc_by(change);
     }
 
     /// The source is `memory`, `redis` or `sql`.
     pub fn count_route_lookup(&self, source: &'static str) {
-        self.route_lookups.with([source]).inc();
+        self.series.route_lookups.with([source]).inc();
     }
 
     pub fn set_database_down(&self, is_down: bool) {
-        self.database_down.set(i64::from(is_down));
+        self.series.database_down.set(i64::from(is_down));
     }
 }
 
@@ -98,7 +116,6 @@ impl SshMetrics {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_runtime::telemetry::metrics::Registry;
 
     #[test]
     fn router_metrics_are_exported() {

@@ -24,8 +24,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures::{StreamExt as _, TryStreamExt as _};
 use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
@@ -328,9 +326,8 @@ impl Upstream {
         let outbound = &self.options.outbound;
         let uses_tls = |url: &Url| url.scheme() == "https";
         if uses_tls(url) || outbound.proxies.for_url(url).is_some_and(uses_tls) {
-            let certificates = outbound.roots.certificates();
-            let bundle: Vec<_> = certificates.iter().map(|certificate| pem(certificate)).collect();
-            let path = credentials::write_private(self.files.path(), "ca.pem", &bundle.concat())?;
+            let bundle = outbound.roots.to_pem();
+            let path = credentials::write_private(self.files.path(), "ca.pem", &bundle)?;
             set("http.sslCAInfo", &path);
             set("http.proxySSLCAInfo", &path);
         }
@@ -457,13 +454,6 @@ fn redirect_target(response: &Response) -> Option<Url> {
 fn is_same_server(from: &Url, to: &Url) -> bool {
     let is_upgrade = to.scheme() == "https" && from.port().is_none() && to.port().is_none();
     from.origin() == to.origin() || (is_upgrade && from.host() == to.host())
-}
-
-/// Encodes a DER certificate as PEM.
-fn pem(certificate: &[u8]) -> String {
-    // 48 bytes make a line of 64 characters.
-    let lines: Vec<_> = certificate.chunks(48).map(|line| STANDARD.encode(line)).collect();
-    format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", lines.join("\n"))
 }
 
 #[cfg(test)]

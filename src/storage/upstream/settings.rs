@@ -11,8 +11,8 @@ settings_section! {
     /// The `[outbound]` section.
     pub struct OutboundSettings {
         /// PEM file with certificate authorities to trust, in addition to those of the system, for
-        /// `https://` URLs of webhooks, `router.authorizer`, `push.pre_receive_hook`,
-        /// `telemetry.otlp`, S3 and mirrors. Read at startup.
+        /// every TLS connection to another service, and from commands to the API. PostgreSQL uses
+        /// it unless its URL has `sslrootcert`. Read at startup.
         #[format(optional(path()))]
         ca_file: Option<PathBuf> = None,
 

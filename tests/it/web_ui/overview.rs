@@ -45,20 +45,23 @@ pub fn assert_new_fleet_is_not_blank(browser: &Browser, up: &LocalFleet, base: &
     up.run_ok(&["repo", "create", REPOSITORY, "--replicas", "2"]);
     git_client_ok(&up.sources(), &["ls-remote", &clone_url(up, REPOSITORY)]);
     wait_for_first_screen(browser, base, |shown| {
-        let totals = ["1 of 1 healthy", "Fileservers 4 up", "Capacity", "Peak of"];
+        let totals = ["1 of 1 healthy", "Fileservers 4 up", "Capacity", "Peak of", "% within"];
         contains(&shown["panels"], &totals)
             && !contains(&shown["panels"], &["No requests"])
-            && shown["charts"] == 3
+            && shown["charts"] == 4
     });
     browser.run(
         "document.querySelector('.chart').id = 'before-refresh'; \
          document.dispatchEvent(new Event('visibilitychange'));",
     );
     browser.wait_for("!document.querySelector('#before-refresh')");
-    assert_eq!(browser.run(FIRST_SCREEN)["charts"], 3);
+    assert_eq!(browser.run(FIRST_SCREEN)["charts"], 4);
     assert_eq!(browser.console_messages(), Vec::<String>::new());
     browser.open(&format!("{base}/traffic"));
     browser.wait_for(&format!("document.querySelector('.ranking a').innerText === '{REPOSITORY}'"));
+    browser.open(&format!("{base}/fileservers/fs-1?period=day"));
+    browser.wait_for("document.querySelectorAll('.chart canvas').length === 6");
+    assert_eq!(browser.console_messages(), Vec::<String>::new());
 }
 
 /// With a dead fileserver and a read-only repository, the first screen says what is wrong, who is
@@ -86,6 +89,6 @@ pub fn assert_damage_is_explained(browser: &Browser, up: &mut LocalFleet, base: 
             && is_explained(&["READ_ONLY"], REPOSITORY)
             && contains(&shown["panels"], &["read-only 1", "1 down, 3 up"])
     });
-    browser.open(&format!("{base}/components"));
+    browser.open(&format!("{base}/fileservers"));
     browser.wait_for(&format!("document.body.innerText.includes('down: {victim}')"));
 }

@@ -156,6 +156,7 @@ fn status_of(agent: &AgentState) -> AgentStatus {
         disk_state: DiskState::Ok,
         inventory_generation: agent.generation,
         inventory_complete: agent.inventory_complete,
+        catching_up: false,
         components_digest: agent.trusted.digest(),
         components_version: agent.components_version,
         quotas_digest: overrides_digest(&agent.overrides),

@@ -41,6 +41,7 @@ pub struct ComponentHeartbeat {
     pub id: String,
     pub role: Role,
     pub seen_at: Option<Timestamp>,
+    pub version: Option<String>,
 }
 
 /// Returns the last heartbeat of up to 1,000 components, ordered by role and ID. Omits revoked
@@ -48,7 +49,7 @@ pub struct ComponentHeartbeat {
 pub async fn heartbeats(db: &Database) -> Result<Vec<ComponentHeartbeat>> {
     db.read(
         r"/* components::heartbeats */
-          SELECT id, role, seen_at
+          SELECT id, role, seen_at, version
             FROM components
            WHERE revoked_at IS NULL AND role <> 'agent'
            ORDER BY role, id
@@ -437,16 +438,19 @@ pub enum Heartbeat {
     Later,
 }
 
+/// Records that this process runs as component `id`, and its version.
 pub async fn record_heartbeat(db: &Database, id: &str, heartbeat: Heartbeat) -> Result<()> {
     db.write(
         r"/* components::record_heartbeat */
           UPDATE components
              SET seen_at = (SELECT now FROM clock),
-                 started_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE started_at END
+                 started_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE started_at END,
+                 version = $3
            WHERE id = $1",
     )
     .bind(id)
     .bind(heartbeat == Heartbeat::First)
+    .bind(trued_runtime::version())
     .execute()
     .await
     .sql_context("recording a component heartbeat")?;

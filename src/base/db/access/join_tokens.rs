@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use trued_model::grant::{Component, Role};
+use trued_model::key::PublicKey;
 use trued_model::{Millis, Timestamp};
 
 use crate::credentials::TokenKind;
@@ -18,6 +19,8 @@ pub struct JoinTokenRow {
     pub name: String,
     /// Role of the components that may join with it.
     pub role: String,
+    /// The fileserver whose key it replaces. Such a token admits no new component.
+    pub fileserver: Option<String>,
     pub uses: i64,
     pub max_uses: i64,
     pub created_at: Timestamp,
@@ -33,6 +36,8 @@ pub struct NewJoinToken<'a> {
     pub hash: &'a [u8; 32],
     /// Role of the components that may join with it.
     pub role: Role,
+    /// The fileserver whose key it replaces.
+    pub fileserver: Option<&'a str>,
     pub max_uses: i64,
     pub created_by: &'a str,
     pub ttl: Duration,
@@ -49,8 +54,8 @@ pub async fn create(db: &Database, new: &NewJoinToken<'_>) -> Result<Timestamp> 
         .query(
             r"/* join_tokens::create */
               INSERT INTO join_tokens
-                     (name, hash, role, max_uses, created_at, created_by, expires_at)
-              SELECT $1, $2, $3, $4, now, $5, now + $6
+                     (name, hash, role, max_uses, created_at, created_by, expires_at, fileserver)
+              SELECT $1, $2, $3, $4, now, $5, now + $6, $8
                 FROM clock
                WHERE (SELECT count(*)
                         FROM join_tokens
@@ -66,6 +71,7 @@ pub async fn create(db: &Database, new: &NewJoinToken<'_>) -> Result<Timestamp> 
         .bind(new.created_by)
         .bind(Millis::from(new.ttl))
         .bind(TokenKind::Join.max_valid())
+        .bind(new.fileserver.map(str::to_owned))
         .optional_scalar()
         .await
         .sql_context("creating a join token")?;
@@ -84,7 +90,8 @@ pub async fn create(db: &Database, new: &NewJoinToken<'_>) -> Result<Timestamp> 
 pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<JoinTokenRow>> {
     db.read(
         r"/* join_tokens::page */
-          SELECT name, role, uses, max_uses, created_at, created_by, expires_at, revoked_at
+          SELECT name, role, fileserver, uses, max_uses, created_at, created_by, expires_at,
+                 revoked_at
             FROM join_tokens
            WHERE name > $1
            ORDER BY name
@@ -100,7 +107,8 @@ pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<JoinToke
 pub async fn by_name(db: &Database, name: &str) -> Result<Option<JoinTokenRow>> {
     db.read(
         r"/* join_tokens::by_name */
-          SELECT name, role, uses, max_uses, created_at, created_by, expires_at, revoked_at
+          SELECT name, role, fileserver, uses, max_uses, created_at, created_by, expires_at,
+                 revoked_at
             FROM join_tokens
            WHERE name = $1",
     )
@@ -114,7 +122,8 @@ pub async fn by_name(db: &Database, name: &str) -> Result<Option<JoinTokenRow>> 
 pub async fn by_hash(db: &Database, hash: &[u8; 32]) -> Result<Option<JoinTokenRow>> {
     db.read(
         r"/* join_tokens::by_hash */
-          SELECT name, role, uses, max_uses, created_at, created_by, expires_at, revoked_at
+          SELECT name, role, fileserver, uses, max_uses, created_at, created_by, expires_at,
+                 revoked_at
             FROM join_tokens
            WHERE hash = $1",
     )
@@ -138,7 +147,7 @@ pub async fn redeem(
 ) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     // The row lock serializes joins with one token, so the name check sees every earlier one.
-    take_use(&mut tx, token, component.role).await?;
+    take_use(&mut tx, token, component.role, None).await?;
     ensure_name_unused(&mut tx, component).await?;
     if let Some(location) = location {
         ensure_url_unused(&mut tx, location.url).await?;
@@ -149,7 +158,57 @@ pub async fn redeem(
     tx.commit().await
 }
 
-async fn take_use(tx: &mut Tx, token: &str, role: Role) -> Result<()> {
+/// Takes the use of a token that was created for `fileserver`, makes `key` its agent's only key,
+/// and allows one [disk replacement](crate::disk_replacement), in one transaction.
+///
+/// # Errors
+/// Fails without a change if the token is not valid for the fileserver, or if that is retired.
+pub async fn replace_key(
+    db: &Database,
+    token: &str,
+    fileserver: &str,
+    key: PublicKey,
+) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    take_use(&mut tx, token, Role::Agent, Some(fileserver)).await?;
+    let updated = tx
+        .query(
+            r"/* join_tokens::replace_key */
+              UPDATE components
+                 SET public_key = $2, next_public_key = NULL
+               WHERE id = $1
+                 AND role = 'agent'
+                 AND revoked_at IS NULL
+                 AND EXISTS (SELECT 1
+                               FROM fileservers f
+                              WHERE f.name = $1 AND f.intent <> 'retire')",
+        )
+        .bind(fileserver)
+        .bind(key)
+        .execute()
+        .await
+        .sql_context(JOINING)?;
+    if updated == 0 {
+        return Err(DatabaseError::Rejected(format!(
+            "fileserver {fileserver} is retired; join under a new name, or first run `trued \
+             fileserver serve {fileserver}`"
+        )));
+    }
+    tx.query(
+        r"/* join_tokens::allow_new_disk */
+          UPDATE fileservers
+             SET disk_token = $2
+           WHERE name = $1",
+    )
+    .bind(fileserver)
+    .bind(token)
+    .execute()
+    .await
+    .sql_context(JOINING)?;
+    tx.commit().await
+}
+
+async fn take_use(tx: &mut Tx, token: &str, role: Role, fileserver: Option<&str>) -> Result<()> {
     let updated = tx
         .query(
             r"/* join_tokens::take_use */
@@ -157,12 +216,14 @@ async fn take_use(tx: &mut Tx, token: &str, role: Role) -> Result<()> {
                  SET uses = uses + 1
                WHERE name = $1
                  AND role = $2
+                 AND fileserver IS NOT DISTINCT FROM CAST($3 AS TEXT)
                  AND uses < max_uses
                  AND revoked_at IS NULL
                  AND expires_at > (SELECT now FROM clock)",
         )
         .bind(token)
         .bind(role)
+        .bind(fileserver.map(str::to_owned))
         .execute()
         .await
         .sql_context(JOINING)?;
@@ -184,9 +245,14 @@ async fn ensure_name_unused(tx: &mut Tx, component: &Component) -> Result<()> {
         .await
         .sql_context(JOINING)?;
     if existing > 0 {
+        let remedy = if component.role == Role::Agent {
+            format!("a token from `trued join-token create NAME --fileserver {}`", component.id)
+        } else {
+            format!("`trued component rotate {}`", component.id)
+        };
         return Err(DatabaseError::Rejected(format!(
-            "the name {0} is already used, and joining never replaces a component; choose another \
-             with --name, or replace a lost key with `trued component rotate {0}`",
+            "the name {0} is already used, and this token never replaces a component; choose \
+             another with --name, or replace a lost key with {remedy}",
             component.id
         )));
     }

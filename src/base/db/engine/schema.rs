@@ -65,7 +65,7 @@ pub(crate) async fn migrate_with(db: &Database, migrator: &Migrator) -> Result<u
 const CONTRACT_PREFIX: &str = "contract";
 
 /// Returns the version and name of each applied migration. Empty if the migrations table does not
-/// exist. Fails on a pre-release schema, so that no caller reads or migrates one.
+/// exist. Fails on a pre-release schema or an edited migration, so that no caller uses either.
 async fn applied_migrations(db: &Database) -> Result<Vec<(i64, String)>> {
     let sql = db.engine().sql(
         r"/* schema::exists, sqlite */
@@ -83,17 +83,17 @@ async fn applied_migrations(db: &Database) -> Result<Vec<(i64, String)>> {
         return Ok(Vec::new());
     }
 
-    let applied: Vec<(i64, String)> = db
+    let applied: Vec<(i64, String, Vec<u8>)> = db
         .read(
             r"/* schema::applied */
-              SELECT version, description
+              SELECT version, description, checksum
                 FROM _sqlx_migrations
                ORDER BY version",
         )
         .fetch_all()
         .await
         .sql_context(context)?;
-    if applied.iter().any(|(version, _)| *version < BASELINE_VERSION) {
+    if applied.iter().any(|(version, ..)| *version < BASELINE_VERSION) {
         return Err(DatabaseError::SchemaVersion(
             "the database has a pre-release schema that cannot be upgraded; rebuild it from the \
              fileservers' disks: run `trued migrate` on a new database, then `trued inventory \
@@ -101,7 +101,13 @@ async fn applied_migrations(db: &Database) -> Result<Vec<(i64, String)>> {
                 .to_owned(),
         ));
     }
-    Ok(applied)
+    for (version, _, checksum) in &applied {
+        let own = migrator(db.engine()).iter().find(|own| own.version == *version);
+        if own.is_some_and(|own| own.checksum.as_ref() != checksum.as_slice()) {
+            return Err(map_migrate_error(MigrateError::VersionMismatch(*version)));
+        }
+    }
+    Ok(applied.into_iter().map(|(version, name, _)| (version, name)).collect())
 }
 
 fn compare(migrator: &Migrator, applied: &[(i64, String)]) -> SchemaState {

@@ -22,6 +22,8 @@ pub enum HistoryTable {
     Observations,
     /// Per-minute traffic totals.
     Traffic,
+    RequestMinutes,
+    FileserverMinutes,
     /// API tokens that have expired or were revoked, once no audit entry names them as its actor.
     ApiTokens,
     /// Git tokens that have expired or were revoked.
@@ -37,7 +39,7 @@ pub enum HistoryTable {
 }
 
 impl HistoryTable {
-    pub const ALL: [Self; 16] = [
+    pub const ALL: [Self; 18] = [
         Self::Findings,
         Self::Attempts,
         Self::DestructiveActions,
@@ -46,6 +48,8 @@ impl HistoryTable {
         Self::Audit,
         Self::Observations,
         Self::Traffic,
+        Self::RequestMinutes,
+        Self::FileserverMinutes,
         Self::ApiTokens,
         Self::GitTokens,
         Self::JoinTokens,
@@ -66,6 +70,8 @@ impl HistoryTable {
             Self::Audit => "audit log entries",
             Self::Observations => "observations",
             Self::Traffic => "traffic totals",
+            Self::RequestMinutes => "request counts",
+            Self::FileserverMinutes => "fileserver samples",
             Self::ApiTokens => "API tokens",
             Self::GitTokens => "Git tokens",
             Self::JoinTokens => "join tokens",
@@ -103,6 +109,8 @@ const fn expiry_statement(history: HistoryTable) -> &'static str {
         HistoryTable::Audit => EXPIRE_AUDIT,
         HistoryTable::Observations => EXPIRE_OBSERVATIONS,
         HistoryTable::Traffic => EXPIRE_TRAFFIC,
+        HistoryTable::RequestMinutes => EXPIRE_REQUEST_MINUTES,
+        HistoryTable::FileserverMinutes => EXPIRE_FILESERVER_MINUTES,
         HistoryTable::ApiTokens => EXPIRE_API_TOKENS,
         HistoryTable::GitTokens => EXPIRE_GIT_TOKENS,
         HistoryTable::JoinTokens => EXPIRE_JOIN_TOKENS,
@@ -188,6 +196,26 @@ const EXPIRE_TRAFFIC: &str = r"/* history::traffic */
        AND (minute, fileserver_id, dimension, name, bucket) IN (
              SELECT minute, fileserver_id, dimension, name, bucket
                FROM traffic_minutes
+              WHERE minute < $1
+              ORDER BY minute
+              LIMIT $2)";
+
+const EXPIRE_REQUEST_MINUTES: &str = r"/* history::request_minutes */
+    DELETE FROM request_minutes
+     WHERE minute < $1
+       AND (minute, kind, latency_ms) IN (
+             SELECT minute, kind, latency_ms
+               FROM request_minutes
+              WHERE minute < $1
+              ORDER BY minute
+              LIMIT $2)";
+
+const EXPIRE_FILESERVER_MINUTES: &str = r"/* history::fileserver_minutes */
+    DELETE FROM fileserver_minutes
+     WHERE minute < $1
+       AND (fileserver_id, minute) IN (
+             SELECT fileserver_id, minute
+               FROM fileserver_minutes
               WHERE minute < $1
               ORDER BY minute
               LIMIT $2)";

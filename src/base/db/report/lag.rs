@@ -63,3 +63,73 @@ pub async fn page(
         .await
         .sql_context("listing lagging replicas")
 }
+
+/// Counts up to 100,000 replicas on a fileserver that are out of sync, or that differ on disk and
+/// await verification. Leaves out those that no reachable replica could repair: waiting for them
+/// would keep a stopped fleet from starting one fileserver at a time.
+pub async fn count_repairable(db: &Database, fileserver: FileserverId) -> Result<u32> {
+    // Without the hint, SQLite would read every replica of the fileserver.
+    let sql = db.engine().sql(
+        r"/* report::lag::count_repairable, sqlite */
+          SELECT count(*)
+            FROM (SELECT 1
+                    FROM (SELECT repository_id
+                            FROM replicas INDEXED BY replicas_not_in_sync
+                           WHERE NOT in_sync
+                             AND fileserver_id = $1
+                             AND state IN ('live', 'leaving')
+                           UNION ALL
+                          SELECT i.repository_id
+                            FROM inventory_drift i
+                           WHERE i.fileserver_id = $1
+                             AND i.found IN ('missing', 'changed')
+                             AND (SELECT r.in_sync AND r.state IN ('live', 'leaving')
+                                    FROM replicas r
+                                   WHERE r.repository_id = i.repository_id
+                                     AND r.fileserver_id = i.fileserver_id)) AS stale
+                   WHERE (SELECT count(*)
+                            FROM replicas o
+                            JOIN repositories p ON p.id = o.repository_id
+                            JOIN fileservers f ON f.id = o.fileserver_id
+                           WHERE o.repository_id = stale.repository_id
+                             AND o.fileserver_id <> $1
+                             AND o.state IN ('live', 'leaving')
+                             AND o.in_sync
+                             AND p.removed_at IS NULL
+                             AND f.health <> 'offline'
+                             AND f.empty_since IS NULL) > 0
+                   LIMIT 100000) AS repairable",
+        r"/* report::lag::count_repairable, postgres */
+          SELECT count(*)
+            FROM (SELECT 1
+                    FROM (SELECT repository_id
+                            FROM replicas
+                           WHERE NOT in_sync
+                             AND fileserver_id = $1
+                             AND state IN ('live', 'leaving')
+                           UNION ALL
+                          SELECT i.repository_id
+                            FROM inventory_drift i
+                           WHERE i.fileserver_id = $1
+                             AND i.found IN ('missing', 'changed')
+                             AND (SELECT r.in_sync AND r.state IN ('live', 'leaving')
+                                    FROM replicas r
+                                   WHERE r.repository_id = i.repository_id
+                                     AND r.fileserver_id = i.fileserver_id)) AS stale
+                   WHERE (SELECT count(*)
+                            FROM replicas o
+                            JOIN repositories p ON p.id = o.repository_id
+                            JOIN fileservers f ON f.id = o.fileserver_id
+                           WHERE o.repository_id = stale.repository_id
+                             AND o.fileserver_id <> $1
+                             AND o.state IN ('live', 'leaving')
+                             AND o.in_sync
+                             AND p.removed_at IS NULL
+                             AND f.health <> 'offline'
+                             AND f.empty_since IS NULL) > 0
+                   LIMIT 100000) AS repairable",
+    );
+    let count: i64 =
+        db.read(sql).bind(fileserver).scalar().await.sql_context("counting stale replicas")?;
+    Ok(u32::try_from(count).unwrap_or(u32::MAX))
+}

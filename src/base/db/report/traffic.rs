@@ -40,12 +40,23 @@ struct Sums {
     cache_hits: i64,
     queued: i64,
     shed: i64,
+    failed: i64,
+    duration_ms: Millis,
 }
 
 impl From<Sums> for TrafficTotals {
     fn from(sums: Sums) -> Self {
-        let Sums { requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed } = sums;
-        Self { requests, cpu_ms, bytes, wait_ms, cache_hits, queued, shed }
+        Self {
+            requests: sums.requests,
+            cpu_ms: sums.cpu_ms,
+            bytes: sums.bytes,
+            wait_ms: sums.wait_ms,
+            cache_hits: sums.cache_hits,
+            queued: sums.queued,
+            shed: sums.shed,
+            failed: sums.failed,
+            duration_ms: sums.duration_ms,
+        }
     }
 }
 
@@ -67,7 +78,9 @@ pub async fn heaviest(
                      CAST(sum(t.wait_ms) AS BIGINT) AS wait_ms,
                      CAST(sum(t.cache_hits) AS BIGINT) AS cache_hits,
                      CAST(sum(t.queued) AS BIGINT) AS queued,
-                     CAST(sum(t.shed) AS BIGINT) AS shed
+                     CAST(sum(t.shed) AS BIGINT) AS shed,
+                     CAST(sum(t.failed) AS BIGINT) AS failed,
+                     CAST(sum(t.duration_ms) AS BIGINT) AS duration_ms
                 FROM traffic t
                WHERE t.dimension = $1
                  AND t.minute >= $2
@@ -99,8 +112,13 @@ pub async fn heaviest(
     Ok(entries.collect())
 }
 
-/// Returns the fleet's totals for each minute with traffic from `since` on, oldest first.
-pub async fn by_minute(db: &Database, since: Timestamp) -> Result<Vec<(Timestamp, TrafficTotals)>> {
+/// Returns the totals of one fileserver or of all, for each minute with traffic from `since` on,
+/// oldest first.
+pub async fn by_minute(
+    db: &Database,
+    since: Timestamp,
+    fileserver: Option<FileserverId>,
+) -> Result<Vec<(Timestamp, TrafficTotals)>> {
     // Every dimension describes the same requests, so only one of them is summed.
     let rows: Vec<MinuteTotals> = db
         .read(
@@ -112,13 +130,18 @@ pub async fn by_minute(db: &Database, since: Timestamp) -> Result<Vec<(Timestamp
                      CAST(sum(t.wait_ms) AS BIGINT) AS wait_ms,
                      CAST(sum(t.cache_hits) AS BIGINT) AS cache_hits,
                      CAST(sum(t.queued) AS BIGINT) AS queued,
-                     CAST(sum(t.shed) AS BIGINT) AS shed
+                     CAST(sum(t.shed) AS BIGINT) AS shed,
+                     CAST(sum(t.failed) AS BIGINT) AS failed,
+                     CAST(sum(t.duration_ms) AS BIGINT) AS duration_ms
                 FROM traffic t
-               WHERE t.dimension = 'operation' AND t.minute >= $1
+               WHERE t.dimension = 'operation'
+                 AND t.minute >= $1
+                 AND t.fileserver_id = coalesce($2, t.fileserver_id)
                GROUP BY t.minute
                ORDER BY t.minute",
         )
         .bind(since)
+        .bind(fileserver)
         .fetch_all()
         .await
         .sql_context("summing traffic by minute")?;

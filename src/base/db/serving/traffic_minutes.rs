@@ -63,7 +63,7 @@ pub async fn record(
         r"/* traffic_minutes::record, sqlite */
           INSERT INTO traffic_minutes
                  (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
-                  cpu_ms, bytes, wait_ms, cache_hits, queued, shed)
+                  cpu_ms, bytes, wait_ms, cache_hits, queued, shed, failed, duration_ms)
           SELECT value->>'minute',
                  $1,
                  value->>'dimension',
@@ -76,7 +76,9 @@ pub async fn record(
                  value->>'wait_ms',
                  value->>'cache_hits',
                  value->>'queued',
-                 value->>'shed'
+                 value->>'shed',
+                 value->>'failed',
+                 value->>'duration_ms'
             FROM json_each($2)
            WHERE true
               ON CONFLICT (minute, fileserver_id, dimension, name, bucket) DO UPDATE
@@ -86,14 +88,17 @@ pub async fn record(
                  wait_ms = excluded.wait_ms,
                  cache_hits = excluded.cache_hits,
                  queued = excluded.queued,
-                 shed = excluded.shed
+                 shed = excluded.shed,
+                 failed = excluded.failed,
+                 duration_ms = excluded.duration_ms
            WHERE excluded.requests > traffic_minutes.requests",
         r"/* traffic_minutes::record, postgres */
           INSERT INTO traffic_minutes
                  (minute, fileserver_id, dimension, name, bucket, repository_id, requests,
-                  cpu_ms, bytes, wait_ms, cache_hits, queued, shed)
+                  cpu_ms, bytes, wait_ms, cache_hits, queued, shed, failed, duration_ms)
           SELECT v.minute, $1, v.dimension, v.name, v.bucket, v.repository_id, v.requests,
-                 v.cpu_ms, v.bytes, v.wait_ms, v.cache_hits, v.queued, v.shed
+                 v.cpu_ms, v.bytes, v.wait_ms, v.cache_hits, v.queued, v.shed, v.failed,
+                 v.duration_ms
             FROM jsonb_to_recordset($2) AS v (minute BIGINT,
                                               dimension TEXT,
                                               name TEXT,
@@ -105,7 +110,9 @@ pub async fn record(
                                               wait_ms BIGINT,
                                               cache_hits BIGINT,
                                               queued BIGINT,
-                                              shed BIGINT)
+                                              shed BIGINT,
+                                              failed BIGINT,
+                                              duration_ms BIGINT)
               ON CONFLICT (minute, fileserver_id, dimension, name, bucket) DO UPDATE
              SET requests = excluded.requests,
                  cpu_ms = excluded.cpu_ms,
@@ -113,7 +120,9 @@ pub async fn record(
                  wait_ms = excluded.wait_ms,
                  cache_hits = excluded.cache_hits,
                  queued = excluded.queued,
-                 shed = excluded.shed
+                 shed = excluded.shed,
+                 failed = excluded.failed,
+                 duration_ms = excluded.duration_ms
            WHERE excluded.requests > traffic_minutes.requests",
     );
     db.write(sql)

@@ -5,7 +5,7 @@ use trued_model::id::RepositoryId;
 
 use super::{execute, fileservers, on_each_engine, repository};
 use crate::Database;
-use crate::report::availability;
+use crate::report::{availability, lag};
 
 /// Returns the counts in the order of [`Availability::ALL`], after comparing the two views and the
 /// paged list.
@@ -49,6 +49,37 @@ on_each_engine! {
         assert_eq!(counts(db).await, [1, 3, 0, 0]);
         execute(db, "UPDATE fleet_settings SET min_replication_factor = 1").await;
         assert_eq!(counts(db).await, [4, 0, 0, 0]);
+    }
+
+    async fn only_stale_replicas_with_a_reachable_source_delay_readiness(db) {
+        let on = fileservers(db, 3).await;
+        for name in ["a", "b", "c"] {
+            repository(db, name, 3, &on).await;
+        }
+        assert_eq!(lag::count_repairable(db, on[0]).await.unwrap(), 0);
+        for (change, expected) in [
+            (
+                r"UPDATE replicas
+                     SET in_sync = FALSE
+                   WHERE fileserver_id = (SELECT min(id) FROM fileservers)
+                     AND repository_id IN (SELECT id FROM repositories WHERE name <> 'c')",
+                2,
+            ),
+            (
+                r"INSERT INTO inventory_drift
+                  SELECT repository_id, fileserver_id, 'missing', 1, 1
+                    FROM replicas
+                   WHERE fileserver_id = (SELECT min(id) FROM fileservers)",
+                3,
+            ),
+            ("UPDATE repositories SET removed_at = 1 WHERE name = 'a'", 2),
+            ("UPDATE fileservers SET health = 'suspect'", 2),
+            ("UPDATE fileservers SET health = 'offline'", 0),
+        ] {
+            execute(db, change).await;
+            assert_eq!(lag::count_repairable(db, on[0]).await.unwrap(), expected, "{change}");
+            assert_eq!(lag::count_repairable(db, on[1]).await.unwrap(), 0, "{change}");
+        }
     }
 
     async fn loss_counts_each_repository_once(db) {

@@ -43,6 +43,7 @@ fn status(root: &str) -> AgentStatus {
         disk_state: trued_model::fleet::DiskState::Ok,
         inventory_generation: 8,
         inventory_complete: true,
+        catching_up: false,
         components_digest: "d".to_owned(),
         components_version: 0,
         quotas_digest: String::new(),
@@ -205,6 +206,8 @@ on_each_engine! {
             .map(|entry| (entry.id.as_str(), entry.role, entry.seen_at.is_some()))
             .collect();
         assert_eq!(summary, [("c", Role::Controller, false), ("w-1", Role::Worker, true)]);
+        assert_eq!(components[0].version, None);
+        assert_eq!(components[1].version, Some(trued_runtime::version()));
     }
 
     async fn dependency_errors_of_running_components_are_listed_until_cleared(db) {

@@ -10,13 +10,23 @@ use trued_model::id::{FileserverId, RepositoryId};
 use super::{
     evaluate, execute, fileservers, on_each_engine, online, query_i64, repository, repository_rows,
 };
+use crate::maintenance_leases::Requester;
 use crate::removed_replicas::{self, RemovedReplica};
 use crate::{Database, Pools, drains, maintenance_leases, repositories};
 
 const HOUR: Duration = Duration::from_hours(1);
 
 async fn request_lease(db: &Database, ids: &[FileserverId]) -> maintenance_leases::StopImpact {
-    maintenance_leases::request(db, ids, HOUR, "a person", Some("a reboot")).await.unwrap()
+    request_lease_as(db, ids, None).await
+}
+
+async fn request_lease_as(
+    db: &Database,
+    ids: &[FileserverId],
+    holder: Option<&str>,
+) -> maintenance_leases::StopImpact {
+    let requester = Requester { actor: "a person", reason: Some("a reboot"), holder };
+    maintenance_leases::request(db, ids, HOUR, requester).await.unwrap()
 }
 
 async fn goes_offline(db: &Database, id: FileserverId) {
@@ -81,10 +91,34 @@ on_each_engine! {
         let second = request_lease(db, &on[2..3]).await;
         assert_eq!(second.below_quorum, 1, "existing leases are visible");
         assert_eq!(second.reserved.as_slice(), &on[1..2], "existing leases are visible");
-        maintenance_leases::release(db, &on[1..2]).await.unwrap();
+        maintenance_leases::release(db, &on[1..2], None).await.unwrap();
         assert_eq!(request_lease(db, &on[2..3]).await.below_quorum, 0);
         execute(db, "UPDATE maintenance_leases SET until = 1").await;
         assert_eq!(request_lease(db, &on[1..2]).await.below_quorum, 0, "the lease expires");
+    }
+
+    async fn lease_with_a_holder_is_exclusive(db) {
+        let on = fileservers(db, 3).await;
+        repository(db, "r", 3, &on).await;
+        let ids = &on[..1];
+        assert!(request_lease_as(db, ids, Some("a")).await.until.is_some());
+        for other in [Some("b"), None] {
+            let refused = request_lease_as(db, ids, other).await;
+            assert_eq!(refused.taken.as_slice(), ids);
+            assert_eq!(refused.until, None);
+        }
+        assert_eq!(maintenance_leases::renew(db, ids, HOUR, "b").await.unwrap(), None);
+        assert_eq!(maintenance_leases::release(db, ids, Some("b")).await.unwrap(), 0);
+
+        goes_offline(db, on[1]).await;
+        let renewed = maintenance_leases::renew(db, ids, HOUR, "a").await.unwrap();
+        assert!(renewed.is_some(), "another failure does not end the lease");
+        assert_eq!(maintenance_leases::renew(db, &on, HOUR, "a").await.unwrap(), None);
+        assert_eq!(maintenance_leases::active(db).await.unwrap().len(), 1);
+
+        execute(db, "UPDATE maintenance_leases SET until = 1").await;
+        assert_eq!(maintenance_leases::renew(db, ids, HOUR, "a").await.unwrap(), None);
+        assert!(maintenance_leases::active(db).await.unwrap().is_empty());
     }
 
     async fn concurrent_evacuations_account_for_each_other(db) {
@@ -345,6 +379,38 @@ on_each_engine! {
         assert_eq!(now.root_id.as_deref(), Some("new"));
         assert_eq!(now.empty_since, None);
         assert_eq!(now.compared_start_id, None);
+    }
+
+    async fn disk_token_accepts_one_new_root_and_spares_last_replicas(db) {
+        use crate::disk_replacement::{Acceptance, accept};
+        let on = fileservers(db, 3).await;
+        repository(db, "r", 3, &on).await;
+        let redeem = "UPDATE fileservers SET disk_token = 'd' WHERE id = 1";
+        let change_root = r"UPDATE fileservers
+                               SET root_id = 'old', seen_root_id = 'new', empty_since = 5
+                             WHERE id = 1";
+
+        // The agent joins with its data, and the disk is unmounted later.
+        execute(db, redeem).await;
+        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::NotRequested);
+        crate::fileservers::record_inventory_comparison(db, on[0], "s", 1).await.unwrap();
+        execute(db, change_root).await;
+        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::NotRequested);
+
+        execute(db, redeem).await;
+        execute(db, "UPDATE fileservers SET health = 'offline' WHERE id <> 1").await;
+        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::Refused(1));
+        execute(db, "UPDATE fileservers SET health = 'online'").await;
+        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::NotRequested);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await, 3);
+
+        execute(db, redeem).await;
+        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::Accepted(1));
+        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await, 2);
+        execute(db, change_root).await;
+        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::NotRequested);
+        let audited = "SELECT count(*) FROM audit_log WHERE actor = 'join-token:d'";
+        assert_eq!(query_i64(db, audited).await, 1);
     }
 
     async fn undelete_ignores_replicas_on_accepted_empty_root(db) {

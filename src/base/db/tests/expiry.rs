@@ -116,6 +116,7 @@ on_each_engine! {
             name: "a",
             hash: &[1; 32],
             role: Role::Agent,
+            fileserver: None,
             max_uses: 1,
             created_by: "me",
             ttl: Duration::from_hours(1),

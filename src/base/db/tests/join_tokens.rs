@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use trued_model::grant::Role;
 
-use super::{component, execute, on_each_engine};
+use super::{component, execute, on_each_engine, query_i64};
 use crate::credentials::{self, TokenKind};
 use crate::fileservers::AgentLocation;
 use crate::join_tokens::{self, NewJoinToken};
@@ -17,7 +17,15 @@ const LOCATION: Option<AgentLocation<'_>> =
 /// Creates a token with three uses. `name` must be one letter.
 async fn create(db: &Database, name: &str, role: Role, ttl: Duration) {
     let hash = [name.as_bytes()[0]; 32];
-    let new = NewJoinToken { name, hash: &hash, role, max_uses: 3, created_by: "ann", ttl };
+    let new = NewJoinToken {
+        name,
+        hash: &hash,
+        role,
+        fileserver: None,
+        max_uses: 3,
+        created_by: "ann",
+        ttl,
+    };
     join_tokens::create(db, &new).await.unwrap();
 }
 
@@ -49,6 +57,28 @@ on_each_engine! {
         join_tokens::redeem(db, "t", &component("fs2", 2), LOCATION).await.unwrap();
         execute(db, "UPDATE fileservers SET intent = 'retire', lost_at = NULL").await;
         join_tokens::redeem(db, "t", &component("fs3", 3), LOCATION).await.unwrap();
+    }
+
+    async fn token_for_a_fileserver_replaces_only_its_key_and_only_once(db) {
+        create(db, "t", Role::Agent, Duration::from_hours(1)).await;
+        create(db, "d", Role::Agent, Duration::from_hours(1)).await;
+        execute(db, "UPDATE join_tokens SET fileserver = 'fs', max_uses = 1 WHERE name = 'd'").await;
+        join_tokens::redeem(db, "d", &component("fs", 1), LOCATION).await.unwrap_err();
+        join_tokens::redeem(db, "t", &component("fs", 1), LOCATION).await.unwrap();
+        let key = |seed| component("fs", seed).public_key;
+        components::rotate(db, "fs", key(2), components::OldKey::Keep).await.unwrap();
+        join_tokens::replace_key(db, "t", "fs", key(3)).await.unwrap_err();
+        execute(db, "UPDATE fileservers SET intent = 'retire'").await;
+        join_tokens::replace_key(db, "d", "fs", key(3)).await.unwrap_err();
+        execute(db, "UPDATE fileservers SET intent = 'serve'").await;
+
+        let results =
+            join_all([3, 4].map(|seed| join_tokens::replace_key(db, "d", "fs", key(seed)))).await;
+        assert_ne!(results[0].is_ok(), results[1].is_ok(), "{results:?}");
+        let winner = if results[0].is_ok() { 3 } else { 4 };
+        assert_eq!(components::list(db).await.unwrap(), [component("fs", winner)]);
+        let allowed = "SELECT count(*) FROM fileservers WHERE disk_token = 'd'";
+        assert_eq!(query_i64(db, allowed).await, 1);
     }
 
     async fn failed_join_changes_nothing(db) {

@@ -55,6 +55,32 @@ async fn pre_release_schema_is_rejected_and_left_unchanged() {
 }
 
 #[tokio::test]
+async fn edited_migration_is_rejected() {
+    for scratch in scratch_databases().await {
+        let db = scratch.database();
+        execute(db, "UPDATE _sqlx_migrations SET checksum = substr(checksum, 2)").await;
+        for result in [db.schema().await.map(drop), db.migrate().await.map(drop)] {
+            let message = result.unwrap_err().to_string();
+            assert!(message.contains("migration 100 in the database differs"), "{message}");
+        }
+        scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn migration_gives_way_before_a_deadlock_is_detected() {
+    const RECORD_TIMEOUT: &str = r"
+        CREATE TABLE seen AS
+        SELECT setting::BIGINT AS millis FROM pg_settings WHERE name = 'lock_timeout';";
+    let Some(scratch) = postgres().await else { return };
+    let db = scratch.database();
+    assert_eq!(upgrade(db, &[(8003, RECORD_TIMEOUT)]).await.unwrap(), 1);
+    let millis = query_i64(db, "SELECT millis FROM seen").await;
+    assert!((1..1_000).contains(&millis), "{millis}");
+    scratch.close().await;
+}
+
+#[tokio::test]
 async fn missing_earlier_migration_is_applied() {
     for scratch in scratch_databases().await {
         let db = scratch.database();

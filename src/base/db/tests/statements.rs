@@ -90,11 +90,11 @@ async fn every_statement_is_prepared_on_sqlite() {
     }
 }
 
-#[tokio::test]
+/// Returns the label and the number of result columns of each statement on PostgreSQL.
 #[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
-async fn every_statement_is_prepared_on_postgres() {
-    let Some(scratch) = crate::testing::postgres().await else { return };
-    let mut connection = PgConnection::connect(scratch.url()).await.unwrap();
+async fn prepare_on_postgres(url: &str) -> Vec<(String, usize)> {
+    let mut connection = PgConnection::connect(url).await.unwrap();
+    let mut widths = Vec::new();
     for Statement { label, text } in
         statements().into_iter().filter(|statement| statement.is_for(Engine::Postgres))
     {
@@ -107,7 +107,27 @@ async fn every_statement_is_prepared_on_postgres() {
             let prepared = (&mut connection)
                 .prepare(sqlx::SqlSafeStr::into_sql_str(sqlx::AssertSqlSafe(text)))
                 .await;
-            prepared.unwrap_or_else(|error| panic!("{label}: {error}"));
+            let prepared = prepared.unwrap_or_else(|error| panic!("{label}: {error}"));
+            widths.push((label, sqlx::Statement::columns(&prepared).len()));
         }
+    }
+    widths
+}
+
+// PostgreSQL fails a prepared statement whose result changes, for as long as the connection lasts.
+// So `SELECT *` on a table would break the running version when the next one adds a column.
+#[tokio::test]
+async fn every_statement_is_prepared_on_postgres_and_ignores_new_columns() {
+    const ADD_COLUMNS: &str = r"
+        DO $$ DECLARE name text; BEGIN
+          FOR name IN SELECT tablename FROM pg_tables WHERE schemaname = current_schema() LOOP
+            EXECUTE format('ALTER TABLE %I ADD COLUMN added_later TEXT', name);
+          END LOOP;
+        END $$";
+    let Some(scratch) = crate::testing::postgres().await else { return };
+    let before = prepare_on_postgres(scratch.url()).await;
+    super::execute(scratch.database(), ADD_COLUMNS).await;
+    for (before, after) in before.into_iter().zip(prepare_on_postgres(scratch.url()).await) {
+        assert_eq!(before, after, "name the columns instead of using `*`");
     }
 }

@@ -17,6 +17,8 @@ fn report(minute: i64, bucket: i64, requests: i64) -> [TrafficMinute; 1] {
         cache_hits: 5,
         queued: 6,
         shed: 7,
+        failed: 8,
+        duration_ms: Millis(9),
     };
     let accounts = [Account::Repository(RepositoryId(12)), Account::User("12".to_owned())];
     let accounts = accounts.map(|account| (account, totals)).to_vec();
@@ -52,7 +54,9 @@ on_each_engine! {
                AND wait_ms = 4
                AND cache_hits = 5
                AND queued = 6
-               AND shed = 7";
+               AND shed = 7
+               AND failed = 8
+               AND duration_ms = 9";
         assert_eq!(query_i64(db, exact).await, 2);
     }
 

@@ -490,7 +490,8 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
           UPDATE fileservers
              SET root_id = seen_root_id,
                  empty_since = NULL,
-                 compared_start_id = NULL
+                 compared_start_id = NULL,
+                 disk_token = NULL
            WHERE id = $1
              AND empty_since IS NOT NULL
              AND seen_root_id IS NOT NULL",

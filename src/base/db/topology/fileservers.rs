@@ -586,7 +586,8 @@ pub async fn record_inventory_comparison(
           UPDATE fileservers
              SET compared_start_id = $2,
                  inventory_generation = $3,
-                 root_id = COALESCE(seen_root_id, root_id)
+                 root_id = COALESCE(seen_root_id, root_id),
+                 disk_token = NULL
            WHERE id = $1",
     )
     .bind(id)

@@ -4,6 +4,9 @@
 //! Granting a lease locks the fileserver rows, so concurrent requests cannot together leave a
 //! repository without a quorum. The lock also blocks status updates, so repositories are counted
 //! before it is taken, and recounted under it only if other leases changed meanwhile.
+//!
+//! A lease with a holder is exclusive. If two processes shared one, the first to finish would
+//! release it while the other still had the fileserver stopped.
 
 use std::time::Duration;
 
@@ -13,6 +16,24 @@ use trued_model::{Millis, Timestamp};
 use crate::engine::transaction::Tx;
 use crate::engine::values::Ids;
 use crate::{Database, Result, SqlContext, drains};
+
+/// A lease that has not expired.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
+pub struct Lease {
+    pub fileserver_id: FileserverId,
+    pub until: Timestamp,
+    pub actor: String,
+    pub reason: Option<String>,
+}
+
+/// Who requests a lease, and why.
+#[derive(Debug, Clone, Copy)]
+pub struct Requester<'a> {
+    pub actor: &'a str,
+    pub reason: Option<&'a str>,
+    /// Identifies a process that needs the lease for itself.
+    pub holder: Option<&'a str>,
+}
 
 /// The impact of stopping a set of fileservers now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,6 +46,8 @@ pub struct StopImpact {
     pub at_quorum: i64,
     /// Other fileservers that have a maintenance lease.
     pub reserved: Vec<FileserverId>,
+    /// Requested fileservers whose lease has a different holder, which prevents a grant.
+    pub taken: Vec<FileserverId>,
     /// Expiry time of the lease, or `None` if none was granted.
     pub until: Option<Timestamp>,
 }
@@ -35,55 +58,106 @@ pub async fn request(
     db: &Database,
     ids: &[FileserverId],
     ttl: Duration,
-    actor: &str,
-    reason: Option<&str>,
+    requester: Requester<'_>,
 ) -> Result<StopImpact> {
-    let requested = Ids::of(ids);
+    let candidates = Ids::of(ids);
     let stopped =
         |reserved: &[FileserverId]| Ids(ids.iter().chain(reserved).map(|id| id.0).collect());
 
     // Reading the leases also deletes expired ones. A separate transaction releases those row locks
     // before the count, which scans every replica on the fileservers.
     let mut tx = Tx::begin(db).await?;
-    let reserved_before = other_leases(&mut tx, ids).await?;
+    let reserved_before = other_leases(&mut tx, ids, requester.holder).await?.reserved;
     tx.commit().await?;
 
     let mut tx = Tx::begin(db).await?;
-    let mut counts = count_affected(&mut tx, &requested, &stopped(&reserved_before)).await?;
+    let mut counts = count_affected(&mut tx, &candidates, &stopped(&reserved_before)).await?;
 
     drains::lock(&mut tx).await?;
-    let reserved = other_leases(&mut tx, ids).await?;
+    let OtherLeases { reserved, taken } = other_leases(&mut tx, ids, requester.holder).await?;
     if reserved != reserved_before {
-        counts = count_affected(&mut tx, &requested, &stopped(&reserved)).await?;
+        counts = count_affected(&mut tx, &candidates, &stopped(&reserved)).await?;
     }
 
     let Affected { repositories, below_quorum, at_quorum } = counts;
     let mut until = None;
-    if below_quorum == 0 && !ttl.is_zero() {
+    if below_quorum == 0 && taken.is_empty() && !ttl.is_zero() {
         for id in ids {
-            until = Some(reserve(&mut tx, *id, ttl, actor, reason).await?);
+            until = Some(reserve(&mut tx, *id, ttl, requester).await?);
         }
         tx.commit().await?;
     }
-    Ok(StopImpact { repositories, below_quorum, at_quorum, reserved, until })
+    Ok(StopImpact { repositories, below_quorum, at_quorum, reserved, taken, until })
 }
 
-/// Releases leases before they expire.
-pub async fn release(db: &Database, ids: &[FileserverId]) -> Result<u64> {
+/// Extends the unexpired leases of `holder` without a check, because its fileservers may have
+/// stopped already. Returns the new expiry if they include all of `ids`.
+pub async fn renew(
+    db: &Database,
+    ids: &[FileserverId],
+    ttl: Duration,
+    holder: &str,
+) -> Result<Option<Timestamp>> {
+    let renewed: Vec<(FileserverId, Timestamp)> = db
+        .write(
+            r"/* maintenance_leases::renew */
+              UPDATE maintenance_leases
+                 SET until = (SELECT now FROM clock) + $2
+               WHERE holder = $1 AND until > (SELECT now FROM clock)
+              RETURNING fileserver_id, until",
+        )
+        .bind(holder)
+        .bind(Millis::from(ttl))
+        .fetch_all()
+        .await
+        .sql_context("renewing maintenance leases")?;
+    let has_all = ids.iter().all(|id| renewed.iter().any(|(held, _)| held == id));
+    Ok(renewed.first().filter(|_| has_all).map(|(_, until)| *until))
+}
+
+/// Releases leases before they expire: those of `holder`, or without one, anybody's.
+pub async fn release(db: &Database, ids: &[FileserverId], holder: Option<&str>) -> Result<u64> {
     let sql = db.engine().sql(
         r"/* maintenance_leases::release, sqlite */
           DELETE FROM maintenance_leases
-           WHERE fileserver_id IN (SELECT value FROM json_each($1))",
+           WHERE fileserver_id IN (SELECT value FROM json_each($1))
+             AND ($2 IS NULL OR holder = $2)",
         r"/* maintenance_leases::release, postgres */
           DELETE FROM maintenance_leases
-           WHERE fileserver_id = ANY($1)",
+           WHERE fileserver_id = ANY($1)
+             AND (CAST($2 AS TEXT) IS NULL OR holder = $2)",
     );
     let ids = Ids::of(ids);
-    db.write(sql).bind(&ids).execute().await.sql_context("releasing maintenance leases")
+    let delete = db.write(sql).bind(&ids).bind(holder);
+    delete.execute().await.sql_context("releasing maintenance leases")
 }
 
-/// Deletes expired leases and returns the other fileservers that have one.
-async fn other_leases(tx: &mut Tx, requested: &[FileserverId]) -> Result<Vec<FileserverId>> {
+/// Returns the leases that have not expired.
+pub async fn active(db: &Database) -> Result<Vec<Lease>> {
+    db.read(
+        r"/* maintenance_leases::active */
+          SELECT fileserver_id, until, actor, reason
+            FROM maintenance_leases
+           WHERE until > (SELECT now FROM clock)",
+    )
+    .fetch_all()
+    .await
+    .sql_context("reading maintenance leases")
+}
+
+/// The lists of a [`StopImpact`].
+#[derive(Default)]
+struct OtherLeases {
+    reserved: Vec<FileserverId>,
+    taken: Vec<FileserverId>,
+}
+
+/// Deletes expired leases and returns those that a request must respect.
+async fn other_leases(
+    tx: &mut Tx,
+    requested: &[FileserverId],
+    holder: Option<&str>,
+) -> Result<OtherLeases> {
     let context = "reading maintenance leases";
     tx.query(
         r"/* maintenance_leases::expire */
@@ -93,17 +167,25 @@ async fn other_leases(tx: &mut Tx, requested: &[FileserverId]) -> Result<Vec<Fil
     .execute()
     .await
     .sql_context(context)?;
-    let all: Vec<FileserverId> = tx
+    let all: Vec<(FileserverId, Option<String>)> = tx
         .query(
             r"/* maintenance_leases::all */
-              SELECT fileserver_id
+              SELECT fileserver_id, holder
                 FROM maintenance_leases
                ORDER BY fileserver_id",
         )
-        .scalars()
+        .fetch_all()
         .await
         .sql_context(context)?;
-    Ok(all.into_iter().filter(|id| !requested.contains(id)).collect())
+    let mut others = OtherLeases::default();
+    for (id, held_by) in all {
+        if !requested.contains(&id) {
+            others.reserved.push(id);
+        } else if held_by.as_deref() != holder {
+            others.taken.push(id);
+        }
+    }
+    Ok(others)
 }
 
 /// The counts of a [`StopImpact`].
@@ -170,14 +252,13 @@ async fn reserve(
     tx: &mut Tx,
     id: FileserverId,
     ttl: Duration,
-    actor: &str,
-    reason: Option<&str>,
+    requester: Requester<'_>,
 ) -> Result<Timestamp> {
     // Without `WHERE true`, SQLite would parse `ON CONFLICT` as the start of a join condition.
     tx.query(
         r"/* maintenance_leases::reserve */
-          INSERT INTO maintenance_leases (fileserver_id, until, actor, reason)
-          SELECT $1, now + $2, $3, $4
+          INSERT INTO maintenance_leases (fileserver_id, until, actor, reason, holder)
+          SELECT $1, now + $2, $3, $4, $5
             FROM clock
            WHERE true
               ON CONFLICT (fileserver_id) DO UPDATE
@@ -188,8 +269,9 @@ async fn reserve(
     )
     .bind(id)
     .bind(Millis::from(ttl))
-    .bind(actor)
-    .bind(reason)
+    .bind(requester.actor)
+    .bind(requester.reason)
+    .bind(requester.holder)
     .scalar()
     .await
     .sql_context("granting a maintenance lease")

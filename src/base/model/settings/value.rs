@@ -1,8 +1,10 @@
 //! Parsers that settings and command-line flags share.
 
 mod password;
+mod root_certificate;
 
 pub use password::{mask_url, with_password};
+pub use root_certificate::with_root_certificate;
 
 use std::net::SocketAddr;
 use std::time::Duration;

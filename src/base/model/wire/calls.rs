@@ -17,8 +17,9 @@ use super::{
     AgentStatus, BranchRulesCopy, ChecksumRequest, ChecksumResponse, CopyResponse, ForkRequest,
     ForkResponse, ImportRequest, ImportResponse, InventoryPage, Manifest, PackResponse,
     PruneRequest, PruneResponse, PurgeRequest, PurgeResponse, QuarantinePage, QuarantineRequest,
-    QuarantineResponse, RepackResponse, ReplicaIdentity, ReplicateRequest, ResyncRequest,
-    SalvageRequest, ScrubRequest, SignedKeyList, TrustedComponents, VerifyResponse, scope,
+    QuarantineResponse, ReadinessReport, RepackResponse, ReplicaIdentity, ReplicateRequest,
+    ResyncRequest, SalvageRequest, ScrubRequest, SignedKeyList, TrustedComponents, VerifyResponse,
+    scope,
 };
 use crate::branch_rules::MAX_RULES_BYTES;
 use crate::contents::{ContentsPage, EpochsResponse, RemovalMarker};
@@ -62,6 +63,17 @@ impl Call for GetStatus {
     type Scope = scope::Fileserver;
     type Request = Empty;
     type Response = AgentStatus;
+}
+
+/// Tells an agent that is catching up how many of its replicas are stale.
+#[derive(Debug)]
+pub struct PutReadiness;
+
+impl Call for PutReadiness {
+    const ROUTE: Route = Route::new(Put, "/v1/readiness", Action::Configure);
+    type Scope = scope::Fileserver;
+    type Request = ReadinessReport;
+    type Response = Empty;
 }
 
 /// Lists the components that the agent trusts.

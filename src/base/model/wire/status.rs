@@ -1,4 +1,4 @@
-//! An agent's answer to the controller's heartbeat.
+//! An agent's answer to the controller's heartbeat, and the controller's reply while it catches up.
 
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +41,9 @@ pub struct AgentStatus {
     pub inventory_generation: i64,
     /// Whether the first inventory scan since startup is complete.
     pub inventory_complete: bool,
+    /// Whether the agent waits for a [`ReadinessReport`] before its probe passes.
+    #[serde(default)]
+    pub catching_up: bool,
     /// Digest of the trusted component list. See
     /// [`TrustedComponents::digest`](super::TrustedComponents::digest).
     pub components_digest: String,
@@ -76,4 +79,14 @@ pub struct AgentStatus {
     /// Metrics of Git traffic, the fetch cache and admission control.
     #[serde(default)]
     pub traffic: TrafficStatus,
+}
+
+/// How far an agent that has just started is from having caught up.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadinessReport {
+    /// The [`AgentStatus::start_id`] that the report is about. Any other process ignores it.
+    pub start_id: String,
+    /// Replicas that wait for a repair. `None` until the fileserver is online and its inventory has
+    /// been compared.
+    pub stale_replicas: Option<u32>,
 }

@@ -21,7 +21,7 @@ use trued_api_types::{
 use trued_db::credentials::{TokenKind, check_new};
 use trued_db::fileservers::AgentLocation;
 use trued_db::join_tokens::{self, JoinTokenRow, NewJoinToken};
-use trued_db::{Database, components, fileservers};
+use trued_db::{Database, components, disk_replacement, fileservers};
 use trued_model::grant::{Component, Role};
 use trued_model::key::PublicKey;
 use trued_model::operator::Operator;
@@ -77,6 +77,16 @@ pub async fn create_token(
         return Err(invalid_limits());
     }
     let ttl = duration_within(ttl_ms, MIN_LIFETIME..=MAX_LIFETIME).ok_or_else(invalid_limits)?;
+    let fileserver = request.fileserver.as_deref();
+    if fileserver.is_some() && (role != Role::Agent || max_uses != 1) {
+        return Err(AdminError::bad_request(
+            "a join token for a fileserver needs the role agent and exactly one use",
+        ));
+    }
+    let last_replicas = match fileserver {
+        Some(fileserver) => count_last_replicas(db, fileserver).await?,
+        None => 0,
+    };
     let keys = controller_keys(db).await?;
     check_new(db, TokenKind::Join, name).await?;
 
@@ -87,17 +97,29 @@ pub async fn create_token(
             name,
             hash: &secret.hash,
             role,
+            fileserver,
             max_uses: max_uses.into(),
             created_by: &operator.name,
             ttl,
         };
-        let detail = json!({ "role": role, "max_uses": max_uses, "ttl_ms": ttl_ms });
+        let detail = json!({
+            "role": role, "fileserver": fileserver, "max_uses": max_uses, "ttl_ms": ttl_ms,
+        });
         let db = change.audited("join-token.create", name, detail);
         let expires_at = join_tokens::create(&db, &new).await?;
         Ok((secret.text, expires_at))
     };
     let (token, expires_at) = change.unless_dry_run(write).await?.unzip();
-    Ok(CreateJoinTokenResponse { name: name.clone(), max_uses, token, expires_at })
+    Ok(CreateJoinTokenResponse { name: name.clone(), max_uses, token, expires_at, last_replicas })
+}
+
+async fn count_last_replicas(db: &Database, name: &str) -> Result<i64, AdminError> {
+    let active = fileservers::active(db).await?;
+    if let Some(fileserver) = active.iter().find(|fileserver| fileserver.name == name) {
+        return Ok(disk_replacement::last_replicas(db, fileserver.id).await?);
+    }
+    Err(AdminError::not_found(format!("fileserver {name:?} does not exist or is retired"))
+        .hint("see `trued fileserver list`; for a new fileserver, use --role agent instead"))
 }
 
 /// Lists join tokens without their secrets.
@@ -107,6 +129,7 @@ pub async fn list_tokens(admin: &Admin, query: PageQuery) -> Result<JoinTokenLis
     let details = |row: JoinTokenRow| JoinTokenDetails {
         name: row.name,
         role: row.role,
+        fileserver: row.fileserver,
         uses: row.uses,
         max_uses: row.max_uses,
         created_at: row.created_at,
@@ -145,11 +168,15 @@ pub async fn join(
         .map_err(|_| AdminError::unavailable("the controller cannot reach its database"))?
         .ok_or_else(|| token_error("the join token is not known to this fleet", role))?;
     if token.revoked_at.is_some() {
-        return Err(token_error(&format!("join token {} was revoked", token.name), role));
+        return Err(spent_error(&token, "was revoked", role));
     }
     if token.role != role.as_str() {
         let message = format!("join token {} is for role {}, not {role}", token.name, token.role);
         return Err(token_error(&message, role));
+    }
+    if let Some(expected) = token.fileserver.as_ref().filter(|expected| **expected != name) {
+        let message = format!("join token {} is only for fileserver {expected}", token.name);
+        return Err(AdminError::refused(message).hint(format!("use --name {expected}")));
     }
     if fleet.is_some_and(|fleet| fleet != admin.fleet) {
         return Err(AdminError::refused("the agent's storage root belongs to another fleet")
@@ -164,6 +191,7 @@ pub async fn join(
     if !membership.components.contains(&component) {
         registered?;
     } else if registered.is_err()
+        && token.fileserver.is_none()
         && let Some(requested) = fileserver
     {
         check_same_location(&admin.db, &component.name, &requested).await?;
@@ -192,7 +220,8 @@ async fn check_same_location(
     )))
 }
 
-/// Adds a new component and takes one use of the token.
+/// Takes one use of the token, and adds a new component or replaces the key of the token's
+/// fileserver. That keeps its rack and URL, whatever the request says.
 async fn register(
     db: &Database,
     token: &JoinTokenRow,
@@ -201,10 +230,10 @@ async fn register(
 ) -> Result<(), AdminError> {
     let Component { role, public_key, .. } = *component;
     if token.expires_at <= db.now().await? {
-        return Err(token_error(&format!("join token {} has expired", token.name), role));
+        return Err(spent_error(token, "has expired", role));
     }
     if token.uses >= token.max_uses {
-        return Err(token_error(&format!("join token {} has no uses left", token.name), role));
+        return Err(spent_error(token, "has no uses left", role));
     }
 
     check_name("a component", &component.name)?;
@@ -220,6 +249,13 @@ async fn register(
     }
 
     let change = Change::unconditional(db, &format!("join-token:{}", token.name), None);
+    if token.fileserver.is_some() {
+        let detail = json!({ "role": role, "public_key": public_key, "revoke_old": true });
+        let db = change.audited("component.rotate", &component.id, detail);
+        join_tokens::replace_key(&db, &token.name, &component.id, public_key).await?;
+        tracing::info!(component = component.id, token = token.name, "fileserver joined again");
+        return Ok(());
+    }
     let detail = json!({ "role": role, "public_key": public_key, "fileserver": fileserver });
     let db = change.audited("component.join", &component.id, detail);
     join_tokens::redeem(&db, &token.name, component, location).await?;
@@ -239,9 +275,19 @@ fn check_location(fileserver: &JoiningFileserver) -> Result<AgentLocation<'_>, A
     Ok(AgentLocation { rack: &fileserver.rack, zone: fileserver.zone.as_deref(), url })
 }
 
+/// Returns the error for a token that was valid once. The hint creates another of its kind.
+fn spent_error(token: &JoinTokenRow, problem: &str, role: Role) -> AdminError {
+    let message = format!("join token {} {problem}", token.name);
+    let Some(fileserver) = &token.fileserver else { return token_error(&message, role) };
+    AdminError::refused(message).hint(format!(
+        "create a token with `trued join-token create NAME --fileserver {fileserver}`"
+    ))
+}
+
 fn token_error(message: &str, role: Role) -> AdminError {
+    let existing = if role == Role::Agent { ", or with --fileserver to keep a name" } else { "" };
     AdminError::refused(message)
-        .hint(format!("create a token with `trued join-token create NAME --role {role}`"))
+        .hint(format!("create a token with `trued join-token create NAME --role {role}`{existing}"))
 }
 
 #[cfg(test)]

@@ -13,11 +13,12 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use trued_api_types::{
     AddFileserverRequest, ChangeResponse, EvacuateRequest, FileserverDetails, FileserverList,
-    FileserverSummary, FleetMembership, MAX_WEIGHT, SetIntentRequest, SetUrlRequest,
-    SetWeightRequest, SetZoneRequest, replica_health,
+    FileserverSummary, FleetMembership, MAX_WEIGHT, MaintenanceLease, SetIntentRequest,
+    SetUrlRequest, SetWeightRequest, SetZoneRequest, replica_health,
 };
 use trued_db::fileservers::{self, AgentLocation};
 use trued_db::labels::{self, LabelOwner};
+use trued_db::maintenance_leases::{self, Lease};
 use trued_db::report::replicas::{self, StoredReplica};
 use trued_model::fleet::{Fileserver, Intent};
 use trued_model::goal::GoalEvent;
@@ -33,7 +34,7 @@ pub async fn list(admin: &Admin) -> Result<FileserverList, AdminError> {
     Ok(FileserverList { fileservers: summaries(admin, &all).await? })
 }
 
-/// Returns the details of the fileservers that are not retired.
+/// Returns the details of the fileservers that are not retired, without `stale_replicas`.
 pub async fn all(admin: &Admin) -> Result<Vec<FileserverDetails>, AdminError> {
     let all = fileservers::active(&admin.db).await?;
     load_details(admin, all).await
@@ -48,7 +49,13 @@ pub async fn details(
     admin: &Admin,
     fileserver: Fileserver,
 ) -> Result<FileserverDetails, AdminError> {
+    // Until the comparison, replicas that the agent has lost still look in sync.
+    let is_compared =
+        fileserver.start_id.is_some() && fileserver.compared_start_id == fileserver.start_id;
+    let stale = trued_db::report::lag::count_repairable(&admin.db, fileserver.id).await?;
+    let stale_replicas = is_compared.then_some(i64::from(stale));
     let details = load_details(admin, vec![fileserver]).await?.pop();
+    let details = details.map(|details| FileserverDetails { stale_replicas, ..details });
     details.ok_or_else(|| AdminError::failed("the fileserver was removed during the request"))
 }
 
@@ -118,6 +125,8 @@ fn build_details(
         agent_version: fileserver.agent_version,
         git_version: fileserver.git_version,
         seen_at: fileserver.seen_at,
+        start_id: fileserver.start_id,
+        stale_replicas: None,
     }
 }
 
@@ -307,7 +316,7 @@ pub async fn set_intent(
     change.apply(preview, write).await
 }
 
-/// Returns fileserver summaries with replica counts and labels.
+/// Returns fileserver summaries with replica counts, labels and maintenance leases.
 pub(crate) async fn summaries(
     admin: &Admin,
     all: &[Fileserver],
@@ -316,15 +325,22 @@ pub(crate) async fn summaries(
         fileservers::replica_counts(&admin.db).await?.into_iter().collect();
     let ids = all.iter().map(|fileserver| fileserver.id.0).collect();
     let mut labels = labels::of(&admin.db, LabelOwner::Fileserver, ids).await?;
+    let leases = maintenance_leases::active(&admin.db).await?;
     let summaries = all.iter().map(|fileserver| {
         let replicas = counts.get(&fileserver.id).copied().unwrap_or(0);
         let labels = labels.remove(&fileserver.id.0).unwrap_or_default();
-        fileserver_summary(fileserver, replicas, labels)
+        let lease = leases.iter().find(|lease| lease.fileserver_id == fileserver.id);
+        fileserver_summary(fileserver, replicas, labels, lease)
     });
     Ok(summaries.collect())
 }
 
-fn fileserver_summary(fileserver: &Fileserver, replicas: i64, labels: Labels) -> FileserverSummary {
+fn fileserver_summary(
+    fileserver: &Fileserver,
+    replicas: i64,
+    labels: Labels,
+    lease: Option<&Lease>,
+) -> FileserverSummary {
     FileserverSummary {
         name: fileserver.name.clone(),
         rack: fileserver.rack.clone(),
@@ -337,6 +353,11 @@ fn fileserver_summary(fileserver: &Fileserver, replicas: i64, labels: Labels) ->
         disk_free: fileserver.disk_free,
         weight: fileserver.weight,
         labels,
+        maintenance: lease.map(|lease| MaintenanceLease {
+            until: lease.until,
+            by: lease.actor.clone(),
+            reason: lease.reason.clone(),
+        }),
     }
 }
 

@@ -5,17 +5,20 @@ use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
 use crate::lookup::find_fileserver;
 use crate::state::Admin;
-use crate::validate::duration_within;
+use crate::validate::{MAX_REASON_BYTES, duration_within};
 use serde_json::json;
 use std::time::Duration;
 use trued_api_types::{
     ChangeResponse, MaintenanceLeaseRequest, MaintenanceLeaseResponse, ReleaseLeaseRequest,
 };
-use trued_db::{fileservers, maintenance_leases};
+use trued_db::fileservers;
+use trued_db::maintenance_leases::{self, Requester};
+use trued_model::humanize::truncate;
 use trued_model::operator::Operator;
 
 const MIN_LEASE_DURATION: Duration = Duration::from_secs(1);
 const MAX_LEASE_DURATION: Duration = Duration::from_hours(24);
+const MAX_HOLDER_BYTES: usize = 64;
 
 /// Requests a maintenance lease. An unsafe stop is reported in the response, not as an error.
 pub async fn request(
@@ -30,6 +33,13 @@ pub async fn request(
         ));
     };
 
+    let holder = request.holder.as_deref();
+    if holder.is_some_and(|holder| holder.len() > MAX_HOLDER_BYTES) {
+        return Err(AdminError::bad_request(format!(
+            "the holder is longer than {MAX_HOLDER_BYTES} bytes"
+        )));
+    }
+
     let mut ids = Vec::new();
     let mut names = Vec::new();
     for name in &request.fileservers {
@@ -38,16 +48,18 @@ pub async fn request(
         names.push(fileserver.name);
     }
 
+    if let Some(holder) = holder.filter(|_| !request.dry_run) {
+        let until = maintenance_leases::renew(&admin.db, &ids, lease, holder).await?;
+        if until.is_some() {
+            return Ok(MaintenanceLeaseResponse { ok: true, until, ..Default::default() });
+        }
+    }
+
     // A lease of zero only runs the check.
     let lease = if request.dry_run { Duration::ZERO } else { lease };
-    let outcome = maintenance_leases::request(
-        &admin.db,
-        &ids,
-        lease,
-        &operator.name,
-        request.reason.as_deref(),
-    )
-    .await?;
+    let reason = request.reason.as_deref().map(|reason| truncate(reason, MAX_REASON_BYTES));
+    let requester = Requester { actor: &operator.name, reason: reason.as_deref(), holder };
+    let outcome = maintenance_leases::request(&admin.db, &ids, lease, requester).await?;
 
     if let Some(until) = outcome.until {
         let subject = names.join(", ");
@@ -61,11 +73,12 @@ pub async fn request(
         all.iter().find(|fileserver| fileserver.id == id).map(|fileserver| fileserver.name.clone())
     };
     Ok(MaintenanceLeaseResponse {
-        ok: outcome.below_quorum == 0,
+        ok: outcome.below_quorum == 0 && outcome.taken.is_empty(),
         repositories: outcome.repositories,
         below_quorum: outcome.below_quorum,
         at_risk: outcome.at_quorum,
         stopped_by_others: outcome.reserved.into_iter().filter_map(name_of).collect(),
+        taken: outcome.taken.into_iter().filter_map(name_of).collect(),
         until: outcome.until,
     })
 }
@@ -79,7 +92,7 @@ pub async fn release(
     for name in &request.fileservers {
         ids.push(find_fileserver(admin, name).await?.id);
     }
-    let released = maintenance_leases::release(&admin.db, &ids).await?;
+    let released = maintenance_leases::release(&admin.db, &ids, request.holder.as_deref()).await?;
     let names = request.fileservers.join(", ");
     if released == 0 {
         return Ok(unchanged(format!("{names}: no maintenance lease to release")));

@@ -17,6 +17,7 @@ use trued_model::circuit_breaker::CircuitBreaker;
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::goal::{GoalHealthCode, GoalState, GoalStatus};
 use trued_model::humanize::format_list;
+use trued_model::id::FileserverId;
 use trued_model::report::RepositoryCounts;
 use trued_model::revision::PendingChange;
 
@@ -100,6 +101,8 @@ pub struct HealthInputs<'a> {
     /// `(fileserver, error)` pairs of key updates that failed during the last [`KEY_ERROR_WINDOW`].
     pub key_errors: &'a [(String, String)],
     pub fileservers: &'a [Fileserver],
+    /// Fileservers that have a maintenance lease, and so may be offline.
+    pub in_maintenance: &'a [FileserverId],
     /// Fileservers being evacuated.
     pub drains: &'a [Drain],
     pub breakers: &'a [CircuitBreaker],
@@ -274,6 +277,7 @@ fn offline<'a>(inputs: &HealthInputs<'a>) -> Vec<&'a Fileserver> {
         fileserver.health == Health::Offline
             && fileserver.disk_state != DiskState::Failing
             && !is_retired_or_lost(fileserver, inputs.drains)
+            && !inputs.in_maintenance.contains(&fileserver.id)
     };
     inputs.fileservers.iter().filter(is_down).collect()
 }

@@ -7,6 +7,7 @@ use trued_db::components::{self, ComponentHeartbeat};
 use trued_model::Timestamp;
 use trued_model::fleet::{Fileserver, Health};
 use trued_model::grant::Role;
+use trued_model::id::FileserverId;
 
 /// Interval between the heartbeats of a controller, worker or router.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,6 +43,7 @@ fn component_statuses(
             name: heartbeat.id,
             role: heartbeat.role,
             seen_at: heartbeat.seen_at,
+            version: heartbeat.version,
         }
     };
     heartbeats.into_iter().map(status).collect()
@@ -56,18 +58,28 @@ pub(crate) fn role_count(components: &[ComponentStatus], role: Role) -> RoleCoun
 pub(crate) fn role_counts(
     components: &[ComponentStatus],
     fileservers: &[&Fileserver],
+    in_maintenance: &[FileserverId],
 ) -> Vec<RoleCount> {
-    let agents = fileservers.iter().map(|server| (&server.name, server.health == Health::Offline));
+    let mut agents = count_members(Role::Agent, std::iter::empty());
+    for server in fileservers {
+        if server.health != Health::Offline {
+            agents.up += 1;
+        } else if in_maintenance.contains(&server.id) {
+            agents.maintenance.push(server.name.clone());
+        } else {
+            agents.down.push(server.name.clone());
+        }
+    }
     [Role::Controller, Role::Router, Role::Worker]
         .into_iter()
         .map(|role| role_count(components, role))
-        .chain([count_members(Role::Agent, agents)])
+        .chain([agents])
         .collect()
 }
 
 /// Counts `(name, is_down)` pairs.
 fn count_members<'a>(role: Role, members: impl Iterator<Item = (&'a String, bool)>) -> RoleCount {
-    let mut count = RoleCount { role, up: 0, down: Vec::new() };
+    let mut count = RoleCount { role, up: 0, down: Vec::new(), maintenance: Vec::new() };
     for (name, is_down) in members {
         if is_down {
             count.down.push(name.clone());
@@ -90,6 +102,7 @@ mod tests {
                     id: id.into(),
                     role: Role::Controller,
                     seen_at: seen_at.map(Timestamp::from_millis),
+                    version: None,
                 });
             let all = component_statuses(heartbeats.into(), "c-1", Timestamp::from_secs(100));
             assert!(all[0].is_self && !all[0].down);

@@ -64,6 +64,8 @@ trued_runtime::metrics! {
         disk_capacity: Gauge[fileserver, rack],
         #[metric("fileserver_zone", "1 for the fileserver's zone; absent if it has none")]
         fileserver_zone: Gauge[fileserver, zone],
+        #[metric("fileserver_maintenance", "1 while the fileserver has a maintenance lease")]
+        fileserver_maintenance: Gauge[fileserver],
         #[metric(
             "fileserver_locks_removed",
             "Stale git lock files removed by the agent since it started",
@@ -173,6 +175,14 @@ impl FleetMetrics {
         self.fileserver_zone.clear();
         for (fileserver, zone) in zones {
             self.fileserver_zone.with([fileserver, zone]).set(1);
+        }
+    }
+
+    /// Replaces the set of fileservers that have a maintenance lease.
+    pub fn set_maintenance<'a>(&self, fileservers: impl IntoIterator<Item = &'a str>) {
+        self.fileserver_maintenance.clear();
+        for fileserver in fileservers {
+            self.fileserver_maintenance.with([fileserver]).set(1);
         }
     }
 

@@ -244,6 +244,10 @@ impl MetricsSampler {
         self.metrics.set_zones(
             all.iter().filter_map(|server| Some((server.name.as_str(), server.zone.as_deref()?))),
         );
+        let leases = trued_db::maintenance_leases::active(db).await?;
+        let in_maintenance =
+            all.iter().filter(|server| leases.iter().any(|lease| lease.fileserver_id == server.id));
+        self.metrics.set_maintenance(in_maintenance.map(|server| server.name.as_str()));
         for (name, count) in maintenance::locks_removed(db).await? {
             self.metrics.set_locks_removed(&name, count);
         }
@@ -257,7 +261,8 @@ impl MetricsSampler {
             self.metrics.set_health_code(code, is_raised);
         }
         for count in &status.roles {
-            self.metrics.set_component_counts(count.role, count.up, count.total() - count.up);
+            let down = i64::try_from(count.down.len()).unwrap_or(i64::MAX);
+            self.metrics.set_component_counts(count.role, count.up, down);
         }
         for availability in Availability::ALL {
             let count = status.repositories.as_ref().map(|counts| counts.of(*availability));

@@ -88,6 +88,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         restoring_repairs: &[],
         key_errors: &[],
         fileservers: &[],
+        in_maintenance: &[],
         drains: &[],
         breakers: &[],
         unknown_replicas: &[],
@@ -133,7 +134,8 @@ async fn read_all(admin: &Admin, db_error: Option<&str>) -> Result<FleetStatus, 
     let (status, details) =
         tokio::join!(Box::pin(assess(admin, &counts, &all, db_error)), read_details(admin, &all));
     let status = status?;
-    let Details { traffic, fileservers, notes } = details?;
+    let Details { traffic, fileservers, mut notes } = details?;
+    notes.extend(notes::version_skew(&status.components, &all));
     Ok(FleetStatus { traffic, fileservers, notes, ..status })
 }
 
@@ -180,7 +182,9 @@ pub(crate) async fn assess(
         components::dependency_errors(db, now - liveness::HEARTBEAT_TIMEOUT).await?;
     let is_expected = |server: &&Fileserver| !health_checks::is_retired_or_lost(server, &drains);
     let expected: Vec<&Fileserver> = all.iter().filter(is_expected).collect();
-    let roles = liveness::role_counts(&components, &expected);
+    let leases = trued_db::maintenance_leases::active(db).await?;
+    let in_maintenance: Vec<_> = leases.iter().map(|lease| lease.fileserver_id).collect();
+    let roles = liveness::role_counts(&components, &expected, &in_maintenance);
     let forecasts = forecasts::of_backlog(&outlooks);
     let goal_codes = goal_codes(admin);
     let confining_rules = gather::confining_rules(db, &states, &goal_codes).await?;
@@ -199,6 +203,7 @@ pub(crate) async fn assess(
         restoring_repairs: &gather::restoring_repairs(admin),
         key_errors: &key_errors,
         fileservers: all,
+        in_maintenance: &in_maintenance,
         drains: &drains,
         breakers: &breakers,
         unknown_replicas: &unknown,

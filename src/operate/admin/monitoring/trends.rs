@@ -1,4 +1,7 @@
-//! Reports the last hour of the fleet: traffic, backlog and notable events.
+//! Reports the last hour or day of the fleet or of one fileserver, for charts.
+//!
+//! The series of one report cover the same period, oldest first, with a point for every step. The
+//! last step is incomplete. The cost depends on neither the number of repositories nor the backlog.
 
 use crate::error::AdminError;
 use crate::state::Admin;
@@ -6,33 +9,46 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trued_db::audit::{self, AuditFilter, AuditRecord};
+use trued_db::fileserver_minutes::{self, FileserverMinute};
 use trued_db::report::traffic;
 use trued_db::report::trend::{self, GoalSample};
-use trued_db::{fileservers, goals};
+use trued_db::{fileservers, goals, request_minutes};
 use trued_model::Timestamp;
 use trued_model::fleet::Health;
+use trued_model::id::FileserverId;
 use trued_model::traffic::TrafficTotals;
+use trued_model::trend::{Period, RequestCounts, RequestKind};
 
-const MINUTE: Duration = Duration::from_mins(1);
-const MAX_PERIOD: Duration = Duration::from_hours(1);
-/// A new fleet gets a shorter period, so that its first minutes are visible in a chart.
-const MIN_PERIOD: Duration = Duration::from_mins(10);
-/// Resolution of the backlog series.
-const BACKLOG_STEP: Duration = Duration::from_secs(15);
+/// A new fleet gets a period of only this many steps, so that its first minutes are visible.
+const MIN_STEPS: u32 = 10;
+/// Points of the backlog series per step, because a repair can end within a minute.
+const BACKLOG_POINTS: u32 = 4;
 /// Each kind of event has its own limit, so that a frequent kind cannot displace the others.
 const EVENTS_PER_KIND: u8 = 3;
 
-/// The recent history of the fleet. Both series cover the same period, oldest first, without gaps.
+/// The recent history of the fleet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trends {
     /// End of the period.
     pub now: Timestamp,
-    /// Git traffic by start of minute. The last minute is incomplete.
+    /// What fileservers served.
     pub traffic: Vec<Timed<TrafficTotals>>,
+    /// Clients' reads, as routers counted them.
+    pub reads: Vec<Timed<RequestCounts>>,
+    /// Clients' pushes, as routers counted them.
+    pub pushes: Vec<Timed<RequestCounts>>,
     /// Findings of the goals that have a repair, as counted by their evaluations.
     pub backlog: Vec<Timed<i64>>,
     /// The latest events of each kind, newest first.
     pub events: Vec<Timed<NotableEvent>>,
+}
+
+/// The recent history of one fileserver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FileserverTrends {
+    pub traffic: Vec<Timed<TrafficTotals>>,
+    /// The last disk usage and the highest load of each step. `None` if no heartbeat was answered.
+    pub machine: Vec<Timed<Option<FileserverMinute>>>,
 }
 
 /// One point of a series.
@@ -64,15 +80,23 @@ pub enum NotableEvent {
     },
 }
 
-/// Reads the trends. The cost depends on neither the number of repositories nor the backlog.
-pub async fn read(admin: &Admin) -> Result<Trends, AdminError> {
+/// Reads the trends of the fleet.
+pub async fn read(admin: &Admin, period: Period) -> Result<Trends, AdminError> {
     let now = admin.db.now().await?;
-    let earliest = (now - MAX_PERIOD).floor(MINUTE);
-    let minutes: BTreeMap<_, _> =
-        traffic::by_minute(&admin.db, earliest).await?.into_iter().collect();
-    let samples = trend::goal_samples(&admin.db, earliest, now, BACKLOG_STEP).await?;
-    let recorded_times = minutes.keys().copied().chain(samples.iter().map(|sample| sample.at));
-    let since = recorded_times.fold(now - MIN_PERIOD, Timestamp::min).floor(MINUTE);
+    let step = period.step();
+    let earliest = (now - period.length()).floor(step);
+    let totals = traffic_by_step(admin, earliest, step, None).await?;
+    let samples = trend::goal_samples(&admin.db, earliest, now, step / BACKLOG_POINTS).await?;
+
+    let mut reads: BTreeMap<Timestamp, RequestCounts> = BTreeMap::new();
+    let mut pushes = reads.clone();
+    for (at, kind, counts) in request_minutes::by_step(&admin.db, earliest, step).await? {
+        let series = if kind == RequestKind::Read { &mut reads } else { &mut pushes };
+        series.entry(at).or_default().merge(&counts);
+    }
+
+    let recorded = totals.keys().chain(reads.keys()).chain(pushes.keys()).copied();
+    let since = first_step(recorded.chain(samples.iter().map(|sample| sample.at)), now, step);
 
     let definitions = admin.definitions.current();
     let has_repair = |name: &str| {
@@ -87,12 +111,68 @@ pub async fn read(admin: &Admin) -> Result<Trends, AdminError> {
 
     Ok(Trends {
         now,
-        traffic: steps(since, now, MINUTE)
-            .map(|at| Timed { at, value: minutes.get(&at).copied().unwrap_or_default() })
-            .collect(),
-        backlog: backlog_series(counts, &samples, since, now),
+        traffic: fill_gaps(totals, since, now, step),
+        reads: fill_gaps(reads, since, now, step),
+        pushes: fill_gaps(pushes, since, now, step),
+        backlog: backlog_series(counts, &samples, since, now, step / BACKLOG_POINTS),
         events: events(admin, &samples).await?,
     })
+}
+
+/// Reads the trends of one fileserver.
+pub async fn of_fileserver(
+    admin: &Admin,
+    id: FileserverId,
+    period: Period,
+) -> Result<FileserverTrends, AdminError> {
+    let now = admin.db.now().await?;
+    let step = period.step();
+    let earliest = (now - period.length()).floor(step);
+    let totals = traffic_by_step(admin, earliest, step, Some(id)).await?;
+
+    let mut machine: BTreeMap<Timestamp, Option<FileserverMinute>> = BTreeMap::new();
+    for sample in fileserver_minutes::list(&admin.db, id, earliest).await? {
+        let point = machine.entry(sample.minute.floor(step)).or_default();
+        let load = point.map_or(0, |earlier| earlier.load).max(sample.load);
+        *point = Some(FileserverMinute { load, ..sample });
+    }
+
+    let since = first_step(totals.keys().chain(machine.keys()).copied(), now, step);
+    Ok(FileserverTrends {
+        traffic: fill_gaps(totals, since, now, step),
+        machine: fill_gaps(machine, since, now, step),
+    })
+}
+
+async fn traffic_by_step(
+    admin: &Admin,
+    since: Timestamp,
+    step: Duration,
+    fileserver: Option<FileserverId>,
+) -> Result<BTreeMap<Timestamp, TrafficTotals>, AdminError> {
+    let mut by_step: BTreeMap<Timestamp, TrafficTotals> = BTreeMap::new();
+    for (minute, totals) in traffic::by_minute(&admin.db, since, fileserver).await? {
+        by_step.entry(minute.floor(step)).or_default().merge(&totals);
+    }
+    Ok(by_step)
+}
+
+fn first_step(
+    recorded: impl Iterator<Item = Timestamp>,
+    now: Timestamp,
+    step: Duration,
+) -> Timestamp {
+    recorded.fold(now - step * MIN_STEPS, Timestamp::min).floor(step)
+}
+
+fn fill_gaps<T: Default>(
+    mut values: BTreeMap<Timestamp, T>,
+    since: Timestamp,
+    now: Timestamp,
+    step: Duration,
+) -> Vec<Timed<T>> {
+    let point = |at: Timestamp| Timed { at, value: values.remove(&at).unwrap_or_default() };
+    steps(since, now, step).map(point).collect()
 }
 
 /// Returns the times from `since` to at most `until`.
@@ -108,6 +188,7 @@ fn backlog_series(
     samples: &[GoalSample],
     since: Timestamp,
     now: Timestamp,
+    step: Duration,
 ) -> Vec<Timed<i64>> {
     // Rewind each goal to the time before its first sample.
     for sample in samples.iter().rev() {
@@ -125,7 +206,7 @@ fn backlog_series(
         }
         Timed { at, value: counts.values().sum::<i64>() }
     };
-    steps(since, now, BACKLOG_STEP).filter(|at| *at < now).chain([now]).map(point).collect()
+    steps(since, now, step).filter(|at| *at < now).chain([now]).map(point).collect()
 }
 
 async fn events(
@@ -176,8 +257,9 @@ mod tests {
             sample("report-only", 20_000, 50, 50, 0),
             sample("busy", 46_000, 1, 0, 8),
         ];
+        let step = Duration::from_secs(15);
         assert_eq!(
-            backlog_series(counts, &samples, Timestamp::EPOCH, Timestamp::from_secs(50)),
+            backlog_series(counts, &samples, Timestamp::EPOCH, Timestamp::from_secs(50), step),
             [(0, 102), (15_000, 109), (30_000, 109), (45_000, 109), (50_000, 101)]
                 .map(|(at, value)| Timed { at: Timestamp::from_millis(at), value })
         );

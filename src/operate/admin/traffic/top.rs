@@ -97,16 +97,9 @@ async fn name_repositories(admin: &Admin, entries: &mut [TrafficEntry]) -> Resul
 }
 
 fn sum(entries: &[TrafficEntry]) -> TrafficTotals {
-    let total = |field: fn(&TrafficTotals) -> i64| {
-        entries.iter().map(|entry| field(&entry.totals)).fold(0, i64::saturating_add)
-    };
-    TrafficTotals {
-        requests: total(|totals| totals.requests),
-        cpu_ms: Millis(total(|totals| totals.cpu_ms.0)),
-        bytes: entries.iter().map(|entry| entry.totals.bytes).sum(),
-        wait_ms: Millis(total(|totals| totals.wait_ms.0)),
-        cache_hits: total(|totals| totals.cache_hits),
-        queued: total(|totals| totals.queued),
-        shed: total(|totals| totals.shed),
+    let mut total = TrafficTotals::default();
+    for entry in entries {
+        total.merge(&entry.totals);
     }
+    total
 }

@@ -105,6 +105,46 @@ async fn refusals_name_their_cause_and_change_nothing() {
 }
 
 #[tokio::test]
+async fn token_for_a_fileserver_replaces_its_key_and_keeps_its_location() {
+    let fixture = fleet().await;
+    let first = create_token(&fixture, "first", Role::Agent).await;
+    join_as(&fixture, 1, request(&first, "fs-1", Role::Agent)).await.unwrap();
+    let create = async |role: &str, fileserver: &str, uses: u16| {
+        let body = json!({
+            "name": "disk", "role": role, "fileserver": fileserver, "max_uses": uses,
+            "ttl_ms": 3_600_000,
+        });
+        fixture.send("POST", "/api/v1/join-tokens", Some(body)).await
+    };
+    assert_eq!(create("agent", "fs-1", 2).await.0, StatusCode::BAD_REQUEST);
+    assert_eq!(create("worker", "fs-1", 1).await.0, StatusCode::BAD_REQUEST);
+    assert_eq!(create("agent", "c-1", 1).await.0, StatusCode::NOT_FOUND);
+    let (_, created) = create("agent", "fs-1", 1).await;
+    assert_eq!(created["last_replicas"], 0);
+    let token = created["token"].as_str().unwrap();
+
+    let message = join_as(&fixture, 2, request(token, "fs-2", Role::Agent)).await.unwrap_err();
+    assert!(message.ends_with("is only for fileserver fs-1"), "{message}");
+    for _ in 0..2 {
+        let elsewhere =
+            JoiningFileserver { rack: "r2".into(), zone: None, url: "https://other:7090".into() };
+        let again =
+            JoinRequest { fileserver: Some(elsewhere), ..request(token, "fs-1", Role::Agent) };
+        let joined = join_as(&fixture, 2, again).await.unwrap();
+        assert!(joined.components.contains(&component("fs-1", Role::Agent, 2)));
+        assert!(joined.checksum_key.is_some());
+    }
+    let message = join_as(&fixture, 1, request(token, "fs-1", Role::Agent)).await.unwrap_err();
+    assert!(message.ends_with("has no uses left"), "{message}");
+    let all = trued_db::fileservers::all(&fixture.api.admin.db).await.unwrap();
+    assert_eq!(all.iter().find(|row| row.name == "fs-1").unwrap().url, "https://fs:7090");
+    let (_, audit) = fixture.send("GET", "/api/v1/audit?action=component.rotate", None).await;
+    assert_eq!(audit["changes"].as_array().unwrap().len(), 1);
+    assert_eq!(audit["changes"][0]["actor"], "join-token:disk");
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
 async fn token_pins_every_current_and_next_controller_key() {
     let fixture = fleet().await;
     let db = &fixture.api.admin.db;

@@ -1,17 +1,18 @@
-//! Tests the content of the goal, search, fileserver and repository pages, on both database
-//! engines.
+//! Tests the content of the web UI's pages, on both database engines.
 
 use super::ApiFixture;
 use super::dry_runs::{RUNNING_GOAL, fixtures};
 use super::replicas::import_repository;
 use axum::http::StatusCode;
+use std::time::Duration;
 use trued_db::mirrors::{self, MirrorSettings};
 use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry};
 use trued_db::testing::backlog::SyntheticBacklog;
-use trued_db::{backups, components, repositories};
+use trued_db::{backups, components, repositories, request_minutes};
 use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::grant::Role;
 use trued_model::id::FileserverId;
+use trued_model::trend::{RequestCounts, RequestKind};
 use trued_model::wire::push::{RefCommand, RefName};
 use trued_testkit::mtls::component;
 
@@ -123,7 +124,7 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
             batched: &[],
             new: Checksum { key: 1, sum: [8; 32] },
             ready: &[1, 2, 3].map(FileserverId),
-            lease: std::time::Duration::from_mins(1),
+            lease: Duration::from_mins(1),
             min_epoch: 0,
         };
         let OpenOutcome::Open(push) = pushes::open(db, &request).await.unwrap() else {
@@ -135,7 +136,7 @@ async fn repository_page_shows_push_log_mirror_and_backups() {
         let settings = MirrorSettings {
             url,
             refs: "refs/heads/*",
-            interval: std::time::Duration::from_mins(5),
+            interval: Duration::from_mins(5),
             credentials: None,
         };
         mirrors::set(db, id, settings).await.unwrap();
@@ -170,6 +171,50 @@ async fn repository_page_shows_branches_and_commits_if_a_replica_answers() {
 
         let page = get(&fixture, "/repositories/silent").await;
         assert!(section(&page, "branches").contains("No replica listed"), "{page}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn backlog_is_grouped_by_cause_and_bounded() {
+    for mut fixture in fixtures().await {
+        install_goal(&mut fixture).await;
+        let db = &fixture.api.admin.db;
+        SyntheticBacklog { fileservers: 9, open: 1_040, due: 40 }.fill(db).await.unwrap();
+        let page = get(&fixture, "/backlog?goal=copies-suffice").await;
+        assert!(section(&page, "causes").contains("≥ 1,000 findings"), "{page}");
+
+        let stuck = "UPDATE findings SET state = 'stuck' WHERE repository_id <= 50";
+        trued_db::testing::query(db, stuck).execute().await.unwrap();
+        let close = "DELETE FROM findings WHERE repository_id > 300";
+        trued_db::testing::query(db, close).execute().await.unwrap();
+        let page = get(&fixture, "/backlog").await;
+        let rows: Vec<_> = section(&page, "causes").split("<th scope=\"row\">").skip(1).collect();
+        assert_eq!(rows.len(), 2, "{rows:?}");
+        assert!(rows[0].contains(">50 findings") && rows[0].contains("state=stuck"), "{rows:?}");
+        assert!(rows[1].contains(">250 findings"), "{rows:?}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn charts_show_the_errors_and_latency_of_an_hour_or_a_day() {
+    for fixture in fixtures().await {
+        let db = &fixture.api.admin.db;
+        let mut counts = RequestCounts { requests: 4, failed: 1, ..RequestCounts::default() };
+        counts.add_latency(Duration::from_millis(120));
+        for hours in [0, 20, 30] {
+            let age = Duration::from_hours(hours);
+            request_minutes::add(db, RequestKind::Push, &counts, age).await.unwrap();
+        }
+        for (path, summary) in [
+            ("/", "1 of 4 failed in 10 min"),
+            ("/", "95 % within 150 ms"),
+            ("/traffic?period=day", "2 of 8 failed in 20 h"),
+        ] {
+            let page = get(&fixture, path).await;
+            assert!(page.contains(summary), "{path}: {page}");
+        }
         fixture.scratch.close().await;
     }
 }

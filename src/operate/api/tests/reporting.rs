@@ -175,6 +175,52 @@ async fn status_and_metrics_agree_about_an_outage() {
 }
 
 #[tokio::test]
+async fn offline_fileserver_is_planned_maintenance_until_its_lease_ends() {
+    for fixture in fixtures().await {
+        let db = &fixture.api.admin.db;
+        fixture.add_fileservers(3).await;
+        let plan = fixture.plan("app").await;
+        let finish = format!("/api/v1/imports/{}/finish", plan.id);
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
+        let all = fileservers::all(db).await.unwrap();
+        let offline = |index: usize| fileservers::HealthAssessment {
+            id: all[index].id,
+            health: Health::Offline,
+            health_since: Timestamp::from_millis(1),
+            offline_ms: Millis::ZERO,
+            counts: true,
+            empty_since: None,
+        };
+        let names = json!([all[0].name]);
+        let lease = json!({ "fileservers": names, "lease_ms": 3_600_000, "reason": "kernel" });
+        let (_, granted) = fixture.send("POST", "/api/v1/maintenance-leases", Some(lease)).await;
+        assert_eq!(granted["ok"], true, "{granted}");
+
+        fileservers::record_assessments(db, &[offline(0)]).await.unwrap();
+        let planned = status(&fixture).await;
+        assert_eq!(planned["health"]["codes"], json!([]), "{planned}");
+        assert_eq!(planned["fileservers"][0]["maintenance"]["reason"], "kernel");
+        assert_eq!(planned["roles"][3]["maintenance"], names);
+        assert_eq!(planned["roles"][3]["down"], json!([]));
+        let (_, metrics) = fixture.send("GET", "/metrics", None).await;
+        let line = format!("trued_fileserver_maintenance{{fileserver=\"{}\"}} 1", all[0].name);
+        assert!(metrics.as_str().unwrap().contains(&line), "{metrics}");
+
+        fileservers::record_assessments(db, &[offline(1)]).await.unwrap();
+        let health = status(&fixture).await["health"].clone();
+        assert_eq!(health["codes"], json!(["REPOSITORY_READ_ONLY", "FILESERVER_DOWN"]));
+        assert_eq!(health["details"][1]["message"], format!("no response from {}", all[1].name));
+
+        let release = json!({ "fileservers": names });
+        fixture.send("POST", "/api/v1/maintenance-leases/release", Some(release)).await;
+        let ended = status(&fixture).await;
+        let message = ended["health"]["details"][1]["message"].as_str().unwrap();
+        assert!(message.contains(&all[0].name), "{ended}");
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
 async fn tripped_breaker_is_reported_and_approval_is_audited() {
     for fixture in fixtures().await {
         fixture.add_fileservers(3).await;

@@ -7,6 +7,7 @@ use serde_json::Value;
 use std::time::Duration;
 use trued_admin::monitoring::trends::{self, NotableEvent};
 use trued_api_types::TrafficReport;
+use trued_model::trend::Period;
 
 /// Stores one row of traffic. The measures are requests, CPU time, bytes and wait.
 async fn record(fixture: &ApiFixture, age: i64, fileserver: i64, key: &str, measures: [i64; 4]) {
@@ -65,7 +66,7 @@ async fn assert_trends_and_pages(fixture: &ApiFixture) {
         .await
         .unwrap();
     }
-    let found = trends::read(admin).await.unwrap();
+    let found = trends::read(admin, Period::Hour).await.unwrap();
     let requests: Vec<_> = found.traffic.iter().map(|minute| minute.value.requests).collect();
     assert_eq!(requests.len(), 11, "{requests:?}");
     assert_eq!(requests.iter().sum::<i64>(), 15, "{requests:?}");
@@ -74,7 +75,13 @@ async fn assert_trends_and_pages(fixture: &ApiFixture) {
         _ => None,
     });
     assert_eq!(samples.collect::<Vec<_>>(), [(3, 4, 2)]);
-    for (path, text) in [("/", "15 requests in 10 min"), ("/traffic?sort=bytes", "10.0.0.1")] {
+    for (path, text) in [
+        ("/", "15 requests in 10 min"),
+        ("/?period=day", "1015 requests in 2 h"),
+        ("/traffic?sort=bytes", "10.0.0.1"),
+        ("/fileservers/fs-2", ">5 requests in 10 min"),
+        ("/fileservers/fs-1?period=day", "1010 requests in "),
+    ] {
         let (_, page) = fixture.send("GET", path, None).await;
         assert!(page.as_str().unwrap().contains(text), "{page}");
     }
@@ -119,7 +126,7 @@ async fn ranks_recent_traffic_and_names_repositories() {
         }
         let expected = serde_json::json!({
             "requests": 15, "cpu_ms": 140, "bytes": 22, "wait_ms": 12,
-            "cache_hits": 6, "queued": 4, "shed": 2,
+            "cache_hits": 6, "queued": 4, "shed": 2, "failed": 0, "duration_ms": 0,
         });
         assert_eq!(get(&fixture, "by=user").await.1["total"], expected);
         assert_trends_and_pages(&fixture).await;

@@ -7,6 +7,7 @@ use askama::Template;
 use axum::extract::{Query, State};
 use serde::Deserialize;
 use trued_admin::Admin;
+use trued_admin::reconciliation::causes::{self, BacklogCause};
 use trued_admin::reconciliation::{backlog, goals};
 use trued_api_types::{BacklogList, BacklogQuery};
 use trued_model::Timestamp;
@@ -14,6 +15,7 @@ use trued_model::finding::FindingState;
 use trued_model::humanize::format_count;
 
 const PAGE_SIZE: i64 = 100;
+const MAX_CAUSES_SHOWN: usize = 20;
 
 /// Finding states, ordered by how much operator attention they need.
 const STATES: &[&str] = &[
@@ -62,12 +64,26 @@ impl BacklogParams {
 struct BacklogPage {
     layout: PageLayout,
     now: Timestamp,
+    causes: Vec<BacklogCause>,
+    causes_caption: String,
     caption: String,
     goals: Vec<String>,
     states: &'static [&'static str],
     next: Option<String>,
     query: BacklogParams,
     list: BacklogList,
+}
+
+impl BacklogPage {
+    /// Returns the URL that narrows the filter to the goal and state of a cause.
+    fn url_of(&self, cause: &BacklogCause) -> String {
+        let filter = [
+            ("goal", cause.first.goal.as_str()),
+            ("state", cause.first.state.as_str()),
+            ("fileserver", self.query.fileserver.as_str()),
+        ];
+        url_with_query("/backlog", &filter)
+    }
 }
 
 /// `GET /backlog?goal=&state=&fileserver=&after=`
@@ -80,6 +96,13 @@ pub async fn list(
     let goals = goals::list(&admin).await?.goals;
     let query = BacklogQuery { limit: Some(PAGE_SIZE), ..params.to_query() };
     let list = backlog::list(&admin, query).await?;
+
+    let mut causes = causes::list(&admin, &params.to_query()).await?;
+    let mut causes_caption = format_count(causes.len(), "cause");
+    if causes.len() > MAX_CAUSES_SHOWN {
+        causes_caption = format!("The first {MAX_CAUSES_SHOWN} of {causes_caption}");
+        causes.truncate(MAX_CAUSES_SHOWN);
+    }
 
     let more = if list.more { ", more on the next page" } else { "" };
     let caption = format!("{}{more}", format_count(list.findings.len(), "finding"));
@@ -94,6 +117,8 @@ pub async fn list(
     page(&BacklogPage {
         layout: PageLayout::new("/backlog", &user),
         now,
+        causes,
+        causes_caption,
         caption,
         goals: goals_with_repair.map(|details| details.row.name).collect(),
         states: STATES,

@@ -1,12 +1,26 @@
 //! Time series charts. The server renders the title, a summary and the data, and `charts.js` draws
 //! the data with uPlot. Without JavaScript, the title and the summary remain.
 
+pub mod requests;
+pub mod usage;
+
 use askama::Template;
-use serde::Serialize;
-use trued_admin::monitoring::trends::Trends;
-use trued_model::humanize::{format_count, format_duration, format_number, format_size, percent};
-use trued_model::traffic::TrafficTotals;
-use trued_model::{ByteSize, Millis, Timestamp};
+use serde::{Deserialize, Serialize};
+use trued_admin::monitoring::trends::Timed;
+use trued_model::Timestamp;
+use trued_model::trend::Period;
+
+/// Selects the period of a page's charts.
+#[derive(Debug, Deserialize)]
+pub struct ChartParams {
+    period: Option<Period>,
+}
+
+impl ChartParams {
+    pub fn period(&self) -> Period {
+        self.period.unwrap_or(Period::Hour)
+    }
+}
 
 /// A chart in a panel. Templates embed it with `{{ chart|safe }}`.
 #[derive(Debug, Template, Serialize)]
@@ -15,7 +29,7 @@ pub struct Chart {
     /// Unique on the page. Identifies the chart across refreshes.
     pub id: &'static str,
     #[serde(skip)]
-    pub title: &'static str,
+    pub title: String,
     /// Describes the data in words.
     #[serde(skip)]
     pub summary: String,
@@ -37,6 +51,10 @@ pub enum Unit {
     /// 0 to 100.
     Percent,
     Millis,
+    /// Hundredths of a percent.
+    Ratio,
+    /// Thousandths of a load average.
+    Load,
 }
 
 /// How a series is drawn.
@@ -65,122 +83,43 @@ pub struct Series {
     pub values: Vec<Option<i64>>,
 }
 
-/// One series of a chart of traffic totals.
-struct Measure {
-    label: &'static str,
-    colour: &'static str,
-    value: fn(&TrafficTotals) -> i64,
+impl Series {
+    fn of<T>(
+        points: &[Timed<T>],
+        label: &'static str,
+        colour: &'static str,
+        shape: Shape,
+        value: impl Fn(&T) -> Option<i64>,
+    ) -> Self {
+        let values = points.iter().map(|point| value(&point.value)).collect();
+        Self { label, colour, shape, values }
+    }
 }
 
 impl Chart {
+    /// Builds a chart whose series each have a value for each of `points`. The length of the period
+    /// is appended to the summary.
+    fn over<T>(
+        points: &[Timed<T>],
+        id: &'static str,
+        title: impl Into<String>,
+        summary: &str,
+        unit: Unit,
+        series: Vec<Series>,
+    ) -> Self {
+        let times: Vec<Timestamp> = points.iter().map(|point| point.at).collect();
+        let minutes = match times.as_slice() {
+            [first, .., last] => last.since(*first).as_secs() / 60,
+            _ => 0,
+        };
+        let summary = match minutes {
+            ..120 => format!("{summary} in {minutes} min"),
+            _ => format!("{summary} in {} h", minutes / 60),
+        };
+        Self { id, title: title.into(), summary, unit, times, series }
+    }
+
     fn json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
-
-    /// Requests per minute.
-    pub fn requests(trends: &Trends) -> Self {
-        let measures = [
-            Measure { label: "all", colour: "blue", value: |totals| totals.requests },
-            Measure { label: "queued", colour: "amber", value: |totals| totals.queued },
-            Measure { label: "shed", colour: "red", value: |totals| totals.shed },
-        ];
-        let total = format_count(sum(trends, |totals| totals.requests), "request");
-        Self::per_minute(trends, "requests", "Requests per minute", &total, Unit::Count, &measures)
-    }
-
-    /// Bytes per minute.
-    pub fn bytes(trends: &Trends) -> Self {
-        let measure = Measure {
-            label: "sent and received",
-            colour: "blue",
-            value: |totals| totals.bytes.as_i64(),
-        };
-        let total = format_size(ByteSize::from_i64(sum(trends, measure.value)));
-        Self::per_minute(trends, "bytes", "Bytes per minute", &total, Unit::Bytes, &[measure])
-    }
-
-    /// CPU time of git per minute.
-    pub fn cpu(trends: &Trends) -> Self {
-        let measure = Measure { label: "git", colour: "amber", value: |totals| totals.cpu_ms.0 };
-        let total = format_duration(Millis(sum(trends, measure.value)).to_duration());
-        Self::per_minute(trends, "cpu", "CPU time per minute", &total, Unit::Millis, &[measure])
-    }
-
-    /// The share of requests that the fetch cache served.
-    pub fn cache_hits(trends: &Trends) -> Self {
-        let rate = |hits, requests| (requests > 0).then(|| percent(hits, requests));
-        let hits = sum(trends, |totals| totals.cache_hits);
-        let requests = sum(trends, |totals| totals.requests);
-        let overall = match rate(hits, requests) {
-            Some(overall) => format!("{overall} %"),
-            None => "No requests".to_owned(),
-        };
-
-        let (times, values) = trends
-            .traffic
-            .iter()
-            .map(|minute| (minute.at, rate(minute.value.cache_hits, minute.value.requests)))
-            .unzip();
-        Self {
-            id: "cache",
-            title: "Cache hit rate",
-            summary: format!("{overall} in {}", period(trends)),
-            unit: Unit::Percent,
-            times,
-            series: vec![Series { label: "hits", colour: "green", shape: Shape::Line, values }],
-        }
-    }
-
-    /// The size of the backlog.
-    pub fn backlog(trends: &Trends) -> Self {
-        let peak = trends.backlog.iter().map(|point| point.value).max().unwrap_or(0);
-        let (times, values) =
-            trends.backlog.iter().map(|point| (point.at, Some(point.value))).unzip();
-        Self {
-            id: "backlog",
-            title: "Backlog",
-            summary: format!("Peak of {} in {}", format_number(peak), period(trends)),
-            unit: Unit::Count,
-            times,
-            series: vec![Series {
-                label: "findings",
-                colour: "amber",
-                shape: Shape::Steps,
-                values,
-            }],
-        }
-    }
-
-    fn per_minute(
-        trends: &Trends,
-        id: &'static str,
-        title: &'static str,
-        total: &str,
-        unit: Unit,
-        measures: &[Measure],
-    ) -> Self {
-        let series = measures.iter().map(|&Measure { label, colour, value }| Series {
-            label,
-            colour,
-            shape: Shape::Bars,
-            values: trends.traffic.iter().map(|minute| Some(value(&minute.value))).collect(),
-        });
-        Self {
-            id,
-            title,
-            summary: format!("{total} in {}", period(trends)),
-            unit,
-            times: trends.traffic.iter().map(|minute| minute.at).collect(),
-            series: series.collect(),
-        }
-    }
-}
-
-fn sum(trends: &Trends, value: fn(&TrafficTotals) -> i64) -> i64 {
-    trends.traffic.iter().map(|minute| value(&minute.value)).fold(0, i64::saturating_add)
-}
-
-fn period(trends: &Trends) -> String {
-    // The current minute has only begun.
-    format!("{} min", trends.traffic.len().saturating_sub(1))
 }

@@ -1,38 +1,7 @@
-//! The components page: every process of the fleet and whether it responds.
+//! Summarizes how many processes of each role respond.
 
-use super::filters;
-use super::layout::{PageLayout, PageResult, page};
-use crate::auth::UiUser;
-use askama::Template;
-use axum::extract::State;
-use trued_admin::Admin;
-use trued_admin::fleet::fileservers;
-use trued_admin::monitoring::status;
-use trued_api_types::{FileserverDetails, FleetStatus, RoleCount};
-use trued_model::Timestamp;
-use trued_model::fleet::Health;
+use trued_api_types::RoleCount;
 use trued_model::grant::Role;
-
-#[derive(Template)]
-#[template(path = "components.html")]
-struct ComponentsPage {
-    layout: PageLayout,
-    now: Timestamp,
-    status: FleetStatus,
-    agents: Vec<FileserverDetails>,
-}
-
-/// `GET /components`
-pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
-    // Both lists start with the processes that do not respond, because `false` sorts first.
-    let mut status = status::read(&admin).await?;
-    status.components.sort_by_key(|component| !component.down);
-    let mut agents = fileservers::all(&admin).await?;
-    agents.sort_by_key(|agent| agent.row.health == Health::Online);
-
-    let now = admin.db.now().await?;
-    page(&ComponentsPage { layout: PageLayout::new("/components", &user), now, status, agents })
-}
 
 /// The components of one role, prepared for display.
 pub struct RoleSummary<'a> {
@@ -46,6 +15,8 @@ pub struct RoleSummary<'a> {
     pub total: i64,
     /// Names of the components that do not respond.
     pub down: &'a [String],
+    /// Names of the fileservers that are stopped for planned maintenance.
+    pub maintenance: &'a [String],
 }
 
 /// Summarizes each role.
@@ -66,6 +37,7 @@ pub fn roles(counts: &[RoleCount]) -> Vec<RoleSummary<'_>> {
         up: count.up,
         total: count.total(),
         down: &count.down,
+        maintenance: &count.maintenance,
     });
     summaries.collect()
 }

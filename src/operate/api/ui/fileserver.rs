@@ -1,7 +1,7 @@
-//! The fileserver page: disk usage, open findings, evacuation progress, replicas and the intent
-//! form.
+//! The fileserver page: charts, open findings, evacuation progress, replicas and the intent form.
 
 use super::attempts::SubjectNames;
+use super::chart::{Chart, ChartParams, requests, usage};
 use super::filters;
 use super::layout::{PageLayout, PageResult, page, url_encode};
 use super::outcome::{BackLink, ConfirmationForm, done, render_confirmation};
@@ -12,6 +12,7 @@ use axum::Form;
 use axum::extract::{Path, Query, State};
 use serde::Deserialize;
 use trued_admin::fleet::fileservers::{self, ReplicaPage};
+use trued_admin::monitoring::trends;
 use trued_admin::reconciliation::why;
 use trued_admin::{Admin, lookup};
 use trued_api_types::{
@@ -24,6 +25,7 @@ use trued_model::humanize::percent;
 use trued_model::id::RepositoryId;
 use trued_model::keyword::UnknownKeyword;
 use trued_model::report::BacklogRow;
+use trued_model::trend::Period;
 
 /// Maximum number of open findings shown. The backlog page lists all of them.
 const MAX_FINDINGS_SHOWN: usize = 20;
@@ -42,6 +44,8 @@ pub struct ReplicaListParams {
 #[template(path = "fileserver.html")]
 struct FileserverPage {
     layout: PageLayout,
+    period: Period,
+    charts: Vec<Chart>,
     open: Vec<BacklogRow>,
     more: bool,
     unknown: String,
@@ -53,16 +57,19 @@ struct FileserverPage {
     report: SubjectReport,
 }
 
-/// `GET /fileservers/{name}?after=`
+/// `GET /fileservers/{name}?after=&period=`
 pub async fn show(
     State(admin): State<Admin>,
     user: UiUser,
     Path(name): Path<String>,
     Query(params): Query<ReplicaListParams>,
+    Query(charts): Query<ChartParams>,
 ) -> PageResult {
     let server = lookup::find_fileserver(&admin, &name).await?;
     let stored =
         fileservers::replica_page(&admin, &server, RepositoryId(params.after), PAGE_SIZE).await?;
+    let period = charts.period();
+    let history = trends::of_fileserver(&admin, server.id, period).await?;
 
     let subject = format!("fileserver:{}", server.id);
     let mut report = why::show(&admin, SubjectQuery { subject }).await?;
@@ -77,6 +84,15 @@ pub async fn show(
     open.truncate(MAX_FINDINGS_SHOWN);
     page(&FileserverPage {
         layout: PageLayout::new("/fileservers", &user),
+        period,
+        charts: vec![
+            usage::requests(&history.traffic, period),
+            requests::fileserver_errors(&history.traffic),
+            requests::fileserver_latency(&history.traffic),
+            usage::cpu(&history.traffic, period),
+            usage::load(&history.machine),
+            usage::disk(&history.machine),
+        ],
         open,
         more,
         unknown: unknown_goals(&report),

@@ -199,7 +199,7 @@ fn state_style(word: &str) -> (&'static str, &'static str) {
         | "degraded" | "not counted" => ("warn", "!"),
         "unknown" | "offline" | "stuck" | "failed" | "not in sync" | "lost" | "aborted"
         | "root changed" | "read-only" | "unavailable" => ("bad", "✕"),
-        "running" => ("busy", "▸"),
+        "running" | "maintenance" => ("busy", "▸"),
         _ => ("plain", "·"),
     }
 }

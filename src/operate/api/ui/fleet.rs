@@ -1,5 +1,6 @@
-//! Pages that show fileservers by zone and rack, as a tile map and as a table.
+//! The fileservers page: a map by zone and rack, a table, and the other components.
 
+use super::components::roles;
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
 use crate::auth::UiUser;
@@ -9,10 +10,11 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use trued_admin::Admin;
 use trued_admin::fleet::fileservers;
-use trued_api_types::FileserverDetails;
-use trued_model::ByteSize;
+use trued_admin::monitoring::status;
+use trued_api_types::{FileserverDetails, FleetStatus};
 use trued_model::fleet::{Health, Intent};
 use trued_model::humanize::{format_count, format_number, percent};
+use trued_model::{ByteSize, Timestamp};
 
 /// A load average of 1.0, in thousandths.
 const UNIT_LOAD: i64 = 1_000;
@@ -54,16 +56,6 @@ pub struct FleetMapParams {
     by: String,
 }
 
-#[derive(Template)]
-#[template(path = "fleet.html")]
-struct FleetMapPage {
-    layout: PageLayout,
-    summary: String,
-    by: String,
-    legend: &'static [(&'static str, &'static str)],
-    racks: Vec<RackTiles>,
-}
-
 /// One rack of the fleet map.
 struct RackTiles {
     /// The rack's name, after its zone if it has one.
@@ -87,6 +79,11 @@ struct Tile {
 struct FileserversPage {
     layout: PageLayout,
     summary: String,
+    now: Timestamp,
+    status: FleetStatus,
+    by: String,
+    legend: &'static [(&'static str, &'static str)],
+    map: Vec<RackTiles>,
     racks: Vec<RackGroup>,
     /// Load that fills a bar, in thousandths. Uses the highest load because machine capacity is
     /// unknown.
@@ -107,8 +104,8 @@ struct RackGroup {
     servers: Vec<FileserverDetails>,
 }
 
-/// `GET /fleet?by=`
-pub async fn map(
+/// `GET /fileservers?by=`
+pub async fn list(
     State(admin): State<Admin>,
     user: UiUser,
     Query(params): Query<FleetMapParams>,
@@ -117,30 +114,28 @@ pub async fn map(
     let colouring = Colouring::parse(&params.by);
     let most_findings = all.iter().map(|server| server.findings).max().unwrap_or(0);
 
-    let mut racks = Vec::new();
-    for RackGroup { name, servers } in group_by_rack(&all) {
+    let racks = group_by_rack(&all);
+    let mut map = Vec::new();
+    for RackGroup { name, servers } in &racks {
         let tiles = servers.iter().map(|server| tile(server, colouring, most_findings)).collect();
-        racks.push(RackTiles { name, utilization: utilization(&servers), tiles });
+        map.push(RackTiles { name: name.clone(), utilization: utilization(servers), tiles });
     }
-    page(&FleetMapPage {
-        layout: PageLayout::new("/fleet", &user),
-        summary: fleet_summary(&all),
-        by: colouring.as_str().to_owned(),
-        legend: legend(colouring),
-        racks,
-    })
-}
 
-/// `GET /fileservers`
-pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
-    let all = fileservers::all(&admin).await?;
-    // Use a load of at least 1.0, so that an idle fleet shows no full bar.
-    let busiest = all.iter().map(|server| server.load).fold(UNIT_LOAD, i64::max);
+    // The components that are down come first, because `false` sorts first.
+    let mut status = status::read(&admin).await?;
+    status.components.sort_by_key(|component| !component.down);
+    let now = admin.db.now().await?;
     page(&FileserversPage {
-        busiest,
         layout: PageLayout::new("/fileservers", &user),
         summary: fleet_summary(&all),
-        racks: group_by_rack(&all),
+        now,
+        status,
+        by: colouring.as_str().to_owned(),
+        legend: legend(colouring),
+        map,
+        racks,
+        // At least 1.0, so that an idle fleet shows no full bar.
+        busiest: all.iter().map(|server| server.load).fold(UNIT_LOAD, i64::max),
     })
 }
 
@@ -215,6 +210,7 @@ fn tile(server: &FileserverDetails, colouring: Colouring, most_findings: i64) ->
             (colour_class(share, BACKLOG_THRESHOLDS), label)
         }
         Colouring::Health => match (server.row.health, server.row.intent) {
+            _ if server.row.is_stopped_as_planned() => ("warn", "! maintenance".to_owned()),
             (Health::Offline, _) => ("bad", format!("✕ offline{intent}")),
             (Health::Suspect, _) => ("warn", format!("! suspect{intent}")),
             (Health::Online, Intent::Serve) => ("good", "✓ online".to_owned()),

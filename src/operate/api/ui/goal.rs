@@ -221,7 +221,7 @@ fn chart(history: &GoalHistory) -> Option<Chart> {
     let failed = rows.iter().map(|row| row.error.is_some().then_some(0)).collect();
     Some(Chart {
         id: "findings",
-        title: "Findings",
+        title: "Findings".to_owned(),
         summary,
         unit: Unit::Count,
         times: rows.iter().map(|row| row.started_at).collect(),

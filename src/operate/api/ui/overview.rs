@@ -1,13 +1,13 @@
 //! The overview page: health and its causes first, then the fleet's totals, trends and events.
 
-use super::chart::Chart;
+use super::chart::{Chart, ChartParams, requests, usage};
 use super::components::{RoleSummary, roles};
 use super::filters;
 use super::layout::{PageLayout, PageResult, page};
 use crate::auth::UiUser;
 use crate::error::ApiError;
 use askama::Template;
-use axum::extract::State;
+use axum::extract::{Query, State};
 use std::cmp::Reverse;
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -25,6 +25,7 @@ use trued_model::fleet::{Availability, Health};
 use trued_model::goal::GoalState;
 use trued_model::humanize::{format_count, format_duration, format_number, percent};
 use trued_model::report::{BacklogRow, RepositoryCounts};
+use trued_model::trend::Period;
 
 /// Maximum number of findings shown. The backlog page lists all of them.
 const MAX_FINDINGS_SHOWN: i64 = 5;
@@ -36,6 +37,7 @@ const MAX_FILESERVERS_SHOWN: usize = 8;
 struct OverviewPage {
     layout: PageLayout,
     headline: Headline,
+    period: Period,
     /// `None` while the database is down, when only the health is known.
     dashboard: Option<Dashboard>,
     status: FleetStatus,
@@ -44,7 +46,7 @@ struct OverviewPage {
 /// The data below the health section that the status does not contain.
 struct Dashboard {
     now: Timestamp,
-    charts: [Chart; 3],
+    charts: [Chart; 4],
     events: Vec<Timed<NotableEvent>>,
     urgent: Vec<BacklogRow>,
 }
@@ -76,27 +78,41 @@ struct Share {
     width: i64,
 }
 
-/// `GET /`
-pub async fn show(State(admin): State<Admin>, user: UiUser) -> PageResult {
+/// `GET /?period=`
+pub async fn show(
+    State(admin): State<Admin>,
+    user: UiUser,
+    Query(charts): Query<ChartParams>,
+) -> PageResult {
+    let period = charts.period();
     let mut status = status::read(&admin).await?;
     status.health.details.sort_by_key(|cause| !cause.is_error);
     let is_database_down = status.health.codes.iter().any(|code| code == "DATABASE_DOWN");
     let dashboard =
-        if is_database_down { None } else { Some(load_dashboard(&admin, &status).await?) };
+        if is_database_down { None } else { Some(load_dashboard(&admin, &status, period).await?) };
 
     let layout = PageLayout::new("/", &user);
-    page(&OverviewPage { layout, headline: headline(&status), dashboard, status })
+    page(&OverviewPage { layout, headline: headline(&status), period, dashboard, status })
 }
 
-async fn load_dashboard(admin: &Admin, status: &FleetStatus) -> Result<Dashboard, ApiError> {
-    let trends = trends::read(admin).await?;
+async fn load_dashboard(
+    admin: &Admin,
+    status: &FleetStatus,
+    period: Period,
+) -> Result<Dashboard, ApiError> {
+    let trends = trends::read(admin, period).await?;
     let urgent = if status.backlog.total > 0 {
         let query = BacklogQuery { limit: Some(MAX_FINDINGS_SHOWN), ..BacklogQuery::default() };
         backlog::list(admin, query).await?.findings
     } else {
         Vec::new()
     };
-    let charts = [Chart::requests(&trends), Chart::cache_hits(&trends), Chart::backlog(&trends)];
+    let charts = [
+        usage::requests(&trends.traffic, period),
+        requests::errors(&trends),
+        requests::latency(&trends),
+        usage::backlog(&trends.backlog),
+    ];
     Ok(Dashboard { now: trends.now, charts, events: trends.events, urgent })
 }
 

@@ -101,7 +101,7 @@ async fn search(admin: &Admin, text: &str) -> Result<Vec<ResultGroup>, ApiError>
         repository_group,
         ResultGroup::containing(text, "Fileservers", "/fileservers/", server_names),
         ResultGroup::containing(text, "Goals", "/goals/", goal_names),
-        ResultGroup::containing(text, "Components", "/components#component-", component_names),
+        ResultGroup::containing(text, "Components", "/fileservers#component-", component_names),
     ];
     groups.retain(|group| !group.links.is_empty());
     Ok(groups)

@@ -1,6 +1,6 @@
 //! The traffic page: rates over time, and the heaviest repositories, users and addresses.
 
-use super::chart::Chart;
+use super::chart::{Chart, ChartParams, requests, usage};
 use super::filters;
 use super::layout::{PageLayout, PageResult, page, url_encode};
 use crate::auth::UiUser;
@@ -15,11 +15,12 @@ use trued_api_types::{TopQuery, TrafficReport};
 use trued_model::humanize::percent;
 use trued_model::report::{TrafficEntry, TrafficGroup, TrafficSort};
 use trued_model::traffic::TrafficTotals;
+use trued_model::trend::Period;
 
 /// Rows per table.
 const MAX_ROWS: i64 = 10;
-/// The periods that can be ranked, in minutes. `trued top` accepts longer ones.
-const PERIODS: [i64; 3] = [5, 15, 60];
+/// The windows that can be ranked, in minutes. `trued top` accepts longer ones.
+const WINDOWS: [i64; 3] = [5, 15, 60];
 const MEASURES: [(TrafficSort, &str); 4] = [
     (TrafficSort::Cpu, "CPU time"),
     (TrafficSort::Bytes, "bytes"),
@@ -43,7 +44,9 @@ pub struct TrafficParams {
 #[template(path = "traffic.html")]
 struct TrafficPage {
     layout: PageLayout,
-    charts: [Chart; 4],
+    period: Period,
+    client_charts: [Chart; 3],
+    fileserver_charts: [Chart; 4],
     sort: TrafficSort,
     minutes: i64,
     tabs: [(&'static str, Vec<Tab>); 2],
@@ -95,14 +98,16 @@ fn link(entry: &TrafficEntry) -> Option<String> {
     has_page.then(|| format!("/repositories/{}", url_encode(&entry.name)))
 }
 
-/// `GET /traffic?sort=&minutes=`
+/// `GET /traffic?sort=&minutes=&period=`
 pub async fn show(
     State(admin): State<Admin>,
     user: UiUser,
     Query(params): Query<TrafficParams>,
+    Query(charts): Query<ChartParams>,
 ) -> PageResult {
+    let period = charts.period();
     let sort = params.sort.unwrap_or(TrafficSort::Cpu);
-    let minutes = params.minutes.filter(|minutes| PERIODS.contains(minutes)).unwrap_or(PERIODS[0]);
+    let minutes = params.minutes.filter(|minutes| WINDOWS.contains(minutes)).unwrap_or(WINDOWS[0]);
     let query = TopQuery {
         sort: Some(sort),
         window_ms: Some(Duration::from_mins(minutes.unsigned_abs()).into()),
@@ -110,27 +115,33 @@ pub async fn show(
         ..TopQuery::default()
     };
     let report = top::report_without_waiting(&admin, query).await?;
-    let trends = trends::read(&admin).await?;
+    let trends = trends::read(&admin, period).await?;
 
-    let tab = |label: String, measure: TrafficSort, period: i64| Tab {
+    let tab = |label: String, measure: TrafficSort, window: i64| Tab {
         label,
-        url: format!("/traffic?sort={measure}&minutes={period}"),
-        is_current: measure == sort && period == minutes,
+        url: format!("/traffic?sort={measure}&minutes={window}&period={period}"),
+        is_current: measure == sort && window == minutes,
     };
     let measures = MEASURES.map(|(measure, label)| tab(label.to_owned(), measure, minutes));
-    let periods = PERIODS.map(|period| tab(format!("{period} min"), sort, period));
+    let windows = WINDOWS.map(|window| tab(format!("{window} min"), sort, window));
 
     page(&TrafficPage {
         layout: PageLayout::new("/traffic", &user),
-        charts: [
-            Chart::requests(&trends),
-            Chart::cache_hits(&trends),
-            Chart::bytes(&trends),
-            Chart::cpu(&trends),
+        period,
+        client_charts: [
+            requests::errors(&trends),
+            requests::latency_range(&trends.reads, "reads", "Read latency"),
+            requests::latency_range(&trends.pushes, "pushes", "Push latency"),
+        ],
+        fileserver_charts: [
+            usage::requests(&trends.traffic, period),
+            usage::cache_hits(&trends.traffic),
+            usage::bytes(&trends.traffic, period),
+            usage::cpu(&trends.traffic, period),
         ],
         sort,
         minutes,
-        tabs: [("Rank by", measures.into()), ("Period", periods.into())],
+        tabs: [("Rank by", measures.into()), ("Over", windows.into())],
         is_pending: report.is_none(),
         report: report.unwrap_or_else(|| TrafficReport {
             now: trends.now,

@@ -31,13 +31,16 @@ pub(super) enum TransportError {
     TimedOut,
 }
 
-/// Builds a connector for `url`. Root certificates are loaded only for HTTPS.
-pub(super) fn build_connector(url: &Url) -> anyhow::Result<HttpsConnector<HttpConnector>> {
+/// Builds a connector for `url`. The system's certificates are loaded only for HTTPS.
+pub(super) fn build_connector(
+    url: &Url,
+    roots: &TrustedRoots,
+) -> anyhow::Result<HttpsConnector<HttpConnector>> {
     let mut tcp = HttpConnector::new();
     // The TLS connector passes `https` URLs to this one, which rejects them by default.
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
-    let config = TrustedRoots::default().tls_config(url)?;
+    let config = roots.tls_config(url)?;
     Ok(HttpsConnector::from((tcp, config)))
 }
 

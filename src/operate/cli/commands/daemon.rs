@@ -114,8 +114,8 @@ pub struct AgentArgs {
 /// Flags of a component that joins a fleet. They are ignored once its credentials file exists.
 #[derive(Debug, Args)]
 pub struct JoinArgs {
-    /// Join the fleet through this controller if the credentials file does not exist. The address
-    /// is the controller's join.listen. Defaults to join.url.
+    /// Join the fleet through this controller if the credentials file does not exist, or if an
+    /// agent's disk is new. The address is the controller's join.listen. Defaults to join.url.
     #[arg(long, value_name = "URL")]
     pub join: Option<String>,
     /// File that contains the join token. Defaults to the value of `TRUED_JOIN_TOKEN`.

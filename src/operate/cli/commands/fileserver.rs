@@ -1,6 +1,8 @@
 //! `trued fileserver`: lists, shows and adds fileservers, and changes their settings.
 
 pub(super) mod drain;
+pub(super) mod lease;
+mod roll;
 
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
@@ -12,7 +14,9 @@ use crate::output::{
 };
 use crate::settings;
 use clap::{Args, Subcommand};
-use drain::{AcceptEmptyArgs, EvacuateArgs, LostArgs, OkToStopArgs, QuiesceArgs};
+use drain::{AcceptEmptyArgs, EvacuateArgs, LostArgs, QuiesceArgs};
+use lease::OkToStopArgs;
+use roll::RollArgs;
 use trued_admin::validate::{check_name, check_rack, normalize_url};
 use trued_api_types::{
     AddFileserver, AddFileserverRequest, FileserverDetails, FileserverSummary, FleetMembership,
@@ -152,6 +156,14 @@ pub enum FileserverSubcommand {
     /// 4 if not.
     #[command(after_help = examples(&["trued fileserver ok-to-stop fs-01 fs-02 --for 10m"]))]
     OkToStop(OkToStopArgs),
+    /// Reboot or upgrade all fileservers, rack by rack, without losing any quorum.
+    ///
+    /// Runs COMMAND on this machine for each fileserver, and waits until its agent has restarted
+    /// and caught up. Stops at the first failure. Run the same COMMAND again to resume.
+    #[command(after_help = examples(&[
+        "trued fileserver roll --reason 'kernel upgrade' -- ssh {host} sudo reboot",
+    ]))]
+    Roll(RollArgs),
 }
 
 fn parse_weight(text: &str) -> Result<u32, String> {
@@ -187,7 +199,8 @@ pub async fn run(global: &GlobalArgs, args: FileserverCommand) -> anyhow::Result
         FileserverSubcommand::Evacuate(args) => drain::evacuate(global, args).await,
         FileserverSubcommand::Lost(args) => drain::lost(global, args).await,
         FileserverSubcommand::AcceptEmpty(args) => drain::accept_empty(global, args).await,
-        FileserverSubcommand::OkToStop(args) => drain::ok_to_stop(global, args).await,
+        FileserverSubcommand::OkToStop(args) => lease::ok_to_stop(global, args).await,
+        FileserverSubcommand::Roll(args) => Box::pin(roll::run(global, args)).await,
     }
 }
 
@@ -219,7 +232,7 @@ fn table_row(row: &FileserverSummary) -> Vec<String> {
         row.name.clone(),
         row.rack.clone(),
         row.intent.to_string(),
-        row.health.to_string(),
+        row.condition().to_owned(),
         yes_no(row.counts_for_replication).to_owned(),
         format_number(row.replicas),
         format_rounded_size(row.disk_used),
@@ -264,6 +277,9 @@ fn render(fileserver: &FileserverDetails, now: Timestamp) -> String {
     ];
     if let Some(zone) = &row.zone {
         lines.insert(1, format!("zone     {zone}"));
+    }
+    if let Some(maintenance) = &row.maintenance {
+        lines.push(format!("planned  maintenance {}", lease::describe(maintenance, now)));
     }
     if let Some(since) = fileserver.empty_since {
         let since = format_timestamp(since, now);

@@ -144,6 +144,7 @@ async fn create_tokens(db: &Database) -> anyhow::Result<Tokens> {
         let request = CreateJoinTokenRequest {
             name: name(role.as_str()),
             role,
+            fileserver: None,
             max_uses: JOIN_TOKEN_USES,
             ttl_ms: Duration::from_hours(JOIN_TOKEN_HOURS).into(),
             reason: None,

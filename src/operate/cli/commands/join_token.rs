@@ -3,6 +3,7 @@
 use crate::args::{ChangeArgs, GlobalArgs};
 use crate::client::ApiClient;
 use crate::commands::token::{format_validity, revoke};
+use crate::confirm::confirm_by_name;
 use crate::failure::Exit;
 use crate::help::examples;
 use crate::output::{self, format_timestamp};
@@ -25,13 +26,21 @@ pub enum JoinTokenSubcommand {
     /// Create a join token and print it. The token is shown only once and is not stored.
     #[command(after_help = examples(&[
         "trued join-token create rack-4 --role agent --uses 8 --for 2h",
+        "trued join-token create fs-07-disk --fileserver fs-07",
     ]))]
     Create {
         /// Token name. It identifies the token in the audit log.
         name: String,
         /// Role of the components that may join: controller, worker, router or agent.
-        #[arg(long, value_name = "ROLE")]
-        role: Role,
+        #[arg(long, value_name = "ROLE", required_unless_present = "fileserver")]
+        role: Option<Role>,
+        /// Let this existing fileserver join once more, after a disk replacement or the loss of its
+        /// credentials. Joining revokes its old key, and rebuilds its replicas if its disk is new.
+        #[arg(long, value_name = "NAME")]
+        fileserver: Option<String>,
+        /// Skip the confirmation prompt of --fileserver.
+        #[arg(long)]
+        yes: bool,
         /// Number of components that may join.
         #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
         #[arg(value_name = "N")]
@@ -60,10 +69,16 @@ pub enum JoinTokenSubcommand {
 
 pub async fn run(global: &GlobalArgs, args: JoinTokenCommand) -> anyhow::Result<Exit> {
     match args.subcommand {
-        JoinTokenSubcommand::Create { name, role, uses, length, change } => {
+        JoinTokenSubcommand::Create { name, role, fileserver, yes, uses, length, change } => {
+            if let Some(fileserver) = &fileserver {
+                let consequence = "if it joins with a new disk, its previous data is abandoned, \
+                                   and every replica is rebuilt";
+                confirm_by_name(fileserver, consequence, yes || change.dry_run)?;
+            }
             let request = CreateJoinTokenRequest {
                 name,
-                role,
+                role: role.unwrap_or(Role::Agent),
+                fileserver,
                 max_uses: uses,
                 ttl_ms: length.into(),
                 reason: change.reason,
@@ -80,10 +95,20 @@ pub async fn run(global: &GlobalArgs, args: JoinTokenCommand) -> anyhow::Result<
 
 async fn create(global: &GlobalArgs, request: &CreateJoinTokenRequest) -> anyhow::Result<Exit> {
     let created = ApiClient::new(global)?.call_with(CreateJoinToken, request).await?;
+    if created.last_replicas > 0 {
+        eprintln!(
+            "warning: {} on this fileserver cannot be rebuilt from another; while that is so, a \
+             new disk also needs `trued fileserver accept-empty`",
+            trued_model::humanize::format_count(created.last_replicas, "replica")
+        );
+    }
+    let admitted = match &request.fileserver {
+        Some(name) => format!("fileserver {name}"),
+        None => output::counted(created.max_uses, request.role.as_str()),
+    };
     let summary = format!(
-        "join token {} for {} within {}",
+        "join token {} for {admitted} within {}",
         created.name,
-        output::counted(created.max_uses, request.role.as_str()),
         output::format_duration(request.ttl_ms.to_duration())
     );
     // A dry run returns no token.
@@ -107,9 +132,13 @@ async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
             } else {
                 "no uses left".to_owned()
             };
+            let role = match &token.fileserver {
+                Some(name) => format!("{} {name}", token.role),
+                None => token.role.clone(),
+            };
             vec![
                 token.name.clone(),
-                token.role.clone(),
+                role,
                 format!("{} of {}", token.uses, token.max_uses),
                 format_timestamp(token.created_at, all.now),
                 token.created_by.clone(),

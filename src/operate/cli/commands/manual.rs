@@ -36,7 +36,8 @@ pub fn completions(shell: Shell) -> Exit {
 
 /// Prints one manual page, or writes all pages to `directory`.
 pub fn run(command_path: &[String], directory: Option<&Path>) -> anyhow::Result<Exit> {
-    let mut command = commands::definition();
+    // Otherwise every command gets further pages, such as `trued-help-goal-check`.
+    let mut command = commands::definition().disable_help_subcommand(true);
     command.build();
     if let Some(directory) = directory {
         let context = || format!("writing manual pages to {}", directory.display());
@@ -83,6 +84,8 @@ mod tests {
             let text = std::fs::read_to_string(&page).expect(&path);
             assert!(text.contains("Example:"), "{path}: {text}");
         }
+        assert!(!directory.path().join("trued-help.1").exists());
+        assert!(!directory.path().join("trued-goal-help-check.1").exists());
         let error = run(&["goal chek".to_owned()], None).unwrap_err().to_string();
         assert_eq!(error, "`trued goal` has no command chek");
     }

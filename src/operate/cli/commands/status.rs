@@ -13,7 +13,7 @@ use crate::watch::{WatchArgs, watch};
 use clap::Args;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use trued_api_types::{
     BacklogForecast, BackpressureStatus, CircuitBreakerStatus, DrainSummary, FileserverSummary,
     FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, MutedCode,
@@ -39,6 +39,10 @@ const MAX_CAUSE_GOALS: usize = 3;
 
 /// Repository counts that are older than this are shown with their age.
 const MAX_UNMARKED_AGE: Duration = Duration::from_secs(3);
+
+/// How long the command waits for the next goal to be evaluated for the first time.
+const FIRST_EVALUATION_TIMEOUT: Duration = Duration::from_secs(10);
+const FIRST_EVALUATION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Clone, Args)]
 #[command(after_help = examples(&["trued status --watch"]))]
@@ -67,9 +71,32 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> anyhow::Result<Exit>
         return watch(global, &args.watch, fetch, |status| text(status).trim_end().to_owned())
             .await;
     }
-    let status = fetch().await?;
+    let status = after_first_evaluations(fetch).await?;
     output::print_value(global.output, &status, || text(&status))?;
     Ok(exit_code(&status))
+}
+
+/// Fetches the status once every goal has a result, which takes a new fleet a few seconds. Gives up
+/// when no further goal gets one.
+async fn after_first_evaluations(
+    fetch: impl AsyncFn() -> anyhow::Result<FleetStatus>,
+) -> anyhow::Result<FleetStatus> {
+    let is_new = |goal: &&GoalSummary| goal.evaluated_at.is_none() && goal.error.is_none();
+    let mut fewest = usize::MAX;
+    let mut progressed_at = Instant::now();
+    loop {
+        let status = fetch().await?;
+        let remaining = status.goals.iter().filter(is_new).count();
+        if remaining < fewest {
+            fewest = remaining;
+            progressed_at = Instant::now();
+        }
+        let is_stalled = progressed_at.elapsed() >= FIRST_EVALUATION_TIMEOUT;
+        if remaining == 0 || is_stalled || is_database_down(&status) {
+            return Ok(status);
+        }
+        tokio::time::sleep(FIRST_EVALUATION_POLL_INTERVAL).await;
+    }
 }
 
 /// Returns 7 if a goal is unknown or inactive or the database cannot record evaluations, and
@@ -255,7 +282,8 @@ fn detail_lists(
     let mut throttles: Vec<_> = status.backpressure.iter().map(format_backpressure).collect();
     throttles.extend(breakers.into_iter().map(format_breaker));
 
-    let unreachable = status.fileservers.iter().filter_map(format_unreachable);
+    let unreachable =
+        status.fileservers.iter().filter_map(|server| format_unreachable(server, now));
     let unreachable = format_zones(&status.fileservers).into_iter().chain(unreachable);
     vec![
         goals.into_iter().map(|goal| format_goal(status, goal, now)).collect(),
@@ -513,8 +541,15 @@ fn format_zones(fileservers: &[FileserverSummary]) -> Option<String> {
     Some(format!("ZONES       {}", counts.collect::<Vec<_>>().join("   ")))
 }
 
-/// Formats a fileserver that is not online. Returns `None` if it is online.
-fn format_unreachable(server: &FileserverSummary) -> Option<String> {
+/// Formats a fileserver that is in maintenance or not online. Returns `None` for any other.
+fn format_unreachable(server: &FileserverSummary, now: Timestamp) -> Option<String> {
+    if let Some(lease) = &server.maintenance {
+        let lease = super::fileserver::lease::describe(lease, now);
+        return Some(format!(
+            "  {} is {}, planned maintenance {lease}",
+            server.name, server.health
+        ));
+    }
     if server.health == Health::Online {
         return None;
     }

@@ -149,6 +149,7 @@ mod tests {
             cache_hits: 100 * scale,
             queued: 2 * scale,
             shed: scale,
+            ..TrafficTotals::default()
         }
     }
 

@@ -50,6 +50,8 @@ fn exposed() -> String {
     fleet.set_component_counts(Role::Router, 1, 0);
     fleet.set_zones([("fs-1", "z-1")]);
     fleet.set_disk_usage("fs-1", "r-1", ByteSize::new(1), ByteSize::new(2));
+    fleet.set_maintenance(["fs-1"]);
+    registry.register::<trued_agent::metrics::AgentMetrics>().set_fileserver("fs-1");
     fleet.set_locks_removed("fs-1", 0);
     fleet.set_backlog_size(FindingState::Stuck, 0);
     fleet.set_backlog_age(second);

@@ -243,7 +243,7 @@ fn report_success(
     let name = &request.goal.name;
     add(&shared.metrics.evaluations, 1);
     shared.metrics.durations.evaluated(name, elapsed);
-    tracing::info!(
+    tracing::debug!(
         evaluation.id = %merged.evaluation, merged.returned, merged.truncated, merged.opened,
         merged.closed, merged.changed, duration_ms = Millis::from(elapsed).0,
         "evaluated"

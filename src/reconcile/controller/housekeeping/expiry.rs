@@ -85,7 +85,7 @@ async fn round(
         let expired = expire_table(shared, lease, table, before).await;
         if expired > 0 {
             add(&shared.metrics.expired, expired);
-            tracing::info!(expired, "deleted expired {}", table.name());
+            tracing::debug!(expired, "deleted expired {}", table.name());
         }
         more |= expired >= MAX_BATCHES as u64 * BATCH_SIZE.unsigned_abs();
     }
@@ -138,7 +138,9 @@ fn retention_for(retention: &RetentionSettings, table: HistoryTable) -> Duration
         HistoryTable::Pushes => Duration::from_hours(24) * UNDO_RETENTION_DAYS,
         HistoryTable::Audit => retention.audit,
         HistoryTable::Observations => OBSERVATION_RETENTION,
-        HistoryTable::Traffic => retention.traffic,
+        HistoryTable::Traffic | HistoryTable::RequestMinutes | HistoryTable::FileserverMinutes => {
+            retention.traffic
+        }
         // The audit log keeps the record of these.
         HistoryTable::ApiTokens
         | HistoryTable::GitTokens

@@ -1,10 +1,11 @@
 //! The log lines and events that report changes of a fileserver's state.
 
 use trued_db::fileservers::HealthAssessment;
-use trued_model::fleet::{Fileserver, Health};
+use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::id::FileserverId;
 use trued_model::wire::AgentStatus;
 use trued_rpc::CallError;
+use trued_runtime::warn_or_info;
 
 use super::inventory::InventorySummary;
 use super::{HeartbeatMonitor, MonitoredFileserver};
@@ -54,7 +55,8 @@ pub(super) fn health_change(
         tracing::debug!(fileserver.name = name, health = %health, reason = detail, "health");
         return;
     }
-    tracing::info!(
+    warn_or_info!(
+        health == Health::Offline && monitored.row.intent != Intent::Quiesce,
         target: "trued::event",
         kind = "fileserver.health", fileserver = name, health = %health, previous = %previous,
         "fileserver {name} is {health}{detail}",
@@ -62,7 +64,8 @@ pub(super) fn health_change(
 }
 
 pub(super) fn disk_change(row: &Fileserver, status: &AgentStatus) {
-    tracing::info!(
+    warn_or_info!(
+        status.disk_state != DiskState::Ok,
         target: "trued::event",
         kind = "fileserver.disk", fileserver = row.name, disk = %status.disk_state,
         previous = %row.disk_state,
@@ -79,7 +82,8 @@ pub(super) fn counting_change(row: &Fileserver, assessment: &HealthAssessment) {
     } else {
         "no longer counts towards replication: its replicas will be rebuilt elsewhere"
     };
-    tracing::info!(
+    warn_or_info!(
+        !assessment.counts && row.intent == Intent::Serve,
         target: "trued::event", kind = "fileserver.counts", fileserver = name,
         counts = assessment.counts,
         "fileserver {name} {text}",
@@ -101,7 +105,8 @@ pub(super) fn comparison(row: &Fileserver, summary: &InventorySummary) {
         tracing::debug!(fileserver.name = name, "inventory compared; no differences");
         return;
     }
-    tracing::info!(
+    warn_or_info!(
+        *missing > 0,
         target: "trued::event",
         kind = "inventory", fileserver = name, missing, changed, untracked,
         "inventory of {name}: {missing} missing, {changed} changed, {untracked} untracked",

@@ -25,5 +25,8 @@ async fn collects_only_new_traffic_despite_failures_and_restarts() {
 
     fixture.set_traffic("fs-1", "start-2", 2, false);
     wait_for_total(&fixture, 9).await;
+
+    let sampled = "SELECT count(DISTINCT fileserver_id) FROM fileserver_minutes";
+    fixture.wait_until("samples", async |fixture| fixture.query_i64(sampled).await == 2).await;
     stop.cancel();
 }

@@ -25,6 +25,8 @@ use trued_runtime::periodic::Ticker;
 
 /// Interval between checks for expired sessions.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a push may pause between two steps and still delay a shutdown. Its router may be dead.
+const ACTIVE_PAUSE: Duration = Duration::from_secs(5);
 /// How long a pack upload waits for a permit.
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -118,6 +120,15 @@ impl PushSessions {
     /// Returns the limits on sessions and on uploads.
     pub(crate) fn limits(&self) -> [&FairSemaphore; 2] {
         [&self.session_permits, &self.upload_permits]
+    }
+
+    /// Returns whether any push is making progress.
+    pub(crate) fn has_active(&self) -> bool {
+        self.sessions.lock().values().any(|session| {
+            let is_paused =
+                matches!(session.state, SessionState::Announced(_) | SessionState::Ready(_));
+            !is_paused || session.since.elapsed() < ACTIVE_PAUSE
+        })
     }
 
     /// Periodically expires old sessions and releases the pack pins of those that have waited too

@@ -211,6 +211,11 @@ async fn run_git(
         })
     };
     let guard = agent.reads.begin(response_permit);
+    // This follows `begin`, so that a stopping agent either sees the read or rejects it. The read
+    // of a pre-receive hook belongs to a push that has begun.
+    if options.caller != ReadCaller::Direct {
+        agent.check_not_stopping()?;
+    }
     Box::pin(agent.reads.serve(id, options, request, guard, process_permit)).await
 }
 

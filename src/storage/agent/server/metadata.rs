@@ -31,7 +31,20 @@ pub(super) async fn status(
     agent: Arc<AgentState>,
     _call: Authorized<calls::GetStatus>,
 ) -> Result<Json<AgentStatus>, RpcError> {
+    // A stopping agent must not look online, or `ok-to-stop` would count on its replicas.
+    agent.check_not_stopping()?;
     Ok(Json(agent.status()))
+}
+
+pub(super) async fn set_readiness(
+    agent: Arc<AgentState>,
+    mut call: Authorized<calls::PutReadiness>,
+) -> Result<NoContent, RpcError> {
+    let report = call.json().await?;
+    if report.start_id == agent.monitor.start_id {
+        agent.readiness.lock().report(report.stale_replicas, Instant::now());
+    }
+    Ok(NoContent)
 }
 
 pub(super) async fn set_trusted_keys(

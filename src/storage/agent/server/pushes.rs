@@ -71,6 +71,7 @@ async fn open_session(
     // This waits while another push syncs its epoch.
     let (epochs, refs) = agent.epochs.recorded_after(id, open).await?;
 
+    agent.check_not_stopping()?;
     let record = PushRecord::begin(&agent.operation_log, &agent.admission, id, &request.client);
     let ingest = agent.pushes.begin(id, request, record)?;
     Ok(IngestResponse { ingest, pushed: epochs.highest_push(), refs })

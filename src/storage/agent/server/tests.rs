@@ -41,6 +41,7 @@ const ID: RepositoryId = RepositoryId(7);
 struct TestAgent {
     name: String,
     url: String,
+    handle: crate::StatusHandle,
     stop: CancellationToken,
     task: JoinHandle<Result<(), AgentError>>,
 }
@@ -62,6 +63,7 @@ fn options_with(root: &Path, configure: impl FnOnce(&mut AgentOptions)) -> Agent
 async fn start(options: AgentOptions) -> TestAgent {
     let stop = CancellationToken::new();
     let name = options.credentials.component.name.clone();
+    let handle = options.status.clone();
     let (ready, address) = oneshot::channel();
     let stopped = stop.clone();
     let task =
@@ -69,7 +71,7 @@ async fn start(options: AgentOptions) -> TestAgent {
             async move { run(options, stopped, |address| ready.send(address).unwrap()).await },
         );
     let url = format!("https://{}", address.await.expect("the agent should start"));
-    TestAgent { name, url, stop, task }
+    TestAgent { name, url, handle, stop, task }
 }
 
 impl TestAgent {
@@ -132,6 +134,23 @@ async fn start_with_repository() -> (tempfile::TempDir, TestAgent) {
     create_repository(&RootLayout::new(root.path()).repository(ID));
     let agent = start(options(root.path())).await;
     (root, agent)
+}
+
+#[tokio::test]
+async fn readiness_reports_about_another_start_are_ignored() {
+    let root = tempfile::tempdir().unwrap();
+    let agent = start(options(root.path())).await;
+    let configure = grant(Role::Controller, Action::Configure, None, "alpha");
+    let current = agent.status().await.start_id;
+    for (start_id, catching_up) in [("earlier".to_owned(), true), (current, false)] {
+        let report = trued_model::wire::ReadinessReport { start_id, stale_replicas: Some(0) };
+        for _ in 0..2 {
+            let request = agent.call(Method::PUT, "/v1/readiness", &configure).json(&report);
+            assert_eq!(request.send().await.unwrap().status(), 204);
+        }
+        assert_eq!(agent.status().await.catching_up, catching_up);
+    }
+    agent.stop().await;
 }
 
 #[tokio::test]

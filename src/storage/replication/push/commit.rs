@@ -252,7 +252,7 @@ impl PushTransaction<'_> {
                 Err(error) => {
                     disk_faults.extend(error.disk_fault());
                     let error = &error as &dyn std::error::Error;
-                    tracing::info!(
+                    tracing::warn!(
                         error,
                         fileserver.id = %id,
                         push.id = self.open.id,
@@ -364,7 +364,7 @@ impl PushTransaction<'_> {
                 Ok(_) => {}
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
-                    tracing::info!(
+                    tracing::warn!(
                         error,
                         fileserver.id = %id,
                         push.id = self.open.id,

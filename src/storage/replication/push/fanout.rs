@@ -172,7 +172,7 @@ async fn send_to_all(
     let _ = tokio::time::timeout(stall_timeout, sends.count()).await;
 
     for sink in sinks.iter_mut().filter(|sink| sink.is_behind && sink.sender.is_some()) {
-        tracing::info!(fileserver.id = %sink.id, "replica stalled; dropping it from the push");
+        tracing::warn!(fileserver.id = %sink.id, "replica stalled; dropping it from the push");
         sink.abort();
     }
 }

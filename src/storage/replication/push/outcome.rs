@@ -85,9 +85,19 @@ impl Refusal {
     /// Logs and counts a push that ends before its task starts.
     pub(super) fn record(&self, coordinator: &PushCoordinator, started: Instant) {
         let outcome = self.outcome();
-        tracing::info!(outcome, reason = self.reason.as_str(), "push rejected");
+        trued_runtime::warn_or_info!(
+            is_failure(outcome),
+            outcome,
+            reason = self.reason.as_str(),
+            "push rejected"
+        );
         coordinator.metrics.completed(outcome, ByteSize::ZERO, started.elapsed());
     }
+}
+
+/// Whether a push with this outcome failed because of the fleet, and not because of its client.
+pub(super) fn is_failure(outcome: &str) -> bool {
+    [OUTCOME_UNAVAILABLE, OUTCOME_UNKNOWN].contains(&outcome)
 }
 
 impl From<RejectReason> for Refusal {

@@ -386,7 +386,8 @@ async fn begin_upload(
         return Ok((sinks, upload));
     }
 
-    let cause = if upload.found_busy { " (agent.max_open_pushes is reached)" } else { "" };
+    let busy = " (an agent is stopping, or agent.max_open_pushes is reached)";
+    let cause = if upload.found_busy { busy } else { "" };
     upload.abort(coordinator);
     let reason =
         format!("{count} replicas can accept a push{cause}, too few for a write quorum: try again");

@@ -144,7 +144,8 @@ impl PushTask {
         if result.report.refs.iter().any(|(_, rejection)| rejection.is_none()) {
             route_leases::wait_for_outdated(&coordinator.database, repository).await;
         }
-        tracing::info!(
+        trued_runtime::warn_or_info!(
+            super::outcome::is_failure(result.outcome),
             outcome = result.outcome,
             bytes = pack_size.as_u64(),
             duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),

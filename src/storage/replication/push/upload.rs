@@ -629,7 +629,8 @@ async fn begin_ingest(
             coordinator.record_try(replica, error.metric_label(), outcome);
             // A client at its share retries, and would flood the log.
             if error.over_share_message().is_none() {
-                tracing::info!(
+                trued_runtime::warn_or_info!(
+                    error.is_fileserver_fault(),
                     error = &error as &dyn std::error::Error,
                     fileserver.name = replica.endpoint.name,
                     "replica did not accept push"

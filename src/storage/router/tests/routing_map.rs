@@ -48,7 +48,9 @@ impl Redis {
     fn client(&self) -> RedisCache {
         let url = self.0.url();
         let settings = RedisSettings { url, max_notifications: 1, ..RedisSettings::default() };
-        RedisCache::new(RedisTransport::new(&settings, "f", Arc::new(Rng::new(1))).unwrap(), "f")
+        let roots = trued_runtime::http::TrustedRoots::default();
+        let transport = RedisTransport::new(&settings, &roots, "f", Arc::new(Rng::new(1)));
+        RedisCache::new(transport.unwrap(), "f")
     }
 
     async fn get(&self, name: &str) -> Vec<u8> {

@@ -60,7 +60,7 @@ const PROBES: [(&str, &str); 14] = [
     (
         "read keys and passwords",
         r"/* goals_role::try_secrets, postgres */
-          SELECT *
+          SELECT fleet.checksum_key, components.public_key, goals_role.password
             FROM fleet, components, goals_role
            LIMIT 1",
     ),

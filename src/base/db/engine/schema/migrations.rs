@@ -30,6 +30,9 @@ const SQLITE_SPELLINGS: [(&str, &str); 5] = [
     (") /* WITHOUT ROWID */", ") WITHOUT ROWID"),
 ];
 
+/// Redefines a view and keeps its grants. SQLite has neither the statement nor grants.
+const REPLACE_VIEW: &str = "\nCREATE OR REPLACE VIEW ";
+
 struct MigrationSource {
     version: i64,
     description: &'static str,
@@ -55,33 +58,54 @@ pub(crate) fn migrator(engine: Engine) -> &'static Migrator {
 }
 
 fn build_migrator(engine: Engine) -> Migrator {
-    Migrator::with_migrations(MIGRATIONS.iter().map(|source| source.build(engine)).collect())
+    let migrations = MIGRATIONS.iter().map(|source| source.build(engine));
+    #[cfg(debug_assertions)]
+    let migrations = migrations.chain(test_migration(engine));
+    Migrator::with_migrations(migrations.collect())
+}
+
+/// Returns the shared SQL in `TRUED_TEST_MIGRATION` as the last migration. With it, the upgrade
+/// test makes a debug build stand for the next release.
+#[cfg(debug_assertions)]
+fn test_migration(engine: Engine) -> Option<Migration> {
+    let sql = std::env::var("TRUED_TEST_MIGRATION").ok()?;
+    Some(migration(9000, "upgrade test", translate(&sql, engine)))
+}
+
+#[allow(clippy::disallowed_types, reason = "the text is compiled into the binary")]
+fn migration(version: i64, description: &'static str, sql: String) -> Migration {
+    let sql = sqlx::AssertSqlSafe(sql).into_sql_str();
+    let without_transaction = false;
+    Migration::new(version, description.into(), MigrationType::Simple, sql, without_transaction)
+}
+
+/// Translates the text of a shared file.
+fn translate(text: &str, engine: Engine) -> String {
+    if engine == Engine::Postgres {
+        return text.to_owned();
+    }
+    let mut parts = text.split(REPLACE_VIEW);
+    let start = parts.next().unwrap_or_default().to_owned();
+    let views = parts.map(|rest| {
+        let name = rest.split_whitespace().next().unwrap_or_default();
+        format!("\nDROP VIEW {name}; CREATE VIEW {rest}")
+    });
+    let text: String = std::iter::once(start).chain(views).collect();
+    SQLITE_SPELLINGS.iter().fold(text, |text, (from, to)| text.replace(from, to))
 }
 
 impl MigrationSource {
-    #[allow(clippy::disallowed_types, reason = "the text is compiled into the binary")]
     fn build(&self, engine: Engine) -> Migration {
         let texts: Vec<String> = self.files.iter().map(|file| file.text(engine)).collect();
-        let sql = sqlx::AssertSqlSafe(texts.join("\n")).into_sql_str();
-        let without_transaction = false;
-        Migration::new(
-            self.version,
-            self.description.into(),
-            MigrationType::Simple,
-            sql,
-            without_transaction,
-        )
+        migration(self.version, self.description, texts.join("\n"))
     }
 }
 
 impl SqlFile {
     fn text(&self, engine: Engine) -> String {
-        match (self, engine) {
-            (Self::Shared(text), Engine::Postgres) => (*text).to_owned(),
-            (Self::Shared(text), Engine::Sqlite) => SQLITE_SPELLINGS
-                .iter()
-                .fold((*text).to_owned(), |text, (from, to)| text.replace(from, to)),
-            (Self::PerEngine { postgres, sqlite }, _) => engine.sql(sqlite, postgres).to_owned(),
+        match self {
+            Self::Shared(text) => translate(text, engine),
+            Self::PerEngine { postgres, sqlite } => engine.sql(sqlite, postgres).to_owned(),
         }
     }
 }
@@ -99,6 +123,45 @@ mod tests {
             "CREATE TABLE t (a BLOB, b TEXT) WITHOUT ROWID; SELECT 1;"
         );
         assert_eq!(SqlFile::PerEngine { postgres: "", sqlite: sql }.text(Engine::Sqlite), sql);
+    }
+
+    #[test]
+    fn sqlite_replaces_a_view_by_dropping_it() {
+        let sql = "-- Why.\nCREATE OR REPLACE VIEW v AS\n  SELECT 1;\n";
+        assert_eq!(translate(sql, Engine::Postgres), sql);
+        assert_eq!(
+            translate(sql, Engine::Sqlite),
+            "-- Why.\nDROP VIEW v; CREATE VIEW v AS\n  SELECT 1;\n"
+        );
+    }
+
+    // Updating only appends, so that it cannot hide a change.
+    #[test]
+    fn migrations_are_frozen() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../migrations/checksums.txt");
+        let mut frozen = std::fs::read_to_string(path).unwrap();
+        let mut current = Vec::new();
+        for (engine, name) in [(Engine::Postgres, "postgres"), (Engine::Sqlite, "sqlite")] {
+            for Migration { version, description, checksum, .. } in migrator(engine).iter() {
+                current.push(format!("{version} {description}, {name}: {}", hex::encode(checksum)));
+            }
+        }
+        for line in frozen.lines() {
+            assert!(
+                current.iter().any(|entry| entry == line),
+                "a frozen migration was changed or removed; add a migration instead: {line}"
+            );
+        }
+        current.retain(|entry| !frozen.contains(entry.as_str()));
+        for entry in current {
+            assert!(
+                std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always"),
+                "run `INSTA_UPDATE=always script/test migrations_are_frozen` to freeze {entry}"
+            );
+            frozen.push_str(&entry);
+            frozen.push('\n');
+            std::fs::write(path, &frozen).unwrap();
+        }
     }
 
     #[test]

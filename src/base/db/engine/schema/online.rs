@@ -17,7 +17,7 @@ use crate::{DatabaseError, Result, SqlContext as _};
 
 /// Attempt limit and delay between attempts. Including lock waits, they total about five minutes,
 /// longer than any goal may run.
-const MAX_ATTEMPTS: u32 = 60;
+const MAX_ATTEMPTS: u32 = 100;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 const CONTEXT: &str = "migrating the database";
@@ -31,16 +31,21 @@ const LOCK_NOT_AVAILABLE: &str = "55P03";
 /// SQLSTATE `deadlock_detected`.
 const DEADLOCK_DETECTED: &str = "40P01";
 
-const SET_LOCK_TIMEOUT: &str =
-    "/* schema::lock_timeout, postgres */ SELECT set_config('lock_timeout', '3s', FALSE)";
+/// Every attempt whose number is a multiple of this uses the long lock timeout.
+const LONG_ATTEMPT_INTERVAL: u32 = 5;
+
+/// Longer than `deadlock_timeout`, after which the server cancels an autovacuum that is in the way.
+const SET_LONG_LOCK_TIMEOUT: &str = r"/* schema::long_lock_timeout, postgres */
+    SELECT set_config('lock_timeout', '3s', FALSE)";
 
 /// Disables the lock timeout. A concurrent index build blocks no other session while it waits for
 /// older transactions.
 const DISABLE_LOCK_TIMEOUT: &str =
     "/* schema::no_lock_timeout, postgres */ SELECT set_config('lock_timeout', '0', FALSE)";
 
-/// Shorter than the server's default `deadlock_timeout` of one second. Another process's concurrent
-/// index build waits for this session's snapshot while this session waits for the migration lock.
+/// Shorter than the server's default `deadlock_timeout` of one second, so that this session gives
+/// way before the server aborts the other one. That may be a push that locks two tables in the
+/// opposite order, or an index build that waits for this session's snapshot.
 const SET_SHORT_LOCK_TIMEOUT: &str = r"/* schema::short_lock_timeout, postgres */
     SELECT set_config('lock_timeout', '400ms', FALSE)";
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -115,10 +120,11 @@ pub(super) async fn migrate(
     let mut connection = Box::pin(options.connect()).await.sql_context(CONTEXT)?;
     acquire_migration_lock(&mut connection).await?;
 
-    let mut attempts = 1;
+    let mut attempts: u32 = 1;
     loop {
-        // An interrupted index build leaves the lock timeout disabled.
-        sqlx::query(SET_LOCK_TIMEOUT).execute(&mut connection).await.sql_context(CONTEXT)?;
+        let is_long = attempts.is_multiple_of(LONG_ATTEMPT_INTERVAL);
+        let timeout = if is_long { SET_LONG_LOCK_TIMEOUT } else { SET_SHORT_LOCK_TIMEOUT };
+        sqlx::query(timeout).execute(&mut connection).await.sql_context(CONTEXT)?;
         let result = try_migrate(&mut connection, migrator, has_pending).await;
         match result {
             Err(error) if is_lock_failure(&error) && attempts < MAX_ATTEMPTS => {
@@ -241,7 +247,7 @@ impl<'a> IndexMigration<'a> {
         for statement in cleanup.into_iter().chain([self.create_sql]) {
             execute_raw(connection, statement).await?;
         }
-        sqlx::query(SET_LOCK_TIMEOUT).execute(connection).await.sql_context(CONTEXT)?;
+        sqlx::query(SET_SHORT_LOCK_TIMEOUT).execute(connection).await.sql_context(CONTEXT)?;
         Ok(())
     }
 }

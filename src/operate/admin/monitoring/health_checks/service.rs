@@ -256,7 +256,7 @@ mod tests {
     fn losing_every_router_is_an_error() {
         let none = BacklogCounts::default();
         let health = |role, up| {
-            let roles = [RoleCount { role, up, down: vec!["a".into()] }];
+            let roles = [RoleCount { role, up, down: vec!["a".into()], maintenance: vec![] }];
             report(&HealthInputs { roles: &roles, ..facts(&[], &none, &[]) })
         };
         let all = health(Role::Router, 0);

@@ -51,6 +51,7 @@ pub(crate) fn facts<'a>(
         restoring_repairs: &[],
         key_errors: &[],
         fileservers: &[],
+        in_maintenance: &[],
         drains: &[],
         breakers,
         unknown_replicas: &[],

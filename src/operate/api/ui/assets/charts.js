@@ -15,7 +15,9 @@
   // `least` is the lowest top of the axis, which keeps an idle chart readable.
   const UNITS = {
     count: { format: compact, steps: DECIMAL, least: 4 },
-    percent: { format: (value) => `${value} %`, steps: [25, 50], least: 100, most: 100 },
+    percent: { format: (value) => `${value} %`, steps: [25, 50], least: 100, cap: 100 },
+    ratio: { format: (value) => `${value / 100} %`, steps: DECIMAL, least: 100, cap: 10000 },
+    load: { format: (value) => compact(value / 1000), steps: DECIMAL, least: 1000 },
     millis: { format: (value) => (value < 1000 ? `${value} ms` : `${compact(value / 1000)} s`), steps: DECIMAL, least: 100 },
     bytes: {
       format(value) {
@@ -37,10 +39,12 @@
     const stroke = () => colour(`chart-${name}`);
     const area = { stroke, width: 2, fill: () => `${stroke()}26`, points: { show: false } };
     const points = { show: true, size: 5, fill: stroke };
+    // Dots keep a value between two gaps visible.
+    const dots = { ...points, size: 3 };
     return {
       bars: { ...area, width: 0, fill: stroke, paths: uPlot.paths.bars({ size: [0.75, 40] }) },
       steps: { ...area, paths: uPlot.paths.stepped({ align: 1 }) },
-      line: { ...area, points },
+      line: { stroke, width: 2, points: dots },
       points: { stroke, points, paths: () => null },
     }[shape];
   }
@@ -59,7 +63,9 @@
     const time = element("span", "plot-time", legend);
     // Shows the values under the cursor, or else the latest ones.
     function showValues(plot) {
-      const index = Math.min(plot.cursor.idx ?? Infinity, plot.data[0].length - 1);
+      const last = plot.data[0].length - 1;
+      const latest = plot.data[0].findLastIndex((_, at) => plot.data.slice(1).some((series) => series[at] !== null));
+      const index = Math.min(plot.cursor.idx ?? (latest < 0 ? last : latest), last);
       values.forEach(function (value, series) {
         const number = plot.data[series + 1][index];
         const isMark = data.series[series].shape === "points";
@@ -68,7 +74,7 @@
       time.textContent = `${utc(plot.data[0][index]).slice(11, 16)} UTC`;
     }
     const axis = { stroke: () => colour("quiet"), font: "11px system-ui, sans-serif", ticks: { show: false } };
-    const margin = data.series[0].shape === "bars" ? MINUTE / 2 : 0;
+    const margin = data.series[0].shape === "bars" ? (data.times[1] - data.times[0]) / 2 : 0;
     const timeLabel = (at, step) => (step >= 1440 * MINUTE ? utc(at).slice(5, 10) : utc(at).slice(11, step < MINUTE ? 19 : 16));
     const options = {
       width: 300,
@@ -78,7 +84,7 @@
       cursor: { y: false, drag: { x: false, y: false }, points: { show: false } },
       scales: {
         x: { time: false, range: (_, min, max) => [min - margin, max + margin] },
-        y: { range: (_, min, max) => [0, unit.most ?? Math.max(unit.least, max * 1.1)] },
+        y: { range: (_, min, max) => [0, Math.min(unit.cap ?? Infinity, Math.max(unit.least, max * 1.1))] },
       },
       axes: [
         { ...axis, size: 22, space: 60, incrs: TIME_STEPS, grid: { show: false }, values: (_, times, index, space, step) => times.map((at) => timeLabel(at, step)) },

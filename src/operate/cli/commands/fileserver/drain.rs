@@ -1,4 +1,4 @@
-//! `trued fileserver evacuate`, `quiesce`, `lost`, `accept-empty` and `ok-to-stop`.
+//! `trued fileserver evacuate`, `quiesce`, `lost` and `accept-empty`.
 //!
 //! `--watch` prints a line on each change and reports each blocker once. It exits with 0 only when
 //! no replicas remain and the agents report no running processes, and with 6 on timeout.
@@ -9,9 +9,7 @@ use crate::command_hint::command;
 use crate::confirm::confirm_by_name;
 use crate::deadline::Deadline;
 use crate::failure::{CliError, Exit};
-use crate::output::{
-    self, counted, format_deadline, format_estimate, format_number, format_rounded_size,
-};
+use crate::output::{self, format_estimate, format_number, format_rounded_size};
 use clap::Args;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -19,9 +17,7 @@ use std::slice;
 use std::time::Duration;
 use trued_api_types::{
     AcceptEmpty, ChangeRequest, DrainDetails, DrainList, DrainQuery, EvacuateFileservers,
-    EvacuateRequest, GetFileserver, ListDrains, MaintenanceLeaseRequest, MaintenanceLeaseResponse,
-    MarkLost, ReleaseLeaseRequest, ReleaseMaintenanceLeases, SetIntent, SetIntentRequest,
-    TakeMaintenanceLease,
+    EvacuateRequest, GetFileserver, ListDrains, MarkLost, SetIntent, SetIntentRequest,
 };
 use trued_model::fleet::{Health, Intent};
 use trued_model::settings::value;
@@ -88,23 +84,6 @@ pub struct AcceptEmptyArgs {
     /// Skip the confirmation prompt.
     #[arg(long)]
     pub yes: bool,
-    #[command(flatten)]
-    pub change: ChangeArgs,
-}
-
-#[derive(Debug, Args)]
-pub struct OkToStopArgs {
-    /// Fileserver names or IDs.
-    #[arg(required = true, value_name = "NAME")]
-    pub names: Vec<String>,
-    /// Duration of the maintenance lease. Other checks treat these fileservers as stopped until it
-    /// expires.
-    #[arg(long = "for", default_value = "30m", value_parser = value::duration)]
-    #[arg(value_name = "DURATION")]
-    pub duration: Duration,
-    /// Release the maintenance lease.
-    #[arg(long)]
-    pub release: bool,
     #[command(flatten)]
     pub change: ChangeArgs,
 }
@@ -375,54 +354,6 @@ pub async fn accept_empty(global: &GlobalArgs, args: AcceptEmptyArgs) -> anyhow:
     output::print_change(global.output, &changed)
 }
 
-pub async fn ok_to_stop(global: &GlobalArgs, args: OkToStopArgs) -> anyhow::Result<Exit> {
-    let client = ApiClient::new(global)?;
-    if args.release {
-        let changed = client
-            .call_with(ReleaseMaintenanceLeases, &ReleaseLeaseRequest { fileservers: args.names })
-            .await?;
-        return output::print_change(global.output, &changed);
-    }
-
-    let body = MaintenanceLeaseRequest {
-        fileservers: args.names.clone(),
-        lease_ms: args.duration.into(),
-        reason: args.change.reason,
-        dry_run: args.change.dry_run,
-    };
-    let response = client.call_with(TakeMaintenanceLease, &body).await?;
-    output::print_value(global.output, &response, || {
-        format_stop_check(&args.names, &response, clock::now())
-    })?;
-    Ok(if response.ok { Exit::Done } else { Exit::Unsafe })
-}
-
-fn format_stop_check(
-    names: &[String],
-    response: &MaintenanceLeaseResponse,
-    now: Timestamp,
-) -> String {
-    let mut text = format!(
-        "{} to stop {}: of {} there, {} would lose quorum, {} would with one more failure",
-        if response.ok { "yes, ok" } else { "not ok" },
-        names.join(", "),
-        counted(response.repositories, "repository"),
-        format_number(response.below_quorum),
-        format_number(response.at_risk),
-    );
-    if !response.stopped_by_others.is_empty() {
-        let _ = write!(
-            text,
-            " (counting {} as stopped by others)",
-            response.stopped_by_others.join(", ")
-        );
-    }
-    if let Some(expires_at) = response.until {
-        let _ = write!(text, "; maintenance lease held until {}", format_deadline(expires_at, now));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -554,19 +485,5 @@ mod tests {
             format_progress(&DrainDetails { done: true, ..empty }, Timestamp::EPOCH),
             "fs-07  empty, no running processes"
         );
-    }
-
-    #[test]
-    fn stop_check_shows_the_time_left_on_the_lease() {
-        let response = MaintenanceLeaseResponse {
-            ok: true,
-            repositories: 2,
-            below_quorum: 0,
-            at_risk: 0,
-            stopped_by_others: Vec::new(),
-            until: Some(Timestamp::from_secs(1_860)),
-        };
-        let text = format_stop_check(&["fs-07".to_owned()], &response, Timestamp::from_secs(60));
-        assert!(text.ends_with("held until 1970-01-01 00:31:00Z (in 30m00s)"), "{text}");
     }
 }

@@ -40,12 +40,13 @@ fn status() -> FleetStatus {
         disk_free: ByteSize::new(2),
         weight: 100,
         labels: Labels::default(),
+        maintenance: None,
     };
     FleetStatus {
         fleet_id: String::new(),
         roles: vec![
-            RoleCount { role: Role::Router, up: 1, down: vec![] },
-            RoleCount { role: Role::Agent, up: 1, down: vec!["fs-2".into()] },
+            RoleCount { role: Role::Router, up: 1, down: vec![], maintenance: vec![] },
+            RoleCount { role: Role::Agent, up: 1, down: vec!["fs-2".into()], maintenance: vec![] },
         ],
         repositories: Some(RepositoryCounts {
             counted_at: Timestamp::from_secs(39),
@@ -457,6 +458,19 @@ fn json_format_is_stable() {
 }
 
 #[test]
+fn leased_fileserver_is_shown_as_planned_maintenance() {
+    let mut status = status();
+    status.fileservers[1].maintenance = Some(trued_api_types::MaintenanceLease {
+        until: Timestamp::from_secs(600),
+        by: "ann".into(),
+        reason: Some("kernel".into()),
+    });
+    let text = render(&status, Timestamp::EPOCH);
+    let expected = "  fs-2 is offline, planned maintenance for 10m00s by ann: kernel\n";
+    assert!(text.contains(expected), "{text}");
+}
+
+#[test]
 fn drain_shows_eta() {
     let drain = DrainSummary {
         name: "fs-07".into(),
@@ -498,4 +512,21 @@ fn goal_with_a_health_code_is_listed_and_suggested_first() {
     let text = render(&report, Timestamp::from_secs(39));
     assert!(text.find("urgent is").unwrap() < text.find("replicas-match is").unwrap(), "{text}");
     assert!(text.contains("goal run urgent"), "{text}");
+}
+
+#[tokio::test]
+async fn waits_for_first_evaluations_but_not_for_failed_ones() {
+    for (error, expected) in [(None, 2), (Some("timed out"), 1)] {
+        let requests = std::cell::Cell::new(0);
+        let fetch = async || {
+            let mut current = status();
+            if requests.replace(requests.get() + 1) == 0 {
+                current.goals[0].evaluated_at = None;
+                current.goals[0].error = error.map(Into::into);
+            }
+            anyhow::Ok(current)
+        };
+        after_first_evaluations(fetch).await.unwrap();
+        assert_eq!(requests.get(), expected);
+    }
 }

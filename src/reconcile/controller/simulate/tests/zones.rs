@@ -106,7 +106,8 @@ async fn one_zone_may_stop_at_a_time() {
         let members = servers.iter().filter(|server| server.zone.as_deref() == Some(zone));
         let ids: Vec<_> = members.map(|server| server.id).collect();
         let lease = Duration::from_mins(30);
-        let impact = maintenance_leases::request(db, &ids, lease, "anna", None).await.unwrap();
+        let anna = maintenance_leases::Requester { actor: "anna", reason: None, holder: None };
+        let impact = maintenance_leases::request(db, &ids, lease, anna).await.unwrap();
         assert_eq!(impact.until.is_some(), is_granted, "{impact:?}");
     }
 }

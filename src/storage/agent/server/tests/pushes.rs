@@ -11,6 +11,7 @@ mod listings;
 mod logged;
 mod merging;
 mod outside_changes;
+mod stopping;
 mod waiting;
 
 use super::*;

@@ -15,6 +15,7 @@ const ROUTES: &str = "\
     GET /v1/repositories/{id}/epochs observe
     PUT /v1/trusted-keys configure
     PUT /v1/quota-overrides configure
+    PUT /v1/readiness configure
     GET /v1/branch-rules observe
     PUT /v1/branch-rules configure
     PUT /v1/repositories/{id}/removal configure

@@ -1,0 +1,114 @@
+//! Stores the outcomes and latencies of requests, for the web UI's charts. An idle router writes
+//! nothing.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use trued_db::error::format_chain;
+use trued_db::{Database, request_minutes};
+use trued_model::trend::{RequestCounts, RequestKind};
+use trued_replication::request_tally::RequestTally;
+use trued_runtime::periodic::Ticker;
+
+const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
+/// Batches that wait for the database, which covers an outage of an hour. Older ones are dropped.
+const MAX_PENDING: usize = 1_440;
+
+#[derive(Debug)]
+struct Batch {
+    kind: RequestKind,
+    counts: RequestCounts,
+    taken_at: Instant,
+}
+
+#[derive(Debug)]
+pub(crate) struct RequestHistory {
+    tallies: [(RequestKind, RequestTally); 2],
+    /// Oldest first.
+    pending: VecDeque<Batch>,
+}
+
+impl RequestHistory {
+    pub(crate) fn new(reads: RequestTally, pushes: RequestTally) -> Self {
+        let tallies = [(RequestKind::Read, reads), (RequestKind::Push, pushes)];
+        Self { tallies, pending: VecDeque::new() }
+    }
+
+    /// Flushes periodically, and once more after `stop` is cancelled.
+    pub(crate) async fn run(mut self, db: Database, stop: CancellationToken) {
+        let mut ticker = Ticker::delayed(&stop);
+        while ticker.tick(FLUSH_INTERVAL).await {
+            self.flush(&db).await;
+        }
+        self.flush(&db).await;
+    }
+
+    /// A batch is counted twice if its commit succeeds without an answer. A chart tolerates that
+    /// better than losing the failures during a database outage.
+    async fn flush(&mut self, db: &Database) {
+        for (kind, tally) in &self.tallies {
+            let counts = tally.take();
+            if counts != RequestCounts::default() {
+                self.pending.push_back(Batch { kind: *kind, counts, taken_at: Instant::now() });
+            }
+        }
+        while self.pending.len() > MAX_PENDING {
+            self.pending.pop_front();
+        }
+
+        while let Some(Batch { kind, counts, taken_at }) = self.pending.front() {
+            if let Err(error) = request_minutes::add(db, *kind, counts, taken_at.elapsed()).await {
+                tracing::debug!(error = %format_chain(&error), "cannot record requests");
+                return;
+            }
+            self.pending.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::metrics::RouterMetrics;
+    use trued_db::scratch::ScratchDatabase;
+    use trued_db::testing::query;
+    use trued_model::{ByteSize, Millis, Timestamp};
+    use trued_replication::metrics::PushMetrics;
+
+    #[tokio::test]
+    async fn failures_during_a_database_outage_are_stored_afterwards() {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        let db = scratch.database();
+        let reads = RouterMetrics::default();
+        let pushes = PushMetrics::default();
+        let mut history = RequestHistory::new(reads.tally.clone(), pushes.tally.clone());
+        for outcome in ["served", "refused", "abandoned", "broken"] {
+            reads.count_read(outcome);
+        }
+        reads.observe_first_byte(Duration::from_millis(4));
+        pushes.completed("committed", ByteSize::ZERO, Duration::from_millis(90));
+        pushes.completed("aborted", ByteSize::ZERO, Duration::from_millis(1));
+        pushes.rejected_early("unavailable");
+
+        query(db, "ALTER TABLE request_minutes RENAME TO away").execute().await.unwrap();
+        history.flush(db).await;
+        query(db, "ALTER TABLE away RENAME TO request_minutes").execute().await.unwrap();
+        history.flush(db).await;
+
+        let mut stored = [RequestCounts::default(), RequestCounts::default()];
+        let rows = request_minutes::by_step(db, Timestamp::EPOCH, FLUSH_INTERVAL).await.unwrap();
+        for (_, kind, counts) in rows {
+            stored[usize::from(kind == RequestKind::Push)].merge(&counts);
+        }
+        assert_eq!(
+            stored,
+            [
+                RequestCounts { requests: 4, failed: 1, latencies: [(Millis(5), 1)].into() },
+                RequestCounts { requests: 3, failed: 2, latencies: [(Millis(100), 1)].into() },
+            ]
+        );
+        scratch.close().await;
+    }
+}

@@ -1,0 +1,74 @@
+//! The scripts in `tests/deployment`, which run what `packaging` and the deployment guides contain.
+
+use std::io::{Read as _, Seek as _};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, PoisonError};
+use trued_testkit::process::program;
+use trued_testkit::{require_full_run, skip};
+
+/// The exit code of a script that lacks a tool or a privilege. Its last line is the reason.
+const SKIPPED: i32 = 77;
+
+/// Runs one script at a time under `cargo test`. `.config/nextest.toml` does so for nextest.
+static TURN: Mutex<()> = Mutex::new(());
+
+fn run_script(name: &str) {
+    if !require_full_run() {
+        return;
+    }
+    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+    // A pipe would stay open for as long as any server that the script leaves behind.
+    let mut log = tempfile::tempfile().expect("create the log");
+    let status = Command::new(format!("{}/tests/deployment/{name}.sh", env!("CARGO_MANIFEST_DIR")))
+        .env("TRUED_TEST_PROGRAM", program())
+        .stdin(Stdio::null())
+        .stdout(log.try_clone().expect("share the log"))
+        .stderr(log.try_clone().expect("share the log"))
+        .status()
+        .expect("start the script");
+
+    let mut bytes = Vec::new();
+    log.rewind().expect("rewind the log");
+    log.read_to_end(&mut bytes).expect("read the log");
+    let output = String::from_utf8_lossy(&bytes);
+    if status.code() == Some(SKIPPED) {
+        skip(output.lines().next_back().unwrap_or("the script gave no reason"));
+    } else {
+        assert!(status.success(), "{name}.sh ended with {status}:\n{output}");
+    }
+}
+
+#[test]
+fn package_installs_upgrades_and_purges() {
+    run_script("package");
+}
+
+#[test]
+fn units_run_a_fleet_under_systemd() {
+    run_script("units");
+}
+
+#[test]
+fn containers_run_a_fleet() {
+    run_script("container");
+}
+
+#[test]
+fn chart_deploys_a_fleet() {
+    run_script("chart");
+}
+
+#[test]
+fn patroni_failover_loses_no_push() {
+    run_script("patroni");
+}
+
+#[test]
+fn rolling_upgrade_fails_no_operation() {
+    run_script("upgrade");
+}
+
+#[test]
+fn workflows_are_valid() {
+    run_script("workflows");
+}

@@ -1,0 +1,108 @@
+//! `trued fileserver roll` restarts a fleet without a failed client operation.
+
+use crate::clients::Clients;
+use serde_json::json;
+use std::path::{Path, PathBuf};
+use trued_testkit::engine::TestDatabase;
+use trued_testkit::fleet::TestFleet;
+use trued_testkit::process::{Process, trued};
+use trued_testkit::secs;
+use trued_testkit::source::small;
+
+/// With a yearly schedule, every evaluation in the test is an early one.
+const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[heartbeat]\ninterval = \"1s\"\n\
+                        [router]\nanonymous_reads = true\nanonymous_writes = true\n";
+
+/// Logs the fileserver, and ends like an `ssh` that lost its connection. The test restarts the
+/// agent later, as a slow reboot would. Fails for a fileserver that has a marker file.
+const SCRIPT: &str = "echo {name} >>\"$0\"; test -e \"$0.{name}\" && exit 1; exit 255";
+
+fn log_path(fleet: &TestFleet) -> PathBuf {
+    fleet.directory.join("rolled")
+}
+
+fn rolled(fleet: &TestFleet) -> String {
+    std::fs::read_to_string(log_path(fleet)).unwrap().trim().replace('\n', " ")
+}
+
+fn start_roll(fleet: &TestFleet) -> Process {
+    let mut command = trued();
+    command.args(["--url", &fleet.url, "fileserver", "roll", "--", "sh", "-c", SCRIPT]);
+    Process::start(command.arg(log_path(fleet)))
+}
+
+/// Restarts an agent once the roll waits for that, and calls `while_stopped` in between.
+fn reboot(fleet: &mut TestFleet, roll: &mut Process, number: usize, while_stopped: impl FnOnce()) {
+    roll.wait_for_output(&format!("fs-{number}: exit code 255"), secs(180));
+    let agent = &mut fleet.agents[number - 1];
+    agent.signal("TERM");
+    agent.wait_for_exit(secs(90));
+    while_stopped();
+    fleet.restart_agent(number);
+}
+
+fn assert_finished(fleet: &TestFleet, roll: &mut Process, intents: &[&str]) {
+    assert_eq!(roll.wait_for_exit(secs(180)), Some(0), "{}", roll.logs());
+    let list = fleet.json(&["fileserver", "list"]);
+    for (index, intent) in intents.iter().enumerate() {
+        let server = &list["fileservers"][index];
+        assert_eq!(server["intent"], *intent, "{server}");
+        assert_eq!(server["labels"], json!({}), "{server}");
+        assert!(server["maintenance"].is_null(), "{server}");
+    }
+}
+
+fn import(fleet: &TestFleet, directory: &Path) {
+    let source = small(&directory.join("sources"), "thing", 2);
+    fleet.run_ok(&["repo", "import", source.to_str().unwrap()]);
+}
+
+#[test]
+fn no_push_or_clone_fails_during_a_roll() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    fleet.start_worker();
+    import(&fleet, directory.path());
+    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).git);
+    Clients::run(directory.path(), &[url], |clients| {
+        let mut roll = start_roll(&fleet);
+        for number in 1..=3 {
+            reboot(&mut fleet, &mut roll, number, || clients.wait_for_progress());
+        }
+        assert_finished(&fleet, &mut roll, &["serve"; 3]);
+    });
+    assert_eq!(rolled(&fleet), "fs-1 fs-2 fs-3");
+}
+
+#[test]
+fn roll_splits_a_rack_stops_at_a_failure_and_resumes() {
+    let directory = tempfile::tempdir().unwrap();
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 1, SETTINGS);
+    // The first rack has two of the three replicas.
+    fleet.add_agent_in(2, 1, "100GiB".to_owned());
+    fleet.add_agent_in(3, 2, "100GiB".to_owned());
+    fleet.wait_until_countable();
+    fleet.start_worker();
+    import(&fleet, directory.path());
+    fleet.run_ok(&["fileserver", "quiesce", "fs-3"]);
+    let marker = directory.path().join("rolled.fs-2");
+    std::fs::write(&marker, "").unwrap();
+
+    let mut failing = start_roll(&fleet);
+    reboot(&mut fleet, &mut failing, 1, || {});
+    assert_eq!(failing.wait_for_exit(secs(180)), Some(1), "{}", failing.logs());
+    assert_eq!(rolled(&fleet), "fs-1 fs-2");
+
+    std::fs::remove_file(&marker).unwrap();
+    let mut resumed = start_roll(&fleet);
+    resumed.wait_for_output("resuming with 2 fileservers left", secs(60));
+    // Releasing saves the wait for the failed roll's lease to expire.
+    fleet.run_ok(&["fileserver", "ok-to-stop", "fs-2", "--release"]);
+    for number in [2, 3] {
+        reboot(&mut fleet, &mut resumed, number, || {});
+    }
+    assert_finished(&fleet, &mut resumed, &["serve", "serve", "quiesce"]);
+    assert_eq!(rolled(&fleet), "fs-1 fs-2 fs-2 fs-3");
+}
