@@ -8,7 +8,7 @@ COPY . .
 RUN cargo build --release --locked --bin trued
 
 FROM docker.io/library/debian:bookworm-slim
-# Mirrors need ssh. compose.yaml needs curl and socat.
+# Mirrors need ssh. compose.yaml needs curl and socat, and the Helm chart needs curl.
 RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates curl git openssh-client socat \
     && rm -rf /var/lib/apt/lists/* \

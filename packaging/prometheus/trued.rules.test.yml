@@ -18,6 +18,28 @@ tests:
       - eval_time: 15m
         alertname: TruedDown
         exp_alerts: []
+  - name: TruedDown, only after a maintenance lease has ended
+    interval: 1m
+    input_series:
+      - series: 'up{job="trued-agent",instance="10.0.0.1:7099"}'
+        values: '1 0x40'
+      - series: 'trued_agent_fileserver{job="trued-agent",instance="10.0.0.1:7099",fileserver="fs-1"}'
+        values: '1 stale'
+      - series: 'trued_fileserver_maintenance{instance="ctl-1",fileserver="fs-1"}'
+        values: '1x20 stale'
+      - series: 'trued_fileserver_maintenance{instance="ctl-1",fileserver="fs-2"}'
+        values: '1x40'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: TruedDown
+        exp_alerts:
+          - exp_labels: { severity: page, job: trued-agent, instance: "10.0.0.1:7099" }
+            exp_annotations:
+              summary: "trued-agent at 10.0.0.1:7099 is down"
+              runbook: docs/runbook/TRUED_DOWN.md
+      - eval_time: 19m
+        alertname: TruedDown
+        exp_alerts: []
   - name: TruedDatabaseDown
     interval: 1m
     input_series:

@@ -7,8 +7,14 @@
 groups:
   - name: trued
     rules:
+      # An agent may stop while its fileserver has a maintenance lease, which lasts up to a day.
       - alert: TruedDown
-        expr: up{job=~"trued.*"} == 0
+        expr: |
+          up{job=~"trued.*"} == 0
+            unless on (job, instance) (
+              last_over_time(trued_agent_fileserver[1d])
+                and on (fileserver) trued_fileserver_maintenance
+            )
         for: 3m
         labels: { severity: page }
         annotations:
