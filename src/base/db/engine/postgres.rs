@@ -164,7 +164,14 @@ impl PostgresBackend {
     pub(crate) fn pool_handle(&self) -> PoolHandle {
         // Subscribe first, so that a concurrent replacement is not missed.
         let generation = self.inner.generation.subscribe();
-        PoolHandle { pool: self.pool(), server: self.clone(), generation }
+        PoolHandle { pool: self.pool(), server: self.clone(), generation, is_write: false }
+    }
+
+    /// Like [`Self::pool_handle`], but its statements are not sent while no server is writable.
+    /// Every retry of every process would otherwise load the standby that is about to be promoted,
+    /// which also logs each rejected statement.
+    pub(crate) fn write_handle(&self) -> PoolHandle {
+        PoolHandle { is_write: true, ..self.pool_handle() }
     }
 
     pub(crate) fn pool(&self) -> PgPool {
@@ -188,11 +195,12 @@ impl PostgresBackend {
         self.inner.health.borrow().clone()
     }
 
-    /// Returns the reason if the database is known to be down. Borrows the health state only once:
-    /// a nested borrow would deadlock with a monitor that is waiting to update it.
-    fn outage_reason(&self) -> Option<String> {
+    /// Returns the reason if a statement is known to fail. Borrows the health state only once: a
+    /// nested borrow would deadlock with a monitor that is waiting to update it.
+    fn outage_reason(&self, is_write: bool) -> Option<String> {
         let health = self.inner.health.borrow();
-        if health.is_down() { health.problem() } else { None }
+        let is_read_only = matches!(health.state, DatabaseState::ReadOnly { .. });
+        if health.is_down() || (is_write && is_read_only) { health.problem() } else { None }
     }
 
     pub(crate) fn address_index(&self) -> usize {
@@ -279,6 +287,7 @@ pub(crate) struct PoolHandle {
     pool: PgPool,
     server: PostgresBackend,
     generation: watch::Receiver<u64>,
+    is_write: bool,
 }
 
 impl std::fmt::Debug for PoolHandle {
@@ -297,7 +306,7 @@ impl PoolHandle {
         &self,
         statement: impl Future<Output = std::result::Result<T, sqlx::Error>>,
     ) -> std::result::Result<T, sqlx::Error> {
-        if let Some(reason) = self.server.outage_reason() {
+        if let Some(reason) = self.server.outage_reason(self.is_write) {
             return Err(io_error(ErrorKind::NotConnected, &reason));
         }
 
@@ -349,7 +358,7 @@ pub(crate) fn is_auth_failure(error: &sqlx::Error) -> bool {
 }
 
 /// Whether the connection was lost during a statement; another connection may still work. Excludes
-/// statements that were never sent because the database is known to be down.
+/// statements that were never sent because the database is known to be down or read-only.
 pub(crate) fn is_connection_lost(error: &sqlx::Error) -> bool {
     match error {
         sqlx::Error::Io(error) => error.kind() != ErrorKind::NotConnected,
@@ -471,7 +480,9 @@ async fn has_marker(connection: &mut PgConnection) -> std::result::Result<bool, 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::transaction::Tx;
     use crate::testing::{postgres, terminate_sessions};
+    use crate::{Pools, leases};
     use futures::FutureExt as _;
 
     // Simulates an administrator terminating all sessions before the monitor's next probe.
@@ -483,6 +494,29 @@ mod tests {
             assert!(error.is_connection_lost(), "{error:?}");
         }
         scratch.database().now().await.unwrap();
+        scratch.close().await;
+    }
+
+    // The server is in fact writable, so a write that reached it would succeed.
+    #[tokio::test]
+    async fn writes_are_not_sent_while_no_server_is_writable() {
+        let Some(scratch) = postgres().await else { return };
+        let db = scratch.database();
+        let Pools::Postgres(server) = db.pools() else { return };
+        let ttl = Duration::from_hours(1);
+
+        server.record_probe(&ProbeOutcome::ReadOnly("the standby".to_owned()), |_| ());
+        let write = leases::acquire(db, "dispatch", "a", ttl).await.unwrap_err();
+        let transaction = Tx::begin(db).await.unwrap_err();
+        for error in [write, transaction] {
+            let message = crate::error::format_chain(&error);
+            assert!(message.contains("the standby is read-only"), "{message}");
+            assert!(!error.is_connection_lost(), "callers would retry at once");
+        }
+        db.now().await.unwrap();
+
+        server.record_probe(&ProbeOutcome::Available, |_| ());
+        assert!(leases::acquire(db, "dispatch", "b", ttl).await.unwrap());
         scratch.close().await;
     }
 

@@ -50,7 +50,7 @@ impl Database {
                 let spare = Arc::clone(&file.spare_reader);
                 Query::sqlite(sql, Connection::Pooled(file.read.clone()), Some(spare))
             }
-            Pools::Postgres(_) => self.write(sql),
+            Pools::Postgres(server) => Query::pooled(sql, server.pool_handle()),
         }
     }
 
@@ -58,10 +58,7 @@ impl Database {
     pub(crate) fn write(&self, sql: impl SqlSafeStr) -> Query<'static> {
         match self.pools() {
             Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.write.clone()), None),
-            Pools::Postgres(server) => {
-                let handle = server.pool_handle();
-                Query::postgres(sql, Connection::Pooled(handle.pool().clone()), handle)
-            }
+            Pools::Postgres(server) => Query::pooled(sql, server.write_handle()),
         }
     }
 }
@@ -100,6 +97,10 @@ impl<'c> Query<'c> {
         #[cfg(test)]
         crate::tests::count_statement();
         Self(Target::Postgres(Statement { query: sqlx::query(sql), connection }, handle))
+    }
+
+    fn pooled(sql: impl SqlSafeStr, handle: PoolHandle) -> Self {
+        Self::postgres(sql, Connection::Pooled(handle.pool().clone()), handle)
     }
 
     /// Binds the next parameter, starting with `$1`.

@@ -128,7 +128,7 @@ impl Tx {
     }
 
     async fn begin_postgres(server: &PostgresBackend, begin: &'static str) -> Result<Self> {
-        let handle = server.pool_handle();
+        let handle = server.write_handle();
         let transaction = handle.begin(begin).await.sql_context("beginning a transaction")?;
         Ok(Self::Postgres(transaction, handle))
     }
