@@ -28,6 +28,7 @@ const SKIPPED_COMMANDS: [&str; 7] =
 const COMMANDS: &[(&str, &str, i32)] = &[
     ("migrate", "--check --database-url DATABASE", 0),
     ("init", "--credentials /nonexistent/controller.json --database-url DATABASE", 2),
+    ("fileserver roll", "--dry-run -- true {name}", 0),
     ("repo import", "SOURCE --name demo --reason moved", 0),
     ("repo create", "other", 0),
     ("repo fork", "demo copy --branch main --dry-run", 0),
@@ -115,7 +116,6 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("fileserver lost", "fs-1 --yes", 4),
     ("fileserver accept-empty", "fs-1 --yes", 1),
     ("fileserver ok-to-stop", "fs-1 --for 1s", 0),
-    ("fileserver roll", "--dry-run -- true {name}", 0),
     ("goal list", "", 0),
     ("goal show", "always", 0),
     ("goal check", "GOAL", 0),

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use trued_testkit::engine::TestDatabase;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::process::{Process, trued};
-use trued_testkit::secs;
 use trued_testkit::source::small;
+use trued_testkit::{secs, wait_until};
 
 /// With a yearly schedule, every evaluation in the test is an early one.
 const SETTINGS: &str = "[goals]\nschedule = \"0 0 0 1 1 *\"\n[heartbeat]\ninterval = \"1s\"\n\
@@ -26,8 +26,12 @@ fn rolled(fleet: &TestFleet) -> String {
 }
 
 fn start_roll(fleet: &TestFleet) -> Process {
+    start_script(fleet, SCRIPT)
+}
+
+fn start_script(fleet: &TestFleet, script: &str) -> Process {
     let mut command = trued();
-    command.args(["--url", &fleet.url, "fileserver", "roll", "--", "sh", "-c", SCRIPT]);
+    command.args(["--url", &fleet.url, "fileserver", "roll", "--", "sh", "-c", script]);
     Process::start(command.arg(log_path(fleet)))
 }
 
@@ -55,6 +59,59 @@ fn assert_finished(fleet: &TestFleet, roll: &mut Process, intents: &[&str]) {
 fn import(fleet: &TestFleet, directory: &Path) {
     let source = small(&directory.join("sources"), "thing", 2);
     fleet.run_ok(&["repo", "import", source.to_str().unwrap()]);
+}
+
+fn skip_all(fleet: &TestFleet) {
+    fleet.run_ok(&["fileserver", "label", "fs-1", "fs-2", "fs-3", "roll-skip"]);
+}
+
+/// A command that cannot start leaves no lease. The operator then takes over its fileserver.
+fn fail_and_skip_the_rest(fleet: &TestFleet) {
+    let roll = ["fileserver", "roll", "--", "/nonexistent"];
+    let first = || fleet.json(&["fileserver", "list"])["fileservers"][0].clone();
+    assert_eq!(fleet.run(&roll).status.code(), Some(1));
+    assert!(first()["maintenance"].is_null(), "{}", first());
+    assert_eq!(first()["labels"]["roll-quiesced"], "");
+
+    fleet.run_ok(&["fileserver", "quiesce", "fs-1", "--reason", "bad RAM"]);
+    skip_all(fleet);
+    let report = fleet.run_ok(&roll);
+    assert!(report.contains("rolled 0 fileservers"), "{report}");
+    assert!(report.contains("skipped fs-1, which stays quiesced"), "{report}");
+    assert_eq!(first()["labels"], json!({}), "no later roll returns it to service");
+    fleet.run_ok(&["fileserver", "serve", "fs-1"]);
+}
+
+/// SIGTERM ends the command's children too. The resumed roll then obeys a skip while it waits.
+fn interrupt_and_skip_the_rest(fleet: &TestFleet) {
+    let script = "sleep 600 & echo $! >\"$0.pid\"; echo {name} sleeps; wait";
+    let mut interrupted = start_script(fleet, script);
+    // The roll's own log of the command has a semicolon after these words.
+    interrupted.wait_for_output("fs-1 sleeps\n", secs(180));
+    interrupted.signal("TERM");
+    assert_eq!(interrupted.wait_for_exit(secs(60)), Some(1), "{}", interrupted.logs());
+    let pid = std::fs::read_to_string(fleet.directory.join("rolled.pid")).unwrap();
+    wait_until("the command's child has ended", secs(60), || {
+        match std::fs::read_to_string(format!("/proc/{}/stat", pid.trim())) {
+            Ok(stat) if !stat.contains(") Z ") => Err(stat),
+            _ => Ok(()),
+        }
+    });
+
+    let release = ["fileserver", "ok-to-stop", "fs-1", "--release"];
+    fleet.run_ok(&release);
+    fleet.run_ok(&["fileserver", "ok-to-stop", "fs-1", "--wait", "--reason", "new fans"]);
+    let preview = fleet.run(&["fileserver", "roll", "--dry-run", "--", "true"]);
+    assert_eq!(preview.status.code(), Some(4));
+    assert!(String::from_utf8_lossy(&preview.stdout).contains("blocked by repository thing"));
+
+    let mut waiting = start_script(fleet, script);
+    waiting.wait_for_output("new fans", secs(60));
+    skip_all(fleet);
+    assert_eq!(waiting.wait_for_exit(secs(60)), Some(0), "{}", waiting.logs());
+    assert!(waiting.logs().contains("rolled 0 fileservers"), "{}", waiting.logs());
+    fleet.run_ok(&release);
+    fleet.run_ok(&["fileserver", "serve", "fs-1"]);
 }
 
 #[test]
@@ -86,6 +143,9 @@ fn roll_splits_a_rack_stops_at_a_failure_and_resumes() {
     fleet.wait_until_countable();
     fleet.start_worker();
     import(&fleet, directory.path());
+    fail_and_skip_the_rest(&fleet);
+    interrupt_and_skip_the_rest(&fleet);
+
     fleet.run_ok(&["fileserver", "quiesce", "fs-3"]);
     let marker = directory.path().join("rolled.fs-2");
     std::fs::write(&marker, "").unwrap();

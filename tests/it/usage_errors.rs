@@ -393,7 +393,8 @@ fn migrate_check_exit_codes_match_help() {
     let check = |url: &str| {
         trued().args(["migrate", "--check", "--database-url", url]).output().expect("runs")
     };
-    assert_eq!(check(&format!("sqlite:{}", empty.display())).status.code(), Some(1));
+    assert_fails_with(&check(&format!("sqlite:{}", empty.display())), 2, &["no trued schema"]);
+    assert_eq!(empty.metadata().expect("exists").len(), 0);
     let url = database(directory.path());
     assert_eq!(check(&url).status.code(), Some(0));
     let drop_builtin = "DELETE FROM revision_files WHERE path = 'goals/racks-differ.sql'";

@@ -7,8 +7,8 @@ use std::net::{IpAddr, Ipv4Addr};
 /// Request header in which a router names the client to an agent. See [`Client::to_header`].
 pub const CLIENT_HEADER: &str = "trued-client";
 
-/// Maximum length of a user name in characters.
-const MAX_USER_CHARS: usize = 128;
+/// Longer user names are cut off, because they end up in logs and in the push log.
+pub const MAX_USER_CHARS: usize = 128;
 
 /// A user at an address. Agents trust this value, because routers are authenticated.
 ///

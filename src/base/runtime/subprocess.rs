@@ -12,7 +12,8 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use rustix::process::{
-    Pid, Resource, Signal, getrlimit, kill_process_group, test_kill_process_group,
+    Pid, Resource, Signal, WaitId, WaitIdOptions, getrlimit, kill_process_group,
+    test_kill_process_group, waitid,
 };
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
@@ -188,7 +189,7 @@ async fn communicate(
 }
 
 /// A program and its process group. Dropping this kills the whole group.
-struct ProcessGroup {
+pub struct ProcessGroup {
     child: Option<Child>,
     id: Option<Pid>,
     reaper: TaskTracker,
@@ -202,7 +203,7 @@ impl ProcessGroup {
         reaper: &TaskTracker,
     ) -> Result<Self, ProgramError> {
         let mut command = Command::from(with_memory_limit(program, max_memory));
-        command.args(arguments).env_clear().current_dir("/").process_group(0);
+        command.args(arguments).env_clear().current_dir("/");
         for name in ENV_ALLOWLIST {
             if let Some(value) = std::env::var_os(name) {
                 command.env(name, value);
@@ -210,12 +211,31 @@ impl ProcessGroup {
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
-        let child = command.spawn().map_err(|error| ProgramError::Spawn(program.into(), error))?;
+        Self::spawn(&mut command, reaper)
+            .map_err(|error| ProgramError::Spawn(program.into(), error))
+    }
+
+    /// Starts `command` in a new process group. Wait for `reaper` before exiting, because it kills
+    /// the group after a drop.
+    pub fn spawn(command: &mut Command, reaper: &TaskTracker) -> std::io::Result<Self> {
+        let child = command.process_group(0).spawn()?;
         let id = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         Ok(Self { child: Some(child), id, reaper: reaper.clone() })
     }
 
-    fn child_mut(&mut self) -> Result<&mut Child, ProgramError> {
+    /// Whether a signal has suspended the program since the last call, as happens when it prompts
+    /// on the terminal.
+    pub fn was_suspended(&self) -> bool {
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::NOHANG;
+        self.id.is_some_and(|id| matches!(waitid(WaitId::Pid(id), options), Ok(Some(_))))
+    }
+
+    /// Leaves the remaining processes running.
+    pub fn detach(mut self) {
+        drop(self.child.take());
+    }
+
+    pub fn child_mut(&mut self) -> Result<&mut Child, ProgramError> {
         self.child.as_mut().ok_or(ProgramError::Reaped)
     }
 

@@ -15,3 +15,5 @@ pub mod refs;
 pub mod removals;
 pub mod repositories;
 pub(crate) mod strict_rules;
+
+const BRANCH_PREFIX: &str = "refs/heads/";

@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 use trued_model::fleet::{Fileserver, Repository};
-use trued_model::id::RepositoryId;
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::labels::Labels;
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::wire::content::{Answer, ContentQuery};
@@ -39,6 +39,13 @@ pub struct ForkOrder {
 pub trait Storage: Send + Sync {
     /// Returns the path of a replica. It is relative until the agent has reported its storage root.
     fn replica_path(&self, fileserver: &Fileserver, id: RepositoryId) -> String;
+
+    /// Returns whether an agent with one of the fileserver's keys responds within a few seconds,
+    /// even if with an error.
+    fn responds<'a>(&'a self, fileserver: &'a Fileserver) -> BoxFuture<'a, bool>;
+
+    /// Returns the fileservers that confirm now that replicas can be rebuilt from them.
+    fn confirm_sources(&self) -> BoxFuture<'_, trued_db::Result<Vec<FileserverId>>>;
 
     /// Returns whether a repository has no refs.
     fn is_empty(&self, id: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>>;

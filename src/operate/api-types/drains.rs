@@ -179,6 +179,9 @@ pub struct ReleaseLeaseRequest {
     /// Release only the leases of this holder.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
+    /// Reason for the audit log.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 /// Planned maintenance of a fileserver.
@@ -208,6 +211,15 @@ pub struct MaintenanceLeaseResponse {
     /// Requested fileservers whose lease has a different holder.
     #[serde(default)]
     pub taken: Vec<String>,
+    /// The leases of those fileservers.
+    #[serde(default)]
+    pub taken_by: Vec<MaintenanceLease>,
+    /// One repository that would lose its write quorum; null if none would.
+    #[serde(default)]
+    pub example: Option<String>,
+    /// Fileservers of the fleet that are not online.
+    #[serde(default)]
+    pub down: Vec<String>,
     /// When the lease expires; null if none was granted.
     pub until: Option<Timestamp>,
 }

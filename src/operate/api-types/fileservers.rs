@@ -252,6 +252,10 @@ pub struct SetZoneRequest {
 /// Maximum placement weight of a fileserver, in percent.
 pub const MAX_WEIGHT: u32 = 1_000;
 
+/// Marks a fileserver that a roll quiesced and will return to service. It outlives a failed roll,
+/// until someone sets the intent.
+pub const ROLL_QUIESCED_LABEL: &str = "roll-quiesced";
+
 /// Request to change a fileserver's placement weight.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -45,6 +45,10 @@ pub struct FleetStatus {
     /// The revision of the goals and repairs that is in force.
     #[serde(default)]
     pub revision: i64,
+    /// Whether this controller loaded that revision, or started, within the last minute. Goals may
+    /// then be about to get their first result.
+    #[serde(default)]
+    pub revision_is_new: bool,
     /// State of each goal.
     pub goals: Vec<GoalSummary>,
     /// Counts of pending repair work.

@@ -133,7 +133,7 @@ pub fn format_deadline(at: Timestamp, now: Timestamp) -> String {
     format!("{} (in {})", format_utc(at), format_duration(at.since(now)))
 }
 
-fn format_utc(at: Timestamp) -> String {
+pub fn format_utc(at: Timestamp) -> String {
     let time = chrono::DateTime::from_timestamp_millis(at.as_millis()).unwrap_or_default();
     time.format("%Y-%m-%d %H:%M:%SZ").to_string()
 }

@@ -57,7 +57,7 @@ fn strings(value: &DeValue<'_>) -> Option<Vec<String>> {
     value.as_array()?.iter().map(|item| item.get_ref().as_str().map(str::to_owned)).collect()
 }
 
-/// Says what to use instead of a key that an earlier version had.
+/// Says what to use instead of a plausible key whose subject is set elsewhere.
 fn replacement(key: &str) -> Option<&'static str> {
     match key.split_once('.')? {
         ("goals" | "repairs", "directory") => {

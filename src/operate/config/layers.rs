@@ -1,5 +1,6 @@
 //! Layered configuration values (defaults, files, environment and flags), each with its origin.
 
+mod named;
 mod programs;
 mod webhooks;
 
@@ -7,12 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use toml::de::{DeTable, DeValue};
+use trued_controller::WebhookSettings;
 use trued_model::settings::{Key, RawValue};
+use trued_worker::ProgramSettings;
 
 use crate::keys::{self, Input, KEYS};
 use crate::sections::Config;
-use programs::ProgramSection;
-use webhooks::WebhookSection;
+use named::{NamedSection, NamedSettings};
 
 /// Source of a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,8 +82,8 @@ pub struct ConfigLayers {
     parsed: Config,
     /// By full key name.
     values: BTreeMap<String, ExplicitValue>,
-    programs: BTreeMap<String, ProgramSection>,
-    webhooks: BTreeMap<String, WebhookSection>,
+    programs: BTreeMap<String, NamedSection<ProgramSettings>>,
+    webhooks: BTreeMap<String, NamedSection<WebhookSettings>>,
     unknown_variables: Vec<UnknownVariable>,
 }
 
@@ -218,10 +220,11 @@ impl ConfigLayers {
 
         let origin = ConfigOrigin::Environment(name.to_owned());
         let key = key.to_lowercase();
+        let input = Input::Text(value);
         match section {
-            "PROGRAMS" => self.put_program(&key.replace("__", "."), Input::Text(value), origin),
-            "WEBHOOKS" => self.put_webhook(&key.replace("__", "."), Input::Text(value), origin),
-            _ => self.put(&format!("{}.{key}", section.to_lowercase()), Input::Text(value), origin),
+            "PROGRAMS" => named::put(&mut self.programs, &key.replace("__", "."), input, origin),
+            "WEBHOOKS" => named::put(&mut self.webhooks, &key.replace("__", "."), input, origin),
+            _ => self.put(&format!("{}.{key}", section.to_lowercase()), input, origin),
         }
     }
 
@@ -242,8 +245,8 @@ impl ConfigLayers {
             for (key, value, origin) in file.entries(table) {
                 let name = format!("{section}.{key}");
                 match (section, value.as_table()) {
-                    ("programs", Some(table)) => self.read_program(file, key, table)?,
-                    ("webhooks", Some(table)) => self.read_webhook(file, key, table)?,
+                    ("programs", Some(table)) => file.read_named(&mut self.programs, key, table)?,
+                    ("webhooks", Some(table)) => file.read_named(&mut self.webhooks, key, table)?,
                     ("programs" | "webhooks", None) => {
                         let reason = format!("expected a [{section}.NAME] section");
                         return Err(value_error(&name, &origin, &reason));
@@ -251,30 +254,6 @@ impl ConfigLayers {
                     _ => self.put(&name, Input::Toml(value), origin)?,
                 }
             }
-        }
-        Ok(())
-    }
-
-    fn read_webhook(
-        &mut self,
-        file: SourceFile<'_>,
-        webhook: &str,
-        table: &DeTable<'_>,
-    ) -> Result<(), ConfigError> {
-        for (key, value, origin) in file.entries(table) {
-            self.put_webhook(&format!("{webhook}.{key}"), Input::Toml(value), origin)?;
-        }
-        Ok(())
-    }
-
-    fn read_program(
-        &mut self,
-        file: SourceFile<'_>,
-        program: &str,
-        table: &DeTable<'_>,
-    ) -> Result<(), ConfigError> {
-        for (key, value, origin) in file.entries(table) {
-            self.put_program(&format!("{program}.{key}"), Input::Toml(value), origin)?;
         }
         Ok(())
     }
@@ -310,6 +289,18 @@ impl SourceFile<'_> {
             let line = line_of(self.text, key.span().start);
             (&**key.get_ref(), value.get_ref(), ConfigOrigin::File(self.path.to_owned(), line))
         })
+    }
+
+    fn read_named<T: NamedSettings>(
+        self,
+        sections: &mut BTreeMap<String, NamedSection<T>>,
+        name: &str,
+        table: &DeTable<'_>,
+    ) -> Result<(), ConfigError> {
+        for (key, value, origin) in self.entries(table) {
+            named::put(sections, &format!("{name}.{key}"), Input::Toml(value), origin)?;
+        }
+        Ok(())
     }
 }
 

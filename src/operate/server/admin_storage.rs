@@ -9,11 +9,12 @@ use tracing::Instrument as _;
 use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
 use trued_agent::layout::RootLayout;
 use trued_controller::distribution::{branch_rules, removal_markers};
+use trued_controller::observe::new_disk;
 use trued_db::routing;
 use trued_model::client::Client;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::hidden_refs::HiddenRefs;
-use trued_model::id::RepositoryId;
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::RefCommand;
@@ -22,10 +23,13 @@ use trued_replication::content;
 use trued_replication::creation::RepositoryCreator;
 use trued_replication::creation::fork::{ForkError, ForkOptions};
 use trued_replication::push::{self, PushCoordinator};
+use trued_rpc::CallError;
 use trued_runtime::body::ByteStream;
 
 /// How long a page waits for the replicas.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an agent has to show that it is running. A joining agent waits 15 seconds.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The user under which agents log and charge those queries.
 const QUERY_USER: &str = "trued-ui";
 
@@ -61,6 +65,18 @@ impl AgentStorage {
 impl Storage for AgentStorage {
     fn replica_path(&self, fileserver: &Fileserver, id: RepositoryId) -> String {
         replica_path(fileserver.root.as_deref(), id)
+    }
+
+    fn responds<'a>(&'a self, fileserver: &'a Fileserver) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let agent = fileserver.endpoint();
+            let response = Box::pin(self.coordinator.agents.status(&agent, STATUS_TIMEOUT)).await;
+            !matches!(response, Err(CallError::Unreachable { .. } | CallError::TimedOut { .. }))
+        })
+    }
+
+    fn confirm_sources(&self) -> BoxFuture<'_, trued_db::Result<Vec<FileserverId>>> {
+        new_disk::confirm_sources(&self.coordinator.database, &self.coordinator.agents).boxed()
     }
 
     fn is_empty(&self, id: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>> {

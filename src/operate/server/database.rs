@@ -41,16 +41,34 @@ pub async fn open(url: &str) -> anyhow::Result<Database> {
 /// Opens an existing database. A missing SQLite file is treated as a mistyped path, not as an empty
 /// fleet.
 pub async fn open_existing(url: &str) -> anyhow::Result<Database> {
-    if let Some(path) = url.strip_prefix("sqlite:") {
-        let path = Path::new(path.strip_prefix("//").unwrap_or(path));
-        if !path.exists() {
-            let message = format!("database file {} does not exist", path.display());
-            return Err(ServerError::invalid(message)
-                .hint(format!("{DATABASE_SETTINGS_HINT}; `trued init` creates a new fleet"))
-                .into());
-        }
+    if let Some(path) = sqlite_path(url).filter(|path| !path.exists()) {
+        let message = format!("database file {} does not exist", path.display());
+        return Err(ServerError::invalid(message)
+            .hint(format!("{DATABASE_SETTINGS_HINT}; `trued init` creates a new fleet"))
+            .into());
     }
     open(url).await
+}
+
+/// Opens a database that has a trued schema of any version.
+pub async fn open_with_schema(url: &str) -> anyhow::Result<Database> {
+    // Opening an empty file would write a header to it.
+    let file = sqlite_path(url).and_then(|path| path.metadata().ok());
+    if file.is_none_or(|file| !file.is_file() || file.len() > 0) {
+        let db = open_existing(url).await?;
+        if db.has_schema().await? {
+            return Ok(db);
+        }
+    }
+    let message = format!("the database {} has no trued schema", mask_url(url));
+    Err(ServerError::invalid(message)
+        .hint("check the database URL, or create a new fleet with `trued init`")
+        .into())
+}
+
+fn sqlite_path(url: &str) -> Option<&Path> {
+    let path = url.strip_prefix("sqlite:")?;
+    Some(Path::new(path.strip_prefix("//").unwrap_or(path)))
 }
 
 /// What [`migrate`] changed.
@@ -77,19 +95,13 @@ pub async fn open_current(url: &str) -> anyhow::Result<(Database, fleet::FleetId
 
 /// Opens a migrated database without writing to it. Fails if its schema is incompatible.
 pub async fn open_ready(url: &str) -> anyhow::Result<Database> {
-    let db = open_existing(url).await?;
+    let db = open_with_schema(url).await?;
     match db.schema().await? {
         SchemaState::Current => {}
         SchemaState::Ahead { found, known } => {
             tracing::warn!(found, known, "the schema is newer than this version but compatible");
         }
         SchemaState::Behind(count) => {
-            if !db.has_schema().await? {
-                let message = format!("the database {} has no trued schema", mask_url(url));
-                return Err(ServerError::invalid(message)
-                    .hint("check the database URL, or create a new fleet with `trued init`")
-                    .into());
-            }
             let migrations = if count == 1 { "migration is" } else { "migrations are" };
             let message = format!("{count} {migrations} pending in {}", mask_url(url));
             return Err(ServerError::invalid(message)

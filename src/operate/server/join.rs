@@ -18,7 +18,8 @@ use crate::process::agent_failure_with_hint;
 
 /// Environment variable that contains the join token.
 const TOKEN_VARIABLE: &str = "TRUED_JOIN_TOKEN";
-/// How long an unreachable controller is retried. It may be starting at the same time.
+/// How long a temporary failure is retried. The controller may be starting at the same time, or
+/// the fileserver's previous agent may be stopping.
 const RETRY_PERIOD: Duration = Duration::from_mins(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
@@ -195,7 +196,7 @@ async fn request_membership(
             let status = response.status();
             response.bytes().await.map(|body| (status, body))
         };
-        let problem = match exchange.await {
+        let (problem, hint) = match exchange.await {
             Ok((status, body)) if status.is_success() => {
                 return serde_json::from_slice(&body).context("reading the controller's response");
             }
@@ -207,9 +208,9 @@ async fn request_membership(
                     let message = format!("cannot join through {url}: {message}");
                     return Err(ServerError { kind: ErrorKind::Invalid, message, hint }.into());
                 }
-                message
+                (message, hint)
             }
-            Err(error) => describe_error(error),
+            Err(error) => (describe_error(error), None),
         };
 
         if problem.contains(WRONG_KEY_MESSAGE) {
@@ -218,7 +219,7 @@ async fn request_membership(
         if Instant::now() >= deadline {
             let message = format!("cannot join through {url}: {problem}");
             return Err(ServerError::new(ErrorKind::Unreachable, message)
-                .hint(ADDRESS_HINT)
+                .hint(hint.as_deref().unwrap_or(ADDRESS_HINT))
                 .into());
         }
         if last_problem.as_ref() != Some(&problem) {

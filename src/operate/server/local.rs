@@ -60,12 +60,9 @@ const HAND_BACK_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long shutdown waits for the database's connections to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Options of a local fleet.
 #[derive(Debug)]
 pub struct LocalFleetOptions {
-    /// The data directory.
     pub data: PathBuf,
-    /// Number of fileservers.
     pub fileservers: u16,
     /// Number of zones to deal the racks without a zone into, or 0 to leave them as they are.
     pub zones: u16,

@@ -1,13 +1,13 @@
 //! Provides an agent's readiness and metrics on `agent.metrics_listen`.
 
-use trued_agent::StatusHandle;
+use trued_agent::AgentHandle;
 use trued_agent::metrics::AgentMetrics;
 use trued_api::probes::Probe;
 use trued_controller::metrics::TrafficMetrics;
 use trued_runtime::telemetry::metrics::Registry;
 
 /// An agent is ready once it has caught up, and then while it passes its self-test.
-pub(crate) struct AgentProbe(pub StatusHandle);
+pub(crate) struct AgentProbe(pub AgentHandle);
 
 impl Probe for AgentProbe {
     fn problem(&self) -> Option<String> {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::TryFutureExt as _;
 use tokio::io::AsyncReadExt as _;
-use trued_agent::{AgentError, AgentOptions, Listen, PackCheckerMode, StatusHandle};
+use trued_agent::{AgentError, AgentHandle, AgentOptions, Listen, PackCheckerMode};
 use trued_config::Config;
 use trued_db::Database;
 use trued_db::fleet::FleetIdentity;
@@ -46,7 +46,6 @@ pub struct ControllerOptions {
     pub worker_credentials: Option<PathBuf>,
 }
 
-/// Options of an agent process.
 #[derive(Debug)]
 pub struct AgentProcessOptions {
     pub credentials: PathBuf,
@@ -280,14 +279,14 @@ pub async fn run_agent(
     // The agents of a local fleet share their settings, so they cannot all bind this address.
     let metrics_address = config.agent.metrics_listen.filter(|_| !has_parent);
     if let Some(socket) = bind_if_set(&layers, "agent.metrics_listen", metrics_address).await? {
-        let probe = probes::AgentProbe(options.status.clone());
+        let probe = probes::AgentProbe(options.handle.clone());
         shutdown.spawn_once(trued_api::probes::serve(socket, probe, shutdown.clone()));
     }
     handle_sighup(&shutdown, file, layers, "an agent has no files to reload");
 
-    shutdown.spawn_once(notify_when_caught_up(options.status.clone(), shutdown.clone()));
+    shutdown.spawn_once(notify_when_caught_up(options.handle.clone(), shutdown.clone()));
     let stop = shutdown.token();
-    let stopping = finish_requests_on_signal(options.status.clone(), shutdown.clone());
+    let stopping = finish_requests_on_signal(options.handle.clone(), shutdown.clone());
     shutdown.spawn_once(async move {
         tokio::select! {
             () = stopping => {}
@@ -309,7 +308,7 @@ pub async fn run_agent(
 
 /// Keeps a systemd unit `activating` until the agent has caught up, so that restarting one unit
 /// after another is safe.
-async fn notify_when_caught_up(agent: StatusHandle, shutdown: Shutdown) {
+async fn notify_when_caught_up(agent: AgentHandle, shutdown: Shutdown) {
     let mut ticker = Ticker::immediate(&shutdown.draining());
     while ticker.tick(Duration::from_millis(500)).await {
         let Some(reason) = agent.waiting_for() else {
@@ -324,7 +323,7 @@ async fn notify_when_caught_up(agent: StatusHandle, shutdown: Shutdown) {
 }
 
 /// Waits for a signal, and then for the agent's running requests or a second signal.
-async fn finish_requests_on_signal(agent: StatusHandle, shutdown: Shutdown) {
+async fn finish_requests_on_signal(agent: AgentHandle, shutdown: Shutdown) {
     wait_for_signal().await;
     shutdown.start_draining();
     notify::stopping(Duration::from_mins(1));

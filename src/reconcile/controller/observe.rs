@@ -38,7 +38,7 @@ pub mod assessment;
 pub mod detector;
 mod inventory;
 mod log;
-mod new_disk;
+pub mod new_disk;
 mod quarantine;
 mod traffic;
 

@@ -28,7 +28,8 @@ const MAX_EVIDENCE: usize = 2_000;
 const MAX_KEY: usize = 500;
 /// Priority of a row that does not specify one.
 const DEFAULT_PRIORITY: i32 = 100;
-pub(crate) const MAX_PRIORITY: i32 = 999;
+/// The highest priority that a goal or an operator can give a finding.
+pub const MAX_PRIORITY: i32 = 999;
 /// Just below 2^53, above which an `f64` cannot represent every integer.
 const MAX_EXACT_FLOAT: f64 = 9.0e15;
 

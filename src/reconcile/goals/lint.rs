@@ -16,7 +16,6 @@ mod enum_values;
 mod rules;
 mod tokens;
 
-/// A lint rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct LintRule {
     /// ID used in ignore directives.

@@ -10,7 +10,6 @@ use super::SqlEngine;
 use super::diagnostic::Diagnostic;
 use super::sqlstate::SYNTAX;
 
-/// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenKind {
     /// A keyword or unquoted identifier.

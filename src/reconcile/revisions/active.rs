@@ -1,6 +1,7 @@
 //! Follows the revision in force and the overrides of its goals.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
 use trued_db::{Database, Engine, Result, goal_overrides, revisions};
@@ -18,6 +19,8 @@ struct Shared {
     /// `None` if the definitions are fixed.
     db: Option<Database>,
     current: watch::Sender<Arc<Definitions>>,
+    /// When this process read the revision in force.
+    loaded_at: watch::Sender<Instant>,
     /// Held from reading a change until publishing it, so that a slow reader cannot publish an
     /// older state. Comparing numbers would not do: overrides have none, and restoring the database
     /// lowers the revision.
@@ -38,11 +41,17 @@ impl ActiveDefinitions {
 
     fn new(db: Option<Database>, definitions: Definitions) -> Self {
         let current = watch::Sender::new(Arc::new(definitions));
-        Self(Arc::new(Shared { db, current, updating: Mutex::new(()) }))
+        let loaded_at = watch::Sender::new(Instant::now());
+        Self(Arc::new(Shared { db, current, loaded_at, updating: Mutex::new(()) }))
     }
 
     pub fn current(&self) -> Arc<Definitions> {
         Arc::clone(&self.0.current.borrow())
+    }
+
+    /// Returns for how long this process has had the revision in force. Overrides do not count.
+    pub fn age(&self) -> Duration {
+        self.0.loaded_at.borrow().elapsed()
     }
 
     /// Returns definitions that are at least as new as the database was at the call. Costs two
@@ -70,6 +79,9 @@ impl ActiveDefinitions {
         } else {
             read(db, version).await?
         });
+        if next.revision != current.revision {
+            self.0.loaded_at.send_replace(Instant::now());
+        }
         self.0.current.send_replace(Arc::clone(&next));
         Ok(next)
     }

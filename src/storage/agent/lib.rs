@@ -93,11 +93,11 @@ pub enum Listen {
     Bound(std::net::TcpListener),
 }
 
-/// Gives the agent's own process access to it. Clones refer to the same agent.
+/// Lets the process that runs an agent probe and drain it. Clones refer to the same agent.
 #[derive(Debug, Clone, Default)]
-pub struct StatusHandle(Arc<OnceLock<Weak<AgentState>>>);
+pub struct AgentHandle(Arc<OnceLock<Weak<AgentState>>>);
 
-impl StatusHandle {
+impl AgentHandle {
     /// Returns the status without disk I/O, or `None` unless the agent is serving.
     pub fn get(&self) -> Option<AgentStatus> {
         Some(self.agent()?.status())
@@ -119,15 +119,15 @@ impl StatusHandle {
         }
     }
 
-    fn agent(&self) -> Option<Arc<AgentState>> {
-        self.0.get()?.upgrade()
-    }
-
     /// Exports the metrics that the status does not contain, if the agent is serving.
     pub fn add_metrics_to(&self, registry: &Registry) {
         if let Some(agent) = self.agent() {
             agent.store.pack_checker.metrics.add_to(registry);
         }
+    }
+
+    fn agent(&self) -> Option<Arc<AgentState>> {
+        self.0.get()?.upgrade()
     }
 }
 
@@ -144,8 +144,8 @@ pub struct AgentOptions {
     pub admission: AdmissionSettings,
     pub operation_log: OperationLogSettings,
     pub pack_checker: PackCheckerMode,
-    /// Reports the status once the agent serves.
-    pub status: StatusHandle,
+    /// Refers to the agent once it serves.
+    pub handle: AgentHandle,
 }
 
 impl AgentOptions {
@@ -159,7 +159,7 @@ impl AgentOptions {
             admission: AdmissionSettings::default(),
             operation_log: OperationLogSettings::default(),
             pack_checker: PackCheckerMode::Threads,
-            status: StatusHandle::default(),
+            handle: AgentHandle::default(),
         }
     }
 }
@@ -272,7 +272,7 @@ pub async fn run(
     }
 
     tracing::info!(fileserver.name = agent.store.fileserver, %address, "agent listening");
-    options.status.0.get_or_init(|| Arc::downgrade(&agent));
+    options.handle.0.get_or_init(|| Arc::downgrade(&agent));
     ready(address);
     server::serve(listener, transport, Arc::clone(&agent), shutdown).await;
 

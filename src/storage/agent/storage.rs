@@ -7,6 +7,7 @@
 pub(crate) mod base;
 mod derived;
 pub(super) mod disk;
+pub(super) mod errors;
 mod fork;
 pub(super) mod identity;
 mod import;
@@ -202,10 +203,7 @@ fn check_same_repository(path: RepositoryId, requested: RepositoryId) -> Result<
     if path == requested {
         return Ok(());
     }
-    Err(RpcError::new(
-        RpcErrorCode::BadRequest,
-        "the request body and path name different repositories",
-    ))
+    Err(errors::bad_request("the request body and path name different repositories"))
 }
 
 #[cfg(test)]

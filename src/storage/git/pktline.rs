@@ -23,6 +23,14 @@ pub const DELIMITER: &[u8] = b"0001";
 /// An empty side-band packet, which keeps a connection from timing out.
 pub const KEEPALIVE: &[u8] = b"0005\x01";
 
+// The first byte of a side-band packet's payload selects a band; see `gitprotocol-pack(5)`.
+/// Carries a pack, an archive or the status report of a push.
+pub const DATA_BAND: u8 = 1;
+/// Carries messages, which git prints after `remote:`.
+pub const PROGRESS_BAND: u8 = 2;
+/// Carries a fatal error, after which the stream ends.
+pub const ERROR_BAND: u8 = 3;
+
 /// One pkt-line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Packet {

@@ -3,13 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
 use std::io;
-use trued_git::pktline::{self, Packet, PktLineReader};
+use trued_git::pktline::{self, DATA_BAND, PROGRESS_BAND, Packet, PktLineReader};
 use trued_model::fleet::ObjectFormat;
 use trued_runtime::body::ByteStream;
-
-/// The side-band channels of the pack and of progress messages; see `gitprotocol-pack(5)`.
-const PACK_BAND: u8 = 1;
-const PROGRESS_BAND: u8 = 2;
 
 /// Builds a protocol 2 fetch. With `done`, the response consists of the pack alone.
 pub fn fetch_request(format: ObjectFormat, wants: &[String], haves: &[String]) -> Vec<u8> {
@@ -48,7 +44,7 @@ pub fn pack_stream(response: ByteStream) -> ByteStream {
             }
         };
         match line.first().copied() {
-            Some(PACK_BAND) => Ok(Some((line.slice(1..), reader))),
+            Some(DATA_BAND) => Ok(Some((line.slice(1..), reader))),
             band if band == Some(PROGRESS_BAND) || line.starts_with(b"packfile") => {
                 Ok(Some((Bytes::new(), reader)))
             }

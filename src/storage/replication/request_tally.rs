@@ -6,8 +6,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use trued_model::trend::RequestCounts;
 
-/// The `outcome` labels of reads and pushes that failed through no fault of the client.
-const FAILURES: [&str; 5] = ["unavailable", "overloaded", "broken", "aborted", "unknown"];
+/// The `outcome` labels of reads and pushes that failed through no fault of the client, as in the
+/// `TruedRoutersFailing` alert. One client at its limit can cause any number of `overloaded`, which
+/// the health code `SATURATED` reports instead.
+const FAILURES: [&str; 4] = ["unavailable", "broken", "aborted", "unknown"];
 
 /// Clones share their counts.
 #[derive(Debug, Clone, Default)]

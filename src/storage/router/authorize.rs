@@ -9,6 +9,7 @@ mod signed;
 pub mod ssh;
 pub(crate) mod tokens;
 
+use crate::target::GitRequestTarget;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use forge::ForgeAuthorizer;
@@ -17,6 +18,7 @@ use ssh::SshTrust;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokens::{CredentialCache, CredentialId, CredentialStatus};
+use trued_db::routing::Route;
 use trued_jwt::{Basis, Issuers, TokenError};
 use trued_model::Timestamp;
 use trued_model::git_token::{self, ANONYMOUS_USER};
@@ -102,6 +104,16 @@ pub struct AuthTarget<'a> {
     pub name: &'a str,
     /// `None` if the repository does not exist.
     pub id: Option<RepositoryId>,
+}
+
+impl<'a> AuthTarget<'a> {
+    /// Prefers the route's name, because a request may use a former one.
+    pub(crate) fn resolved(target: &'a GitRequestTarget, route: Option<&'a Route>) -> Self {
+        Self {
+            name: route.map_or(target.bare_name(), |route| route.name.as_str()),
+            id: route.map(|route| route.id),
+        }
+    }
 }
 
 /// The user of an allowed request, and the limits of a signed token.

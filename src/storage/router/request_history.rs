@@ -84,7 +84,7 @@ mod tests {
         let reads = RouterMetrics::default();
         let pushes = PushMetrics::default();
         let mut history = RequestHistory::new(reads.tally.clone(), pushes.tally.clone());
-        for outcome in ["served", "refused", "abandoned", "broken"] {
+        for outcome in ["served", "refused", "abandoned", "overloaded", "broken"] {
             reads.count_read(outcome);
         }
         reads.observe_first_byte(Duration::from_millis(4));
@@ -105,7 +105,7 @@ mod tests {
         assert_eq!(
             stored,
             [
-                RequestCounts { requests: 4, failed: 1, latencies: [(Millis(5), 1)].into() },
+                RequestCounts { requests: 5, failed: 1, latencies: [(Millis(5), 1)].into() },
                 RequestCounts { requests: 3, failed: 2, latencies: [(Millis(100), 1)].into() },
             ]
         );

@@ -71,7 +71,7 @@ pub async fn create(db: &Database, new: &NewJoinToken<'_>) -> Result<Timestamp> 
         .bind(new.created_by)
         .bind(Millis::from(new.ttl))
         .bind(TokenKind::Join.max_valid())
-        .bind(new.fileserver.map(str::to_owned))
+        .bind(new.fileserver)
         .optional_scalar()
         .await
         .sql_context("creating a join token")?;
@@ -223,7 +223,7 @@ async fn take_use(tx: &mut Tx, token: &str, role: Role, fileserver: Option<&str>
         )
         .bind(token)
         .bind(role)
-        .bind(fileserver.map(str::to_owned))
+        .bind(fileserver)
         .execute()
         .await
         .sql_context(JOINING)?;

@@ -15,6 +15,7 @@ use trued_model::id::{FindingId, RepositoryId};
 use trued_model::{Millis, Timestamp};
 
 use crate::engine::transaction::{Tx, retry_conflicts};
+use crate::query::Query;
 use crate::{Database, DatabaseError, Result, SqlContext};
 
 /// The period of the rolling budget.
@@ -115,16 +116,7 @@ async fn try_charge(
 
 async fn lock_balance(tx: &mut Tx, budget: &GoalBudget) -> Result<Balance> {
     lock_goal(tx, &budget.goal).await?;
-    let balance: Option<Balance> = tx
-        .query(BALANCE)
-        .bind(&budget.goal)
-        .bind(Millis::from(WINDOW))
-        .bind(&budget.digest)
-        .bind(budget.revision)
-        .fetch_optional()
-        .await
-        .sql_context("reading a goal's budget")?;
-    Ok(balance.unwrap_or_default())
+    fetch_balance(tx.query(BALANCE), budget).await
 }
 
 /// Takes the goal's row lock, which orders charges, merges and changes of the goal.
@@ -252,8 +244,11 @@ pub async fn defer_if_exhausted(db: &Database, budget: &GoalBudget) -> Result<u6
 }
 
 async fn balance(db: &Database, budget: &GoalBudget) -> Result<Balance> {
-    let balance: Option<Balance> = db
-        .read(BALANCE)
+    fetch_balance(db.read(BALANCE), budget).await
+}
+
+async fn fetch_balance(query: Query<'_>, budget: &GoalBudget) -> Result<Balance> {
+    let balance: Option<Balance> = query
         .bind(&budget.goal)
         .bind(Millis::from(WINDOW))
         .bind(&budget.digest)

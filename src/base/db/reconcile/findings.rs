@@ -178,8 +178,8 @@ pub async fn ready_classes(db: &Database) -> Result<Vec<(PriorityClass, String)>
 }
 
 /// Returns the union of the `by_priority` most urgent and the `oldest` oldest ready findings of one
-/// priority class, across repairs. Sorts all ready findings in the class, so do not call it from a
-/// control loop.
+/// priority class, across repairs. Only for tests, because it sorts the whole class.
+#[cfg(any(test, feature = "test-util"))]
 pub async fn class_head(
     db: &Database,
     class: PriorityClass,

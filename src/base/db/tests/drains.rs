@@ -10,11 +10,21 @@ use trued_model::id::{FileserverId, RepositoryId};
 use super::{
     evaluate, execute, fileservers, on_each_engine, online, query_i64, repository, repository_rows,
 };
+use crate::disk_replacement::{self, Acceptance};
 use crate::maintenance_leases::Requester;
 use crate::removed_replicas::{self, RemovedReplica};
 use crate::{Database, Pools, drains, maintenance_leases, repositories};
 
 const HOUR: Duration = Duration::from_hours(1);
+const REDEEM_DISK_TOKEN: &str = "UPDATE fileservers SET disk_token = 'd' WHERE id = 1";
+const CHANGE_ROOT: &str = r"
+    UPDATE fileservers
+       SET root_id = 'old', seen_root_id = 'new', empty_since = 5
+     WHERE id = 1";
+
+async fn accept_disk(db: &Database, id: FileserverId, sources: &[FileserverId]) -> Acceptance {
+    disk_replacement::accept(db, id, std::future::ready(Ok(sources.to_vec()))).await.unwrap()
+}
 
 async fn request_lease(db: &Database, ids: &[FileserverId]) -> maintenance_leases::StopImpact {
     request_lease_as(db, ids, None).await
@@ -84,7 +94,9 @@ on_each_engine! {
         assert_eq!(denied.below_quorum, 1, "the fileserver has a repository's only replica");
         assert_eq!(denied.at_quorum, 1, "the fileserver has a repository's only replica");
         assert_eq!(denied.until, None, "the fileserver has a repository's only replica");
+        assert_eq!(denied.example.as_deref(), Some("one"));
         let granted = request_lease(db, &on[1..2]).await;
+        assert_eq!(granted.example, None);
         assert_eq!(granted.repositories, 1);
         assert_eq!(granted.below_quorum, 0);
         assert_eq!(granted.at_quorum, 1);
@@ -119,6 +131,28 @@ on_each_engine! {
         execute(db, "UPDATE maintenance_leases SET until = 1").await;
         assert_eq!(maintenance_leases::renew(db, ids, HOUR, "a").await.unwrap(), None);
         assert!(maintenance_leases::active(db).await.unwrap().is_empty());
+    }
+
+    async fn concurrent_holders_never_lease_a_quorum(db) {
+        let on = fileservers(db, 3).await;
+        repository(db, "r", 3, &on).await;
+        let first = || request_lease_as(db, &on[..1], Some("a"));
+        let second = || request_lease_as(db, &on[1..2], Some("b"));
+        for _ in 0..10 {
+            let (one, two) = tokio::join!(first(), second());
+            assert_ne!(one.until.is_some(), two.until.is_some(), "exactly one is granted");
+            maintenance_leases::release(db, &on, None).await.unwrap();
+        }
+
+        // A holder whose lease has expired still passes a check, which reserves nothing.
+        assert!(first().await.until.is_some());
+        execute(db, "UPDATE maintenance_leases SET until = 1").await;
+        let requester = Requester { actor: "a person", reason: None, holder: Some("a") };
+        let check = maintenance_leases::request(db, &on[..1], Duration::ZERO, requester).await;
+        assert_eq!(check.unwrap().below_quorum, 0);
+        assert!(second().await.until.is_some());
+        assert_eq!(maintenance_leases::renew(db, &on[..1], HOUR, "a").await.unwrap(), None);
+        assert_eq!(first().await.until, None);
     }
 
     async fn concurrent_evacuations_account_for_each_other(db) {
@@ -382,35 +416,50 @@ on_each_engine! {
     }
 
     async fn disk_token_accepts_one_new_root_and_spares_last_replicas(db) {
-        use crate::disk_replacement::{Acceptance, accept};
         let on = fileservers(db, 3).await;
         repository(db, "r", 3, &on).await;
-        let redeem = "UPDATE fileservers SET disk_token = 'd' WHERE id = 1";
-        let change_root = r"UPDATE fileservers
-                               SET root_id = 'old', seen_root_id = 'new', empty_since = 5
-                             WHERE id = 1";
 
         // The agent joins with its data, and the disk is unmounted later.
-        execute(db, redeem).await;
-        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::NotRequested);
+        execute(db, REDEEM_DISK_TOKEN).await;
+        assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::NotRequested);
         crate::fileservers::record_inventory_comparison(db, on[0], "s", 1).await.unwrap();
-        execute(db, change_root).await;
-        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::NotRequested);
+        execute(db, CHANGE_ROOT).await;
+        assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::NotRequested);
 
-        execute(db, redeem).await;
-        execute(db, "UPDATE fileservers SET health = 'offline' WHERE id <> 1").await;
-        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::Refused(1));
-        execute(db, "UPDATE fileservers SET health = 'online'").await;
-        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::NotRequested);
+        execute(db, REDEEM_DISK_TOKEN).await;
+        execute(db, "UPDATE replicas SET in_sync = FALSE WHERE fileserver_id <> 1").await;
+        assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::Refused(1));
+        execute(db, "UPDATE replicas SET in_sync = TRUE").await;
+        assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::NotRequested);
+
+        // The others are recorded as online, but do not respond.
+        execute(db, REDEEM_DISK_TOKEN).await;
+        assert_eq!(accept_disk(db, on[0], &on[..1]).await, Acceptance::Postponed(1));
         assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await, 3);
 
-        execute(db, redeem).await;
-        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::Accepted(1));
+        assert_eq!(accept_disk(db, on[0], &on[2..]).await, Acceptance::Accepted(1));
         assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await, 2);
-        execute(db, change_root).await;
-        assert_eq!(accept(db, on[0]).await.unwrap(), Acceptance::NotRequested);
+        execute(db, CHANGE_ROOT).await;
+        assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::NotRequested);
         let audited = "SELECT count(*) FROM audit_log WHERE actor = 'join-token:d'";
         assert_eq!(query_i64(db, audited).await, 1);
+    }
+
+    async fn disk_token_spares_last_replica_of_removed_repository(db) {
+        let on = fileservers(db, 2).await;
+        let single = repository(db, "single", 1, &on[..1]).await.id;
+        let double = repository(db, "double", 2, &on).await.id;
+        for id in [single, double] {
+            repositories::remove(db, id).await.unwrap();
+        }
+        assert_eq!(disk_replacement::estimate_last_replicas(db, on[0]).await.unwrap(), 1);
+        goes_offline(db, on[1]).await;
+        assert_eq!(disk_replacement::estimate_last_replicas(db, on[0]).await.unwrap(), 2);
+
+        execute(db, REDEEM_DISK_TOKEN).await;
+        execute(db, CHANGE_ROOT).await;
+        assert_eq!(accept_disk(db, on[0], &on).await, Acceptance::Refused(1));
+        repositories::undelete(db, single, "single").await.unwrap();
     }
 
     async fn undelete_ignores_replicas_on_accepted_empty_root(db) {

@@ -3,50 +3,91 @@
 //! Joining stores the token's name in `fileservers.disk_token`, and adopting any storage root
 //! clears it. So an interrupted acceptance is repeated, and a token covers only one disk.
 
+use trued_model::fleet::Health;
 use trued_model::id::FileserverId;
 
 use crate::audit::{self, AuditEvent};
-use crate::{Database, Result, SqlContext, drains};
+use crate::engine::values::Ids;
+use crate::{Database, Result, SqlContext, drains, fileservers};
 
 /// What [`accept`] did.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Acceptance {
     /// The root has not changed, or no token covers the change.
     NotRequested,
-    /// The previous disk has this many [`last_replicas`], so an operator must decide.
+    /// This many replicas have no healthy copy anywhere, so an operator must decide.
     Refused(i64),
+    /// This many replicas have healthy copies only on unconfirmed fileservers. The token still
+    /// covers the change.
+    Postponed(i64),
     /// This many replicas will be rebuilt.
     Accepted(u64),
 }
 
-/// Counts the fileserver's replicas that no reachable, healthy replica could rebuild.
-pub async fn last_replicas(db: &Database, id: FileserverId) -> Result<i64> {
-    db.read(
-        r"/* disk_replacement::last_replicas */
+/// Counts the fileserver's replicas that no healthy replica on one of `sources` could rebuild.
+/// Includes those of removed repositories that an undelete could use.
+pub async fn last_replicas(
+    db: &Database,
+    id: FileserverId,
+    sources: &[FileserverId],
+) -> Result<i64> {
+    // `+ 0` makes SQLite read a repository's few replicas instead of looking up every source.
+    let sql = db.engine().sql(
+        r"/* disk_replacement::last_replicas, sqlite */
           SELECT count(*)
             FROM replicas r
             JOIN repositories p ON p.id = r.repository_id
            WHERE r.fileserver_id = $1
-             AND r.state IN ('live', 'leaving')
-             AND p.removed_at IS NULL
+             AND (r.state IN ('live', 'leaving') OR (p.removed_at IS NOT NULL AND r.in_sync))
              AND NOT EXISTS (SELECT 1
                                FROM replicas o
-                               JOIN fileservers f ON f.id = o.fileserver_id
                               WHERE o.repository_id = r.repository_id
                                 AND o.fileserver_id <> r.fileserver_id
-                                AND o.state IN ('live', 'leaving')
+                                AND (o.state IN ('live', 'leaving') OR p.removed_at IS NOT NULL)
                                 AND o.in_sync
-                                AND f.health <> 'offline'
-                                AND f.empty_since IS NULL)",
-    )
-    .bind(id)
-    .scalar()
-    .await
-    .sql_context("counting a fileserver's last replicas")
+                                AND o.fileserver_id + 0 IN (SELECT value FROM json_each($2)))",
+        r"/* disk_replacement::last_replicas, postgres */
+          SELECT count(*)
+            FROM replicas r
+            JOIN repositories p ON p.id = r.repository_id
+           WHERE r.fileserver_id = $1
+             AND (r.state IN ('live', 'leaving') OR (p.removed_at IS NOT NULL AND r.in_sync))
+             AND NOT EXISTS (SELECT 1
+                               FROM replicas o
+                              WHERE o.repository_id = r.repository_id
+                                AND o.fileserver_id <> r.fileserver_id
+                                AND (o.state IN ('live', 'leaving') OR p.removed_at IS NOT NULL)
+                                AND o.in_sync
+                                AND o.fileserver_id = ANY($2))",
+    );
+    let sources = Ids::of(sources);
+    db.read(sql)
+        .bind(id)
+        .bind(&sources)
+        .scalar()
+        .await
+        .sql_context("counting a fileserver's last replicas")
 }
 
-/// Runs [`drains::accept_empty`] if a token covers the fileserver's changed root.
-pub async fn accept(db: &Database, id: FileserverId) -> Result<Acceptance> {
+/// Counts [`last_replicas`] by the recorded health of the other fileservers. That lags a failure by
+/// seconds, so it is good only for a warning.
+pub async fn estimate_last_replicas(db: &Database, id: FileserverId) -> Result<i64> {
+    let mut rows = fileservers::active(db).await?;
+    rows.retain(|row| row.health != Health::Offline && row.empty_since.is_none());
+    let sources: Vec<_> = rows.iter().map(|row| row.id).collect();
+    last_replicas(db, id, &sources).await
+}
+
+/// Runs [`drains::accept_empty`] if a token covers the fileserver's changed root, and every replica
+/// can be rebuilt from a fileserver that `confirm_sources` returns.
+///
+/// That future must ask the agents. It is first polled after the token has been read, so their
+/// responses are newer than the join.
+pub async fn accept(
+    db: &Database,
+    id: FileserverId,
+    confirm_sources: impl Future<Output = Result<Vec<FileserverId>>>,
+) -> Result<Acceptance> {
     let requested: Option<(String, String)> = db
         .read(
             r"/* disk_replacement::requested */
@@ -64,8 +105,15 @@ pub async fn accept(db: &Database, id: FileserverId) -> Result<Acceptance> {
     let Some((name, token)) = requested else { return Ok(Acceptance::NotRequested) };
 
     // The previous disk may only be unmounted.
-    let last = last_replicas(db, id).await?;
-    if last > 0 {
+    let sources = confirm_sources.await?;
+    let unconfirmed = last_replicas(db, id, &sources).await?;
+    if unconfirmed > 0 {
+        let rows = fileservers::active(db).await?;
+        let all: Vec<_> = rows.iter().map(|row| row.id).collect();
+        let last = last_replicas(db, id, &all).await?;
+        if last == 0 {
+            return Ok(Acceptance::Postponed(unconfirmed));
+        }
         db.write(
             r"/* disk_replacement::refuse */
               UPDATE fileservers

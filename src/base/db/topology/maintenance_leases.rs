@@ -44,6 +44,8 @@ pub struct StopImpact {
     pub below_quorum: i64,
     /// Number of those that would lose it if one more replica stopped.
     pub at_quorum: i64,
+    /// Name of one repository that would lose its write quorum.
+    pub example: Option<String>,
     /// Other fileservers that have a maintenance lease.
     pub reserved: Vec<FileserverId>,
     /// Requested fileservers whose lease has a different holder, which prevents a grant.
@@ -60,7 +62,7 @@ pub async fn request(
     ttl: Duration,
     requester: Requester<'_>,
 ) -> Result<StopImpact> {
-    let candidates = Ids::of(ids);
+    let targets = Ids::of(ids);
     let stopped =
         |reserved: &[FileserverId]| Ids(ids.iter().chain(reserved).map(|id| id.0).collect());
 
@@ -71,15 +73,15 @@ pub async fn request(
     tx.commit().await?;
 
     let mut tx = Tx::begin(db).await?;
-    let mut counts = count_affected(&mut tx, &candidates, &stopped(&reserved_before)).await?;
+    let mut counts = count_affected(&mut tx, &targets, &stopped(&reserved_before)).await?;
 
     drains::lock(&mut tx).await?;
     let OtherLeases { reserved, taken } = other_leases(&mut tx, ids, requester.holder).await?;
     if reserved != reserved_before {
-        counts = count_affected(&mut tx, &candidates, &stopped(&reserved)).await?;
+        counts = count_affected(&mut tx, &targets, &stopped(&reserved)).await?;
     }
 
-    let Affected { repositories, below_quorum, at_quorum } = counts;
+    let Affected { repositories, below_quorum, at_quorum, example } = counts;
     let mut until = None;
     if below_quorum == 0 && taken.is_empty() && !ttl.is_zero() {
         for id in ids {
@@ -87,7 +89,7 @@ pub async fn request(
         }
         tx.commit().await?;
     }
-    Ok(StopImpact { repositories, below_quorum, at_quorum, reserved, taken, until })
+    Ok(StopImpact { repositories, below_quorum, at_quorum, example, reserved, taken, until })
 }
 
 /// Extends the unexpired leases of `holder` without a check, because its fileservers may have
@@ -194,6 +196,7 @@ struct Affected {
     repositories: i64,
     below_quorum: i64,
     at_quorum: i64,
+    example: Option<String>,
 }
 
 /// Counts the repositories on `requested`, and their quorums without the `stopped` fileservers.
@@ -202,8 +205,10 @@ async fn count_affected(tx: &mut Tx, requested: &Ids, stopped: &Ids) -> Result<A
         r"/* maintenance_leases::count_affected, sqlite */
           SELECT count(*) AS repositories,
                  COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0) AS below_quorum,
-                 COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum
-            FROM (SELECT p.voter_count / 2 + 1 AS quorum,
+                 COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum,
+                 min(CASE WHEN healthy < quorum THEN name END) AS example
+            FROM (SELECT p.name,
+                         p.voter_count / 2 + 1 AS quorum,
                          (SELECT count(*)
                             FROM replicas o
                             JOIN fileservers g ON g.id = o.fileserver_id
@@ -222,8 +227,10 @@ async fn count_affected(tx: &mut Tx, requested: &Ids, stopped: &Ids) -> Result<A
         r"/* maintenance_leases::count_affected, postgres */
           SELECT count(*) AS repositories,
                  COALESCE(sum(CASE WHEN healthy < quorum THEN 1 ELSE 0 END), 0) AS below_quorum,
-                 COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum
-            FROM (SELECT p.voter_count / 2 + 1 AS quorum,
+                 COALESCE(sum(CASE WHEN healthy = quorum THEN 1 ELSE 0 END), 0) AS at_quorum,
+                 min(CASE WHEN healthy < quorum THEN name END) AS example
+            FROM (SELECT p.name,
+                         p.voter_count / 2 + 1 AS quorum,
                          (SELECT count(*)
                             FROM replicas o
                             JOIN fileservers g ON g.id = o.fileserver_id

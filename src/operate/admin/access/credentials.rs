@@ -4,13 +4,14 @@
 use crate::access::secret;
 use crate::change::{Change, changed, unchanged};
 use crate::error::AdminError;
-use crate::validate::{check_name, duration_within};
+use crate::validate::{check_name, duration_within, reason};
 use serde_json::json;
 use std::time::Duration;
-use trued_api_types::ChangeResponse;
+use trued_api_types::{ChangeResponse, RevokeTokenRequest};
 use trued_db::credentials::TokenKind;
 use trued_db::{Database, git_tokens, join_tokens, tokens};
 use trued_model::git_token::ANONYMOUS_USER;
+use trued_model::operator::Operator;
 use trued_model::permissions::Permissions;
 use trued_model::{Millis, Timestamp};
 
@@ -66,10 +67,12 @@ impl NewSecret {
 /// Revokes a token. Idempotent.
 pub(crate) async fn revoke_token(
     db: &Database,
-    change: &Change,
+    operator: &Operator,
     kind: TokenKind,
     name: &str,
+    request: &RevokeTokenRequest,
 ) -> Result<ChangeResponse, AdminError> {
+    let change = Change::new(db, &operator.name, Some(reason(&request.reason)?), request.dry_run);
     let noun = kind.noun();
     let (command, plural) = match kind {
         TokenKind::Api => ("token", "tokens"),

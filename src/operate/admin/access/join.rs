@@ -9,7 +9,7 @@ use crate::access::secret;
 use crate::change::Change;
 use crate::error::AdminError;
 use crate::state::Admin;
-use crate::validate::{check_key, check_name, duration_within, normalize_url, reason};
+use crate::validate::{check_key, check_name, duration_within, normalize_url};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde_json::json;
@@ -116,7 +116,7 @@ pub async fn create_token(
 async fn count_last_replicas(db: &Database, name: &str) -> Result<i64, AdminError> {
     let active = fileservers::active(db).await?;
     if let Some(fileserver) = active.iter().find(|fileserver| fileserver.name == name) {
-        return Ok(disk_replacement::last_replicas(db, fileserver.id).await?);
+        return Ok(disk_replacement::estimate_last_replicas(db, fileserver.id).await?);
     }
     Err(AdminError::not_found(format!("fileserver {name:?} does not exist or is retired"))
         .hint("see `trued fileserver list`; for a new fileserver, use --role agent instead"))
@@ -148,9 +148,7 @@ pub async fn revoke_token(
     name: String,
     request: RevokeTokenRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    let reason = reason(&request.reason)?;
-    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
-    credentials::revoke_token(&admin.db, &change, TokenKind::Join, &name).await
+    credentials::revoke_token(&admin.db, &operator, TokenKind::Join, &name, &request).await
 }
 
 /// Registers the component that has proven possession of `public_key`, and returns the rest of its
@@ -184,7 +182,7 @@ pub async fn join(
     }
 
     let component = Component { id: name.clone(), name, role, public_key, next_public_key: None };
-    let registered = register(&admin.db, &token, &component, fileserver.as_ref()).await;
+    let registered = register(admin, &token, &component, fileserver.as_ref()).await;
     let checksum_key = (role == Role::Agent).then(|| admin.checksum_key.clone());
     let membership = fleet_membership(admin, checksum_key).await?;
     // An earlier or concurrent request may have registered this same component.
@@ -223,11 +221,12 @@ async fn check_same_location(
 /// Takes one use of the token, and adds a new component or replaces the key of the token's
 /// fileserver. That keeps its rack and URL, whatever the request says.
 async fn register(
-    db: &Database,
+    admin: &Admin,
     token: &JoinTokenRow,
     component: &Component,
     fileserver: Option<&JoiningFileserver>,
 ) -> Result<(), AdminError> {
+    let db = &admin.db;
     let Component { role, public_key, .. } = *component;
     if token.expires_at <= db.now().await? {
         return Err(spent_error(token, "has expired", role));
@@ -250,6 +249,7 @@ async fn register(
 
     let change = Change::unconditional(db, &format!("join-token:{}", token.name), None);
     if token.fileserver.is_some() {
+        ensure_stopped(admin, &component.name).await?;
         let detail = json!({ "role": role, "public_key": public_key, "revoke_old": true });
         let db = change.audited("component.rotate", &component.id, detail);
         join_tokens::replace_key(&db, &token.name, &component.id, public_key).await?;
@@ -260,6 +260,23 @@ async fn register(
     let db = change.audited("component.join", &component.id, detail);
     join_tokens::redeem(&db, &token.name, component, location).await?;
     tracing::info!(component = component.id, %role, token = token.name, "component joined");
+    Ok(())
+}
+
+/// Fails while the fileserver's agent responds, because a new key would lock it out. The error is
+/// temporary, so the client retries: the previous agent may be about to exit.
+async fn ensure_stopped(admin: &Admin, name: &str) -> Result<(), AdminError> {
+    let active = fileservers::active(&admin.db).await?;
+    if let Some(fileserver) = active.iter().find(|fileserver| fileserver.name == name)
+        && admin.storage.responds(fileserver).await
+    {
+        let message = format!(
+            "fileserver {name} is still running at {}, and this token would lock it out",
+            fileserver.url
+        );
+        return Err(AdminError::unavailable(message)
+            .hint("check that this is the right host, and stop that agent; the token is unused"));
+    }
     Ok(())
 }
 

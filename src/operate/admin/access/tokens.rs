@@ -5,7 +5,7 @@ use crate::access::secret;
 use crate::change::Change;
 use crate::error::AdminError;
 use crate::state::Admin;
-use crate::validate::{check_name, reason};
+use crate::validate::check_name;
 use serde_json::json;
 use trued_api_types::{
     ChangeResponse, CreateTokenRequest, CreateTokenResponse, PageQuery, RevokeTokenRequest,
@@ -84,7 +84,5 @@ pub async fn revoke(
     name: String,
     request: RevokeTokenRequest,
 ) -> Result<ChangeResponse, AdminError> {
-    let reason = reason(&request.reason)?;
-    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
-    credentials::revoke_token(&admin.db, &change, TokenKind::Api, &name).await
+    credentials::revoke_token(&admin.db, &operator, TokenKind::Api, &name, &request).await
 }

@@ -1,6 +1,7 @@
 //! Operations that create and list forks, and what other operations say about them.
 
 use crate::change::{Change, changed, unchanged};
+use crate::content::BRANCH_PREFIX;
 use crate::content::repositories::summarize;
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
@@ -24,7 +25,6 @@ use trued_model::wire::push::RefName;
 use trued_replication::creation::fork::ForkError;
 use trued_replication::creation::{CreateError, RepositoryCreator};
 
-const BRANCH_PREFIX: &str = "refs/heads/";
 /// How many forks a notice counts, and how many of them it names.
 const MAX_COUNTED: usize = 1_000;
 const MAX_NAMED: usize = 20;

@@ -5,10 +5,10 @@ use trued_model::wire::content::{Answer, ContentQuery, HistoryFilter, ObjectQuer
 use trued_model::wire::push::RefName;
 
 use crate::Admin;
+use crate::content::BRANCH_PREFIX;
 
 const MAX_BRANCHES: usize = 50;
 const MAX_COMMITS: usize = 20;
-const BRANCH_PREFIX: &str = "refs/heads/";
 
 /// What a repository contains. A list is `None` if no replica provided it.
 #[derive(Debug, Default)]

@@ -19,6 +19,7 @@ use trued_api_types::{
     ChangeRequest, ChangeResponse, DrainBlocker, DrainDetails, DrainList, DrainQuery,
     EvacuateRequest,
 };
+use trued_db::disk_replacement;
 use trued_db::drains::{self, Drain, Evacuation, ReplicaUsage};
 use trued_model::Timestamp;
 use trued_model::fleet::{Fileserver, Health, Intent};
@@ -210,12 +211,14 @@ pub async fn lost(
         .hint("use `trued fileserver evacuate` for an online fileserver"));
     }
 
+    let warning = last_replicas_warning(admin, &fileserver).await?;
+
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = async {
         let replica_count = drains::replica_usage(&admin.db, fileserver.id).await?.replicas;
         let message = format!(
             "{} would be marked lost; its {replica_count} replicas would be forgotten once \
-             re-replicated",
+             re-replicated{warning}",
             fileserver.name
         );
         Ok(unchanged(message))
@@ -230,12 +233,27 @@ pub async fn lost(
         done.map_err(|cause| AdminError::failed(cause.to_string()))?;
         admin.trigger.raise(GoalEvent::FileserverChanged);
         let message = format!(
-            "fileserver {} marked lost: its replicas will be forgotten once re-replicated",
+            "fileserver {} marked lost: its replicas will be forgotten once \
+             re-replicated{warning}",
             fileserver.name
         );
         Ok(changed(message))
     };
     change.preview_or_apply(preview, write).await
+}
+
+/// Returns a clause about the replicas that only this fileserver is known to have, or nothing.
+async fn last_replicas_warning(
+    admin: &Admin,
+    fileserver: &Fileserver,
+) -> Result<String, AdminError> {
+    let sources = admin.storage.confirm_sources().await?;
+    let last = disk_replacement::last_replicas(&admin.db, fileserver.id, &sources).await?;
+    if last == 0 {
+        return Ok(String::new());
+    }
+    let replicas = format_count(last, "replica");
+    Ok(format!("; warning: no available fileserver has a healthy copy of {replicas}"))
 }
 
 /// Confirms a disk replacement so that its replicas are rebuilt.
@@ -254,10 +272,11 @@ pub async fn accept_empty(
     }
     let ReplicaUsage { replicas: replica_count, bytes } =
         drains::replica_usage(&admin.db, fileserver.id).await?;
+    let warning = last_replicas_warning(admin, &fileserver).await?;
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let preview = format!(
-        "{replica_count} replicas on {} would be rebuilt ({})",
+        "{replica_count} replicas on {} would be rebuilt ({}){warning}",
         fileserver.name,
         format_size(bytes)
     );
@@ -269,7 +288,7 @@ pub async fn accept_empty(
         let marked = drains::accept_empty(&admin.db, fileserver.id).await?;
         admin.trigger.raise(GoalEvent::ReplicaStale);
         let message = format!(
-            "fileserver {}: new storage root accepted, rebuilding {marked} replicas",
+            "fileserver {}: new storage root accepted, rebuilding {marked} replicas{warning}",
             fileserver.name
         );
         Ok(changed(message))

@@ -13,8 +13,9 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use trued_api_types::{
     AddFileserverRequest, ChangeResponse, EvacuateRequest, FileserverDetails, FileserverList,
-    FileserverSummary, FleetMembership, MAX_WEIGHT, MaintenanceLease, SetIntentRequest,
-    SetUrlRequest, SetWeightRequest, SetZoneRequest, replica_health,
+    FileserverSummary, FleetMembership, LabelRequest, MAX_WEIGHT, MaintenanceLease,
+    ROLL_QUIESCED_LABEL, SetIntentRequest, SetUrlRequest, SetWeightRequest, SetZoneRequest,
+    replica_health,
 };
 use trued_db::fileservers::{self, AgentLocation};
 use trued_db::labels::{self, LabelOwner};
@@ -295,6 +296,19 @@ pub async fn set_intent(
     }
     if request.intent == Intent::Retire {
         drains::ensure_retirable(admin, &fileserver).await?;
+    }
+
+    // A roll must not undo this request, even if it only confirms the current intent.
+    let current = labels::of(&admin.db, LabelOwner::Fileserver, vec![fileserver.id.0]).await?;
+    if current.values().any(|labels| labels.0.contains_key(ROLL_QUIESCED_LABEL)) {
+        let unlabel = LabelRequest {
+            names: vec![fileserver.name.clone()],
+            set: Labels::default(),
+            remove: [ROLL_QUIESCED_LABEL.to_owned()].into(),
+            reason: request.reason.clone(),
+            dry_run: request.dry_run,
+        };
+        Box::pin(super::labels::change_fileservers(admin, operator.clone(), unlabel)).await?;
     }
 
     let name = fileserver.name;

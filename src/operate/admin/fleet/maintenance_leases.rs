@@ -9,10 +9,12 @@ use crate::validate::{MAX_REASON_BYTES, duration_within};
 use serde_json::json;
 use std::time::Duration;
 use trued_api_types::{
-    ChangeResponse, MaintenanceLeaseRequest, MaintenanceLeaseResponse, ReleaseLeaseRequest,
+    ChangeResponse, MaintenanceLease, MaintenanceLeaseRequest, MaintenanceLeaseResponse,
+    ReleaseLeaseRequest,
 };
 use trued_db::fileservers;
 use trued_db::maintenance_leases::{self, Requester};
+use trued_model::fleet::{Health, Intent};
 use trued_model::humanize::truncate;
 use trued_model::operator::Operator;
 
@@ -72,6 +74,17 @@ pub async fn request(
     let name_of = |id| {
         all.iter().find(|fileserver| fileserver.id == id).map(|fileserver| fileserver.name.clone())
     };
+    let down = all
+        .iter()
+        .filter(|server| server.health != Health::Online && server.intent != Intent::Retire)
+        .map(|server| server.name.clone())
+        .collect();
+    let taken_by = maintenance_leases::active(&admin.db)
+        .await?
+        .into_iter()
+        .filter(|held| outcome.taken.contains(&held.fileserver_id))
+        .map(|held| MaintenanceLease { until: held.until, by: held.actor, reason: held.reason })
+        .collect();
     Ok(MaintenanceLeaseResponse {
         ok: outcome.below_quorum == 0 && outcome.taken.is_empty(),
         repositories: outcome.repositories,
@@ -79,6 +92,9 @@ pub async fn request(
         at_risk: outcome.at_quorum,
         stopped_by_others: outcome.reserved.into_iter().filter_map(name_of).collect(),
         taken: outcome.taken.into_iter().filter_map(name_of).collect(),
+        taken_by,
+        example: outcome.example,
+        down,
         until: outcome.until,
     })
 }
@@ -98,7 +114,7 @@ pub async fn release(
         return Ok(unchanged(format!("{names}: no maintenance lease to release")));
     }
 
-    let change = Change::unconditional(&admin.db, &operator.name, None);
+    let change = Change::unconditional(&admin.db, &operator.name, request.reason.as_deref());
     change.record("fileserver.release", &names, json!({})).await?;
     Ok(changed(format!("{names}: maintenance lease released")))
 }

@@ -27,7 +27,6 @@ const PROGRESS_INTERVAL: u64 = 250;
 /// Maximum number of conflicts in the report.
 pub const MAX_LISTED_CONFLICTS: usize = 10_000;
 
-/// Options of a rebuild.
 #[derive(Debug)]
 pub struct RebuildOptions<'a> {
     /// Fileservers as `NAME`, to scan only the named ones, or as `NAME=[ZONE/]RACK@URL`, to

@@ -51,8 +51,15 @@ fn component_statuses(
 
 /// Counts the controllers, routers or workers that are up and down.
 pub(crate) fn role_count(components: &[ComponentStatus], role: Role) -> RoleCount {
-    let members = components.iter().filter(|component| component.role == role);
-    count_members(role, members.map(|component| (&component.name, component.down)))
+    let mut count = empty_count(role);
+    for component in components.iter().filter(|component| component.role == role) {
+        if component.down {
+            count.down.push(component.name.clone());
+        } else {
+            count.up += 1;
+        }
+    }
+    count
 }
 
 pub(crate) fn role_counts(
@@ -60,7 +67,7 @@ pub(crate) fn role_counts(
     fileservers: &[&Fileserver],
     in_maintenance: &[FileserverId],
 ) -> Vec<RoleCount> {
-    let mut agents = count_members(Role::Agent, std::iter::empty());
+    let mut agents = empty_count(Role::Agent);
     for server in fileservers {
         if server.health != Health::Offline {
             agents.up += 1;
@@ -77,17 +84,8 @@ pub(crate) fn role_counts(
         .collect()
 }
 
-/// Counts `(name, is_down)` pairs.
-fn count_members<'a>(role: Role, members: impl Iterator<Item = (&'a String, bool)>) -> RoleCount {
-    let mut count = RoleCount { role, up: 0, down: Vec::new(), maintenance: Vec::new() };
-    for (name, is_down) in members {
-        if is_down {
-            count.down.push(name.clone());
-        } else {
-            count.up += 1;
-        }
-    }
-    count
+const fn empty_count(role: Role) -> RoleCount {
+    RoleCount { role, up: 0, down: Vec::new(), maintenance: Vec::new() }
 }
 
 #[cfg(test)]

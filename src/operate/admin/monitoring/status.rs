@@ -33,6 +33,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
 /// Number of retries after a broken connection. Every connection in the pool may be broken.
 const MAX_RETRIES: usize = 20;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// For how long a revision is reported as new.
+const NEW_REVISION_AGE: Duration = Duration::from_mins(1);
 
 /// Reads the fleet status. Returns a reduced status if the database is unreachable.
 pub async fn read(admin: &Admin) -> Result<FleetStatus, AdminError> {
@@ -111,6 +113,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
     FleetStatus {
         fleet_id: admin.fleet.clone(),
         revision: definitions.revision,
+        revision_is_new: false,
         roles: Vec::new(),
         repositories: None,
         capacity: CapacitySummary::default(),
@@ -232,6 +235,7 @@ pub(crate) async fn assess(
     Ok(FleetStatus {
         fleet_id: admin.fleet.clone(),
         revision: definitions.revision,
+        revision_is_new: admin.definitions.age() < NEW_REVISION_AGE,
         goals: states.into_iter().map(summary).collect(),
         roles,
         repositories,

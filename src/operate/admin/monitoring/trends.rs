@@ -12,7 +12,7 @@ use trued_db::audit::{self, AuditFilter, AuditRecord};
 use trued_db::fileserver_minutes::{self, FileserverMinute};
 use trued_db::report::traffic;
 use trued_db::report::trend::{self, GoalSample};
-use trued_db::{fileservers, goals, request_minutes};
+use trued_db::{Database, fileservers, goals, request_minutes};
 use trued_model::Timestamp;
 use trued_model::fleet::Health;
 use trued_model::id::FileserverId;
@@ -25,14 +25,18 @@ const MIN_STEPS: u32 = 10;
 const BACKLOG_POINTS: u32 = 4;
 /// Each kind of event has its own limit, so that a frequent kind cannot displace the others.
 const EVENTS_PER_KIND: u8 = 3;
+/// A day of traffic is summed only below this number of rows. A busy fileserver stores about
+/// 100,000 a day.
+const MAX_TRAFFIC_ROWS: i64 = 1_000_000;
 
 /// The recent history of the fleet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trends {
+    pub period: Period,
+    /// Time of the first point.
+    pub since: Timestamp,
     /// End of the period.
     pub now: Timestamp,
-    /// What fileservers served.
-    pub traffic: Vec<Timed<TrafficTotals>>,
     /// Clients' reads, as routers counted them.
     pub reads: Vec<Timed<RequestCounts>>,
     /// Clients' pushes, as routers counted them.
@@ -43,10 +47,18 @@ pub struct Trends {
     pub events: Vec<Timed<NotableEvent>>,
 }
 
+/// What one fileserver or all of them served.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TrafficTrend {
+    /// An hour instead of the requested day if the fleet has too much traffic to sum.
+    pub period: Period,
+    pub points: Vec<Timed<TrafficTotals>>,
+}
+
 /// The recent history of one fileserver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileserverTrends {
-    pub traffic: Vec<Timed<TrafficTotals>>,
+    pub traffic: TrafficTrend,
     /// The last disk usage and the highest load of each step. `None` if no heartbeat was answered.
     pub machine: Vec<Timed<Option<FileserverMinute>>>,
 }
@@ -80,12 +92,11 @@ pub enum NotableEvent {
     },
 }
 
-/// Reads the trends of the fleet.
+/// Reads the trends of the fleet, except for [`fleet_traffic`].
 pub async fn read(admin: &Admin, period: Period) -> Result<Trends, AdminError> {
     let now = admin.db.now().await?;
     let step = period.step();
     let earliest = (now - period.length()).floor(step);
-    let totals = traffic_by_step(admin, earliest, step, None).await?;
     let samples = trend::goal_samples(&admin.db, earliest, now, step / BACKLOG_POINTS).await?;
 
     let mut reads: BTreeMap<Timestamp, RequestCounts> = BTreeMap::new();
@@ -95,7 +106,7 @@ pub async fn read(admin: &Admin, period: Period) -> Result<Trends, AdminError> {
         series.entry(at).or_default().merge(&counts);
     }
 
-    let recorded = totals.keys().chain(reads.keys()).chain(pushes.keys()).copied();
+    let recorded = reads.keys().chain(pushes.keys()).copied();
     let since = first_step(recorded.chain(samples.iter().map(|sample| sample.at)), now, step);
 
     let definitions = admin.definitions.current();
@@ -110,13 +121,19 @@ pub async fn read(admin: &Admin, period: Period) -> Result<Trends, AdminError> {
         .collect();
 
     Ok(Trends {
+        period,
+        since,
         now,
-        traffic: fill_gaps(totals, since, now, step),
         reads: fill_gaps(reads, since, now, step),
         pushes: fill_gaps(pushes, since, now, step),
         backlog: backlog_series(counts, &samples, since, now, step / BACKLOG_POINTS),
         events: events(admin, &samples).await?,
     })
+}
+
+/// Reads what all fileservers served during `trends`. The cost grows with their number.
+pub async fn fleet_traffic(admin: &Admin, trends: &Trends) -> Result<TrafficTrend, AdminError> {
+    traffic_trend(&admin.db, None, trends.period, trends.since, trends.now).await
 }
 
 /// Reads the trends of one fileserver.
@@ -128,7 +145,6 @@ pub async fn of_fileserver(
     let now = admin.db.now().await?;
     let step = period.step();
     let earliest = (now - period.length()).floor(step);
-    let totals = traffic_by_step(admin, earliest, step, Some(id)).await?;
 
     let mut machine: BTreeMap<Timestamp, Option<FileserverMinute>> = BTreeMap::new();
     for sample in fileserver_minutes::list(&admin.db, id, earliest).await? {
@@ -137,24 +153,45 @@ pub async fn of_fileserver(
         *point = Some(FileserverMinute { load, ..sample });
     }
 
-    let since = first_step(totals.keys().chain(machine.keys()).copied(), now, step);
+    let since = first_step(machine.keys().copied(), now, step);
     Ok(FileserverTrends {
-        traffic: fill_gaps(totals, since, now, step),
+        traffic: traffic_trend(&admin.db, Some(id), period, since, now).await?,
         machine: fill_gaps(machine, since, now, step),
     })
 }
 
-async fn traffic_by_step(
-    admin: &Admin,
-    since: Timestamp,
-    step: Duration,
+/// `others_since` is where the other series of the report start.
+async fn traffic_trend(
+    db: &Database,
     fileserver: Option<FileserverId>,
-) -> Result<BTreeMap<Timestamp, TrafficTotals>, AdminError> {
+    requested: Period,
+    others_since: Timestamp,
+    now: Timestamp,
+) -> Result<TrafficTrend, AdminError> {
+    let period = summable_period(db, requested, now, MAX_TRAFFIC_ROWS).await?;
+    let step = period.step();
+    let earliest = (now - period.length()).floor(step);
+
     let mut by_step: BTreeMap<Timestamp, TrafficTotals> = BTreeMap::new();
-    for (minute, totals) in traffic::by_minute(&admin.db, since, fileserver).await? {
+    for (minute, totals) in traffic::by_minute(db, earliest, fileserver).await? {
         by_step.entry(minute.floor(step)).or_default().merge(&totals);
     }
-    Ok(by_step)
+
+    let since = first_step(by_step.keys().copied().chain([others_since.max(earliest)]), now, step);
+    Ok(TrafficTrend { period, points: fill_gaps(by_step, since, now, step) })
+}
+
+/// Shortens a day with `max_rows` or more to an hour. Traffic is indexed by minute, so the sum for
+/// one fileserver also reads the rows of all others.
+async fn summable_period(
+    db: &Database,
+    requested: Period,
+    now: Timestamp,
+    max_rows: i64,
+) -> Result<Period, AdminError> {
+    let is_summable = requested == Period::Hour
+        || traffic::is_cheap_to_rank(db, now - requested.length(), max_rows).await?;
+    Ok(if is_summable { requested } else { Period::Hour })
 }
 
 fn first_step(
@@ -241,6 +278,22 @@ async fn events(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trued_db::scratch::ScratchDatabase;
+    use trued_db::testing::backlog::SyntheticBacklog;
+
+    #[tokio::test]
+    async fn day_with_too_much_traffic_is_shortened_to_an_hour() {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        let db = scratch.database();
+        SyntheticBacklog { fileservers: 3, open: 1, due: 90 }.fill(db).await.unwrap();
+        // About 4,000 rows.
+        SyntheticBacklog::add_traffic(db, 1).await.unwrap();
+        let now = db.now().await.unwrap();
+        for (max_rows, expected) in [(10_000, Period::Day), (1_000, Period::Hour)] {
+            assert_eq!(summable_period(db, Period::Day, now, max_rows).await.unwrap(), expected);
+        }
+        scratch.close().await;
+    }
 
     #[test]
     fn backlog_keeps_each_count_until_the_next_evaluation() {

@@ -8,7 +8,7 @@ use crate::reconciliation::loaded_goals::{find_goal_status, fresh_definitions};
 use crate::state::Admin;
 use std::str::FromStr;
 use std::sync::Arc;
-use trued_api_types::{BacklogList, BacklogQuery};
+use trued_api_types::{BacklogList, BacklogQuery, DEFAULT_PAGE_SIZE};
 use trued_db::goals::states;
 use trued_db::report::backlog::BacklogCursor;
 use trued_db::report::{self, BacklogFilter};
@@ -18,8 +18,6 @@ use trued_model::humanize::{format_count, format_list};
 use trued_model::keyword::UnknownKeyword;
 use trued_model::report::BacklogRow;
 use trued_revisions::Definitions;
-
-const DEFAULT_PAGE_SIZE: i64 = 100;
 
 const MAX_PAGE_SIZE: i64 = 10_000;
 

@@ -56,7 +56,6 @@ pub(crate) fn evaluator(admin: &Admin, definitions: &Definitions) -> GoalEvaluat
     admin.source.clone().with_placement_rules(definitions.placement_rules())
 }
 
-/// Returns the status of a goal.
 pub(crate) async fn find_goal_status(admin: &Admin, name: &str) -> Result<GoalStatus, AdminError> {
     let mut states = goals::states(&admin.db).await?;
     if let Some(index) = states.iter().position(|status| status.goal == name) {

@@ -16,6 +16,7 @@ use trued_api_types::{
 };
 use trued_db::findings::{self, ActionContext};
 use trued_db::{attempts, report};
+use trued_goals::contract::MAX_PRIORITY;
 use trued_model::goal::SubjectKind;
 use trued_model::id::{AttemptId, FindingId};
 use trued_model::operator::Operator;
@@ -31,7 +32,6 @@ const MAX_FILTER_BYTES: usize = 2_000;
 const MAX_LISTED_ATTEMPTS: i64 = 10_000;
 /// Maximum number of attempts in a finding's history.
 const MAX_HISTORY_ATTEMPTS: i64 = 200;
-const MAX_PRIORITY: i32 = 999;
 /// Default delay before cancelled findings are attempted again.
 const DEFAULT_CANCEL_DELAY: Duration = Duration::from_hours(1);
 const MAX_CANCEL_DELAY: Duration = Duration::from_hours(30 * 24);

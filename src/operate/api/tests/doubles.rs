@@ -7,7 +7,7 @@ use trued_admin::storage::{ForkOrder, RefOutcome, Storage};
 use trued_goals::{Goal, SqlEngine};
 use trued_model::Timestamp;
 use trued_model::fleet::{Fileserver, Repository};
-use trued_model::id::RepositoryId;
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{RefListing, RefUpdateError, UndoError, UndoOrder, UndoPlan};
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_model::wire::content::{Answer, Commit, ContentQuery, Identity, Paged, RefEntry};
@@ -74,12 +74,23 @@ fn sample_answer(query: &ContentQuery) -> Answer {
     }
 }
 
+/// The URL of the only agent that responds to [`AcceptingStorage`].
+pub(super) const RUNNING_AGENT: &str = "https://running:7090";
+
 /// Accepts every change but a fork, and stores nothing. Every repository has refs.
 pub(super) struct AcceptingStorage;
 
 impl Storage for AcceptingStorage {
     fn replica_path(&self, fileserver: &Fileserver, id: RepositoryId) -> String {
         format!("{}/{id}.git", fileserver.root.as_deref().unwrap_or_default())
+    }
+
+    fn responds<'a>(&'a self, fileserver: &'a Fileserver) -> BoxFuture<'a, bool> {
+        Box::pin(async move { fileserver.url == RUNNING_AGENT })
+    }
+
+    fn confirm_sources(&self) -> BoxFuture<'_, trued_db::Result<Vec<FileserverId>>> {
+        Box::pin(async { Ok(Vec::new()) })
     }
 
     fn is_empty(&self, _: RepositoryId) -> BoxFuture<'_, Result<bool, RefUpdateError>> {

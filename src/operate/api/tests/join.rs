@@ -145,6 +145,57 @@ async fn token_for_a_fileserver_replaces_its_key_and_keeps_its_location() {
 }
 
 #[tokio::test]
+async fn token_for_a_fileserver_waits_until_its_agent_has_stopped() {
+    let fixture = fleet().await;
+    let admin = &fixture.api.admin;
+    let running = component("fs-1", Role::Agent, 1);
+    let url = doubles::RUNNING_AGENT;
+    let id = fileservers::add(&admin.db, "fs-1", "r1", url, &running).await.unwrap();
+    let body = json!({
+        "name": "disk", "role": "agent", "fileserver": "fs-1", "max_uses": 1, "ttl_ms": 3_600_000,
+    });
+    let (_, created) = fixture.send("POST", "/api/v1/join-tokens", Some(body)).await;
+    let token = created["token"].as_str().unwrap();
+
+    let refused = join(admin, identity(2).public_key(), request(token, "fs-1", Role::Agent)).await;
+    let error = crate::error::ApiError::from(refused.unwrap_err());
+    assert!(error.body.message.contains("fs-1 is still running"), "{}", error.body.message);
+    assert_eq!(error.body.code, "unavailable", "the client retries");
+    assert!(components::list(&admin.db).await.unwrap().contains(&running));
+
+    fileservers::set_url(&admin.db, id, "https://stopped:7090").await.unwrap();
+    join_as(&fixture, 2, request(token, "fs-1", Role::Agent)).await.expect("no use was taken");
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
+async fn abandoning_a_disk_warns_unless_another_copy_responds() {
+    let fixture = fleet().await;
+    let db = &fixture.api.admin.db;
+    let mut ids = Vec::new();
+    for (name, seed) in [("fs-1", 1), ("fs-2", 2)] {
+        let agent = component(name, Role::Agent, seed);
+        ids.push(fileservers::add(db, name, name, "https://fs:7090", &agent).await.unwrap());
+    }
+    let mut assessments =
+        [ids[0], ids[1]].map(|id| trued_testkit::agent::assessment(id, Health::Online));
+    fileservers::record_assessments(db, &assessments).await.unwrap();
+    let checksum = Checksum { key: 1, sum: [1; 32] };
+    trued_testkit::agent::add_repository(db, "r", 2, &checksum, &ids).await;
+    assessments[0].health = Health::Offline;
+    assessments[0].empty_since = Some(Timestamp::from_millis(5));
+    fileservers::record_assessments(db, &assessments).await.unwrap();
+
+    for action in ["accept-empty", "lost"] {
+        let path = format!("/api/v1/fileservers/fs-1/{action}");
+        let (_, preview) = fixture.send("POST", &path, Some(json!({ "dry_run": true }))).await;
+        let message = preview["message"].as_str().unwrap_or_default();
+        assert!(message.ends_with("has a healthy copy of 1 replica"), "{preview}");
+    }
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
 async fn token_pins_every_current_and_next_controller_key() {
     let fixture = fleet().await;
     let db = &fixture.api.admin.db;

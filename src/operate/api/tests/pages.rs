@@ -208,6 +208,7 @@ async fn charts_show_the_errors_and_latency_of_an_hour_or_a_day() {
             request_minutes::add(db, RequestKind::Push, &counts, age).await.unwrap();
         }
         for (path, summary) in [
+            ("/", ">4 requests in 10 min"),
             ("/", "1 of 4 failed in 10 min"),
             ("/", "95 % within 150 ms"),
             ("/traffic?period=day", "2 of 8 failed in 20 h"),

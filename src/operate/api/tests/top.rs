@@ -67,7 +67,8 @@ async fn assert_trends_and_pages(fixture: &ApiFixture) {
         .unwrap();
     }
     let found = trends::read(admin, Period::Hour).await.unwrap();
-    let requests: Vec<_> = found.traffic.iter().map(|minute| minute.value.requests).collect();
+    let served = trends::fleet_traffic(admin, &found).await.unwrap();
+    let requests: Vec<_> = served.points.iter().map(|minute| minute.value.requests).collect();
     assert_eq!(requests.len(), 11, "{requests:?}");
     assert_eq!(requests.iter().sum::<i64>(), 15, "{requests:?}");
     let samples = found.events.iter().filter_map(|event| match &event.value {
@@ -76,11 +77,13 @@ async fn assert_trends_and_pages(fixture: &ApiFixture) {
     });
     assert_eq!(samples.collect::<Vec<_>>(), [(3, 4, 2)]);
     for (path, text) in [
-        ("/", "15 requests in 10 min"),
-        ("/?period=day", "1015 requests in 2 h"),
+        // The overview shows only what routers counted.
+        ("/?period=day", ">0 requests in 2 h"),
+        ("/traffic", ">15 requests in 10 min"),
+        ("/traffic?period=day", ">1,015 requests in 2 h"),
         ("/traffic?sort=bytes", "10.0.0.1"),
         ("/fileservers/fs-2", ">5 requests in 10 min"),
-        ("/fileservers/fs-1?period=day", "1010 requests in "),
+        ("/fileservers/fs-1?period=day", ">1,010 requests in "),
     ] {
         let (_, page) = fixture.send("GET", path, None).await;
         assert!(page.as_str().unwrap().contains(text), "{page}");

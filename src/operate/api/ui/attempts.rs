@@ -33,8 +33,9 @@ struct AttemptsPage {
 /// `GET /attempts`
 pub async fn list(State(admin): State<Admin>, user: UiUser) -> PageResult {
     let live = work::attempts(&admin, AttemptQuery::default()).await?;
-    let ended =
+    let mut ended =
         work::ended(&admin, HistoryQuery { before: None, limit: Some(MAX_FINISHED_ROWS) }).await?;
+    ended.attempts.sort_by_key(|attempt| std::cmp::Reverse(attempt.finished_at));
 
     let mut shown: Vec<&LiveAttemptRow> = live.attempts.iter().collect();
     shown.sort_by_key(|attempt| {

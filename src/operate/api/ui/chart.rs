@@ -8,6 +8,7 @@ use askama::Template;
 use serde::{Deserialize, Serialize};
 use trued_admin::monitoring::trends::Timed;
 use trued_model::Timestamp;
+use trued_model::humanize::{format_number, pluralize};
 use trued_model::trend::Period;
 
 /// Selects the period of a page's charts.
@@ -122,4 +123,15 @@ impl Chart {
     fn json(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
+}
+
+fn per_step(measure: &str, period: Period) -> String {
+    match period.step().as_secs() / 60 {
+        1 => format!("{measure} per minute"),
+        minutes => format!("{measure} per {minutes} min"),
+    }
+}
+
+fn describe_requests(count: i64) -> String {
+    format!("{} {}", format_number(count), pluralize(count, "request"))
 }

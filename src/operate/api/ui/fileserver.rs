@@ -46,6 +46,8 @@ struct FileserverPage {
     layout: PageLayout,
     period: Period,
     charts: Vec<Chart>,
+    /// Whether the charts of traffic cover less than `period`.
+    is_shortened: bool,
     open: Vec<BacklogRow>,
     more: bool,
     unknown: String,
@@ -70,6 +72,7 @@ pub async fn show(
         fileservers::replica_page(&admin, &server, RepositoryId(params.after), PAGE_SIZE).await?;
     let period = charts.period();
     let history = trends::of_fileserver(&admin, server.id, period).await?;
+    let traffic = &history.traffic;
 
     let subject = format!("fileserver:{}", server.id);
     let mut report = why::show(&admin, SubjectQuery { subject }).await?;
@@ -86,13 +89,14 @@ pub async fn show(
         layout: PageLayout::new("/fileservers", &user),
         period,
         charts: vec![
-            usage::requests(&history.traffic, period),
-            requests::fileserver_errors(&history.traffic),
-            requests::fileserver_latency(&history.traffic),
-            usage::cpu(&history.traffic, period),
+            usage::requests(&traffic.points, traffic.period, "Requests"),
+            requests::fileserver_errors(&traffic.points),
+            requests::fileserver_latency(&traffic.points),
+            usage::cpu(&traffic.points, traffic.period),
             usage::load(&history.machine),
             usage::disk(&history.machine),
         ],
+        is_shortened: traffic.period != period,
         open,
         more,
         unknown: unknown_goals(&report),

@@ -6,9 +6,10 @@ use crate::auth::UiUser;
 use askama::Template;
 use axum::extract::{Path, State};
 use serde_json::Value;
-use trued_admin::Admin;
 use trued_admin::reconciliation::work;
+use trued_admin::{Admin, names};
 use trued_api_types::FindingDetails;
+use trued_model::finding::Subject;
 
 /// Maximum number of evidence values shown. Goal rows normally have only a few.
 const MAX_EVIDENCE_VALUES: usize = 50;
@@ -19,6 +20,8 @@ struct FindingPage {
     layout: PageLayout,
     id: i64,
     repository: String,
+    /// The name of a closed finding's subject, or its ID if it no longer has a name.
+    closed_name: String,
     evidence: Vec<(String, String)>,
     history: FindingDetails,
 }
@@ -26,6 +29,11 @@ struct FindingPage {
 /// `GET /backlog/{id}`
 pub async fn show(State(admin): State<Admin>, user: UiUser, Path(id): Path<i64>) -> PageResult {
     let history = work::show(&admin, id).await?;
+    let closed = history.closed.as_ref().map(|row| row.subject.clone()).unwrap_or_default();
+    let subjects: Vec<Subject> = Subject::parse(&closed).into_iter().collect();
+    let mut resolved = names::resolve(&admin, subjects.iter()).await?;
+    let closed_name = resolved.remove(&closed).unwrap_or(closed);
+
     let repository =
         history.open.as_ref().and_then(|row| row.repository.clone()).unwrap_or_default();
     let evidence = history.evidence.as_object().into_iter().flatten().take(MAX_EVIDENCE_VALUES);
@@ -34,6 +42,7 @@ pub async fn show(State(admin): State<Admin>, user: UiUser, Path(id): Path<i64>)
         layout: PageLayout::new("/backlog", &user),
         id,
         repository,
+        closed_name,
         evidence,
         history,
     })
@@ -118,6 +127,7 @@ mod tests {
             layout: PageLayout { user_name: hostile(), ..PageLayout::default() },
             id: 1,
             repository: hostile(),
+            closed_name: hostile(),
             evidence: evidence
                 .iter()
                 .map(|(name, value)| (name.clone(), self::display_value(value)))

@@ -134,9 +134,15 @@ pub async fn list(
         legend: legend(colouring),
         map,
         racks,
-        // At least 1.0, so that an idle fleet shows no full bar.
-        busiest: all.iter().map(|server| server.load).fold(UNIT_LOAD, i64::max),
+        busiest: highest_load(&all),
     })
+}
+
+/// Ignores offline fileservers, whose load is out of date. Returns at least 1.0, so that an idle
+/// fleet shows no full bar.
+fn highest_load(all: &[FileserverDetails]) -> i64 {
+    let reachable = all.iter().filter(|server| server.row.health != Health::Offline);
+    reachable.map(|server| server.load).fold(UNIT_LOAD, i64::max)
 }
 
 fn group_by_rack(all: &[FileserverDetails]) -> Vec<RackGroup> {
@@ -185,7 +191,7 @@ fn legend(colouring: Colouring) -> &'static [(&'static str, &'static str)] {
             &[("fill-0", "no findings"), ("fill-1", "few"), ("fill-2", "many"), ("fill-3", "most")]
         }
         Colouring::Health => {
-            &[("good", "online"), ("warn", "suspect or draining"), ("bad", "offline")]
+            &[("good", "online"), ("warn", "suspect, draining, maintenance"), ("bad", "offline")]
         }
     }
 }

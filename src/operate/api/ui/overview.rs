@@ -108,7 +108,7 @@ async fn load_dashboard(
         Vec::new()
     };
     let charts = [
-        usage::requests(&trends.traffic, period),
+        requests::rate(&trends),
         requests::errors(&trends),
         requests::latency(&trends),
         usage::backlog(&trends.backlog),
@@ -194,11 +194,10 @@ fn subtitle(status: &FleetStatus) -> String {
             }
             None => write!(subtitle, " {open} to repair, {running} running; no estimate yet."),
         };
-    } else if status.traffic.requests > 0 {
-        let rate = |total, noun| format_count(status.traffic.per_minute(total), noun);
-        let requests = rate(status.traffic.requests, "request");
-        let pushes = rate(status.traffic.pushes, "push");
-        let _ = write!(subtitle, " Serving {requests} and {pushes} a minute.");
+    } else if status.traffic.pushes > 0 {
+        // The status counts requests at fileservers, which would contradict the charts.
+        let pushes = format_count(status.traffic.per_minute(status.traffic.pushes), "push");
+        let _ = write!(subtitle, " Serving {pushes} a minute.");
     }
 
     if backlog.stuck > 0 {

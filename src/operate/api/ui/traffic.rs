@@ -47,6 +47,8 @@ struct TrafficPage {
     period: Period,
     client_charts: [Chart; 3],
     fileserver_charts: [Chart; 4],
+    /// Whether the fileservers' charts cover less than `period`.
+    is_shortened: bool,
     sort: TrafficSort,
     minutes: i64,
     tabs: [(&'static str, Vec<Tab>); 2],
@@ -116,6 +118,7 @@ pub async fn show(
     };
     let report = top::report_without_waiting(&admin, query).await?;
     let trends = trends::read(&admin, period).await?;
+    let served = trends::fleet_traffic(&admin, &trends).await?;
 
     let tab = |label: String, measure: TrafficSort, window: i64| Tab {
         label,
@@ -134,11 +137,12 @@ pub async fn show(
             requests::latency_range(&trends.pushes, "pushes", "Push latency"),
         ],
         fileserver_charts: [
-            usage::requests(&trends.traffic, period),
-            usage::cache_hits(&trends.traffic),
-            usage::bytes(&trends.traffic, period),
-            usage::cpu(&trends.traffic, period),
+            usage::requests(&served.points, served.period, "Requests to fileservers"),
+            usage::cache_hits(&served.points),
+            usage::bytes(&served.points, served.period),
+            usage::cpu(&served.points, served.period),
         ],
+        is_shortened: served.period != period,
         sort,
         minutes,
         tabs: [("Rank by", measures.into()), ("Over", windows.into())],

@@ -5,7 +5,7 @@
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 
 /// An empty `--prefix` is the default, and commands validate `--reason` themselves.
 const MAY_BE_BLANK: [&str; 2] = ["prefix", "reason"];
@@ -14,7 +14,7 @@ const MAY_BE_BLANK: [&str; 2] = ["prefix", "reason"];
 pub(super) fn reject(command: &mut Command, matches: &ArgMatches) -> Result<(), clap::Error> {
     let blank = command.get_arguments().find(|argument| {
         let id = argument.get_id().as_str();
-        has_blank_value(matches, id)
+        has_blank_value(matches, argument)
             && matches.value_source(id) == Some(ValueSource::CommandLine)
             && !MAY_BE_BLANK.contains(&id)
     });
@@ -31,14 +31,22 @@ pub(super) fn reject(command: &mut Command, matches: &ArgMatches) -> Result<(), 
     Ok(())
 }
 
-fn has_blank_value(matches: &ArgMatches, id: &str) -> bool {
-    let Ok(Some(mut values)) = matches.try_get_raw(id) else { return false };
-    values.any(|value| value.to_string_lossy().trim().is_empty())
+fn has_blank_value(matches: &ArgMatches, argument: &Arg) -> bool {
+    let Ok(Some(values)) = matches.try_get_raw(argument.get_id().as_str()) else { return false };
+    // After `--` come a program and its own arguments.
+    let checked = if argument.is_last_set() { 1 } else { usize::MAX };
+    values.take(checked).any(|value| value.to_string_lossy().trim().is_empty())
 }
 
 #[cfg(test)]
 mod tests {
     use crate::commands::parse;
+
+    #[test]
+    fn arguments_of_another_program_may_be_blank() {
+        let line = ["trued", "fileserver", "roll", "--", "program", ""];
+        assert!(parse(line.into_iter().map(Into::into)).is_ok());
+    }
 
     #[test]
     fn blank_filters_and_names_are_usage_errors() {
@@ -51,6 +59,7 @@ mod tests {
             "trued inventory import --fileserver",
             "trued fileserver evacuate fs-1",
             "trued repo scrub",
+            "trued fileserver roll --",
         ] {
             let with = |value| parse(line.split(' ').chain([value]).map(Into::into));
             assert!(with("x").is_ok(), "{line}");

@@ -154,12 +154,23 @@ pub enum FileserverSubcommand {
     AcceptEmpty(AcceptEmptyArgs),
     /// Check whether fileservers can stop together without any repository losing quorum. Exit code
     /// 4 if not.
+    ///
+    /// If they can, this takes a maintenance lease on them, and `trued status` shows planned
+    /// maintenance. End it with --release when they are back. With --dry-run, it only checks.
     #[command(after_help = examples(&["trued fileserver ok-to-stop fs-01 fs-02 --for 10m"]))]
     OkToStop(OkToStopArgs),
     /// Reboot or upgrade all fileservers, rack by rack, without losing any quorum.
     ///
     /// Runs COMMAND on this machine for each fileserver, and waits until its agent has restarted
     /// and caught up. Stops at the first failure. Run the same COMMAND again to resume.
+    ///
+    /// The fileservers of a rack restart together if that is safe, and otherwise one at a time.
+    /// COMMAND runs without a shell or standard input. Its exit code 255, which `ssh` returns when
+    /// a reboot cuts the connection, is not a failure. It cannot prompt for a password. Its whole
+    /// process group is killed if it fails or times out, or if the roll is interrupted.
+    ///
+    /// To skip a fileserver, give it the label `roll-skip`, also during a roll. With --dry-run, the
+    /// exit code is 4 if the roll would have to wait.
     #[command(after_help = examples(&[
         "trued fileserver roll --reason 'kernel upgrade' -- ssh {host} sudo reboot",
     ]))]

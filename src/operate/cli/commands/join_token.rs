@@ -24,6 +24,9 @@ pub struct JoinTokenCommand {
 #[derive(Debug, Subcommand)]
 pub enum JoinTokenSubcommand {
     /// Create a join token and print it. The token is shown only once and is not stored.
+    ///
+    /// Start the component with --join, and pass the token in --join-token-file or
+    /// `TRUED_JOIN_TOKEN`.
     #[command(after_help = examples(&[
         "trued join-token create rack-4 --role agent --uses 8 --for 2h",
         "trued join-token create fs-07-disk --fileserver fs-07",
@@ -31,7 +34,8 @@ pub enum JoinTokenSubcommand {
     Create {
         /// Token name. It identifies the token in the audit log.
         name: String,
-        /// Role of the components that may join: controller, worker, router or agent.
+        /// Role of the components that may join: controller, worker, router or agent. Not needed
+        /// with --fileserver.
         #[arg(long, value_name = "ROLE", required_unless_present = "fileserver")]
         role: Option<Role>,
         /// Let this existing fileserver join once more, after a disk replacement or the loss of its

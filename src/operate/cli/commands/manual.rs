@@ -18,7 +18,7 @@ pub struct CompletionsArgs {
 #[derive(Debug, Args)]
 #[command(after_help = examples(&["trued man goal check | man -l -"]))]
 pub struct ManArgs {
-    /// The command, such as `goal check`.
+    /// Command whose page to print, such as `goal check`. Defaults to the page of `trued`.
     #[arg(value_name = "COMMAND")]
     pub command: Vec<String>,
     /// Write one page per command to this directory.
@@ -42,7 +42,7 @@ pub fn run(command_path: &[String], directory: Option<&Path>) -> anyhow::Result<
     if let Some(directory) = directory {
         let context = || format!("writing manual pages to {}", directory.display());
         std::fs::create_dir_all(directory).with_context(context)?;
-        clap_mangen::generate_to(command, directory).with_context(context)?;
+        write_pages(&command, directory).with_context(context)?;
         return Ok(Exit::Done);
     }
 
@@ -55,10 +55,36 @@ pub fn run(command_path: &[String], directory: Option<&Path>) -> anyhow::Result<
         words.push(word);
     }
 
-    let mut page = Vec::new();
-    clap_mangen::Man::new(command.name(words.join("-"))).render(&mut page)?;
-    output::raw_line(String::from_utf8_lossy(&page).trim_end());
+    output::raw_line(render(command.name(words.join("-")))?.trim_end());
     Ok(Exit::Done)
+}
+
+fn write_pages(command: &clap::Command, directory: &Path) -> std::io::Result<()> {
+    for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
+        write_pages(subcommand, directory)?;
+    }
+    let file = clap_mangen::Man::new(command.clone()).get_filename();
+    std::fs::write(directory.join(file), render(command.clone())?)
+}
+
+/// Renders a page with the usage of `--help` as its synopsis. The generated one omits `--` and the
+/// values of options.
+fn render(mut command: clap::Command) -> std::io::Result<String> {
+    let usage = command.render_usage().to_string();
+    let usage = usage.trim_start_matches("Usage:").replace('-', "\\-");
+    let synopsis = usage.lines().map(str::trim).collect::<Vec<_>>().join("\n.br\n");
+
+    let mut page = Vec::new();
+    clap_mangen::Man::new(command).render(&mut page)?;
+    let page = String::from_utf8_lossy(&page);
+    let sections = page.split("\n.SH ").map(|section| {
+        if section.starts_with("SYNOPSIS\n") {
+            format!("SYNOPSIS\n{synopsis}")
+        } else {
+            section.to_owned()
+        }
+    });
+    Ok(sections.collect::<Vec<_>>().join("\n.SH "))
 }
 
 /// `parent_path` is the parent as the user types it, such as `trued goal`.
@@ -84,6 +110,8 @@ mod tests {
             let text = std::fs::read_to_string(&page).expect(&path);
             assert!(text.contains("Example:"), "{path}: {text}");
         }
+        let roll = std::fs::read_to_string(directory.path().join("trued-fileserver-roll.1"));
+        assert!(roll.unwrap().contains(r"roll [OPTIONS] \-\- <COMMAND>..."));
         assert!(!directory.path().join("trued-help.1").exists());
         assert!(!directory.path().join("trued-goal-help-check.1").exists());
         let error = run(&["goal chek".to_owned()], None).unwrap_err().to_string();

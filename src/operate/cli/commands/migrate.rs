@@ -14,7 +14,7 @@ use trued_model::humanize::format_count;
 use trued_revisions::builtins_are_outdated;
 use trued_server::database::{
     Migrated, OUTDATED_BUILTINS, ensure_fleet, ensure_goals_role, migrate, newer_schema_error,
-    open, open_existing, require_url,
+    open, open_with_schema, require_url,
 };
 
 #[derive(Debug, Args)]
@@ -37,7 +37,7 @@ pub async fn run(global: &GlobalArgs, args: MigrateArgs) -> anyhow::Result<Exit>
     let url = require_url(config.database.url.clone())?;
     if args.check {
         // `--check` must not create the database file.
-        return check(global, &open_existing(&url).await?).await;
+        return check(global, &open_with_schema(&url).await?).await;
     }
 
     let db = open(&url).await?;

@@ -71,7 +71,7 @@ pub enum RepoSubcommand {
     },
     /// Create a repository with the visible branches and tags of another, sharing its disk space.
     ///
-    /// Requires the admin role, because access is granted by name.
+    /// Requires the admin role, because the new name decides who may read the repository.
     #[command(after_help = examples(&[
         "trued repo fork team/site ann/site",
         "trued repo fork team/site ann/preview --branch main",
@@ -175,7 +175,7 @@ pub enum RepoSubcommand {
     },
     /// Rename a repository. Git clients that use the old name are redirected.
     ///
-    /// Requires the admin role, because access is granted by name.
+    /// Requires the admin role, because the new name decides who may read the repository.
     #[command(after_help = examples(&["trued repo rename team/site team/www"]))]
     Rename {
         /// Repository name or ID.

@@ -19,7 +19,7 @@ use trued_api_types::{
     FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, MutedCode,
     RoleCount, mutes,
 };
-use trued_model::fleet::{Availability, Health};
+use trued_model::fleet::{Availability, Health, Intent};
 use trued_model::goal::GoalState;
 use trued_model::grant::Role;
 use trued_model::humanize::format_list;
@@ -77,15 +77,19 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> anyhow::Result<Exit>
 }
 
 /// Fetches the status once every goal has a result, which takes a new fleet a few seconds. Gives up
-/// when no further goal gets one.
+/// when no further goal gets one. Waits only for a new revision: a goal that has had time and still
+/// lacks a result must not delay every call.
 async fn after_first_evaluations(
     fetch: impl AsyncFn() -> anyhow::Result<FleetStatus>,
 ) -> anyhow::Result<FleetStatus> {
     let is_new = |goal: &&GoalSummary| goal.evaluated_at.is_none() && goal.error.is_none();
     let mut fewest = usize::MAX;
     let mut progressed_at = Instant::now();
+    let mut status = fetch().await?;
+    if !status.revision_is_new {
+        return Ok(status);
+    }
     loop {
-        let status = fetch().await?;
         let remaining = status.goals.iter().filter(is_new).count();
         if remaining < fewest {
             fewest = remaining;
@@ -96,6 +100,7 @@ async fn after_first_evaluations(
             return Ok(status);
         }
         tokio::time::sleep(FIRST_EVALUATION_POLL_INTERVAL).await;
+        status = fetch().await?;
     }
 }
 
@@ -282,13 +287,12 @@ fn detail_lists(
     let mut throttles: Vec<_> = status.backpressure.iter().map(format_backpressure).collect();
     throttles.extend(breakers.into_iter().map(format_breaker));
 
-    let unreachable =
-        status.fileservers.iter().filter_map(|server| format_unreachable(server, now));
-    let unreachable = format_zones(&status.fileservers).into_iter().chain(unreachable);
+    let absences = status.fileservers.iter().filter_map(|server| format_absence(server, now));
+    let fileservers = format_zones(&status.fileservers).into_iter().chain(absences);
     vec![
         goals.into_iter().map(|goal| format_goal(status, goal, now)).collect(),
         suggested_commands(status, format_command),
-        unreachable.map(|line| truncate_line(&line)).collect(),
+        fileservers.map(|line| truncate_line(&line)).collect(),
         status.drains.iter().map(|drain| truncate_line(&format_drain(drain))).collect(),
         throttles.iter().map(|line| wrap_with_label("BREAKER", line)).collect(),
         status.health.muted.iter().map(|mute| truncate_line(&format_mute(mute, now))).collect(),
@@ -541,8 +545,8 @@ fn format_zones(fileservers: &[FileserverSummary]) -> Option<String> {
     Some(format!("ZONES       {}", counts.collect::<Vec<_>>().join("   ")))
 }
 
-/// Formats a fileserver that is in maintenance or not online. Returns `None` for any other.
-fn format_unreachable(server: &FileserverSummary, now: Timestamp) -> Option<String> {
+/// Formats a fileserver that is in maintenance, not online or quiesced, and no other.
+fn format_absence(server: &FileserverSummary, now: Timestamp) -> Option<String> {
     if let Some(lease) = &server.maintenance {
         let lease = super::fileserver::lease::describe(lease, now);
         return Some(format!(
@@ -551,7 +555,8 @@ fn format_unreachable(server: &FileserverSummary, now: Timestamp) -> Option<Stri
         ));
     }
     if server.health == Health::Online {
-        return None;
+        return (server.intent == Intent::Quiesce)
+            .then(|| format!("  {} is quiesced", server.name));
     }
     let counts = if server.counts_for_replication { "still counts" } else { "does not count" };
     let replicas = counted(server.replicas, "replica");

@@ -3,33 +3,28 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use trued_model::settings::RawValue;
+use trued_model::settings::{Field, RawValue};
 use trued_worker::ProgramSettings;
 
-use super::webhooks::is_valid_name;
-use super::{ConfigError, ConfigLayers, ConfigOrigin, DisplayedValue, ExplicitValue, value_error};
-use crate::keys::Input;
+use super::named::{NamedSection, NamedSettings};
+use super::{ConfigError, ConfigLayers, DisplayedValue};
 
-/// Maximum number of programs. Each is a row in the database for every worker.
-const MAX_PROGRAMS: usize = 100;
+impl NamedSettings for ProgramSettings {
+    const NOUN: &'static str = "program";
+    /// Each program is a row in the database for every worker.
+    const MAX_SECTIONS: usize = 100;
 
-/// What the sources have set for one program. The command may still be missing.
-#[derive(Debug, Clone, Default)]
-pub(super) struct ProgramSection {
-    parsed: ProgramSettings,
-    /// By key name within the section.
-    pub(super) values: BTreeMap<String, ExplicitValue>,
+    fn settable_fields(&mut self) -> Vec<Field<'_>> {
+        self.fields()
+    }
 }
 
-impl ProgramSection {
+impl NamedSection<ProgramSettings> {
     fn complete(&self, name: &str) -> Result<ProgramSettings, ConfigError> {
         if self.parsed.command.first().is_some_and(|path| Path::new(path).is_absolute()) {
             return Ok(self.parsed.clone());
         }
-        let first = self.values.values().next();
-        let origin = first.map_or(&ConfigOrigin::Default, |explicit| &explicit.origin);
-        let reason = "command must be a list that starts with an absolute path";
-        Err(value_error(&format!("programs.{name}"), origin, reason))
+        Err(self.error(name, "command must be a list that starts with an absolute path"))
     }
 }
 
@@ -56,35 +51,5 @@ impl ConfigLayers {
             }
         }
         displayed
-    }
-
-    /// Sets `programs.NAME.KEY`, where `rest` is `NAME.KEY`.
-    pub(super) fn put_program(
-        &mut self,
-        rest: &str,
-        input: Input<'_>,
-        origin: ConfigOrigin,
-    ) -> Result<(), ConfigError> {
-        let error = |reason: &str| value_error(&format!("programs.{rest}"), &origin, reason);
-        let Some((name, key)) = rest.rsplit_once('.') else {
-            return Err(error("expected a [programs.NAME] section"));
-        };
-        if !is_valid_name(name) {
-            return Err(error(
-                "a program name must consist of lower-case letters, digits, - and _",
-            ));
-        }
-        if self.programs.len() >= MAX_PROGRAMS && !self.programs.contains_key(name) {
-            return Err(error(&format!("more than {MAX_PROGRAMS} programs")));
-        }
-
-        let section = self.programs.entry(name.to_owned()).or_default();
-        let fields = section.parsed.fields();
-        let names: Vec<_> = fields.iter().map(|field| field.key.name).collect();
-        let field = fields.into_iter().find(|field| field.key.name == key);
-        let field = field.ok_or_else(|| error(&format!("valid keys: {}", names.join(", "))))?;
-        let value = input.assign_to(field).map_err(|reason| error(&reason))?;
-        section.values.insert(key.to_owned(), ExplicitValue { value, origin });
-        Ok(())
     }
 }

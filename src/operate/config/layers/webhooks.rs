@@ -1,32 +1,26 @@
 //! Parses the `[webhooks.NAME]` sections.
 
-use std::collections::BTreeMap;
-
 use trued_controller::WebhookSettings;
+use trued_model::settings::Field;
 use trued_runtime::http::TrustedRoots;
 
-use super::{ConfigError, ConfigLayers, ConfigOrigin, DisplayedValue, ExplicitValue, value_error};
-use crate::keys::Input;
+use super::named::{NamedSection, NamedSettings};
+use super::{ConfigError, ConfigLayers, DisplayedValue};
 
-/// Maximum number of webhooks. Each has its own task and event queue.
-const MAX_WEBHOOKS: usize = 32;
-const MAX_NAME_LEN: usize = 40;
+impl NamedSettings for WebhookSettings {
+    const NOUN: &'static str = "webhook";
+    /// Each webhook has its own task and event queue.
+    const MAX_SECTIONS: usize = 32;
 
-/// What the sources have set for one webhook. Required keys may still be missing.
-#[derive(Debug, Clone, Default)]
-pub(super) struct WebhookSection {
-    parsed: WebhookSettings,
-    /// By key name within the section.
-    pub(super) values: BTreeMap<String, ExplicitValue>,
+    fn settable_fields(&mut self) -> Vec<Field<'_>> {
+        self.fields()
+    }
 }
 
-impl WebhookSection {
+impl NamedSection<WebhookSettings> {
     fn complete(&self, name: &str, roots: &TrustedRoots) -> Result<WebhookSettings, ConfigError> {
         let missing = |key: &str, description: &str| {
-            let first = self.values.values().next();
-            let origin = first.map_or(&ConfigOrigin::Default, |explicit| &explicit.origin);
-            let reason = format!("{key} is missing: {description}");
-            Err(value_error(&format!("webhooks.{name}"), origin, &reason))
+            Err(self.error(name, &format!("{key} is missing: {description}")))
         };
 
         let mut webhook =
@@ -69,41 +63,6 @@ impl ConfigLayers {
         }
         displayed
     }
-
-    /// Sets `webhooks.NAME.KEY`, where `rest` is `NAME.KEY`.
-    pub(super) fn put_webhook(
-        &mut self,
-        rest: &str,
-        input: Input<'_>,
-        origin: ConfigOrigin,
-    ) -> Result<(), ConfigError> {
-        let error = |reason: &str| value_error(&format!("webhooks.{rest}"), &origin, reason);
-        let Some((name, key)) = rest.rsplit_once('.') else {
-            return Err(error("expected a [webhooks.NAME] section"));
-        };
-        if !is_valid_name(name) {
-            return Err(error(
-                "a webhook name must consist of lower-case letters, digits, - and _",
-            ));
-        }
-        if self.webhooks.len() >= MAX_WEBHOOKS && !self.webhooks.contains_key(name) {
-            return Err(error(&format!("more than {MAX_WEBHOOKS} webhooks")));
-        }
-
-        let section = self.webhooks.entry(name.to_owned()).or_default();
-        let fields = section.parsed.fields();
-        let names: Vec<_> = fields.iter().map(|field| field.key.name).collect();
-        let field = fields.into_iter().find(|field| field.key.name == key);
-        let field = field.ok_or_else(|| error(&format!("valid keys: {}", names.join(", "))))?;
-        let value = input.assign_to(field).map_err(|reason| error(&reason))?;
-        section.values.insert(key.to_owned(), ExplicitValue { value, origin });
-        Ok(())
-    }
-}
-
-pub(super) fn is_valid_name(name: &str) -> bool {
-    let is_valid = |character| matches!(character, 'a'..='z' | '0'..='9' | '-' | '_');
-    !name.is_empty() && name.len() <= MAX_NAME_LEN && name.chars().all(is_valid)
 }
 
 #[cfg(test)]

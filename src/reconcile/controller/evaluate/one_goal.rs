@@ -31,7 +31,6 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
 /// Maximum number of retry delays that are passed to a merge.
 const MAX_BACKOFF_STEPS: i32 = 64;
 
-/// Result of an evaluation.
 pub(crate) enum EvaluationResult {
     /// All rows were received.
     Completed,

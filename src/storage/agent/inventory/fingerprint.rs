@@ -249,7 +249,8 @@ fn sorted_entries(directory: &Path) -> io::Result<Vec<DirEntry>> {
     Ok(entries)
 }
 
-fn is_absent(error: &io::Error) -> bool {
+/// Whether nothing is at the path, which includes a name that is too long or lies below a file.
+pub(crate) fn is_absent(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory | io::ErrorKind::InvalidFilename

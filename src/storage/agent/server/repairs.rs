@@ -163,9 +163,11 @@ pub(super) async fn replicate(
             return Ok(copied);
         }
         let permit = acquire_permit(&agent.transfer_permits, "transfers");
-        let _permit = work.cancel.run_until_cancelled(permit).await.ok_or_else(|| {
-            RpcError::new(RpcErrorCode::Cancelled, "the operation was cancelled")
-        })??;
+        let _permit = work
+            .cancel
+            .run_until_cancelled(permit)
+            .await
+            .ok_or_else(storage::errors::cancelled)??;
         storage::replicate(store, id, &source, &request, &work).await
     }))
 }

@@ -41,7 +41,7 @@ const ID: RepositoryId = RepositoryId(7);
 struct TestAgent {
     name: String,
     url: String,
-    handle: crate::StatusHandle,
+    handle: crate::AgentHandle,
     stop: CancellationToken,
     task: JoinHandle<Result<(), AgentError>>,
 }
@@ -63,7 +63,7 @@ fn options_with(root: &Path, configure: impl FnOnce(&mut AgentOptions)) -> Agent
 async fn start(options: AgentOptions) -> TestAgent {
     let stop = CancellationToken::new();
     let name = options.credentials.component.name.clone();
-    let handle = options.status.clone();
+    let handle = options.handle.clone();
     let (ready, address) = oneshot::channel();
     let stopped = stop.clone();
     let task =

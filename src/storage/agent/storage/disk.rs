@@ -166,6 +166,12 @@ pub(super) fn create_directories(root: &Path, path: &Path) -> Result<(), RpcErro
     }
 }
 
+/// Creates a private directory and its ancestors without syncing them.
+pub(super) fn create_directories_unsynced(path: &Path) -> Result<(), RpcError> {
+    let created = crate::durable::private_directory().recursive(true).create(path);
+    created.map_err(|error| io_error("cannot create", path, &error))
+}
+
 /// Renames a directory. Fails with `AlreadyExists` instead of replacing the target. The caller must
 /// sync both [`parents`].
 pub(super) fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {

@@ -23,8 +23,9 @@ use trued_runtime::shutdown::failpoint;
 
 use self::source::ForkSource;
 use super::base::{self, BaseCache, LinkedBase, TopUp};
+use super::errors::{bad_request, cancelled};
 use super::staging::StagingDir;
-use super::{disk, import, packs, peer, ref_writer, replica_dir};
+use super::{disk, import, packs, ref_writer, replica_dir};
 use crate::store::{OperationContext, ReplicaStore, Reservation};
 
 /// A smaller source is copied, because sharing would save less than it costs to track.
@@ -272,7 +273,7 @@ impl Forker<'_> {
         if let Some(place) = store.bases.waiting_place(self.ref_bytes) {
             drop(self.permit.replace(place));
         }
-        self.work.wait_for("waiting for the base", turn).await.ok_or_else(peer::cancelled)
+        self.work.wait_for("waiting for the base", turn).await.ok_or_else(cancelled)
     }
 }
 
@@ -285,8 +286,4 @@ async fn with_cache<T: Send + 'static>(
     let cache = Arc::clone(&store.bases);
     let replica = replica.to_owned();
     disk::blocking(move || work(&cache, &replica)).await
-}
-
-fn bad_request(message: &str) -> RpcError {
-    RpcError::new(RpcErrorCode::BadRequest, message)
 }

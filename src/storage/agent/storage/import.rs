@@ -3,6 +3,7 @@
 //! Objects are not checked with fsck, because old histories contain malformed ones. The only
 //! requirement is that everything reachable from a ref is present.
 
+use super::errors::{bad_request, cancelled, exists_error};
 use super::objects::{self, GitContext};
 use super::small_copy::MAX_INFLATED;
 use super::staging::StagingDir;
@@ -47,10 +48,7 @@ pub async fn import_pack(
     work: &OperationContext,
 ) -> Result<PackResponse, RpcError> {
     if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
-        return Err(RpcError::new(
-            RpcErrorCode::Exists,
-            format!("repository {id} already exists on this fileserver"),
-        ));
+        return Err(exists_error(id));
     }
     let staging = StagingDir::begin(store, id, STAGING_SUFFIX, format).await?;
     match index_pack(store, &staging, pack, work).await {
@@ -83,7 +81,7 @@ async fn index_pack(
 
     let feed_result = tokio::select! {
         biased;
-        () = work.cancel.cancelled() => Err(super::peer::cancelled()),
+        () = work.cancel.cancelled() => Err(cancelled()),
         feed_result = feed(store, &mut git, pack, work) => feed_result,
     };
     let (bytes, _reservation) = match feed_result {
@@ -147,9 +145,7 @@ pub async fn import_finish(
     permit: Option<OwnedSemaphorePermit>,
 ) -> Result<ImportResponse, RpcError> {
     let format = request.identity.object_format;
-    if request.identity.repository != id {
-        return Err(bad_request("the request body and path name different repositories"));
-    }
+    super::check_same_repository(id, request.identity.repository)?;
     let refs = decode_refs(&request.refs, &request.head, format)?;
     let checksum = refs.checksum(&store.key, format);
     if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
@@ -295,8 +291,4 @@ async fn build_response(
         at: clock::now(),
     };
     Ok(ImportResponse { receipt: receipt.sign(&store.signer), checksum, existed: false })
-}
-
-fn bad_request(message: &str) -> RpcError {
-    RpcError::new(RpcErrorCode::BadRequest, message)
 }

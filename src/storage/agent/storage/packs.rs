@@ -5,6 +5,7 @@
 //! byte against the trailer and is used after a transfer.
 
 use super::base::{self, LinkedBase};
+use super::errors::corrupt_error;
 use super::{derived, disk, pack_moves};
 use std::collections::{BTreeSet, HashSet};
 use std::fmt::Write as _;
@@ -192,7 +193,10 @@ pub(super) fn is_object_path(path: &str) -> bool {
     // A loose object is named by its ID of 40 or 64 digits. The first two form the directory.
     let rest = path.strip_prefix("objects/").and_then(|rest| rest.split_once('/'));
     rest.is_some_and(|(prefix, suffix)| {
-        prefix.len() == 2 && is_hex(prefix) && matches!(suffix.len(), 38 | 62) && is_hex(suffix)
+        prefix.len() == 2
+            && is_lower_hex(prefix)
+            && matches!(suffix.len(), 38 | 62)
+            && is_lower_hex(suffix)
     })
 }
 
@@ -201,10 +205,10 @@ fn is_pack_name(stem: &str) -> bool {
 }
 
 pub(super) fn is_hash(text: &str) -> bool {
-    matches!(text.len(), 40 | 64) && is_hex(text)
+    matches!(text.len(), 40 | 64) && is_lower_hex(text)
 }
 
-fn is_hex(text: &str) -> bool {
+fn is_lower_hex(text: &str) -> bool {
     text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
@@ -216,7 +220,7 @@ pub(super) fn scan(repository: &Path) -> Result<ObjectListing, RpcError> {
     for name in list_object_directory(&root)? {
         if name == "pack" {
             scan_directory(repository, "objects/pack", &mut objects)?;
-        } else if name.len() == 2 && is_hex(&name) {
+        } else if name.len() == 2 && is_lower_hex(&name) {
             fanout_dirs.push(format!("objects/{name}"));
         }
     }
@@ -522,10 +526,6 @@ pub(super) fn count_packed(repository: &Path) -> Result<i64, RpcError> {
 /// Prefixes an error's message with the file that it concerns.
 fn with_subject(text: &str, error: &RpcError) -> RpcError {
     RpcError::new(error.code, format!("{text} {}", error.message))
-}
-
-fn corrupt_error(text: String) -> RpcError {
-    RpcError::new(RpcErrorCode::Corrupt, text)
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! interrupted download resumes at its last offset. All responses are validated.
 
 use super::disk;
+use super::errors::cancelled;
 use super::manifest::is_listable;
 use crate::peer_connector::PeerConnector;
 use crate::store::{ReplicaStore, SourceReplica};
@@ -347,8 +348,4 @@ impl From<RpcError> for RequestFailure {
     fn from(rpc_error: RpcError) -> Self {
         Self::Permanent(rpc_error)
     }
-}
-
-pub(super) fn cancelled() -> RpcError {
-    RpcError::new(RpcErrorCode::Cancelled, "the operation was cancelled")
 }

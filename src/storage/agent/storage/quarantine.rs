@@ -21,7 +21,7 @@ use trued_model::{ByteSize, Timestamp};
 use trued_runtime::clock;
 use trued_runtime::shutdown::failpoint;
 
-use super::{disk, identity};
+use super::{disk, errors, identity};
 use crate::durable::{self, Durability};
 use crate::layout::RootLayout;
 use crate::space::ballast;
@@ -108,9 +108,9 @@ pub async fn quarantine(
     let response = disk::blocking(move || {
         failpoint("quarantine.metadata-written");
         // The sync may have taken long, so these checks come immediately before the rename.
-        let checked = synced.and_then(|()| reject_if_ahead(&layout, id, version)).and_then(|()| {
-            if cancel.is_cancelled() { Err(super::peer::cancelled()) } else { Ok(()) }
-        });
+        let checked = synced
+            .and_then(|()| reject_if_ahead(&layout, id, version))
+            .and_then(|()| if cancel.is_cancelled() { Err(errors::cancelled()) } else { Ok(()) });
         if let Err(error) = checked {
             let _ = std::fs::remove_file(planned.metadata_path());
             return Err(error);

@@ -22,7 +22,7 @@ use super::base::{LinkedBase, pack_file};
 use super::objects::{self, GIT_TIMEOUT, GitContext, exit_error, lines, process_error};
 use super::packs::{self, ObjectListing};
 use super::shared_files::{Reuse, SharedFiles, diagnose_shared_files};
-use super::{derived, disk, is_pinned, pack_moves, replica_dir, sanitize};
+use super::{derived, disk, errors, is_pinned, pack_moves, replica_dir, sanitize};
 use crate::pins::DeletionGuard;
 use crate::store::{OperationContext, ReplicaStore};
 use std::collections::BTreeSet;
@@ -515,7 +515,7 @@ impl<'a> Repacker<'a> {
             self.work.report("waiting for readers to finish");
             let pause = tokio::time::sleep(READER_POLL_INTERVAL);
             let waited = self.context.cancel.run_until_cancelled(pause).await;
-            waited.ok_or_else(super::peer::cancelled)?;
+            waited.ok_or_else(errors::cancelled)?;
         }
     }
 

@@ -10,9 +10,9 @@ mod sharing;
 
 use super::base::LinkedBase;
 use super::objects::{self, GitContext};
-use super::peer::{self, PeerClient};
+use super::peer::PeerClient;
 use super::staging::StagingDir;
-use super::{derived, disk, packs, ref_writer, scrub};
+use super::{derived, disk, errors, packs, ref_writer, scrub};
 use crate::store::{OperationContext, ReplicaStore, Reservation, SourceReplica};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use std::path::PathBuf;
@@ -353,7 +353,7 @@ impl ReplicaTransfer<'_> {
             .boxed();
         tokio::select! {
             biased;
-            () = self.work.cancel.cancelled() => Err(peer::cancelled()),
+            () = self.work.cancel.cancelled() => Err(errors::cancelled()),
             result = downloads => result,
         }
     }

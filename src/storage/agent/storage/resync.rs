@@ -19,11 +19,11 @@ use trued_model::wire::query::ReleaseQuery;
 use trued_model::wire::{CopyResponse, ReplicaIdentity, ResyncRequest, RpcError, RpcErrorCode};
 
 use super::objects::{self, GitContext};
-use super::peer::{self, PeerClient};
+use super::peer::PeerClient;
 use super::ref_backups::back_up_refs;
 use super::ref_writer::RefDiff;
 use super::shared_files::{SharedFiles, diagnose_shared_files};
-use super::{derived, disk, identity, packs, quarantine, replicate, sanitize};
+use super::{derived, disk, errors, identity, packs, quarantine, replicate, sanitize};
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 
 /// Maximum number of removed files that the summary names.
@@ -84,7 +84,7 @@ async fn rebuild(
     }
     if work.cancel.is_cancelled() {
         staged.staging.discard().await;
-        return Err(peer::cancelled());
+        return Err(errors::cancelled());
     }
 
     let quarantined = quarantine::move_to_quarantine(

@@ -9,10 +9,10 @@ mod pack_builder;
 use self::pack_builder::PackBuilder;
 use super::fork::salvaged::Salvaged;
 use super::objects::{self, GitContext};
-use super::peer::{self, PeerClient};
+use super::peer::PeerClient;
 use super::replicate::{self, StagedReplica};
 use super::staging::StagingDir;
-use super::{disk, packs, quarantine, ref_writer};
+use super::{disk, errors, packs, quarantine, ref_writer};
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 use futures::FutureExt as _;
 use std::collections::BTreeMap;
@@ -71,7 +71,7 @@ pub async fn salvage(
     }
     staging.make_durable().await?;
     if work.cancel.is_cancelled() {
-        return Err(peer::cancelled());
+        return Err(errors::cancelled());
     }
 
     let old = quarantine::move_to_quarantine(
@@ -270,7 +270,7 @@ impl Salvage<'_> {
             let result = write();
             // The builder reports a cancellation as an I/O error.
             if work.cancel.is_cancelled() {
-                return Err(peer::cancelled());
+                return Err(errors::cancelled());
             }
             result.map_err(|error| disk::io_error("cannot write", &path, &error))
         })

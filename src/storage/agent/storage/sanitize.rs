@@ -5,11 +5,12 @@
 //! `config` is therefore compared before each use and rewritten if it differs. The other files are
 //! detected, reported and removed.
 
+use super::errors::corrupt_error;
 use super::{disk, pack_moves};
 use std::fs;
 use std::path::{Path, PathBuf};
 use trued_model::fleet::ObjectFormat;
-use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_model::wire::RpcError;
 
 /// Files that affect git and are not allowed in a replica, each with the reason.
 const DISALLOWED_FILES: &[(&str, &str)] = &[
@@ -240,10 +241,6 @@ fn remove_entry(path: &Path) -> Result<bool, RpcError> {
 
 fn relative_path(repository: &Path, path: &Path) -> String {
     path.strip_prefix(repository).unwrap_or(path).display().to_string()
-}
-
-fn corrupt_error(message: String) -> RpcError {
-    RpcError::new(RpcErrorCode::Corrupt, message)
 }
 
 #[cfg(test)]

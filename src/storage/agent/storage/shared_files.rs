@@ -6,7 +6,7 @@
 //! bitmap and commit-graph, which a fork cannot regenerate without ending the sharing.
 
 use super::base::{self, LinkedBase};
-use super::{disk, manifest, pack_verifier, packs, peer, replica_dir};
+use super::{disk, errors, manifest, pack_verifier, packs, replica_dir};
 use crate::inventory::FileIdentity;
 use crate::store::{BandwidthLimiter, OperationContext, ReplicaStore};
 use hashlink::LruCache;
@@ -302,7 +302,7 @@ pub(super) async fn as_phase<T>(
     work: &OperationContext,
     check: impl Future<Output = Result<T, RpcError>>,
 ) -> Result<T, RpcError> {
-    work.wait_for("checking shared files", Box::pin(check)).await.ok_or_else(peer::cancelled)?
+    work.wait_for("checking shared files", Box::pin(check)).await.ok_or_else(errors::cancelled)?
 }
 
 /// Call this when a replica appears to be corrupt. Returns whether a shared file is, in which case

@@ -29,9 +29,9 @@ use trued_model::wire::{CopyResponse, PackStats, ReplicateRequest, RpcError, Rpc
 use trued_pack::connectivity::{self, IndexedPack, PeeledTags};
 use trued_runtime::fair_share::FairSemaphore;
 
-use super::peer::{self, PeerClient};
+use super::peer::PeerClient;
 use super::staging::StagingDir;
-use super::{derived, disk, manifest, packs, ref_writer, replica_dir, replicate};
+use super::{derived, disk, errors, manifest, packs, ref_writer, replica_dir, replicate};
 use crate::layout::RootLayout;
 use crate::store::{OperationContext, ReplicaStore, SourceReplica};
 
@@ -113,7 +113,9 @@ impl SmallCopies {
             return Ok(None);
         }
         let received = work.cancel.run_until_cancelled(self.receive(store, source, request, work));
-        let Some(received) = received.await.ok_or_else(peer::cancelled)?? else { return Ok(None) };
+        let Some(received) = received.await.ok_or_else(errors::cancelled)?? else {
+            return Ok(None);
+        };
 
         let moved = ByteSize::from_usize(received.body.len());
         let space = store.reserve(moved + SPACE_MARGIN)?;
@@ -123,7 +125,7 @@ impl SmallCopies {
         space.record_written(moved);
         if work.cancel.is_cancelled() {
             staging.discard().await;
-            return Err(peer::cancelled());
+            return Err(errors::cancelled());
         }
 
         staging.publish_shared(store, identity).await?;

@@ -20,9 +20,10 @@ use std::path::{Path, PathBuf};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
-use trued_model::wire::{ManifestFile, ReplicaIdentity, RpcError, RpcErrorCode};
+use trued_model::wire::{ManifestFile, ReplicaIdentity, RpcError};
 use trued_runtime::shutdown::failpoint;
 
+use super::errors::exists_error;
 use super::{disk, identity, packs, sanitize};
 use crate::durable;
 use crate::layout::RootLayout;
@@ -246,22 +247,9 @@ fn staging_path(layout: &RootLayout, id: RepositoryId, kind: &str) -> PathBuf {
     layout.staging().join(format!("{id}-{kind}.git"))
 }
 
-fn exists_error(id: RepositoryId) -> RpcError {
-    RpcError::new(
-        RpcErrorCode::Exists,
-        format!("repository {id} already exists on this fileserver"),
-    )
-}
-
-/// Creates a private directory and its ancestors without syncing them.
-fn create_unsynced(path: &Path) -> Result<(), RpcError> {
-    let created = durable::private_directory().recursive(true).create(path);
-    created.map_err(|error| disk::io_error("cannot create", path, &error))
-}
-
 /// Creates an empty repository. Syncs nothing, because the tree is synced once when it is complete.
 fn init_repository(path: &Path, format: ObjectFormat) -> Result<(), RpcError> {
-    create_unsynced(path)?;
+    disk::create_directories_unsynced(path)?;
     for directory in ["objects", "objects/info", "objects/pack", "refs", "refs/heads", "refs/tags"]
     {
         let directory = path.join(directory);
@@ -334,6 +322,7 @@ fn remove(path: &Path) -> Result<(), RpcError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use trued_model::wire::RpcErrorCode;
 
     #[test]
     fn keeps_only_listed_files_within_their_size() {

@@ -1,7 +1,7 @@
 //! Tracks the pkt-line structure of git's output, to determine how far git got before it failed.
 
 use bytes::Bytes;
-use trued_git::pktline::{self, LENGTH_PREFIX_LEN};
+use trued_git::pktline::{self, DATA_BAND, ERROR_BAND, LENGTH_PREFIX_LEN, PROGRESS_BAND};
 use trued_model::wire::read::{FailureKind, ReadService};
 
 /// Bytes inspected of each packet: the length and the first four bytes of the payload.
@@ -10,11 +10,6 @@ const PREFIX_LEN: usize = 8;
 const MAX_REASON_CHARS: usize = 240;
 /// Bytes kept of the latest messages on the side band.
 const MAX_MESSAGES: usize = 1024;
-
-// The first byte of a side-band packet's payload selects one of these bands.
-const DATA_BAND: u8 = 1;
-const PROGRESS_BAND: u8 = 2;
-const ERROR_BAND: u8 = 3;
 
 /// The furthest stage that git's output has reached.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

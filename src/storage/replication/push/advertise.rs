@@ -4,6 +4,7 @@
 //! because repositories do not share objects.
 
 use super::deadline::QueueDeadline;
+use super::outcome::OUTCOME_UNAVAILABLE;
 use super::snapshot::PushSnapshot;
 use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, waiting};
 use bytes::{Bytes, BytesMut};
@@ -43,7 +44,7 @@ pub async fn advertise(
 ) -> Result<Bytes, PushError> {
     let result = build_advertisement(coordinator, repository, client, version).await;
     if matches!(result, Err(PushError::Unavailable(_))) {
-        coordinator.metrics.rejected_early("unavailable");
+        coordinator.metrics.rejected_early(OUTCOME_UNAVAILABLE);
     }
     result
 }

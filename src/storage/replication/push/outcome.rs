@@ -19,8 +19,8 @@ const OUTCOME_UNKNOWN: &str = "unknown";
 /// Metric outcome for a push that is invalid or not permitted.
 pub(super) const OUTCOME_REJECTED: &str = "refused";
 /// Metric outcome for a push that failed temporarily through no fault of the client.
-const OUTCOME_UNAVAILABLE: &str = "unavailable";
-/// Metric outcome for a push whose client has reached its share of a limit.
+pub(super) const OUTCOME_UNAVAILABLE: &str = "unavailable";
+/// Metric outcome for a push that a limit rejected, usually its client's share.
 pub(super) const OUTCOME_OVERLOADED: &str = "overloaded";
 /// Rejection reason for a push whose client disconnected.
 pub(super) const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
@@ -86,7 +86,7 @@ impl Refusal {
     pub(super) fn record(&self, coordinator: &PushCoordinator, started: Instant) {
         let outcome = self.outcome();
         trued_runtime::warn_or_info!(
-            is_failure(outcome),
+            merits_warning(outcome),
             outcome,
             reason = self.reason.as_str(),
             "push rejected"
@@ -95,8 +95,9 @@ impl Refusal {
     }
 }
 
-/// Whether a push with this outcome failed because of the fleet, and not because of its client.
-pub(super) fn is_failure(outcome: &str) -> bool {
+/// Whether an operator should see the outcome in the log. The charts count more outcomes as
+/// failures; see [`crate::request_tally`].
+pub(super) fn merits_warning(outcome: &str) -> bool {
     [OUTCOME_UNAVAILABLE, OUTCOME_UNKNOWN].contains(&outcome)
 }
 

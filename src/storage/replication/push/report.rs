@@ -4,15 +4,11 @@
 
 use super::commands::Capabilities;
 use bytes::{Bytes, BytesMut};
-use trued_git::pktline::{KEEPALIVE, MAX_PACKET_SIZE, encode, flush};
+use trued_git::pktline::{DATA_BAND, KEEPALIVE, MAX_PACKET_SIZE, PROGRESS_BAND, encode, flush};
 use trued_model::wire::push::RefName;
 
 /// Maximum side-band payload: a packet minus its length prefix and band number.
 const MAX_BAND_PAYLOAD: usize = MAX_PACKET_SIZE - 5;
-
-/// The side-band channels of the report and of messages; see `gitprotocol-pack(5)`.
-const REPORT_BAND: u8 = 1;
-const MESSAGE_BAND: u8 = 2;
 
 /// Maximum length in bytes of the reason reported for one ref.
 const MAX_REASON_BYTES: usize = 1_000;
@@ -55,7 +51,7 @@ impl StatusReport {
             let lines = self.encode_lines();
             if capabilities.side_band {
                 for chunk in lines.chunks(MAX_BAND_PAYLOAD) {
-                    encode_band(&mut response, REPORT_BAND, chunk);
+                    encode_band(&mut response, DATA_BAND, chunk);
                 }
             } else {
                 response.extend_from_slice(&lines);
@@ -114,7 +110,7 @@ pub fn side_band_message(text: &str, capabilities: Capabilities) -> Option<Bytes
     for line in text.lines() {
         let line: String =
             line.chars().filter(|ch| !ch.is_control()).take(MAX_MESSAGE_CHARS).collect();
-        encode_band(&mut packet, MESSAGE_BAND, format!("{line}\n").as_bytes());
+        encode_band(&mut packet, PROGRESS_BAND, format!("{line}\n").as_bytes());
     }
     (!packet.is_empty()).then(|| packet.freeze())
 }

@@ -145,7 +145,7 @@ impl PushTask {
             route_leases::wait_for_outdated(&coordinator.database, repository).await;
         }
         trued_runtime::warn_or_info!(
-            super::outcome::is_failure(result.outcome),
+            super::outcome::merits_warning(result.outcome),
             outcome = result.outcome,
             bytes = pack_size.as_u64(),
             duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),

@@ -14,8 +14,6 @@ use crate::replay::ReplayableBody;
 const COMMAND_BYTES: usize = 1 << 10;
 /// Maximum decoded bytes of a request to log.
 const LOGGED_BYTES: usize = 16 << 10;
-/// Size of the hexadecimal length that starts each packet.
-const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// Returns the kind of a read. A request with a body is a listing only if the body is small and
 /// completely buffered, so that it can be sent twice.
@@ -69,7 +67,7 @@ fn packets(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
         let (packet, rest) = pktline::split(bytes)?;
         bytes = rest;
         let is_marker = matches!(packet, b"0000" | b"0001" | b"0002");
-        let payload = if is_marker { packet } else { &packet[LENGTH_PREFIX_BYTES..] };
+        let payload = if is_marker { packet } else { &packet[pktline::LENGTH_PREFIX_LEN..] };
         Some(payload.strip_suffix(b"\n").unwrap_or(payload))
     })
 }

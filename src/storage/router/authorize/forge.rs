@@ -16,13 +16,12 @@ use reqwest::header::{AUTHORIZATION, HeaderValue};
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_model::client::MAX_USER_CHARS;
 use trued_model::id::RepositoryId;
 use trued_runtime::http::{TrustedRoots, client_builder};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longer user names are cut off, because they end up in logs and in the push log.
-const MAX_USER_CHARS: usize = 128;
 /// Maximum number of cached decisions. When full, expired entries are evicted first, then all
 /// entries.
 const MAX_CACHE_ENTRIES: usize = 20_000;

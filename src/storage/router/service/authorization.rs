@@ -98,11 +98,8 @@ impl Authorization {
             Access::Read => self.route_cache.resolve_for_read(&target).await,
             Access::Write | Access::Admin => self.route_cache.resolve(&target).await,
         };
-        let found = route.as_ref().ok().and_then(Option::as_ref);
-        let auth_target = AuthTarget {
-            name: found.map_or(target.bare_name(), |route| route.name.as_str()),
-            id: found.map(|route| route.id),
-        };
+        let found = route.as_ref().ok().and_then(Option::as_deref);
+        let auth_target = AuthTarget::resolved(&target, found);
 
         let claim = Arc::new(AccessClaim {
             authorizer: Arc::clone(&self.authorizer),

@@ -91,9 +91,8 @@ async fn change_fileservers(checker: &mut AuditChecker) {
     checker.change("PUT", "/fileservers/{name}/intent", "fs-9", payload).await;
     let payload = json!({ "fileservers": ["fs-9"], "lease_ms": 60_000, "reason": REASON });
     checker.change("POST", "/maintenance-leases", "", payload).await;
-    checker
-        .change("POST", "/maintenance-leases/release", "", json!({ "fileservers": ["fs-9"] }))
-        .await;
+    let payload = json!({ "fileservers": ["fs-9"], "reason": REASON });
+    checker.change("POST", "/maintenance-leases/release", "", payload).await;
 
     let all = fileservers::all(&checker.fixture.api.admin.db).await.unwrap();
     let verdict = fileservers::HealthAssessment {

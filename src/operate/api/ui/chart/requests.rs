@@ -1,20 +1,34 @@
-//! Charts of error rates and latencies.
+//! Charts of request rates, error rates and latencies.
 
-use super::{Chart, Series, Shape, Unit};
+use super::{Chart, Series, Shape, Unit, describe_requests, per_step};
 use trued_admin::monitoring::trends::{Timed, Trends};
+use trued_model::Millis;
 use trued_model::humanize::format_number;
 use trued_model::traffic::TrafficTotals;
 use trued_model::trend::RequestCounts;
 
 const NO_REQUESTS: &str = "No requests";
 
+/// Clients' reads and pushes.
+pub fn rate(trends: &Trends) -> Chart {
+    let pairs = trends.reads.iter().zip(&trends.pushes);
+    let values = pairs.map(|(reads, pushes)| Some(reads.value.requests + pushes.value.requests));
+    let series = vec![
+        Series { label: "all", colour: "blue", shape: Shape::Bars, values: values.collect() },
+        Series::of(&trends.pushes, "pushes", "amber", Shape::Bars, |counts| Some(counts.requests)),
+    ];
+    let title = per_step("Requests", trends.period);
+    let summary = describe_requests(total(trends.reads.iter().chain(&trends.pushes)).requests);
+    Chart::over(&trends.reads, "client-requests", title, &summary, Unit::Count, series)
+}
+
 /// The shares of clients' reads and pushes that failed.
 pub fn errors(trends: &Trends) -> Chart {
     let all = total(trends.reads.iter().chain(&trends.pushes));
-    let rate = |counts: &RequestCounts| ratio(counts.failed, counts.requests);
+    let failed = |counts: &RequestCounts| ratio(counts.failed, counts.requests);
     let series = vec![
-        Series::of(&trends.reads, "reads", "blue", Shape::Line, rate),
-        Series::of(&trends.pushes, "pushes", "amber", Shape::Line, rate),
+        Series::of(&trends.reads, "reads", "blue", Shape::Line, failed),
+        Series::of(&trends.pushes, "pushes", "amber", Shape::Line, failed),
     ];
     let summary = describe_failures(all.failed, all.requests);
     Chart::over(&trends.reads, "errors", "Error rate", &summary, Unit::Ratio, series)
@@ -47,7 +61,7 @@ pub fn fileserver_errors(traffic: &[Timed<TrafficTotals>]) -> Chart {
         Series::of(traffic, "shed", "amber", Shape::Line, shed),
         Series::of(traffic, "failed", "red", Shape::Line, failed),
     ];
-    let summary = describe_failures(all.failed.saturating_add(all.shed), all.requests);
+    let summary = describe_failures(all.failed, all.requests);
     Chart::over(traffic, "errors", "Error rate", &summary, Unit::Ratio, series)
 }
 
@@ -60,7 +74,7 @@ pub fn fileserver_latency(traffic: &[Timed<TrafficTotals>]) -> Chart {
         Series::of(traffic, "queued", "amber", Shape::Line, queued),
     ];
     let summary = match whole(&super::usage::total(traffic)) {
-        Some(mean) => format!("{} ms", format_number(mean)),
+        Some(mean) => format_latency(Millis(mean)),
         None => NO_REQUESTS.to_owned(),
     };
     Chart::over(traffic, "latency", "Mean request time", &summary, Unit::Millis, series)
@@ -99,14 +113,31 @@ fn describe_failures(failed: i64, requests: i64) -> String {
 
 fn describe_latency(counts: &RequestCounts, percent: i64) -> String {
     match counts.percentile(percent) {
-        Some(bound) => format!("{percent} % within {} ms", format_number(bound.0)),
+        Some(bound) => format!("{percent} % within {}", format_latency(bound)),
         None => NO_REQUESTS.to_owned(),
+    }
+}
+
+/// Uses the same units as the axes in `charts.js`.
+fn format_latency(Millis(millis): Millis) -> String {
+    match (millis / 1_000, millis % 1_000 / 100) {
+        (0, _) => format!("{millis} ms"),
+        (seconds, 0) => format!("{seconds} s"),
+        (seconds, tenths) => format!("{seconds}.{tenths} s"),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn long_latencies_are_in_seconds() {
+        assert_eq!(
+            [700, 1_000, 1_500, 30_000].map(|millis| format_latency(Millis(millis))),
+            ["700 ms", "1 s", "1.5 s", "30 s"]
+        );
+    }
 
     #[test]
     fn one_failure_is_visible_and_an_idle_minute_is_a_gap() {

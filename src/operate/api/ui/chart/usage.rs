@@ -1,23 +1,23 @@
 //! Charts of how much work there is, and of the resources that it uses.
 
-use super::{Chart, Series, Shape, Unit};
+use super::{Chart, Series, Shape, Unit, describe_requests, per_step};
 use trued_admin::monitoring::trends::Timed;
 use trued_db::fileserver_minutes::FileserverMinute;
-use trued_model::humanize::{format_count, format_duration, format_number, format_size, percent};
+use trued_model::humanize::{format_duration, format_number, format_size, percent};
 use trued_model::traffic::TrafficTotals;
 use trued_model::trend::Period;
 
 const NO_HEARTBEAT: &str = "No heartbeat";
 
-/// Requests to fileservers.
-pub fn requests(traffic: &[Timed<TrafficTotals>], period: Period) -> Chart {
+/// Requests to fileservers, each of which counts its part of a push. `name` starts the title.
+pub fn requests(traffic: &[Timed<TrafficTotals>], period: Period, name: &str) -> Chart {
     let series = vec![
         Series::of(traffic, "all", "blue", Shape::Bars, |totals| Some(totals.requests)),
         Series::of(traffic, "queued", "amber", Shape::Bars, |totals| Some(totals.queued)),
         Series::of(traffic, "shed", "red", Shape::Bars, |totals| Some(totals.shed)),
     ];
-    let summary = format_count(total(traffic).requests, "request");
-    Chart::over(traffic, "requests", per_step("Requests", period), &summary, Unit::Count, series)
+    let summary = describe_requests(total(traffic).requests);
+    Chart::over(traffic, "requests", per_step(name, period), &summary, Unit::Count, series)
 }
 
 pub fn bytes(traffic: &[Timed<TrafficTotals>], period: Period) -> Chart {
@@ -89,11 +89,4 @@ pub(super) fn total(traffic: &[Timed<TrafficTotals>]) -> TrafficTotals {
         total.merge(&point.value);
     }
     total
-}
-
-fn per_step(measure: &str, period: Period) -> String {
-    match period.step().as_secs() / 60 {
-        1 => format!("{measure} per minute"),
-        minutes => format!("{measure} per {minutes} min"),
-    }
 }

@@ -346,8 +346,8 @@ pub async fn lost(global: &GlobalArgs, args: LostArgs) -> anyhow::Result<Exit> {
 
 pub async fn accept_empty(global: &GlobalArgs, args: AcceptEmptyArgs) -> anyhow::Result<Exit> {
     let dry_run = args.change.dry_run;
-    let consequence =
-        "its previous data is abandoned, and every replica is rebuilt on the new disk";
+    let consequence = "its previous data is abandoned, and every replica is rebuilt on the new \
+                       disk (--dry-run warns if one has no other copy)";
     confirm_by_name(&args.name, consequence, args.yes || dry_run)?;
     let body = ChangeRequest { reason: args.change.reason, dry_run };
     let changed = ApiClient::new(global)?.call_with(AcceptEmpty::new(&args.name), &body).await?;

@@ -14,8 +14,12 @@ use trued_api_types::{
     ReleaseMaintenanceLeases, TakeMaintenanceLease,
 };
 use trued_model::Timestamp;
+use trued_model::humanize::format_list;
 use trued_model::settings::value;
 use trued_runtime::clock;
+
+/// Most fileservers that a refusal lists as down.
+const MAX_LISTED: usize = 5;
 
 #[derive(Debug, Args)]
 pub struct OkToStopArgs {
@@ -33,7 +37,7 @@ pub struct OkToStopArgs {
     /// Stop waiting after this time, with exit code 6.
     #[arg(long, requires = "wait", value_parser = value::duration, value_name = "DURATION")]
     pub timeout: Option<Duration>,
-    /// Release the maintenance lease.
+    /// Release the maintenance lease instead of taking one.
     #[arg(long, conflicts_with_all = ["wait", "dry_run"])]
     pub release: bool,
     #[command(flatten)]
@@ -43,7 +47,8 @@ pub struct OkToStopArgs {
 pub async fn ok_to_stop(global: &GlobalArgs, args: OkToStopArgs) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
     if args.release {
-        let body = ReleaseLeaseRequest { fileservers: args.names, holder: None };
+        let reason = args.change.reason;
+        let body = ReleaseLeaseRequest { fileservers: args.names, holder: None, reason };
         let changed = client.call_with(ReleaseMaintenanceLeases, &body).await?;
         return output::print_change(global.output, &changed);
     }
@@ -85,11 +90,19 @@ pub(super) fn format_stop_check(
     now: Timestamp,
 ) -> String {
     if !response.taken.is_empty() {
-        return format!(
+        let mut text = format!(
             "not ok to stop {}: someone else holds the maintenance lease of {}",
             names.join(", "),
             response.taken.join(", ")
         );
+        if let Some(lease) = response.taken_by.iter().max_by_key(|lease| lease.until) {
+            // A countdown would make a wait print a new line every second.
+            let _ = write!(text, ", until {} by {}", output::format_utc(lease.until), lease.by);
+            if let Some(reason) = &lease.reason {
+                let _ = write!(text, ": {reason}");
+            }
+        }
+        return output::single_line(&text);
     }
     let mut text = format!(
         "{} to stop {}: of {} there, {} would lose quorum, {} would with one more failure",
@@ -105,6 +118,12 @@ pub(super) fn format_stop_check(
             " (counting {} as stopped by others)",
             response.stopped_by_others.join(", ")
         );
+    }
+    if let Some(example) = &response.example {
+        let _ = write!(text, "; blocked by repository {example}");
+        if !response.down.is_empty() {
+            let _ = write!(text, "; down: {}", format_list(&response.down, MAX_LISTED));
+        }
     }
     if let Some(expires_at) = response.until {
         let _ = write!(text, "; maintenance lease held until {}", format_deadline(expires_at, now));
@@ -124,6 +143,27 @@ pub fn describe(lease: &MaintenanceLease, now: Timestamp) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refusal_names_its_cause() {
+        let check = |response: &MaintenanceLeaseResponse| {
+            format_stop_check(&["fs-1".to_owned()], response, Timestamp::EPOCH)
+        };
+        let mut response = MaintenanceLeaseResponse {
+            example: Some("a/b".to_owned()),
+            down: vec!["fs-2".to_owned()],
+            ..MaintenanceLeaseResponse::default()
+        };
+        assert!(check(&response).ends_with("; blocked by repository a/b; down: fs-2"));
+
+        response.taken.push("fs-1".to_owned());
+        response.taken_by.push(MaintenanceLease {
+            until: Timestamp::from_secs(60),
+            by: "ann".to_owned(),
+            reason: Some("kernel".to_owned()),
+        });
+        assert!(check(&response).ends_with("of fs-1, until 1970-01-01 00:01:00Z by ann: kernel"));
+    }
 
     #[test]
     fn stop_check_shows_the_time_left_on_the_lease() {

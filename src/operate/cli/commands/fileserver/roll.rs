@@ -3,6 +3,7 @@
 //! Maintenance leases keep a roll safe, also from other rolls. Labels record which fileservers are
 //! left, so that it can resume from any machine. They never decide what is safe.
 
+mod command;
 mod restart;
 mod template;
 
@@ -19,6 +20,8 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::ops::ControlFlow;
 use std::time::Duration;
 use template::CommandTemplate;
+use tokio::sync::Mutex;
+use tokio_util::task::TaskTracker;
 use trued_api_types::operation::{Operation, encoding};
 use trued_api_types::{
     ChangeResponse, FileserverSummary, GetFileserver, LabelFileservers, LabelRequest,
@@ -33,6 +36,9 @@ use trued_runtime::clock;
 /// Marks a fileserver that is still to do. The value identifies the command.
 const PENDING_LABEL: &str = "roll";
 
+/// Set by an operator. Unlike removing [`PENDING_LABEL`], it leaves the roll unfinished.
+const SKIP_LABEL: &str = "roll-skip";
+
 /// Short, so that an interrupted roll soon stops hiding an outage and blocking its successor.
 const LEASE_DURATION: Duration = Duration::from_mins(1);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
@@ -44,12 +50,14 @@ pub struct RollArgs {
     pub timeout: Duration,
     #[command(flatten)]
     pub change: ChangeArgs,
-    /// Command that restarts one fileserver's agent. `{name}`, `{host}` and `{rack}` are replaced.
+    /// Command that restarts one fileserver's agent. `{name}` and `{rack}` stand for the
+    /// fileserver's name and rack, and `{host}` for the host in its agent's URL.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     pub command: Vec<String>,
 }
 
 /// A fileserver to restart.
+#[derive(Clone)]
 struct Target {
     name: String,
     command: Vec<String>,
@@ -57,6 +65,12 @@ struct Target {
 
 /// The fileservers that are left, by rack.
 type Racks = BTreeMap<String, Vec<Target>>;
+
+struct Plan {
+    /// Every selected fileserver, including those to skip.
+    names: Vec<String>,
+    racks: Racks,
+}
 
 struct Roll {
     client: ApiClient,
@@ -66,6 +80,10 @@ struct Roll {
     digest: String,
     reason: String,
     timeout: Duration,
+    /// Leased fileservers whose command has not started.
+    unused_leases: Mutex<Vec<String>>,
+    /// Kills the commands that did not succeed.
+    reaper: TaskTracker,
 }
 
 pub async fn run(global: &GlobalArgs, args: RollArgs) -> anyhow::Result<Exit> {
@@ -76,19 +94,35 @@ pub async fn run(global: &GlobalArgs, args: RollArgs) -> anyhow::Result<Exit> {
         digest: template.digest(),
         reason: args.change.reason.unwrap_or_else(|| "fileserver roll".to_owned()),
         timeout: args.timeout,
+        unused_leases: Mutex::default(),
+        reaper: TaskTracker::new(),
     };
-    let racks = roll.plan(&template).await?;
-    let response = if args.change.dry_run {
-        ChangeResponse { message: roll.preview(&racks).await?, changed: false }
-    } else {
-        let count = roll.restart_all(&racks).await.map_err(|error| {
-            CliError::new(exit_code_of(&error), format_chain(&error))
-                .hint("fix the cause, then run the same command to resume")
-        })?;
-        let message = format!("rolled {}", counted(count, "fileserver"));
-        ChangeResponse { message, changed: count > 0 }
+    let plan = roll.plan(&template).await?;
+    if args.change.dry_run {
+        let (message, exit) = roll.preview(&plan.racks).await?;
+        output::print_change(global.output, &ChangeResponse { message, changed: false })?;
+        return Ok(exit);
+    }
+
+    let interrupted = command::interruption()?;
+    let result = tokio::select! {
+        result = Box::pin(roll.restart_all(&plan)) => result,
+        () = interrupted => Err(anyhow::anyhow!("the roll was interrupted")),
     };
+    roll.clean_up().await;
+    let response = result.map_err(|error| {
+        CliError::new(exit_code_of(&error), format_chain(&error)).hint(
+            "fix the cause or give the fileserver the label roll-skip, then run the same command \
+             to resume",
+        )
+    })?;
     output::print_change(global.output, &response)
+}
+
+/// A fileserver that is evacuating and offline is written off, and would never come back.
+fn is_skipped(server: &FileserverSummary) -> bool {
+    server.labels.0.contains_key(SKIP_LABEL)
+        || (server.intent == Intent::Evacuate && server.health == Health::Offline)
 }
 
 fn names_of(targets: &[Target]) -> Vec<String> {
@@ -101,14 +135,15 @@ impl Roll {
     }
 
     /// Selects what an earlier roll with this command has left, or else the whole fleet.
-    async fn plan(&self, template: &CommandTemplate) -> anyhow::Result<Racks> {
+    async fn plan(&self, template: &CommandTemplate) -> anyhow::Result<Plan> {
         let mut servers = self.client.call(ListFileservers).await?.fileservers;
-        // These are written off, and would never come back.
-        servers.retain(|row| row.intent != Intent::Evacuate || row.health != Health::Offline);
         if servers.iter().any(|row| self.is_pending(row)) {
             servers.retain(|row| self.is_pending(row));
-            eprintln!("resuming with {} left", counted(servers.len(), "fileserver"));
+            let left = servers.iter().filter(|row| !is_skipped(row)).count();
+            eprintln!("resuming with {} left", counted(left, "fileserver"));
         }
+        let names = servers.iter().map(|row| row.name.clone()).collect();
+        servers.retain(|row| !is_skipped(row));
 
         let mut racks = Racks::new();
         for FileserverSummary { name, rack, .. } in servers {
@@ -116,71 +151,154 @@ impl Roll {
             let command = template.expand(&name, &rack, &url)?;
             racks.entry(rack).or_default().push(Target { name, command });
         }
-        Ok(racks)
+        Ok(Plan { names, racks })
     }
 
-    async fn preview(&self, racks: &Racks) -> anyhow::Result<String> {
+    /// Describes the roll. The exit code tells whether it would have to wait.
+    async fn preview(&self, racks: &Racks) -> anyhow::Result<(String, Exit)> {
         let mut lines = Vec::new();
+        let mut exit = Exit::Done;
         for (rack, targets) in racks {
             let request = self.lease_request(targets, true);
-            let response = self.client.call_with(TakeMaintenanceLease, &request).await?;
-            let check = format_stop_check(&request.fileservers, &response, clock::now());
-            lines.push(format!("{rack}: {check}"));
-            for target in targets {
-                lines.push(format!("  would run {}", template::display(&target.command)));
+            let together = self.client.call_with(TakeMaintenanceLease, &request).await?.ok;
+            for group in targets.chunks(if together { targets.len() } else { 1 }) {
+                let request = self.lease_request(group, true);
+                let response = self.client.call_with(TakeMaintenanceLease, &request).await?;
+                if !response.ok {
+                    exit = Exit::Unsafe;
+                }
+                let check = format_stop_check(&request.fileservers, &response, clock::now());
+                lines.push(format!("{rack}: {check}"));
+                for target in group {
+                    lines.push(format!("  would run {}", template::display(&target.command)));
+                }
             }
         }
-        Ok(lines.join("\n"))
+        if lines.is_empty() {
+            lines.push("no fileserver is left to roll".to_owned());
+        }
+        Ok((lines.join("\n"), exit))
     }
 
-    /// Returns the number of fileservers.
-    async fn restart_all(&self, racks: &Racks) -> anyhow::Result<usize> {
-        let names: Vec<String> = racks.values().flat_map(|targets| names_of(targets)).collect();
-        let total = names.len();
-        if total > 0 {
-            self.set_label(names, PENDING_LABEL, &self.digest).await?;
+    async fn restart_all(&self, plan: &Plan) -> anyhow::Result<ChangeResponse> {
+        if !plan.names.is_empty() {
+            self.set_label(plan.names.clone(), PENDING_LABEL, &self.digest).await?;
         }
 
-        let mut done = 0;
-        for (rack, targets) in racks {
-            let mut left = targets.as_slice();
-            while !left.is_empty() {
-                let count = poll(rack, self.deadline(), || self.try_lease_some(left)).await?;
-                let (group, rest) = left.split_at(count);
-                eprintln!("{rack}: starting {}", names_of(group).join(", "));
-                self.restart_group(group).await?;
-                done += count;
-                eprintln!("{done} of {total} fileservers done");
-                left = rest;
+        let total: usize = plan.racks.values().map(Vec::len).sum();
+        let mut done = Vec::new();
+        for (rack, targets) in &plan.racks {
+            let mut left = targets.clone();
+            loop {
+                let group = poll(rack, self.deadline(), || self.try_lease_some(&left)).await?;
+                if group.is_empty() {
+                    break;
+                }
+                let names = names_of(&group);
+                *self.unused_leases.lock().await = names_of(&group);
+                // The labels may have changed during the request, which can be slow.
+                if self.still_to_do(&group).await?.len() == group.len() {
+                    eprintln!("{rack}: starting {}", names.join(", "));
+                    self.restart_group(&group).await?;
+                    left.retain(|target| !names.contains(&target.name));
+                    done.extend(names_of(&group));
+                    eprintln!("{} of {total} fileservers done", done.len());
+                }
+                self.change(|| ReleaseMaintenanceLeases, &self.release_request(names)).await?;
             }
         }
-        Ok(total)
+        self.finish(plan, &done).await
     }
 
-    /// Leases all of `targets`, or else the first: a rack may hold most replicas of a repository.
-    /// Breaks with the number leased.
+    /// Removes the labels of skipped fileservers, and reports them.
+    async fn finish(&self, plan: &Plan, done: &[String]) -> anyhow::Result<ChangeResponse> {
+        let mut lines = vec![format!("rolled {}", counted(done.len(), "fileserver"))];
+        let mut skipped = Vec::new();
+        for server in self.list().await? {
+            let name = &server.name;
+            if plan.names.contains(name) && !done.contains(name) {
+                lines.push(if server.intent == Intent::Quiesce {
+                    format!("skipped {name}, which stays quiesced: `trued fileserver serve {name}`")
+                } else {
+                    format!("skipped {name}")
+                });
+            }
+            if is_skipped(&server) {
+                skipped.push(server.name);
+            }
+        }
+        if !skipped.is_empty() {
+            let remove = BTreeSet::from([PENDING_LABEL, SKIP_LABEL].map(str::to_owned));
+            let request = LabelRequest { remove, ..self.label_request(skipped) };
+            self.change(|| LabelFileservers, &request).await?;
+        }
+        Ok(ChangeResponse { message: lines.join("\n"), changed: !done.is_empty() })
+    }
+
+    /// Ends the commands, and releases the leases that none has used. The others must expire,
+    /// because the fleet may not have noticed yet that an agent has stopped.
+    async fn clean_up(&self) {
+        self.reaper.close();
+        self.reaper.wait().await;
+        let unused = std::mem::take(&mut *self.unused_leases.lock().await);
+        if !unused.is_empty() {
+            let request = self.release_request(unused);
+            // If this fails, they expire too.
+            let _ = self.client.call_with(ReleaseMaintenanceLeases, &request).await;
+        }
+    }
+
+    async fn list(&self) -> anyhow::Result<Vec<FileserverSummary>> {
+        let attempt = move || async move {
+            let list = self.client.call(ListFileservers).await?;
+            anyhow::Ok(ControlFlow::Break(list.fileservers))
+        };
+        poll("roll", self.deadline(), attempt).await
+    }
+
+    /// Returns the targets that are pending and not skipped, by their current labels.
+    async fn still_to_do(&self, targets: &[Target]) -> anyhow::Result<Vec<Target>> {
+        let servers = self.list().await?;
+        let mut left = Vec::new();
+        for target in targets {
+            let Some(server) = servers.iter().find(|row| row.name == target.name) else { continue };
+            if is_skipped(server) || !server.labels.0.contains_key(PENDING_LABEL) {
+                continue;
+            }
+            anyhow::ensure!(
+                self.is_pending(server),
+                "{}: a roll with a different command has taken over",
+                target.name
+            );
+            left.push(target.clone());
+        }
+        Ok(left)
+    }
+
+    /// Leases all targets that are still to do, or else the first: a rack may hold most replicas
+    /// of a repository. Breaks with those leased, which are none if nothing is left.
     async fn try_lease_some(
         &self,
         targets: &[Target],
-    ) -> anyhow::Result<ControlFlow<usize, String>> {
-        let all = try_lease(&self.client, &self.lease_request(targets, false)).await?;
-        if all.is_break() || targets.len() == 1 {
-            return Ok(all.map_break(|_| targets.len()));
+    ) -> anyhow::Result<ControlFlow<Vec<Target>, String>> {
+        let mut group = self.still_to_do(targets).await?;
+        if group.is_empty() {
+            return Ok(ControlFlow::Break(group));
         }
-        let first = try_lease(&self.client, &self.lease_request(&targets[..1], false)).await?;
-        Ok(first.map_break(|_| 1))
+        let mut lease = try_lease(&self.client, &self.lease_request(&group, false)).await?;
+        if lease.is_continue() && group.len() > 1 {
+            group.truncate(1);
+            lease = try_lease(&self.client, &self.lease_request(&group, false)).await?;
+        }
+        Ok(lease.map_break(|_| group))
     }
 
-    /// Restarts leased fileservers in parallel. A failure leaves the lease to expire, because the
-    /// fleet may not have noticed yet that an agent has stopped.
+    /// Restarts leased fileservers in parallel.
     async fn restart_group(&self, group: &[Target]) -> anyhow::Result<()> {
         tokio::select! {
-            result = Box::pin(restart::restart_group(self, group)) => result?,
-            error = Box::pin(self.keep_lease(group)) => return Err(error),
+            result = Box::pin(restart::restart_group(self, group)) => result,
+            error = Box::pin(self.keep_lease(group)) => Err(error),
         }
-        let holder = Some(self.holder.clone());
-        let release = ReleaseLeaseRequest { fileservers: names_of(group), holder };
-        self.change(|| ReleaseMaintenanceLeases, &release).await
     }
 
     /// Renews the lease until it is lost.
@@ -210,6 +328,11 @@ impl Roll {
             reason: Some(self.reason.clone()),
             dry_run,
         }
+    }
+
+    fn release_request(&self, fileservers: Vec<String>) -> ReleaseLeaseRequest {
+        let holder = Some(self.holder.clone());
+        ReleaseLeaseRequest { fileservers, holder, reason: Some(self.reason.clone()) }
     }
 
     fn deadline(&self) -> Deadline {

@@ -44,6 +44,7 @@ fn status() -> FleetStatus {
     };
     FleetStatus {
         fleet_id: String::new(),
+        revision_is_new: false,
         roles: vec![
             RoleCount { role: Role::Router, up: 1, down: vec![], maintenance: vec![] },
             RoleCount { role: Role::Agent, up: 1, down: vec!["fs-2".into()], maintenance: vec![] },
@@ -437,7 +438,7 @@ fn json_format_is_stable() {
         r#""degraded":{"count":1200,"examples":[]},"read_only":{"count":0,"examples":[]},"#,
         r#""unavailable":{"count":0,"examples":[]}},"capacity":{"total":100,"used":25,"free":65,"#,
         r#""max_utilization":25},"traffic":{"period_ms":120000,"requests":400,"bytes":600,"#,
-        r#""cache_hits":100,"shed":0,"pushes":8},"revision":0,"#,
+        r#""cache_hits":100,"shed":0,"pushes":8},"revision":0,"revision_is_new":false,"#,
         r#""goals":[{"name":"racks-differ","group":"own","state":"met","#,
         r#""findings":0,"is_lower_bound":false,"evaluated_at":1000,"duration_ms":2,"error":null},"#,
         r#"{"name":"replicas-match","group":"own","state":"unmet","findings":3,"#,
@@ -468,6 +469,14 @@ fn leased_fileserver_is_shown_as_planned_maintenance() {
     let text = render(&status, Timestamp::EPOCH);
     let expected = "  fs-2 is offline, planned maintenance for 10m00s by ann: kernel\n";
     assert!(text.contains(expected), "{text}");
+}
+
+#[test]
+fn quiesced_fileserver_is_shown() {
+    let mut status = status();
+    status.fileservers[0].intent = Intent::Quiesce;
+    let text = render(&status, Timestamp::EPOCH);
+    assert!(text.contains("  fs-1 is quiesced\n"), "{text}");
 }
 
 #[test]
@@ -515,11 +524,12 @@ fn goal_with_a_health_code_is_listed_and_suggested_first() {
 }
 
 #[tokio::test]
-async fn waits_for_first_evaluations_but_not_for_failed_ones() {
-    for (error, expected) in [(None, 2), (Some("timed out"), 1)] {
+async fn waits_for_first_evaluations_but_not_for_failed_or_overdue_ones() {
+    let cases = [(true, None, 2), (true, Some("timed out"), 1), (false, None, 1)];
+    for (revision_is_new, error, expected) in cases {
         let requests = std::cell::Cell::new(0);
         let fetch = async || {
-            let mut current = status();
+            let mut current = FleetStatus { revision_is_new, ..status() };
             if requests.replace(requests.get() + 1) == 0 {
                 current.goals[0].evaluated_at = None;
                 current.goals[0].error = error.map(Into::into);

@@ -77,7 +77,7 @@ pub(super) fn create(
     files: &[PathBuf],
     peeled: &PeeledTags,
 ) -> Result<bool, RpcError> {
-    create_directory(entry)?;
+    disk::create_directories_unsynced(entry)?;
     if !link_files(replica, entry, files)? {
         return Ok(false);
     }
@@ -99,7 +99,7 @@ pub(super) fn create(
 pub(super) fn link_files(from: &Path, to: &Path, files: &[PathBuf]) -> Result<bool, RpcError> {
     for (index, file) in files.iter().enumerate() {
         let target = to.join(file);
-        target.parent().map_or(Ok(()), create_directory)?;
+        target.parent().map_or(Ok(()), disk::create_directories_unsynced)?;
         unlink(&target)?;
         let Err(error) = fs::hard_link(from.join(file), &target) else { continue };
         unlink_files(to, &files[..index])?;
@@ -133,9 +133,4 @@ pub(super) fn pack_metadata(entry: &Path) -> Result<Option<fs::Metadata>, RpcErr
 pub(super) fn is_unused(pack: &fs::Metadata, cutoff: Option<SystemTime>) -> bool {
     let changed = Duration::from_secs(u64::try_from(pack.ctime()).unwrap_or(0));
     pack.nlink() == 1 && cutoff.is_none_or(|cutoff| SystemTime::UNIX_EPOCH + changed <= cutoff)
-}
-
-fn create_directory(path: &Path) -> Result<(), RpcError> {
-    let created = durable::private_directory().recursive(true).create(path);
-    created.map_err(|error| disk::io_error("cannot create", path, &error))
 }

@@ -33,12 +33,11 @@ use super::fsck::{strict_option, with_setting_hint};
 use super::install::CheckedValues;
 use super::object_sizes::ObjectSizeCheck;
 use super::{ancestry, connectivity, limit_exceeded, rejected};
-use crate::durable;
 use crate::pins::PackPin;
 use crate::ref_cache::RefSource;
 use crate::space::ballast;
 use crate::storage::objects::{GIT_TIMEOUT, exit_error, process_error};
-use crate::storage::{disk, peer, replica_dir};
+use crate::storage::{disk, errors, replica_dir};
 use crate::store::{OperationContext, ReplicaStore, Reservation};
 
 const RECEIVE_BUFFER_SIZE: usize = 128 * 1024;
@@ -90,7 +89,7 @@ pub async fn ingest(
         begin(store, id, name, request, start.map_err(|error| upload_error(&error))?).await
     });
     let Begun { mut staged, start, is_accepted, ancestors } =
-        begun.await.ok_or_else(peer::cancelled)??;
+        begun.await.ok_or_else(errors::cancelled)??;
     if is_accepted {
         staged.checked = CheckedValues::new(&request.commands, &[]);
         staged.bytes = ByteSize::from_usize(start.bytes.len());
@@ -253,7 +252,7 @@ impl StagedObjects {
     ) -> Result<i64, RpcError> {
         let header = tokio::select! {
             biased;
-            () = work.cancel.cancelled() => return Err(peer::cancelled()),
+            () = work.cancel.cancelled() => return Err(errors::cancelled()),
             header = read_pack_header(&mut pack) => header?,
         };
         let Some(header) = header else { return Ok(0) };
@@ -264,8 +263,7 @@ impl StagedObjects {
             // Git would trust a partial pack of the same name that the fast path failed to remove.
             disk::remove_tree(&directory)?;
             // The directories need no sync, because the files leave them before the vote.
-            let created = durable::private_directory().recursive(true).create(&packs);
-            created.map_err(|error| disk::io_error("cannot create", &packs, &error))
+            disk::create_directories_unsynced(&packs)
         })
         .await?;
 
@@ -282,7 +280,7 @@ impl StagedObjects {
 
         let feed_result = tokio::select! {
             biased;
-            () = work.cancel.cancelled() => Err(peer::cancelled()),
+            () = work.cancel.cancelled() => Err(errors::cancelled()),
             feed_result = self.feed(&mut git, header, pack, max_bytes, work) => feed_result,
         };
         if let Err(failure) = feed_result {

@@ -16,7 +16,7 @@ use super::connectivity::{self, is_branch, new_object};
 use super::ingest::StagedObjects;
 use super::rejected;
 use crate::pins::PackPin;
-use crate::storage::{disk, pack_moves, peer, replica_dir};
+use crate::storage::{disk, errors, pack_moves, replica_dir};
 use crate::store::ReplicaStore;
 
 /// The new ref values that passed the checks of an upload, and whether each must be a commit.
@@ -54,7 +54,7 @@ pub(super) async fn check_values(
         pin.block_deletion().await;
         pin
     };
-    let pin = cancel.run_until_cancelled(blocked).await.ok_or_else(peer::cancelled)?;
+    let pin = cancel.run_until_cancelled(blocked).await.ok_or_else(errors::cancelled)?;
 
     let mut unchecked: BTreeMap<usize, Vec<RefCommand>> = BTreeMap::new();
     for command in commands {

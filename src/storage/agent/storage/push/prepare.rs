@@ -27,7 +27,7 @@ use super::transaction::{self, RefTransaction, RefUpdateTarget};
 use crate::layout::RootLayout;
 use crate::ref_cache::LockedRefs;
 use crate::storage::replica_dir::{self, OpenReplica};
-use crate::storage::{disk, peer};
+use crate::storage::{disk, errors};
 use crate::store::ReplicaStore;
 
 /// A commit reports the pack statistics if its base version is a multiple of this number, or if its
@@ -187,7 +187,7 @@ impl Preparation {
     }
 
     fn check_cancelled(&self) -> Result<(), RpcError> {
-        if self.cancel.is_cancelled() { Err(peer::cancelled()) } else { Ok(()) }
+        if self.cancel.is_cancelled() { Err(errors::cancelled()) } else { Ok(()) }
     }
 
     /// Ignores errors, because recovering a push that changed no ref has no effect.

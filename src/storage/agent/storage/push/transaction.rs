@@ -26,6 +26,7 @@ use trued_runtime::shutdown::failpoint;
 
 use super::rejected;
 use crate::inventory::Inventory;
+use crate::inventory::fingerprint::is_absent;
 use crate::storage::replica_dir::OpenReplica;
 use crate::storage::{disk, sanitize};
 use crate::store::ReplicaStore;
@@ -360,13 +361,6 @@ fn remove_empty_directories(root: &Path) -> io::Result<()> {
         found.push(directory);
     }
     found.iter().rev().try_for_each(fs::remove_dir)
-}
-
-fn is_absent(error: &io::Error) -> bool {
-    matches!(
-        error.kind(),
-        ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidFilename
-    )
 }
 
 fn lock_error(name: &[u8], error: &io::Error) -> RpcError {

@@ -11,7 +11,7 @@ use super::super::base::{self, LinkedBase};
 use super::super::objects::{GitContext, lines};
 use super::super::shared_files::{Reuse, SharedFiles};
 use super::super::staging::StagingDir;
-use super::super::{derived, disk, peer};
+use super::super::{derived, disk, errors};
 use super::{ReplicaTransfer, Transfers, is_resumable};
 use std::path::Path;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl Transfers<'_> {
         }
         let store = self.store;
         let turn = self.work.wait_for("waiting for the base", store.bases.lock(id)).await;
-        let _turn = turn.ok_or_else(peer::cancelled)?;
+        let _turn = turn.ok_or_else(errors::cancelled)?;
         if let Some(linked) = self.link_intact(id, staging).await? {
             return Ok(Some(ObtainedBase { linked, is_from_source: false }));
         }

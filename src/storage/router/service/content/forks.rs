@@ -140,11 +140,8 @@ impl ContentSession {
     async fn authorize_name(&self, name: String) -> Result<Self, ContentError> {
         let target = GitRequestTarget::new(name, GitEndpoint::Content).ok_or(GitError::NotFound)?;
         let route = Box::pin(self.dispatcher.route_cache.resolve(&target)).await;
-        let found = route.as_ref().ok().and_then(Option::as_ref);
-        let auth_target = AuthTarget {
-            name: found.map_or(target.bare_name(), |route| route.name.as_str()),
-            id: found.map(|route| route.id),
-        };
+        let found = route.as_ref().ok().and_then(Option::as_deref);
+        let auth_target = AuthTarget::resolved(&target, found);
         let own = &self.context.claim;
         let claim = Arc::new(AccessClaim {
             authorizer: Arc::clone(&own.authorizer),

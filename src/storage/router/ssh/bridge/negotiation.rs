@@ -21,9 +21,6 @@ use crate::service::GitResponse;
 /// Bytes of memory per byte of a line: the line, its place in a set, and its copy in a request.
 const LINE_OVERHEAD: usize = 4;
 
-/// Bytes in the length prefix of a packet.
-const LENGTH_PREFIX_BYTES: usize = 4;
-
 /// The state of a negotiation.
 struct Negotiation {
     /// The client's first message, encoded: wants, shallow commits, depth and filter.
@@ -92,7 +89,7 @@ impl Negotiation {
             Packet::Data(line) => Some(line),
             Packet::Flush => None,
         };
-        let length = LENGTH_PREFIX_BYTES + line.as_ref().map_or(0, Bytes::len);
+        let length = pktline::LENGTH_PREFIX_LEN + line.as_ref().map_or(0, Bytes::len);
         self.memory.grow(LINE_OVERHEAD * length)?;
         self.received += length;
         if self.received > MAX_STATE_BYTES {

@@ -1,23 +1,15 @@
 //! The steps that take leased fileservers out of service, restart them and bring them back.
 
-use super::{PENDING_LABEL, Roll, Target, names_of, template};
+use super::{PENDING_LABEL, Roll, Target, command, names_of};
 use crate::commands::fileserver::lease::try_lease;
 use crate::deadline::poll;
-use crate::failure::{CliError, Exit};
-use crate::output::{counted, escape_control_chars, format_duration};
-use anyhow::Context as _;
+use crate::output::counted;
 use futures::future::{join_all, try_join_all};
 use std::ops::ControlFlow;
-use std::process::Stdio;
-use tokio::process::Command;
-use trued_api_types::{FileserverDetails, GetFileserver, SetIntent, SetIntentRequest};
+use trued_api_types::{
+    FileserverDetails, GetFileserver, ROLL_QUIESCED_LABEL, SetIntent, SetIntentRequest,
+};
 use trued_model::fleet::{Health, Intent};
-
-/// Marks a fileserver that a roll quiesced, as opposed to an operator. It outlives a failed roll.
-const QUIESCED_LABEL: &str = "roll-quiesced";
-
-/// The exit code of `ssh` when it loses its connection, as it may in a reboot.
-const CONNECTION_LOST: i32 = 255;
 
 /// Returns the first failure, once every command that was started has been followed to its end.
 pub(super) async fn restart_group(roll: &Roll, group: &[Target]) -> anyhow::Result<()> {
@@ -28,31 +20,40 @@ pub(super) async fn restart_group(roll: &Roll, group: &[Target]) -> anyhow::Resu
     let subject = names_of(group).join(", ");
     poll(&subject, roll.deadline(), || try_lease(&roll.client, &recheck)).await?;
 
-    join_all(group.iter().map(|target| restart(roll, target))).await.into_iter().collect()
+    let before =
+        try_join_all(group.iter().map(|target| wait(roll, &target.name, |_| None))).await?;
+
+    // The lease may have expired while the API was unreachable, and a check reserves nothing. No
+    // other request may come between this one and the commands.
+    let renewal = roll.lease_request(group, false);
+    poll(&subject, roll.deadline(), || try_lease(&roll.client, &renewal)).await?;
+
+    let restarts = group.iter().zip(before).map(|(target, before)| restart(roll, target, before));
+    join_all(restarts).await.into_iter().collect()
 }
 
 async fn quiesce(roll: &Roll, name: &str) -> anyhow::Result<()> {
     if wait(roll, name, |_| None).await?.row.intent == Intent::Serve {
-        roll.set_label(vec![name.to_owned()], QUIESCED_LABEL, "").await?;
+        // In this order, because setting an intent removes the label.
         set_intent(roll, name, Intent::Quiesce).await?;
+        roll.set_label(vec![name.to_owned()], ROLL_QUIESCED_LABEL, "").await?;
     }
     let quiesced = wait(roll, name, |_| None).await?;
     wait(roll, name, |now| running_reads(&quiesced, now)).await?;
     Ok(())
 }
 
-async fn restart(roll: &Roll, target: &Target) -> anyhow::Result<()> {
+async fn restart(roll: &Roll, target: &Target, before: FileserverDetails) -> anyhow::Result<()> {
     let name = target.name.as_str();
-    let before = wait(roll, name, |_| None).await?;
-    run_command(roll, target).await?;
+    command::run(roll, target).await?;
 
     let back = wait(roll, name, |now| not_restarted(&before, now)).await?;
-    if back.row.labels.0.contains_key(QUIESCED_LABEL) {
+    if back.row.labels.0.contains_key(ROLL_QUIESCED_LABEL) {
         // An operator may have started an evacuation meanwhile.
         if back.row.intent == Intent::Quiesce {
             set_intent(roll, name, Intent::Serve).await?;
         }
-        roll.remove_label(name, QUIESCED_LABEL).await?;
+        roll.remove_label(name, ROLL_QUIESCED_LABEL).await?;
     }
 
     let caught_up = wait(roll, name, |now| not_caught_up(&before, now)).await?;
@@ -60,33 +61,6 @@ async fn restart(roll: &Roll, target: &Target) -> anyhow::Result<()> {
         roll.remove_label(name, PENDING_LABEL).await?;
     }
     eprintln!("{name}: restarted and caught up");
-    Ok(())
-}
-
-async fn run_command(roll: &Roll, target: &Target) -> anyhow::Result<()> {
-    let name = &target.name;
-    let (program, arguments) = target.command.split_first().context("the command is empty")?;
-    eprintln!("{name}: running {}", escape_control_chars(&template::display(&target.command)));
-    // Standard output is reserved for the result.
-    let mut child = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(std::io::stderr())
-        .spawn()
-        .with_context(|| format!("{name}: cannot run {program}"))?;
-
-    let Ok(status) = tokio::time::timeout(roll.timeout, child.wait()).await else {
-        child.kill().await?;
-        let limit = format_duration(roll.timeout);
-        let message = format!("{name}: the command was killed after {limit}");
-        return Err(CliError::new(Exit::TimedOut, message).into());
-    };
-    let status = status?;
-    if status.code() == Some(CONNECTION_LOST) {
-        eprintln!("{name}: exit code {CONNECTION_LOST}; assuming that a reboot cut the connection");
-    } else if !status.success() {
-        anyhow::bail!("{name}: the command failed with {status}");
-    }
     Ok(())
 }
 
