@@ -27,6 +27,8 @@ x-agent: &agent
   environment:
     TRUED_JOIN_TOKEN: ${AGENT_TOKEN:-}
     TRUED_AGENT__METRICS_LISTEN: 0.0.0.0:7099
+    # The agents share this machine's disk, so each counts only its own replicas.
+    TRUED_AGENT__CAPACITY: 20GiB
 
 services:
   postgres:

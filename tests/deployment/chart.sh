@@ -85,7 +85,13 @@ database:
 config: |
   [router]
   auto_create = true
-agent: {rackLabel: example.com/rack, dnsCacheSeconds: 0}
+agent:
+  rackLabel: example.com/rack
+  dnsCacheSeconds: 0
+  # The fleet's health must not depend on how full this machine's disk is.
+  config: |
+    [agent]
+    capacity = "1GiB"
 worker: {replicas: 1}
 router: {tlsSecret: tls}
 END
@@ -148,6 +154,10 @@ say "restarting every pod in an upgrade"
 wait_until "the agents are ready" is_rolled_out agent
 deploy --set image.tag=next
 wait_until "every pod is replaced" is_rolled_out agent controller worker router
+wait_for_pushes 3
+
+say "restarting the agents with fileserver roll"
+admin fileserver roll -- kubectl delete pod '{name}'
 wait_for_pushes 3
 stop_pusher
 assert_no_push_lost "$url"

@@ -11,14 +11,14 @@ fi
 need_root
 need /usr/bin/patroni etcd pg_config psql openssl ip nsenter pgrep runuser
 [ -x "$(pg_config --bindir)/initdb" ] || skip "the PostgreSQL server is not installed"
-/usr/bin/python3 -c 'import etcd, idna' 2>/dev/null || skip "python3-etcd or python3-idna is not installed"
 
 # Debian's commands run the Patroni in PYTHONPATH, if there is one. Its user may not be able to read
-# the original.
+# the original, and the other packages there would conflict with Debian's.
 mkdir "$work/python"
 cp -r "$(/usr/bin/python3 -c 'import patroni; print(patroni.__path__[0])')" "$work/python"
 /usr/bin/python3 -m compileall -q "$work/python"
 export PYTHONPATH=$work/python PATH=/usr/bin:$PATH
+/usr/bin/python3 -c 'import etcd, idna' 2>/dev/null || skip "python3-etcd or python3-idna is not installed"
 version=$(patroni --version)
 dpkg --compare-versions "${version#* }" ge 4.0.6 || skip "$version is older than the guide requires"
 
@@ -200,7 +200,7 @@ start() {
 start worker worker-1
 start router router-1
 for n in 1 2 3; do
-    start agent "fs-$n" --rack "r$n" --root "$work/fs-$n" --listen "127.0.0.1:709$n"
+    start agent "fs-$n" --rack "r$n" --root "$work/fs-$n" --listen "127.0.0.1:709$n" --capacity 1GiB
 done
 url=http://alice:$(cat "$work/git-token")@127.0.0.1:7070/demo.git
 start_pusher "$url"

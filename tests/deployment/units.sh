@@ -187,7 +187,8 @@ join ctl-1 worker WORKER
 join rt-1 router ROUTER
 for host in fs-1 fs-2 fs-3; do
     on "$host" install -d -o trued -g trued -m 0700 "/srv/trued/$host"
-    join "$host" "$host" AGENT "--listen ${address[$host]}:7090 --rack r${host#fs-}"
+    # With a capacity, the fleet's health does not depend on how full this machine's disk is.
+    join "$host" "$host" AGENT "--listen ${address[$host]}:7090 --rack r${host#fs-} --capacity 1GiB"
 done
 for host in "${hosts[@]}"; do
     # shellcheck disable=SC2086

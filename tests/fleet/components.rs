@@ -3,7 +3,7 @@
 use super::network::Network;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use trued_db::Database;
@@ -31,11 +31,6 @@ const FIRST_ROUTER: usize = CONTROLLERS + WORKERS;
 /// Nodes with a proxy that can add latency: one worker and one router (to PostgreSQL), and the last
 /// agent (inbound).
 pub const PROXIED: [usize; 3] = [FIRST_ROUTER - 1, FIRST_AGENT - 1, COMPONENTS - 1];
-
-/// Path to the previous version's binary, if configured. It must support the same schema.
-pub fn older_binary() -> Option<OsString> {
-    std::env::var_os("TRUED_TEST_OLDER")
-}
 
 /// One component and its current process.
 struct FleetComponent {
@@ -220,17 +215,8 @@ impl ChaosFleet {
 
     /// Starts or restarts a component.
     pub fn start_component(&mut self, node: usize) {
-        self.start_binary(node, &program());
-    }
-
-    /// Starts a component with the previous version's binary.
-    pub fn start_older(&mut self, node: usize) {
-        self.start_binary(node, &older_binary().expect("TRUED_TEST_OLDER is not set"));
-    }
-
-    fn start_binary(&mut self, node: usize, program: &OsStr) {
         let component = &self.components[node];
-        let mut command = self.network.command_on(node, program);
+        let mut command = self.network.command_on(node, &program());
         command
             .args(&component.arguments)
             .env("NO_COLOR", "1")

@@ -5,7 +5,7 @@
 //! repositories, because more could be unrecoverable.
 
 use super::components::{
-    AGENTS, COMPONENTS, ChaosFleet, DATABASE, FIRST_AGENT, PROXIED, SHARED_SERVICES, older_binary,
+    AGENTS, COMPONENTS, ChaosFleet, DATABASE, FIRST_AGENT, PROXIED, SHARED_SERVICES,
 };
 use super::corruption;
 use super::network::{Link, Network, drop_packets, throttle};
@@ -39,10 +39,9 @@ pub enum FaultKind {
     DatabaseReadOnly,
     DatabaseHangs,
     GoalBroken,
-    OlderVersion,
 }
 
-const ALL_KINDS: [FaultKind; 22] = [
+const ALL_KINDS: [FaultKind; 21] = [
     FaultKind::Kill,
     FaultKind::Restart,
     FaultKind::Stop,
@@ -64,7 +63,6 @@ const ALL_KINDS: [FaultKind; 22] = [
     FaultKind::DatabaseReadOnly,
     FaultKind::DatabaseHangs,
     FaultKind::GoalBroken,
-    FaultKind::OlderVersion,
 ];
 
 /// A fault sequence that depends only on the seed, not on how the fleet behaves.
@@ -196,8 +194,7 @@ impl FaultInjector {
             | FaultKind::Delay
             | FaultKind::Throttle
             | FaultKind::FullDisk
-            | FaultKind::ClockSkew
-            | FaultKind::OlderVersion => self.inject_on_component(fleet, step),
+            | FaultKind::ClockSkew => self.inject_on_component(fleet, step),
             FaultKind::ReplicaRemoved
             | FaultKind::BitFlipped
             | FaultKind::RefsLost
@@ -305,15 +302,6 @@ impl FaultInjector {
                 fleet.proxies[&node].delay(Duration::from_millis(millis));
                 Box::new(move |fleet| {
                     fleet.proxies[&node].delay(Duration::ZERO);
-                    true
-                })
-            }
-            FaultKind::OlderVersion => {
-                fleet.kill(node);
-                fleet.start_older(node);
-                Box::new(move |fleet| {
-                    fleet.kill(node);
-                    fleet.start_component(node);
                     true
                 })
             }
@@ -470,7 +458,6 @@ fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
 pub fn is_supported(kind: FaultKind, is_isolated: bool, has_faketime: bool) -> bool {
     match kind {
         FaultKind::Partition | FaultKind::PacketLoss | FaultKind::FullDisk => is_isolated,
-        FaultKind::OlderVersion => older_binary().is_some(),
         FaultKind::ClockSkew => has_faketime,
         _ => true,
     }

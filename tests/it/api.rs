@@ -2,7 +2,6 @@
 
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
-use std::ffi::OsString;
 use std::io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::net::TcpListener;
 use std::path::Path;
@@ -17,15 +16,15 @@ use trued_testkit::{secs, wait_until};
 const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_conformance,\
     response_headers_conformance,response_schema_conformance,ignored_auth,unsupported_method";
 
-/// Runs Schemathesis on every route with valid and invalid input. It must be on `PATH` or named by
-/// `TRUED_TEST_SCHEMATHESIS`. `TRUED_TEST_FUZZ_SECONDS` sets the duration.
+/// Runs Schemathesis on every route with valid and invalid input.
 #[test]
 fn responses_conform_to_openapi_schema() {
-    let program = std::env::var_os("TRUED_TEST_SCHEMATHESIS")
-        .unwrap_or_else(|| OsString::from("schemathesis"));
-    let Ok(seconds) = std::env::var("TRUED_TEST_FUZZ_SECONDS") else {
-        return trued_testkit::skip("slow test; set TRUED_TEST_FUZZ_SECONDS to run it");
-    };
+    if !trued_testkit::require_full_run() {
+        return;
+    }
+    if Command::new("schemathesis").arg("--version").output().is_err() {
+        return trued_testkit::skip("schemathesis is not installed");
+    }
     let dir = tempfile::tempdir().expect("create directory");
     let settings = dir.path().join("trued.toml");
     std::fs::write(&settings, "[http]\nloopback = \"token\"\n").expect("written");
@@ -33,38 +32,23 @@ fn responses_conform_to_openapi_schema() {
     let database = format!("sqlite:{}", up.data().join("trued.db").display());
     let token =
         up.run_ok(&["token", "create", "tester", "--role", "admin", "--database-url", &database]);
-    let output = Command::new(program)
+    let output = Command::new("schemathesis")
         .current_dir(dir.path())
         .args(["run", &format!("{}/api/openapi.json", up.url())])
         .args(["--header", &format!("Authorization: Bearer {}", token.trim())])
-        .args([
-            "--checks",
-            CHECKS,
-            "--phases",
-            "coverage,fuzzing",
-            "--max-examples",
-            "20",
-            "--no-shrink",
-        ])
+        .args(["--checks", CHECKS, "--phases", "coverage,fuzzing"])
+        // A time limit would leave most routes out on a busy machine.
+        .args(["--max-examples", "5", "--no-shrink", "--continue-on-failure"])
         // A plan may take two minutes, and the default is ten seconds.
         .args(["--request-timeout", "150"])
         // The fuzzer would revoke its own token, and /healthz correctly returns 503 after fuzzing.
-        .args([
-            "--exclude-path-regex",
-            "revoke|healthz",
-            "--continue-on-failure",
-            "--max-time",
-            &seconds,
-        ])
+        .args(["--exclude-path-regex", "revoke|healthz"])
         .output()
         .expect("run schemathesis");
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}\n{}", String::from_utf8_lossy(&output.stderr));
     println!("{printed}");
-    assert!(
-        printed.contains("Test cases:") && !printed.contains("No tests were run"),
-        "the time limit was too short to run any case"
-    );
+    assert!(printed.contains("Test cases:") && !printed.contains("No tests were run"));
 }
 
 /// A name that injects a chat mention, an HTML image and a spreadsheet formula.

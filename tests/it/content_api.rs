@@ -23,7 +23,8 @@ fn reads_and_merges_equal_stock_git_and_resist_hostile_requests() {
     fixture.step("stock_git", "awkward_sha256_history");
     if has_own_history() {
         fixture.set("CHECKOUT", env!("CARGO_MANIFEST_DIR"));
-        fixture.set("COMMITS", if is_full_run() { "1000" } else { "40" });
+        // Both counts are below the length of the history, so a new commit changes no input.
+        fixture.set("COMMITS", if is_full_run() { "800" } else { "40" });
         fixture.step("stock_git", "own_history");
     }
     fixture.step("hostile", "forbidden_looks_like_missing");

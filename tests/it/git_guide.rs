@@ -8,7 +8,7 @@ use trued_testkit::goals::{active_revision, write_file};
 use trued_testkit::process::program;
 use trued_testkit::source::small;
 use trued_testkit::up::LocalFleet;
-use trued_testkit::{secs, wait_until};
+use trued_testkit::{is_full_run, secs, wait_until};
 
 const PAGE: &str = include_str!("../../docs/how-to/manage-goals-in-git.md");
 
@@ -25,6 +25,7 @@ fn run(up: &LocalFleet, checkout: &Path, commands: &str) -> String {
         .current_dir(checkout)
         .env("TRUED_URL", up.url())
         .env_remove("TRUED_TOKEN")
+        .env_remove("TRUED_TEST_POSTGRES_URL")
         .stdin(std::process::Stdio::null())
         .output()
         .expect("run bash");
@@ -50,7 +51,9 @@ fn guide_exports_plans_applies_rolls_back_and_undoes() {
         exported.replace("WHERE accepts_replicas", "WHERE accepts_replicas AND rack <> ''");
     std::fs::write(&file, edited).unwrap();
     let first = active_revision(&up.url());
-    assert!(run(&up, &checkout, plan).contains("rack <> ''"));
+    // Without a name, `goal test` repeats what `tests/components` does for every built-in goal.
+    let test = if is_full_run() { "goal test\n" } else { "goal test disks-balance\n" };
+    assert!(run(&up, &checkout, &plan.replace("goal test\n", test)).contains("rack <> ''"));
     assert_eq!(active_revision(&up.url()), first, "a plan must change nothing");
     run(&up, &checkout, apply);
     assert_eq!(active_revision(&up.url()), first + 1);
