@@ -93,7 +93,11 @@ async fn repository_larger_than_the_memory_limit_can_be_cloned() {
     std::fs::write(fixture.work.path().join("noise"), noise).unwrap();
     let store = ["-c", "core.bigFileThreshold=1m", "-c", "core.compression=0", "hash-object", "-w"];
     let blob = fixture.git(&[&[git_dir.as_str()][..], &store, &["noise"]].concat(), b"");
-    let clone = format!("0032want {blob}\n00000009done\n");
+    // Git 2.39 loads a blob that is requested by its own ID, which a clone never does.
+    let entry = format!("100644 blob {blob}\tnoise\n");
+    let tree = fixture.git(&[&git_dir, "mktree"], entry.as_bytes());
+    let commit = fixture.git(&[&git_dir, "commit-tree", "-m", "noise", &tree], b"");
+    let clone = format!("0032want {commit}\n00000009done\n");
     let response = read_request(&fixture, "upload-pack", clone).send().await.unwrap();
     assert!(response.bytes().await.unwrap().len() > 32 << 20);
     fixture.agent.stop().await;
