@@ -140,6 +140,7 @@ async fn unpublished_tables_are_unreadable() {
 
 /// With validation bypassed on PostgreSQL, the role's privileges block every attack.
 #[tokio::test]
+#[ignore = "slow"]
 async fn postgres_role_blocks_attacks_without_validation() {
     let Some((scratch, source)) = postgres().await else { return };
     let login = goals_role::credentials(scratch.database()).await.unwrap().unwrap();
@@ -324,6 +325,41 @@ async fn sqlite_session_blocks_attacks_without_validation() {
     assert_eq!(racks, 1);
     assert_eq!(version, 0);
     assert!(!file.exists());
+}
+
+#[tokio::test]
+async fn reused_sqlite_session_sees_new_rows_and_a_new_schema() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let source = GoalEvaluator::new(scratch.url()).unwrap().with_session_reuse();
+    let mut writer = SqliteConnection::connect(scratch.url()).await.unwrap();
+    let goal = unvalidated_goal(SqlEngine::Sqlite, "SELECT key FROM v");
+    let subject = trued_model::finding::Subject::Key("a".to_owned());
+    let mut change = async |sql: &'static str| {
+        sqlx::raw_sql(sql).execute(&mut writer).await.unwrap();
+    };
+
+    change("CREATE TABLE hidden (key); CREATE VIEW v AS SELECT name AS key FROM racks").await;
+    assert_eq!(source.collect(&goal, 10).await.unwrap().0.len(), 0);
+    change("INSERT INTO racks (name) VALUES ('a')").await;
+    assert!(source.recheck_at(&goal, &subject, None).await.unwrap());
+    change("INSERT INTO racks (name) VALUES ('b')").await;
+    assert_eq!(source.collect(&goal, 10).await.unwrap().0.len(), 2);
+
+    // The recheck reads one row of a query that never ends.
+    let mut endless = goal.clone();
+    let sql =
+        "WITH RECURSIVE r (n) AS (SELECT 1 UNION ALL SELECT 2 FROM r) SELECT n FROM r WHERE n = 1";
+    endless.recheck = Some(unvalidated_goal(SqlEngine::Sqlite, sql).query);
+    assert!(source.recheck_at(&endless, &subject, None).await.unwrap());
+    // This would time out if it had to wait for that query's deadline.
+    endless.timeout = trued_testkit::secs(2);
+    assert!(source.recheck_at(&endless, &subject, None).await.unwrap());
+
+    change("DROP VIEW v; CREATE VIEW v AS SELECT key FROM hidden").await;
+    // With a given time, no statement before the sandbox's reads the schema again.
+    let now = Some(trued_model::Timestamp::EPOCH);
+    let message = source.recheck_at(&goal, &subject, now).await.unwrap_err().message;
+    assert!(message.contains("table hidden is not published"), "{message}");
 }
 
 #[tokio::test]

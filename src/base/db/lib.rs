@@ -367,10 +367,7 @@ impl Database {
 
     pub async fn close(&self) {
         match &self.pools {
-            Pools::Sqlite(pools) => {
-                pools.spare_reader.close().await;
-                pools.write.close().await;
-            }
+            Pools::Sqlite(file) => file.close().await,
             Pools::Postgres(server) => server.close().await,
         }
     }

@@ -130,6 +130,16 @@ impl SqliteBackend {
         *self.writer_reset.lock() = None;
     }
 
+    /// Moves the WAL into the file, unless someone else is using it, and closes the pools. SQLite
+    /// would wait for the last connection, which may be an idle session of the goals.
+    pub(crate) async fn close(&self) {
+        self.spare_reader.close().await;
+        let checkpoint = sqlx::raw_sql("PRAGMA busy_timeout = 0; PRAGMA wal_checkpoint(TRUNCATE)");
+        // After a failure, the WAL stays valid.
+        let _ = self.write.execute(checkpoint).await;
+        self.write.close().await;
+    }
+
     pub(crate) fn health(&self) -> DatabaseHealth {
         self.health.borrow().clone()
     }
@@ -408,6 +418,17 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn closing_empties_the_wal_despite_an_idle_connection() {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        let file = file(&scratch);
+        let mut idle = file.connect().await.unwrap();
+        sqlx::query("CREATE TABLE t (a)").execute(&mut idle).await.unwrap();
+        file.close().await;
+        let wal = file.options.get_filename().with_extension("db-wal");
+        assert_eq!(wal.metadata().unwrap().len(), 0);
+    }
+
+    #[tokio::test]
     async fn monitor_checkpoints_wal() {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
         let file = file(&scratch);
@@ -437,7 +458,9 @@ mod tests {
         let after = Tx::begin(scratch.database());
         let ((), after) = tokio::join!(
             async {
+                tokio::time::pause();
                 tokio::time::sleep(CONNECTION_TIMEOUT + CONNECTION_TIMEOUT / 10).await;
+                tokio::time::resume();
                 before.commit().await.unwrap();
             },
             after

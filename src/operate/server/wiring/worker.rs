@@ -65,7 +65,10 @@ impl ProcessContext {
             agents: self.agent_client(credentials)?,
             coordinator: Arc::new(self.push_coordinator(shutdown, credentials)?),
             definitions: self.definitions.clone(),
-            recheck: Arc::new(GoalRechecker::new(self.evaluator.clone(), self.definitions.clone())),
+            recheck: Arc::new(GoalRechecker::new(
+                self.evaluator.clone().with_session_reuse(),
+                self.definitions.clone(),
+            )),
             programs: ProgramRunner::new(self.config.programs.clone()),
             stores: Stores { backup: backup_store, lfs: self.lfs_store() },
             notifications: self.notifications.clone(),

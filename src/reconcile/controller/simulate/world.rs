@@ -155,8 +155,7 @@ impl World {
             settings: simulator.settings.clone(),
             database: db.clone(),
             source: GoalEvaluator::new(db.url())
-                .map_err(|error| DatabaseError::Rejected(error.message))?
-                .with_fixed_schema(),
+                .map_err(|error| DatabaseError::Rejected(error.message))?,
             definitions: active,
             agents: simulator.agents.clone(),
             previous_agents: None,

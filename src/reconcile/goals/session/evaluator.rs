@@ -129,17 +129,9 @@ impl GoalEvaluator {
 
     /// Enables session reuse, for callers that evaluate repeatedly.
     pub fn with_session_reuse(mut self) -> Self {
-        if let GoalDatabase::Postgres(connector) = &mut self.database {
-            connector.enable_reuse();
-        }
-        self
-    }
-
-    /// Enables session reuse on a SQLite database whose schema never changes, such as a plan's
-    /// copy. There, reading the schema and preparing a query cost more than running it.
-    pub fn with_fixed_schema(mut self) -> Self {
-        if let GoalDatabase::Sqlite(connector) = &mut self.database {
-            connector.assume_fixed_schema();
+        match &mut self.database {
+            GoalDatabase::Sqlite(connector) => connector.enable_reuse(),
+            GoalDatabase::Postgres(connector) => connector.enable_reuse(),
         }
         self
     }

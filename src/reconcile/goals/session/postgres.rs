@@ -496,27 +496,27 @@ pub async fn recheck(
     timeout: Duration,
     backend: &BackendHandle,
 ) -> Result<bool, GoalError> {
-    let mut connection = open(connector, timeout, backend).await?;
+    let mut session = acquire(connector, timeout, backend).await?;
     let query = goal.recheck.as_ref().unwrap_or(&goal.query);
     let found = async {
         let now = match now {
             Some(now) => now,
-            None => query_now(&mut connection).await?,
+            None => query_now(&mut session.connection).await?,
         };
         let WrappedQuery { text, prefix_len } = recheck_statement(goal, numbered_placeholder);
         let values = recheck_values(goal, subject, now)?;
         let statement = sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
-        let row = statement.fetch_optional(&mut connection).await;
+        let row = statement.fetch_optional(&mut session.connection).await;
         let row = row.map_err(|error| SessionError::Sql { error, prefix_len: Some(prefix_len) })?;
         Ok::<_, SessionError>(row.is_some())
     }
     .await;
     match found {
         Ok(found) => {
-            close(connection).await;
+            release(connector, session, backend).await;
             Ok(found)
         }
-        Err(failed) => Err(explain_error(connection, goal, query, failed, timeout).await),
+        Err(failed) => Err(explain_error(session.connection, goal, query, failed, timeout).await),
     }
 }
 

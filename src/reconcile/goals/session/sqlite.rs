@@ -52,8 +52,11 @@ const MAX_TEXT_BYTES: usize = 64 * 1024;
 const MAX_BLOB_BYTES: usize = 1_000;
 /// How long a query waits for a lock on the database file.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Prepared statements of a reused session: enough for the queries of all simulated goals.
+/// Prepared statements of a reused session: enough for the queries of all goals.
 const CACHED_STATEMENTS: usize = 100;
+/// Maximum age for reuse. Prepared statements count towards SQLite's memory limit.
+const MAX_SESSION_AGE: Duration = Duration::from_mins(1);
+const MAX_IDLE_SESSIONS: usize = 4;
 const SQLITE_ERROR: i32 = 1;
 const SQLITE_INTERRUPT: i32 = 9;
 /// Result codes that blame the goal's definition: `SQLITE_ERROR`, `TOOBIG`, `MISMATCH`, `MISUSE`,
@@ -65,8 +68,8 @@ const DEFINITION_ERROR_CODES: [i32; 6] = [SQLITE_ERROR, 18, 20, 21, 23, 25];
 pub struct SqliteConnector {
     options: SqliteConnectOptions,
     accepted: Arc<sandbox::AcceptedQueries>,
-    /// The place for a session between two queries. `None` if sessions are not reused.
-    idle: Option<Arc<Mutex<Option<Session>>>>,
+    /// Sessions between two queries, most recently used last. `None` if sessions are not reused.
+    idle: Option<Arc<Mutex<Vec<Session>>>>,
 }
 
 impl SqliteConnector {
@@ -76,17 +79,28 @@ impl SqliteConnector {
         Self { options: session_options(options), accepted: Arc::default(), idle: None }
     }
 
-    /// Reuses a session and its prepared statements. The schema must not change afterwards, because
-    /// `EXPLAIN` would show the sandbox the schema that the session last read.
-    pub fn assume_fixed_schema(&mut self) {
+    /// Reuses sessions and their prepared statements, because reading the schema and preparing a
+    /// query cost more than running it.
+    pub fn enable_reuse(&mut self) {
         self.options = self.options.clone().statement_cache_capacity(CACHED_STATEMENTS);
         self.idle = Some(Arc::default());
     }
 
+    /// Takes the most recently used session that has not expired.
+    fn take_idle(&self) -> Option<Session> {
+        let mut idle = self.idle.as_ref()?.lock();
+        idle.retain(|session| session.opened.elapsed() < MAX_SESSION_AGE);
+        idle.pop()
+    }
+
     /// Ends a session whose query succeeded and that is in no transaction.
     fn release(&self, session: Session) {
+        // Interrupts a query whose remaining rows nobody reads.
+        session.abandoned.store(true, Ordering::Relaxed);
         if let Some(idle) = &self.idle {
-            *idle.lock() = Some(session);
+            let mut idle = idle.lock();
+            idle.truncate(MAX_IDLE_SESSIONS - 1);
+            idle.push(session);
         }
     }
 }
@@ -107,6 +121,9 @@ struct Session {
     connection: SqliteConnection,
     accepted: Arc<sandbox::AcceptedQueries>,
     abandoned: Arc<AtomicBool>,
+    opened: Instant,
+    /// The version of the schema when the session was opened.
+    schema_version: i64,
 }
 
 impl Drop for Session {
@@ -118,31 +135,42 @@ impl Drop for Session {
 impl Session {
     async fn open(connector: &SqliteConnector, timeout: Duration) -> Result<Self, GoalError> {
         let deadline = Instant::now() + timeout;
+        if let Some(mut session) = connector.take_idle()
+            && session.set_deadline(deadline).await.is_ok()
+            && let Ok(version) = sandbox::schema_version(&mut session.connection).await
+            && version == session.schema_version
+        {
+            return Ok(session);
+        }
+
         let unavailable = |error: sqlx::Error| {
             GoalError::unavailable(format!("cannot run goal queries: {error}"))
         };
-        let idle = connector.idle.as_ref().and_then(|idle| idle.lock().take());
-        let mut session = match idle {
-            Some(session) => session,
-            None => Self::connect(connector).await.map_err(unavailable)?,
-        };
-
-        let flag = Arc::clone(&session.abandoned);
-        let should_continue = move || !flag.load(Ordering::Relaxed) && Instant::now() < deadline;
-        session
-            .connection
-            .lock_handle()
-            .await
-            .map_err(unavailable)?
-            .set_progress_handler(PROGRESS_STEPS, should_continue);
+        let mut session = Self::connect(connector).await.map_err(unavailable)?;
+        session.set_deadline(deadline).await.map_err(unavailable)?;
         Ok(session)
     }
 
     async fn connect(connector: &SqliteConnector) -> Result<Self, sqlx::Error> {
         let opening = tokio::time::timeout(CONNECT_TIMEOUT, connector.options.connect()).await;
-        let connection = opening.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
-        let accepted = Arc::clone(&connector.accepted);
-        Ok(Self { connection, accepted, abandoned: Arc::default() })
+        let mut connection = opening.unwrap_or(Err(sqlx::Error::PoolTimedOut))?;
+        Ok(Self {
+            schema_version: sandbox::schema_version(&mut connection).await?,
+            connection,
+            accepted: Arc::clone(&connector.accepted),
+            abandoned: Arc::default(),
+            opened: Instant::now(),
+        })
+    }
+
+    /// Waits for the previous query to end, and lets the next ones run until `deadline`.
+    async fn set_deadline(&mut self, deadline: Instant) -> Result<(), sqlx::Error> {
+        let mut handle = self.connection.lock_handle().await?;
+        self.abandoned.store(false, Ordering::Relaxed);
+        let flag = Arc::clone(&self.abandoned);
+        let should_continue = move || !flag.load(Ordering::Relaxed) && Instant::now() < deadline;
+        handle.set_progress_handler(PROGRESS_STEPS, should_continue);
+        Ok(())
     }
 
     async fn now(&mut self) -> Result<Timestamp, sqlx::Error> {
@@ -173,6 +201,7 @@ pub async fn check(connector: &SqliteConnector, goal: &Goal) -> Result<Vec<Colum
             }
         }
     }
+    connector.release(session);
     Ok(columns.unwrap_or_default())
 }
 
@@ -193,7 +222,13 @@ async fn check_sandbox(
     query: &GoalQuery,
     text: &str,
 ) -> Result<(), SessionError> {
-    let found = session.accepted.find_violation(&mut session.connection, text, &PUBLISHED).await?;
+    let Session { connection, accepted, schema_version, .. } = session;
+    // `EXPLAIN` would show the sandbox the schema that the session read first.
+    if sandbox::schema_version(connection).await? != *schema_version {
+        let message = "the database's schema changed during a goal's query; try again";
+        return Err(GoalError::unavailable(message.to_owned()).into());
+    }
+    let found = accepted.find_violation(connection, *schema_version, text, &PUBLISHED).await?;
     let Some(violation) = found else { return Ok(()) };
     let offset = violation
         .table
@@ -226,9 +261,11 @@ pub async fn evaluate(
     let mut session = Session::open(connector, goal.timeout).await?;
     match stream_rows(&mut session, goal, now, rows).await {
         Ok(evaluated) => {
-            // In an open transaction, the next query would read this snapshot again.
+            // In an open transaction, the next query would read this snapshot again. A truncated
+            // query is still running, and would delay the rollback.
             let end = "/* goal.end */ ROLLBACK";
             if connector.idle.is_some()
+                && !evaluated.truncated
                 && sqlx::query(end).execute(&mut session.connection).await.is_ok()
             {
                 connector.release(session);

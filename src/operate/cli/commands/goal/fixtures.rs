@@ -109,8 +109,9 @@ async fn run_fixtures(
     files: &[PathBuf],
     outcomes: &mut Vec<FixtureCaseOutcome>,
 ) -> anyhow::Result<()> {
-    let evaluator =
-        GoalEvaluator::new(scratch.url()).map_err(|problem| anyhow::anyhow!(problem.message))?;
+    let evaluator = GoalEvaluator::new(scratch.url())
+        .map_err(|problem| anyhow::anyhow!(problem.message))?
+        .with_session_reuse();
     let mut writer = FixtureDatabase::connect(scratch.url())
         .await
         .context("connecting to a scratch database")?;

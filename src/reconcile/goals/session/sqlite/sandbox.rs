@@ -62,16 +62,14 @@ pub struct AcceptedQueries(Mutex<BTreeMap<String, i64>>);
 
 impl AcceptedQueries {
     /// Returns the reason a query may not run, if any. `published` lists the readable tables.
-    /// An accepted query is inspected again after any schema change.
+    /// An accepted query is inspected again for another `version` of the schema.
     pub async fn find_violation(
         &self,
         connection: &mut SqliteConnection,
+        version: i64,
         text: &str,
         published: &[&str],
     ) -> Result<Option<SandboxViolation>, sqlx::Error> {
-        let version: i64 = sqlx::query_scalar("/* goal.schema */ PRAGMA schema_version")
-            .fetch_one(&mut *connection)
-            .await?;
         if self.0.lock().get(text) == Some(&version) {
             return Ok(None);
         }
@@ -86,6 +84,11 @@ impl AcceptedQueries {
         }
         Ok(violation)
     }
+}
+
+/// Returns a number that every change of the schema increases.
+pub async fn schema_version(connection: &mut SqliteConnection) -> Result<i64, sqlx::Error> {
+    sqlx::query_scalar("/* goal.schema */ PRAGMA schema_version").fetch_one(connection).await
 }
 
 /// Checks a query's bytecode.
@@ -232,13 +235,15 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_query_is_inspected_again_after_schema_change() {
-        // Like every session whose schema can change, this one keeps no prepared statements.
+        // No session keeps its prepared statements across a schema change.
         let options = sqlx::sqlite::SqliteConnectOptions::new().statement_cache_capacity(0);
         let mut connection = SqliteConnection::connect_with(&options).await.unwrap();
         let accepted = AcceptedQueries::default();
         let mut is_rejected_after = async |change: &'static str| {
             sqlx::raw_sql(change).execute(&mut connection).await.unwrap();
-            let found = accepted.find_violation(&mut connection, "SELECT x FROM v", &["a"]);
+            let version = schema_version(&mut connection).await.unwrap();
+            let found =
+                accepted.find_violation(&mut connection, version, "SELECT x FROM v", &["a"]);
             found.await.unwrap().is_some()
         };
         let schema = "CREATE TABLE a (x); CREATE TABLE b (x); CREATE VIEW v AS SELECT x FROM a";
