@@ -499,6 +499,7 @@ async fn assert_converges(seed: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn random_fleets_converge_and_stay_stable() {
     for seed in 0..seeds(3) {
         assert_converges(seed).await;

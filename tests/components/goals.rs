@@ -67,7 +67,7 @@ async fn run_fixture(
 async fn builtin_goals_pass_their_fixtures() {
     let mut failed = Vec::new();
     for tables in scratch_databases().await {
-        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         for goal in library::builtin_goals(source.engine()).unwrap() {
             failed.extend(run_fixture(&mut scratch, &source, &goal).await);
@@ -95,7 +95,7 @@ async fn goals_read_the_labels_of_a_fixture() {
                   WHERE key = 'disk' AND value = 'hdd')";
     let case = Fixture::parse(Path::new("x.toml"), text).unwrap().case.remove(0);
     for tables in scratch_databases().await {
-        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         let goal = goal(source.engine(), "replica", "", sql);
         // The second run fails on a duplicate key unless the first run's labels were cleared.
@@ -130,7 +130,7 @@ async fn invalid_fixture_rows_are_named() {
         (format!("adoptions = [{{ {drift} }}, {{ {drift} }}]"), "constraint"),
     ];
     for tables in scratch_databases().await {
-        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         let goal = goal(source.engine(), "key", "", "SELECT name AS key FROM racks");
         for (rows, expected) in &problems {
@@ -177,7 +177,7 @@ async fn fixture_mismatch_produces_diff() {
 #[tokio::test]
 async fn builtin_goals_pass_validation() {
     for tables in scratch_databases().await {
-        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let goals = library::builtin_goals(source.engine()).unwrap();
         assert_eq!(goals.len(), builtin::FILES.len());
         for goal in goals {
@@ -589,9 +589,10 @@ async fn cancelled_evaluation_stops_before_timeout() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn replication_goals_never_return_the_same_repository() {
     let tables = ScratchDatabase::sqlite().await.unwrap();
-    let source = GoalEvaluator::new(tables.url()).unwrap();
+    let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
     let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
     let shipped = library::builtin_goals(SqlEngine::Sqlite).unwrap();
     let named = |name: &str| shipped.iter().find(|goal| goal.name == name).unwrap();

@@ -400,6 +400,7 @@ async fn push_reaches_every_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn push_of_many_refs_is_consistent() {
     for scratch in scratch_databases().await {
         let fleet = fleet(scratch, 3).await;

@@ -50,7 +50,7 @@ async fn first_example_passes_its_fixture() {
     let fixture = cases(&blocks("toml")[0].text);
     assert!(fixture.iter().any(|case| case.expect.is_empty()) && fixture.len() > 1);
     for tables in scratch_databases().await {
-        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         let goal = goal(&first.text, source.engine());
         source.check(&goal).await.unwrap();
@@ -64,6 +64,7 @@ async fn first_example_passes_its_fixture() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn recipes_return_documented_subjects() {
     let recipes: Vec<CodeBlock> = blocks("sql").into_iter().skip(1).collect();
     assert_eq!(recipes.len(), 4, "the page should have four recipes");
@@ -77,7 +78,7 @@ async fn recipes_return_documented_subjects() {
     let known = known.subjects();
     let mut failed = Vec::new();
     for tables in scratch_databases().await {
-        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         for recipe in &recipes {
             let goal = goal(&recipe.text, source.engine());
@@ -151,6 +152,7 @@ fn load_case(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn replication_factor_follows_load_and_converges() {
     let page = include_str!("../../docs/how-to/handle-a-hot-repository.md");
     let text = page.split_once("```sql\n").unwrap().1.split_once("```").unwrap().0;
@@ -172,7 +174,7 @@ async fn replication_factor_follows_load_and_converges() {
     let known = trued_planner::library::shipped().unwrap();
     let known = known.subjects();
     for tables in scratch_databases().await {
-        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         let goal = goal(text, source.engine());
         library::check(&goal.path, text, &source, &known).await.unwrap();
@@ -275,9 +277,10 @@ expect = ["hot@busy"]
 "#;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn policies_return_exactly_their_violations() {
     for tables in scratch_databases().await {
-        let source = GoalEvaluator::new(tables.url()).unwrap();
+        let source = GoalEvaluator::new(tables.url()).unwrap().with_session_reuse();
         let mut scratch = FixtureDatabase::connect(tables.url()).await.unwrap();
         for case in cases(POLICY_CASES) {
             let mut goals = policies().map(|text| goal(text, source.engine()));

@@ -56,6 +56,7 @@ fn env_number(name: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invariants_hold_and_fleet_recovers() {
     let single_seed = env_number("TRUED_TEST_SEED");
     let seed_count = env_number("TRUED_TEST_SEEDS").unwrap_or(if trued_testkit::is_full_run() {

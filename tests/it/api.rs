@@ -353,7 +353,7 @@ fn remote_access_requires_tls_and_token() {
     );
     std::fs::write(&settings, text).expect("written");
     let mut up = trued_testkit::process::Process::start(&mut start(&settings));
-    up.wait_for_output("ready: https://127.0.0.1:", secs(60));
+    up.wait_for_output("web UI, API  https://127.0.0.1:", secs(60));
     let run = |args: &[&str], trusted_ca: &str, token: &str| {
         let mut command = trued();
         command.arg("--data").arg(&data).args(args).env("SSL_CERT_FILE", file(trusted_ca));

@@ -1,8 +1,8 @@
 //! Rebalancing onto a new fileserver: utilization converges to within eight percentage points, rack
 //! diversity and replica counts never drop, and moves then stop.
 //!
-//! Small by default. `TRUED_TEST_BALANCE=full` uses twelve agents in four racks with 3,000 small
-//! and 30 large repositories, and watches for further moves for ten minutes.
+//! Runs only with `TRUED_TEST_BALANCE=small` or `full`. The latter uses twelve agents in four racks
+//! with 3,000 small and 30 large repositories, and watches for further moves for ten minutes.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -141,8 +141,11 @@ impl BalanceStats {
 }
 
 #[test]
-#[ignore = "slow, and small disks do not always converge to eight points; run it by name"]
 fn new_fileserver_is_filled_and_rebalancing_stops() {
+    // Small disks do not always converge to eight points.
+    if std::env::var_os("TRUED_TEST_BALANCE").is_none() {
+        return trued_testkit::skip("runs only with TRUED_TEST_BALANCE=small or full");
+    }
     let directory = tempfile::tempdir().expect("create directory");
     let size = size();
     let engine = TestDatabase::sqlite(directory.path());

@@ -365,7 +365,6 @@ fn up_passes_its_log_settings_to_agents() {
     let mut up = LocalFleet::idle(&["--fileservers", "1", "--log-format", "json"]);
     up.environment.push(("TRUED_LOG_LEVEL", "info".to_owned()));
     up.launch();
-    up.process().wait_for_output("Ctrl-C stops", secs(30));
     let logs = up.logs();
     let pid = logs.split_once("fs-1  pid ").and_then(|(_, rest)| rest.split(' ').next());
     let line = std::fs::read_to_string(format!("/proc/{}/cmdline", pid.expect(&logs))).unwrap();

@@ -111,7 +111,7 @@ pub fn has_own_history() -> bool {
     is_complete
 }
 
-/// Whether Node.js can load Octokit from where `script/test` installs it. If not, records a skip.
+/// Whether Node.js can load Octokit as `script/test --all` installs it. If not, records a skip.
 fn has_octokit() -> bool {
     let is_installed = std::env::var_os("TRUED_TEST_NODE_PREFIX").is_some_and(|prefix| {
         let mut node = Command::new("node");

@@ -114,7 +114,7 @@ fn agent_is_respawned_after_binary_is_replaced() {
     command.args(["up", "--fileservers", "1", "--listen", "127.0.0.1:0", "--data"]);
     command.arg(dir.path().join("data")).env_remove("TRUED_URL").env_remove("TRUED_TOKEN");
     let mut up = Process::start(&mut command);
-    up.wait_until_ready(secs(60));
+    up.wait_until_up(secs(60));
     std::fs::remove_file(&installed).expect("removed");
     install();
     let (before, _) = agent(up.pid(), "fs-1");

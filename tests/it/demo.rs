@@ -1,4 +1,4 @@
-//! `script/demo`, the first command that the README suggests after a build.
+//! `script/demo`, which runs the README's transcript.
 
 use std::path::Path;
 use std::process::Command;
@@ -17,6 +17,7 @@ fn assert_heals_and_cleans_up(demo: &mut Command, directory: &Path) {
     let printed = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{printed}{}", String::from_utf8_lossy(&output.stderr));
     assert!(printed.contains("the replica was missing"), "{printed}");
+    assert!(printed.contains("\nStill here\n"), "the replica lacks the push: {printed}");
     assert_eq!(std::fs::read_dir(&scratch).expect("list directory").count(), 0);
 }
 
@@ -26,6 +27,15 @@ fn demo_heals_a_replica_and_cleans_up() {
     let source = small(directory.path(), "source", 2);
     let mut demo = Command::new(Path::new(SCRIPTS).join("demo"));
     assert_heals_and_cleans_up(demo.arg(source), directory.path());
+}
+
+#[test]
+fn demo_runs_on_this_history() {
+    if crate::content_api::has_own_history() {
+        let directory = tempfile::tempdir().expect("create directory");
+        let mut demo = Command::new(Path::new(SCRIPTS).join("demo"));
+        assert_heals_and_cleans_up(&mut demo, directory.path());
+    }
 }
 
 #[test]
@@ -39,7 +49,7 @@ fn demo_runs_in_a_shallow_clone() {
         path
     });
     std::fs::write(sources.join("main.rs"), "fn main() {}\n").expect("write file");
-    for name in ["demo", "needs.sh"] {
+    for name in ["demo", "lib", "../README.md"] {
         std::os::unix::fs::symlink(Path::new(SCRIPTS).join(name), scripts.join(name))
             .expect("create link");
     }

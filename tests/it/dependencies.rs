@@ -126,9 +126,7 @@ fn component(directory: &Path, database: &str, through: &str, role: &str) -> (Co
 
 #[test]
 fn components_wait_for_their_database() {
-    let Some(server) = postgres_server() else {
-        return trued_testkit::skip("no PostgreSQL server is configured");
-    };
+    let Some(server) = postgres_server() else { return };
     let directory = tempfile::tempdir().unwrap();
     let root = directory.path();
     let database = TestDatabase::postgres(&server, "waiting");
@@ -243,7 +241,7 @@ fn nothing_is_readable_by_other_users_under_a_permissive_umask() {
         .env("TRUED_BACKUP__URL", &backup)
         .env("TRUED_WORKER__SCRATCH_DIRECTORY", scratch.join("a"));
     let mut up = Process::start(&mut command);
-    up.wait_until_ready(secs(120));
+    up.wait_until_up(secs(120));
     let run = |arguments: &[&str]| {
         let output = trued().arg("--data").arg(&data).args(arguments).output().unwrap();
         assert!(output.status.success(), "{output:?}");

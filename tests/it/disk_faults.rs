@@ -46,7 +46,7 @@ impl Fixture {
         let tmpfs = ["-t", "tmpfs", "-o", "size=32m,nr_inodes=1000", "tmpfs"];
         let mount = |n| Mount::new(&tmpfs, &directory.path().join(format!("fs-{n}")));
         let Some(disks) = (1..=fileservers).map(mount).collect() else {
-            eprintln!("skipped: cannot mount a tmpfs");
+            trued_testkit::skip("cannot mount a tmpfs");
             return None;
         };
         let engine = TestDatabase::sqlite(directory.path());

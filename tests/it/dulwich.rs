@@ -1,5 +1,5 @@
 //! Clones, fetches and pushes through a router with Dulwich, an independent Git client.
-//! `script/test` installs it if pip and a network are available; otherwise the test is skipped.
+//! `script/test --all` installs it if pip and a network are available.
 
 use crate::concurrent_pushes::env_size;
 use crate::push::wait_for_identical_refs;

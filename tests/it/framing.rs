@@ -55,18 +55,25 @@ fn count_responses(
 }
 
 #[test]
-fn ambiguous_request_framing_is_rejected() {
+fn raw_requests_are_framed_and_addressed_strictly() {
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
     up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
     up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
     let router = clone_url(&up, "thing");
+    let address = router.trim_start_matches("http://").split('/').next().expect("missing host");
+    ambiguous_request_framing_is_rejected(&up, &router);
+    expect_100_continue_is_honoured(address);
+    local_fleet_rejects_rebound_hosts(address);
+}
+
+fn ambiguous_request_framing_is_rejected(up: &LocalFleet, router: &str) {
     let listed = up.json(&["fileserver", "list"]);
     let name = listed["fileservers"][0]["name"].as_str().expect("missing name").to_owned();
     let agent =
         up.json(&["fileserver", "show", &name])["url"].as_str().expect("missing url").to_owned();
     let keys = up.data().join("keys");
     let config = client_config(&read_credentials(&keys, "worker"), &read_credentials(&keys, &name));
-    for (url, tls) in [(&router, None), (&agent, Some(&config))] {
+    for (url, tls) in [(router, None), (agent.as_str(), Some(&config))] {
         let address = url.split('/').nth(2).expect("missing host");
         let (plain, received) =
             count_responses(address, tls, secs(30), "Transfer-Encoding: chunked\r\n");
@@ -94,13 +101,7 @@ fn ambiguous_request_framing_is_rejected() {
     }
 }
 
-#[test]
-fn expect_100_continue_is_honoured() {
-    let up = LocalFleet::quiet(&["--fileservers", "1"]);
-    up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
-    up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
-    let router = clone_url(&up, "thing");
-    let address = router.trim_start_matches("http://").split('/').next().expect("missing host");
+fn expect_100_continue_is_honoured(address: &str) {
     let mut stream = TcpStream::connect(address).expect("connect");
     stream.set_read_timeout(Some(secs(30))).expect("set");
     let head = "POST /thing.git/git-receive-pack HTTP/1.1\r\nHost: localhost\r\n\
@@ -118,13 +119,7 @@ fn expect_100_continue_is_honoured() {
     assert!(rest.starts_with("HTTP/1.1 200"), "{rest}");
 }
 
-#[test]
-fn local_fleet_rejects_rebound_hosts() {
-    let up = LocalFleet::quiet(&["--fileservers", "1"]);
-    up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
-    up.run_ok(&["repo", "create", "thing", "--replicas", "1"]);
-    let router = clone_url(&up, "thing");
-    let address = router.trim_start_matches("http://").split('/').next().expect("missing host");
+fn local_fleet_rejects_rebound_hosts(address: &str) {
     for (host, status) in [("evil.example", "HTTP/1.1 403"), (address, "HTTP/1.1 200")] {
         let request = format!(
             "GET /thing.git/info/refs?service=git-receive-pack HTTP/1.1\r\nHost: {host}\r\n\

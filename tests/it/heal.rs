@@ -51,9 +51,16 @@ fn repository_with_many_refs_is_imported_and_replicated() {
 }
 
 #[test]
-fn unusual_repositories_are_imported_exactly() {
+fn imports_are_exact_or_rejected() {
     let up = LocalFleet::quiet(&[]);
-    let sources = up.sources();
+    // The first two cases start from an empty fleet.
+    shallow_and_corrupt_sources_are_rejected(&up);
+    directory_import_follows_paths_and_reports_skipped_ones(&up);
+    unusual_repositories_are_imported_exactly(&up);
+}
+
+fn unusual_repositories_are_imported_exactly(up: &LocalFleet) {
+    let sources = up.sources().join("unusual");
     let detached = small(&sources, "detached", 5);
     git(&detached, &["checkout", "-q", "--detach", "HEAD~2"]);
     let sha256 = sources.join("sha256");
@@ -80,9 +87,7 @@ fn unusual_repositories_are_imported_exactly() {
     );
 }
 
-#[test]
-fn shallow_and_corrupt_sources_are_rejected() {
-    let up = LocalFleet::quiet(&[]);
+fn shallow_and_corrupt_sources_are_rejected(up: &LocalFleet) {
     let origin = small(&up.sources(), "origin", 6);
     let shallow = up.directory.path().join("shallow");
     let url = format!("file://{}", origin.display());
@@ -101,10 +106,8 @@ fn shallow_and_corrupt_sources_are_rejected() {
     assert_eq!(up.json(&["repo", "list"])["repositories"].as_array().map(Vec::len), Some(0));
 }
 
-#[test]
-fn directory_import_follows_paths_and_reports_skipped_ones() {
-    let up = LocalFleet::quiet(&[]);
-    let sources = up.sources();
+fn directory_import_follows_paths_and_reports_skipped_ones(up: &LocalFleet) {
+    let sources = up.sources().join("nested");
     for (inner, name) in [("a", "same.git"), ("a", "same"), ("a", "site.git"), ("b", "site.git")] {
         small(&sources.join(inner), name, 2);
     }

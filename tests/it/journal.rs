@@ -22,7 +22,7 @@ fn new_fleet_is_healthy_and_quiet_and_a_failed_repair_is_a_warning() {
     command.args(["-c", SERVICE, "sh"]).arg(program());
     command.args(["up", "--listen", "127.0.0.1:0", "--fileservers", "3", "--log-level", "info"]);
     let mut up = Process::start(command.arg("--data").arg(&data).arg("--config").arg(&config));
-    up.wait_until_ready(secs(120));
+    up.wait_until_up(secs(120));
 
     let status = trued().arg("status").arg("--data").arg(&data).output().expect("run trued");
     // The machine's own disk may be nearly full, which is exit code 3.

@@ -107,9 +107,7 @@ fn interrupt_apply(
 
 #[test]
 fn one_revision_is_in_force_despite_crashes_races_and_invalid_files() {
-    let Some(server) = postgres_server() else {
-        return trued_testkit::skip("TRUED_TEST_POSTGRES_URL is not set");
-    };
+    let Some(server) = postgres_server() else { return };
     let directory = tempfile::tempdir().unwrap();
     let database = TestDatabase::postgres(&server, "revisions");
     let mut fleet = TestFleet::start(directory.path(), &database.url, 0, SETTINGS);

@@ -385,7 +385,7 @@ fn project_history(count: usize) -> Option<(String, Vec<String>)> {
 fn replayed_history_leaves_ordinary_repositories() {
     let count = if is_full_run() { 200 } else { 20 };
     let Some((objects, commits)) = project_history(count) else {
-        skip("the source tree has no complete Git history");
+        skip("the checkout's history is missing or shallow");
         return;
     };
     let mut observed = ObservedFleet::start();

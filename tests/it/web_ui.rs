@@ -2,7 +2,7 @@
 //! JavaScript.
 //!
 //! Screenshots are saved in `target/pages/`. Skipped if chromium or chromedriver is missing;
-//! `script/test` installs them when it can.
+//! `script/test --all` installs them when it can.
 
 mod overview;
 

@@ -4,21 +4,24 @@ use std::process::Command;
 use trued_db::scratch::with_database_name;
 
 /// Turns each `async fn NAME(scratch)` into the tests `NAME::on_sqlite` and `NAME::on_postgres`,
-/// which pass it a `ScratchDatabase`. The second does nothing without a PostgreSQL server.
+/// which pass it a `ScratchDatabase`. The second runs only with `script/test --all`, and so does
+/// the first if the function is marked `#[ignore]`.
 #[macro_export]
 macro_rules! on_each_engine {
-    ($(async fn $name:ident($scratch:ident) $body:block)+) => { $(
+    ($($(#[$marker:meta])? async fn $name:ident($scratch:ident) $body:block)+) => { $(
         mod $name {
             use super::*;
 
             async fn run_test($scratch: ::trued_db::scratch::ScratchDatabase) $body
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[$marker])?
             async fn on_sqlite() {
                 run_test(::trued_db::scratch::ScratchDatabase::sqlite().await.unwrap()).await;
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            #[ignore = "the first tier uses SQLite"]
             async fn on_postgres() {
                 if let Some(scratch) = ::trued_db::testing::postgres().await {
                     run_test(scratch).await;

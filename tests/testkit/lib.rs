@@ -36,26 +36,11 @@ mod wait;
 // reuse the crates that `script/run` compiled.
 use regex_syntax as _;
 use similar as _;
-use std::io::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
+pub use trued_db::testing::skip;
 pub use wait::{holds_within, wait_for, wait_until, wait_until_async, wait_until_with_diagnostics};
-
-/// Reports that the current test cannot run on this machine. The caller then returns early.
-///
-/// The test harness has no run-time skip, so the line bypasses its output capture and is appended
-/// to the file named by `TRUED_TEST_SKIPS`, which `script/test` summarizes.
-pub fn skip(reason: &str) {
-    let test = std::env::var("NEXTEST_TEST_NAME")
-        .unwrap_or_else(|_| std::thread::current().name().unwrap_or("test").to_owned());
-    let line = format!("skipped {test}: {reason}\n");
-    let _ = std::io::stderr().write_all(line.as_bytes());
-    if let Some(path) = std::env::var_os("TRUED_TEST_SKIPS") {
-        let file = std::fs::OpenOptions::new().create(true).append(true).open(path);
-        let _ = file.and_then(|mut file| file.write_all(line.as_bytes()));
-    }
-}
 
 /// Whether this is a run of `script/test --full`.
 pub fn is_full_run() -> bool {

@@ -146,6 +146,11 @@ impl Process {
         });
     }
 
+    /// Waits for the last line of the start of `trued up`, whether or not the fleet is ready.
+    pub fn wait_until_up(&mut self, timeout: Duration) {
+        self.wait_for_output("\nnext ", timeout);
+    }
+
     fn wait_for_output_matching(
         &mut self,
         what: &str,

@@ -68,7 +68,7 @@ impl LocalFleet {
             }
         }
         let mut process = Process::start(&mut command);
-        process.wait_until_ready(secs(60));
+        process.wait_until_up(secs(60));
         self.process = Some(process);
     }
 

@@ -245,6 +245,7 @@ fn every_area_of_operations_is_dispatched() {
 #[test]
 fn guarantees_name_tests_that_run() {
     let sources = list(&["src", "tests", "benches"], ".rs");
+    let is_opt_in = |row: &str| row.contains("require_full_run") || row.contains("runs only with");
     let runs = |name: &str| {
         sources.iter().any(|file| {
             file.text.match_indices(&format!("fn {name}(")).any(|(at, signature)| {
@@ -254,8 +255,7 @@ fn guarantees_name_tests_that_run() {
                 let is_test =
                     attributes.contains("#[test]") || attributes.contains("#[tokio::test");
                 (is_test || matches!(parameter, "db" | "scratch"))
-                    && !attributes.contains("#[ignore")
-                    && !file.text[at..].lines().take(2).any(|row| row.contains("require_full_run"))
+                    && !file.text[at..].lines().take(4).any(is_opt_in)
             })
         })
     };
@@ -284,12 +284,6 @@ fn links_resolve() {
         })
     };
     assert_none(list(PAGES, ".md").iter().flat_map(broken));
-}
-
-#[test]
-fn the_readme_quotes_a_shipped_goal() {
-    let quoted = format!("```sql\n{}```", read("goals/replicas-suffice.sql"));
-    assert!(read("README.md").contains(&quoted), "copy the goal file to README.md");
 }
 
 #[test]

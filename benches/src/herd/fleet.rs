@@ -111,7 +111,7 @@ impl LocalFleet {
         };
         let started = Instant::now();
         // `trued up` prints its summary once the fileservers are online.
-        while !std::fs::read_to_string(&summary)?.contains("ready: ") {
+        while !std::fs::read_to_string(&summary)?.contains("\nnext ") {
             ensure!(
                 started.elapsed() < START_TIMEOUT && fleet.process.try_wait()?.is_none(),
                 "`trued up` did not become ready:\n{}",

@@ -13,8 +13,11 @@ use crate::scratch::ScratchDatabase;
 use crate::{Database, Engine, Pools, Result, SqlContext as _};
 
 pub mod backlog;
+mod skips;
 pub mod statements;
 mod template;
+
+pub use skips::skip;
 
 /// Starts any statement on a writable connection of either engine.
 pub fn query(db: &Database, sql: impl sqlx::SqlSafeStr) -> Query<'static> {
@@ -72,9 +75,13 @@ impl OpenTransaction {
     }
 }
 
-/// Returns the URL of the PostgreSQL server that `script/test` provides.
+/// Returns the URL of the PostgreSQL server that `script/test` provides, or reports a [`skip`].
 pub fn postgres_server() -> Option<String> {
-    std::env::var("TRUED_TEST_POSTGRES_URL").ok().filter(|url| !url.is_empty())
+    let url = std::env::var("TRUED_TEST_POSTGRES_URL").ok().filter(|url| !url.is_empty());
+    if url.is_none() {
+        skip("no PostgreSQL server: TRUED_TEST_POSTGRES_URL is not set");
+    }
+    url
 }
 
 /// Creates a scratch database on SQLite, and one on PostgreSQL if there is a server.

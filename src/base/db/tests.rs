@@ -61,13 +61,14 @@ mod webhook_events;
 
 /// Runs a test body on each available engine.
 macro_rules! on_each_engine {
-    ($(async fn $name:ident($db:ident) $body:block)+) => { $(
+    ($($(#[$marker:meta])? async fn $name:ident($db:ident) $body:block)+) => { $(
         mod $name {
             use super::*;
 
             async fn body($db: &$crate::Database) $body
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[$marker])?
             async fn on_sqlite() {
                 let scratch = $crate::scratch::ScratchDatabase::sqlite().await.unwrap();
                 body(scratch.database()).await;
@@ -75,6 +76,7 @@ macro_rules! on_each_engine {
             }
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            $(#[$marker])?
             async fn on_postgres() {
                 let Some(scratch) = $crate::testing::postgres().await else { return };
                 body(scratch.database()).await;

@@ -198,7 +198,7 @@ impl IssuersFile {
             let roots = self.roots.clone();
             let previous = Arc::clone(&loaded.list);
             let list =
-                tokio::task::spawn_blocking(move || IssuerList::read(&path, &roots, &previous))
+                trued_runtime::blocking::run(move || IssuerList::read(&path, &roots, &previous))
                     .await
                     .unwrap_or_else(|error| loaded.list.disabled(error.to_string()));
             for error in list.errors.iter().filter(|error| !loaded.list.errors.contains(error)) {

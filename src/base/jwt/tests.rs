@@ -129,6 +129,9 @@ fn generate_key(directory: &Path, algorithm: &str, option: &str) -> Vec<u8> {
 
 #[tokio::test]
 async fn accepts_each_kind_of_key_unless_it_is_weak_or_private() {
+    if Command::new("openssl").arg("version").output().is_err() {
+        return trued_testkit::skip("OpenSSL is not installed");
+    }
     let directory = tempdir().unwrap();
     let issuer = Issuer::new(directory.path());
     for (kind, option, algorithm) in [

@@ -2,6 +2,7 @@
 //! clients and subprocesses.
 
 pub mod batcher;
+pub mod blocking;
 pub mod body;
 pub mod clock;
 pub mod fair_share;

@@ -63,7 +63,7 @@ impl Shutdown {
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.tasks.spawn(supervise(name, self.token(), start));
+        self.spawn_once(supervise(name, self.token(), start));
     }
 
     /// Spawns a one-off task that [`Shutdown::finish`] waits for, such as one that owns a request
@@ -76,7 +76,8 @@ impl Shutdown {
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.tasks.spawn(task);
+        // Boxed, so that Tokio's task machinery is compiled once.
+        self.tasks.spawn(task.boxed());
     }
 
     /// Spawns a support loop whose token is cancelled only after the other tasks have finished. It
@@ -88,7 +89,7 @@ impl Shutdown {
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.support_tasks.spawn(supervise(name, self.tasks_finished.clone(), start));
+        self.support_tasks.spawn(supervise(name, self.tasks_finished.clone(), start).boxed());
     }
 
     /// Returns the tracker that [`Shutdown::finish`] waits for, to spawn tasks from synchronous

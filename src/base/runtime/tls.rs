@@ -107,7 +107,7 @@ impl ServerCertificate {
         while ticker.tick_on(wait_for_reload(RELOAD_INTERVAL)).await {
             let certificate = Arc::clone(&self);
             // `reload` logs its failures, and the panic hook reports a panic.
-            let _ = tokio::task::spawn_blocking(move || certificate.reload()).await;
+            let _ = crate::blocking::run(move || certificate.reload()).await;
         }
     }
 

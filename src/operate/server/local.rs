@@ -11,6 +11,7 @@ mod router_sockets;
 mod startup_progress;
 mod watcher;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +20,13 @@ use anyhow::Context as _;
 use futures::TryFutureExt as _;
 use tokio::time::Instant;
 use trued_config::Config;
-use trued_db::{Database, fileservers};
-use trued_model::fleet::Health;
+use trued_db::{Database, fileservers, fleet_settings};
+use trued_model::fleet::{Health, ObjectFormat};
 use trued_model::grant::Role;
+use trued_model::labels::Labels;
+use trued_model::placement::{NewRepository, Placement};
 use trued_model::{ByteSize, Timestamp};
+use trued_replication::creation::{Creation, NoQuorum, PlacementError};
 use trued_runtime::telemetry::EVENT;
 
 use crate::listeners::ApiListener;
@@ -93,8 +97,17 @@ pub struct LocalFleetSummary<'a> {
     pub goals: &'a Path,
     /// One status line per agent.
     pub agents: Vec<String>,
-    /// Whether all fileservers came online in time.
-    pub all_online: bool,
+    pub readiness: Readiness,
+}
+
+/// What a local fleet can do at the end of its start.
+#[derive(Debug)]
+pub enum Readiness {
+    Ready,
+    /// Repositories can be created, but not all fileservers came online in time.
+    Degraded,
+    /// Creating a repository with the default replication factor would fail, for this reason.
+    CannotCreate(String),
 }
 
 /// Runs the fleet until Ctrl-C or SIGTERM. Passes progress messages about startup and shutdown to
@@ -188,8 +201,18 @@ async fn run_fleet(
     data.write_up_file(&UpFile { url: url.clone(), pid, ssh_url: ssh_url.clone() })?;
 
     let stop = shutdown.draining();
+    let readiness = async {
+        let all_online =
+            wait_until_online(startup, &db, &members, started_at, &mut progress).await?;
+        let obstacle = startup.retry(|| find_creation_obstacle(&db, &*context.placement)).await?;
+        anyhow::Ok(match obstacle {
+            Some(reason) => Readiness::CannotCreate(reason),
+            None if all_online => Readiness::Ready,
+            None => Readiness::Degraded,
+        })
+    };
     tokio::select! {
-        ready = wait_until_online(startup, &db, &members, started_at, &mut progress) => {
+        readiness = readiness => {
             on_ready(LocalFleetSummary {
                 url: &url,
                 clone_url: &clone_url,
@@ -197,7 +220,7 @@ async fn run_fleet(
                 host_keys,
                 data: data.path(),
                 goals: &data.path().join("goals"),
-                all_online: ready?,
+                readiness: readiness?,
                 agents: children.status_lines(),
             });
             notify::ready(shutdown);
@@ -310,4 +333,31 @@ async fn wait_until_online(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Places an empty repository without recording it. Returns the reason if that fails.
+async fn find_creation_obstacle(
+    db: &Database,
+    placement: &dyn Placement,
+) -> anyhow::Result<Option<String>> {
+    let fleet = retry_for(READY_TIMEOUT, || fileservers::all(db)).await?;
+    let replication_factor =
+        retry_for(READY_TIMEOUT, || fleet_settings::default_replication_factor(db)).await?;
+    let repository = NewRepository {
+        name: "example".to_owned(),
+        object_format: ObjectFormat::Sha1,
+        replication_factor,
+        bytes: ByteSize::ZERO,
+        labels: Labels::default(),
+        preferred: BTreeSet::new(),
+        shared_bytes: ByteSize::ZERO,
+    };
+    let creation = Creation::new(repository, placement, &fleet).await;
+    let placed = creation.and_then(|creation| creation.place(Vec::new()));
+    Ok(placed.err().map(|error| match &error {
+        PlacementError::NoQuorum(NoQuorum { cause: Some(cause), .. }) => {
+            format!("{error}: {cause}")
+        }
+        _ => error.to_string(),
+    }))
 }

@@ -109,6 +109,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs systemd"]
     fn units_pass_systemd_analyze() {
         let directory = tempfile::tempdir().unwrap();
         let mut verify = Command::new("systemd-analyze");

@@ -41,7 +41,7 @@ pub(crate) struct ProcessContext {
     fleet: FleetIdentity,
     pub(crate) evaluator: GoalEvaluator,
     pub(crate) definitions: ActiveDefinitions,
-    placement: Arc<dyn Placement>,
+    pub(crate) placement: Arc<dyn Placement>,
     /// Guards the tasks that run once per process, however many components it has.
     shared_tasks: Once,
     /// Percentage of the full dispatch and evaluation rate that backpressure allows.

@@ -393,41 +393,6 @@ on_each_engine! {
         assert_eq!(finding.tries, 0);
     }
 
-    async fn row_lock_of_renewal_only_delays_cancellation(scratch) {
-        // SQLite has a single writer and no row locks.
-        if scratch.url().starts_with("sqlite:") {
-            return;
-        }
-        let fleet = fleet(scratch, 3, 3).await;
-        fleet.enqueue(Step::Verify, None, 3).await;
-        attempts::claim(fleet.db(), "w", 1, secs(60), &["verify"]).await.unwrap();
-        fileservers::record_assessments(fleet.db(), &[assessment(fleet.ids[2], Health::Offline)])
-            .await
-            .unwrap();
-        let pool = sqlx::PgPool::connect(fleet.scratch.url()).await.unwrap();
-        let mut renewal = pool.begin().await.unwrap();
-        sqlx::query("UPDATE attempts SET lease_until = lease_until + 1")
-            .execute(&mut *renewal)
-            .await
-            .unwrap();
-        assert_eq!(
-            attempts::cancel_obsolete(fleet.db(), 10).await.unwrap(),
-            0,
-            "a round should skip locked rows"
-        );
-        let mut rounds = std::pin::pin!(fleet.cancel());
-        assert!(
-            tokio::time::timeout(Duration::from_millis(500), &mut rounds).await.is_err(),
-            "the attempt should still be running"
-        );
-        renewal.commit().await.unwrap();
-        rounds.await;
-        assert_eq!(
-            fleet.last_result().await,
-            Ended::new("cancelled", "its destination is offline")
-        );
-    }
-
     async fn shutdown_requeues_attempt_with_same_number(scratch) {
         let mut fleet = fleet(scratch, 3, 3).await;
         fleet.set_checksum(3, Some(sum(9)));
@@ -523,4 +488,35 @@ on_each_engine! {
             Ended::new("failed", "the step panicked: a fault")
         );
     }
+}
+
+// SQLite has one write lock for the whole database.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn row_lock_of_renewal_only_delays_cancellation() {
+    let Some(scratch) = trued_db::testing::postgres().await else { return };
+    let fleet = fleet(scratch, 3, 3).await;
+    fleet.enqueue(Step::Verify, None, 3).await;
+    attempts::claim(fleet.db(), "w", 1, secs(60), &["verify"]).await.unwrap();
+    fileservers::record_assessments(fleet.db(), &[assessment(fleet.ids[2], Health::Offline)])
+        .await
+        .unwrap();
+    let pool = sqlx::PgPool::connect(fleet.scratch.url()).await.unwrap();
+    let mut renewal = pool.begin().await.unwrap();
+    sqlx::query("UPDATE attempts SET lease_until = lease_until + 1")
+        .execute(&mut *renewal)
+        .await
+        .unwrap();
+    assert_eq!(
+        attempts::cancel_obsolete(fleet.db(), 10).await.unwrap(),
+        0,
+        "a round should skip locked rows"
+    );
+    let mut rounds = std::pin::pin!(fleet.cancel());
+    assert!(
+        tokio::time::timeout(Duration::from_millis(500), &mut rounds).await.is_err(),
+        "the attempt should still be running"
+    );
+    renewal.commit().await.unwrap();
+    rounds.await;
+    assert_eq!(fleet.last_result().await, Ended::new("cancelled", "its destination is offline"));
 }

@@ -544,7 +544,7 @@ fn reject_stale(kind: &str, requested: i64, recorded: i64) -> Result<(), RpcErro
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, RpcError> {
-    let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten();
+    let result = trued_runtime::blocking::run(work).await.map_err(io::Error::other).flatten();
     result.map_err(|error| {
         RpcError::new(
             write_error_code(&error),

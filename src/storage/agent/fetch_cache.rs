@@ -202,7 +202,7 @@ impl FetchCache {
         let mut ticker = Ticker::delayed(&stop);
         while ticker.tick(EVICTION_INTERVAL).await {
             let cache = Arc::clone(&self);
-            let pass = tokio::task::spawn_blocking(move || cache.evict());
+            let pass = trued_runtime::blocking::run(move || cache.evict());
             if let Some(Err(error)) = stop.run_until_cancelled(pass).await {
                 tracing::warn!(%error, "fetch cache eviction failed");
             }

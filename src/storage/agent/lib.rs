@@ -325,7 +325,7 @@ async fn lock_root(
     layout: RootLayout,
     credentials: Credentials,
 ) -> Result<root::LockedRoot, AgentError> {
-    tokio::task::spawn_blocking(move || root::acquire(&layout, &credentials))
+    trued_runtime::blocking::run(move || root::acquire(&layout, &credentials))
         .await
         .map_err(io::Error::other)
         .map_err(AgentError::io("locking the root directory"))?

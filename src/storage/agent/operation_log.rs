@@ -168,7 +168,7 @@ impl OperationLog {
             let log = Arc::clone(&self);
             let files = files.clone();
             let space = Arc::clone(&space);
-            let flush = tokio::task::spawn_blocking(move || {
+            let flush = trued_runtime::blocking::run(move || {
                 let free = space.totals().map_or(ByteSize::ZERO, |totals| totals.free);
                 log.flush(&files, free)
             });

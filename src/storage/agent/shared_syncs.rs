@@ -120,7 +120,7 @@ impl SharedSyncs {
         let file_systems = Arc::clone(&self.file_systems);
         let run = move |members: Vec<Arc<Member>>| {
             let file_systems = Arc::clone(&file_systems);
-            let batch = tokio::task::spawn_blocking(move || sync_batch(&file_systems, &members));
+            let batch = trued_runtime::blocking::run(move || sync_batch(&file_systems, &members));
             async move { batch.await.unwrap_or_default() }
         };
         let mut submitted = std::pin::pin!(self.batcher.submit(Arc::clone(member), run));

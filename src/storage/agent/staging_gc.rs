@@ -61,7 +61,7 @@ pub(super) async fn run(
         if due {
             last_run = tokio::time::Instant::now();
         }
-        let cleared = tokio::task::spawn_blocking(move || {
+        let cleared = trued_runtime::blocking::run(move || {
             let is_full = space.totals()?.free == ByteSize::ZERO;
             if !due && !is_full {
                 return Ok(0);

@@ -180,7 +180,7 @@ impl ReplicaStore {
         files: ChangedFiles,
     ) -> Result<TrackedChange, RpcError> {
         let inventory = Arc::clone(&self.inventory);
-        let change = tokio::task::spawn_blocking(move || inventory.begin_change(id, files)).await;
+        let change = trued_runtime::blocking::run(move || inventory.begin_change(id, files)).await;
         change.map_err(io::Error::other).flatten().map_err(|error| {
             let code = if is_transient(&error) { RpcErrorCode::Busy } else { RpcErrorCode::Failed };
             RpcError::new(code, format!("cannot inspect repository {id}: {error}"))
@@ -204,7 +204,7 @@ impl ReplicaStore {
         self.cache.invalidate(id, Scope::Objects);
         self.refs.expire(id);
         self.pack_counts.forget(id);
-        match tokio::task::spawn_blocking(update).await.map_err(io::Error::other).flatten() {
+        match trued_runtime::blocking::run(update).await.map_err(io::Error::other).flatten() {
             Ok(generation) => generation,
             Err(error) => {
                 tracing::warn!(

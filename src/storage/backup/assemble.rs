@@ -110,7 +110,7 @@ impl RepositoryBackup {
 
         let path = directory.to_owned();
         let format = manifest.info.object_format;
-        let created = tokio::task::spawn_blocking(move || create_repository(&path, format, &refs));
+        let created = trued_runtime::blocking::run(move || create_repository(&path, format, &refs));
         created.await.map_err(io::Error::other).flatten().map_err(|error| {
             BackupError::Local(format!("cannot write to {}: {error}", directory.display()))
         })?;

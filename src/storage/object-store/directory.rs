@@ -233,7 +233,7 @@ async fn blocking<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, StoreError> {
-    let result = tokio::task::spawn_blocking(work).await.map_err(io::Error::from).flatten();
+    let result = trued_runtime::blocking::run(work).await.map_err(io::Error::from).flatten();
     result.map_err(|error| unavailable(path, &error))
 }
 

@@ -220,7 +220,7 @@ async fn decode(output: ByteStream, mut memory: Reservation) -> Result<ContentRe
     let is_large = line.len() > LARGE_LINE;
     let parse = move || serde_json::from_slice::<Answer>(&line).map_err(io::Error::other);
     let answer = if is_large {
-        tokio::task::spawn_blocking(parse).await.map_err(io::Error::other)??
+        trued_runtime::blocking::run(parse).await.map_err(io::Error::other)??
     } else {
         parse()?
     };

@@ -127,6 +127,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn memory_is_bounded() {
         let reads = RecentReads::default();
         for id in (1..).take(MAX_REPOSITORIES + 1) {

@@ -64,7 +64,7 @@ fn template_name(engine: Engine) -> String {
 
 async fn build_file(template: &Path) -> Result<()> {
     let lock = File::create(template.with_extension("lock")).expect("create the lock file");
-    let locking = tokio::task::spawn_blocking(move || lock.lock().map(|()| lock));
+    let locking = trued_runtime::blocking::run(move || lock.lock().map(|()| lock));
     let _lock = locking.await.expect("join the task").expect("lock the template");
     if template.exists() {
         return Ok(());

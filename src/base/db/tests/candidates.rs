@@ -189,27 +189,6 @@ on_each_engine! {
         assert_eq!(query_i64(db, "SELECT value FROM counters WHERE name = 'replicas'").await, 6);
     }
 
-    async fn recount_does_not_wait_for_placement_changes(db) {
-        healthy_repositories(db, 2).await;
-        if db.engine() == Engine::Sqlite {
-            return; // SQLite's write lock covers the whole database.
-        }
-        let mut placing = Tx::begin(db).await.unwrap();
-        placing
-            .query(
-                r"
-                  UPDATE counters
-                     SET value = value + 1
-                   WHERE name IN ('fileservers', 'replicas', 'repositories')",
-            )
-            .execute()
-            .await
-            .expect("uncommitted counter update");
-        assert_eq!(recount(db).await, 0);
-        placing.commit().await.unwrap();
-        assert_eq!(recount(db).await, 3, "the committed counters are wrong");
-    }
-
     async fn scan_finds_lost_replica_hidden_by_wrong_counter(db) {
         let ids = healthy_repositories(db, 3).await;
         execute(
@@ -393,4 +372,26 @@ async fn view_uses_fileserver_index_on_sqlite() {
         .collect();
     assert!(steps.len() == 1 && steps[0].starts_with("SEARCH"), "{plan:#?}");
     scratch.close().await;
+}
+
+// SQLite has one write lock for the whole database.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recount_does_not_wait_for_placement_changes() {
+    let Some(scratch) = crate::testing::postgres().await else { return };
+    let db = scratch.database();
+    healthy_repositories(db, 2).await;
+    let mut placing = Tx::begin(db).await.unwrap();
+    placing
+        .query(
+            r"
+              UPDATE counters
+                 SET value = value + 1
+               WHERE name IN ('fileservers', 'replicas', 'repositories')",
+        )
+        .execute()
+        .await
+        .expect("uncommitted counter update");
+    assert_eq!(recount(db).await, 0);
+    placing.commit().await.unwrap();
+    assert_eq!(recount(db).await, 3, "the committed counters are wrong");
 }

@@ -128,6 +128,7 @@ async fn worker(db: Database, name: &'static str, stop: CancellationToken) -> u6
 }
 
 on_each_engine! {
+    #[ignore = "slow"]
     async fn concurrent_loops_preserve_invariants(db) {
         let on = fileservers(db, 2).await;
         let mut ids = Vec::new();

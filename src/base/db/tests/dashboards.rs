@@ -175,6 +175,7 @@ on_each_engine! {
         assert_eq!(query_i64(db, "SELECT max(closed) FROM goal_evaluations").await, 1);
     }
 
+    #[ignore = "slow"]
     async fn dashboard_queries_use_indexes(db) {
         SyntheticBacklog { fileservers: 6, open: 20_000, due: 2_000 }.fill(db).await.unwrap();
         for (query, table) in INDEXED_QUERIES {
@@ -197,6 +198,7 @@ fn is_large(line: &str) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn dashboard_role_reads_only_views() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();

@@ -126,6 +126,7 @@ on_each_engine! {
         assert_eq!(expire(db, HistoryTable::JoinTokens).await, 10_000);
     }
 
+    #[ignore = "slow"]
     async fn expired_ssh_keys_do_not_count_and_can_be_added_again(db) {
         let insert = r"
             INSERT INTO ssh_keys

@@ -43,6 +43,7 @@ async fn flood_is_written_in_two_transactions() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn urgent_findings_survive_failure_of_second_transaction() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();

@@ -158,7 +158,7 @@ impl ImportSource {
                 .map_err(|error| error.to_string())
         } else {
             let read =
-                tokio::task::spawn_blocking(move || refs::RefSnapshot::read(&directory, format))
+                trued_runtime::blocking::run(move || refs::RefSnapshot::read(&directory, format))
                     .await?;
             read.map_err(|rpc_error| rpc_error.message)
         };

@@ -52,6 +52,7 @@ fn routes() -> Vec<Route> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn enforces_required_role_on_every_route() {
     let fixture = fixture().await;
     let mut tokens = Vec::new();

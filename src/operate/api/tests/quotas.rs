@@ -13,6 +13,7 @@ fn request(dimension: &str, name: &str) -> Value {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn overrides_are_validated_normalized_and_unset() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;

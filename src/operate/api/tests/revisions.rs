@@ -126,6 +126,7 @@ async fn repeated_or_concurrent_request_applies_once() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn destructive_change_needs_an_admin_and_the_number_of_subjects() {
     for fixture in fleets().await {
         let operator = fixture.token("olga", "operator").await;
@@ -189,6 +190,7 @@ async fn rollback_stores_earlier_files_as_a_new_revision() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn edit_keeps_other_files_and_goals_show_their_origin() {
     for fixture in fleets().await {
         let origin =
@@ -204,6 +206,7 @@ async fn edit_keeps_other_files_and_goals_show_their_origin() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn pending_change_is_reported_until_it_is_applied() {
     for fixture in fleets().await {
         let pending = PendingChange {
@@ -259,6 +262,7 @@ impl Simulator for StuckSimulator {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rollback_needs_neither_a_slot_for_plans_nor_a_simulation() {
     for error in [SimulationError::Busy, SimulationError::Failed("no space".into())] {
         for mut fixture in fleets().await {

@@ -8,7 +8,7 @@ use crate::{command_hint, output};
 use clap::Args;
 use std::net::SocketAddr;
 use trued_model::settings::value;
-use trued_server::local::{self, LocalFleetOptions, LocalFleetSummary};
+use trued_server::local::{self, LocalFleetOptions, LocalFleetSummary, Readiness};
 
 #[derive(Debug, Args)]
 #[command(after_help = examples(&["trued up --data ./trued-data --fileservers 4", "trued up --zones 3"]))]
@@ -17,8 +17,8 @@ pub struct UpArgs {
     /// Port 0 selects a free port.
     #[arg(long, value_parser = value::address, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
-    /// Number of fileservers, each in its own rack. The default replication factor is 3, so fewer
-    /// than 3 fileservers leave repositories under-replicated; see `trued repo default-replicas`.
+    /// Number of fileservers, each in its own rack. The default replication factor is 3, so 2
+    /// leave repositories under-replicated and 1 can store none; see `trued repo default-replicas`.
     /// Defaults to 4, or to two for each zone if that is more.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64), value_name = "N")]
     pub fileservers: Option<u16>,
@@ -69,7 +69,7 @@ pub async fn run(global: &GlobalArgs, args: UpArgs) -> anyhow::Result<Exit> {
     };
     let on_ready = |summary: LocalFleetSummary<'_>| {
         print_summary(&summary);
-        output::line(&next_steps(global));
+        output::line(&next_step(global, &summary.readiness));
     };
     Box::pin(local::run(config, options, |line| eprintln!("{line}"), on_ready)).await?;
     Ok(Exit::Done)
@@ -85,27 +85,39 @@ pub(crate) fn log_flags(global: &GlobalArgs) -> Vec<String> {
     vec![format!("--log-level={level}"), format!("--log-format={format}")]
 }
 
-/// Formats suggested commands to run in another terminal.
-fn next_steps(global: &GlobalArgs) -> String {
+/// Formats the command to run in another terminal.
+fn next_step(global: &GlobalArgs, readiness: &Readiness) -> String {
+    let arguments = match readiness {
+        Readiness::Ready | Readiness::Degraded => "repo import PATH",
+        Readiness::CannotCreate(_) => "fileserver list",
+    };
     // `up` ignores `--url` and `--token-file`, which may belong to another fleet.
     let local = GlobalArgs { url: None, token_file: None, ..global.clone() };
-    let commands = ["repo import PATH…", "status", "why NAME"]
-        .map(|arguments| command_hint::command(&local, arguments));
-    format!("next         {}    (Ctrl-C stops)", commands.join("    "))
+    // A binary that was just built is not on the `PATH`.
+    let program = std::env::args_os().next().unwrap_or_default();
+    let program = command_hint::shell_quote(&program.to_string_lossy());
+    let command = command_hint::command(&local, arguments).replacen("trued", &program, 1);
+    format!("next         {command}    (in another terminal; Ctrl-C stops the fleet)")
 }
 
 fn print_summary(summary: &LocalFleetSummary<'_>) {
-    let LocalFleetSummary { url, clone_url, ssh_url, host_keys, data, goals, agents, all_online } =
+    let LocalFleetSummary { url, clone_url, ssh_url, host_keys, data, goals, agents, readiness } =
         summary;
-    let state = if *all_online { "ready" } else { "ready, but not all fileservers are online" };
-    output::line(&format!("{state}: {url}"));
-    output::line(&format!("router       {clone_url}  (git clone {clone_url}/NAME.git)"));
-    if let Some(ssh_url) = ssh_url {
-        output::line(&format!("ssh          {ssh_url}  (host keys {})", host_keys.join(", ")));
+    for line in agents {
+        output::line(line);
     }
     output::line(&format!("data         {}", data.display()));
     output::line(&format!("goals        {}", goals.display()));
-    for line in agents {
-        output::line(line);
+    output::line(&match readiness {
+        Readiness::Ready => "ready".to_owned(),
+        Readiness::Degraded => "ready, but not all fileservers are online".to_owned(),
+        Readiness::CannotCreate(reason) => {
+            format!("started, but repositories cannot be created: {reason}")
+        }
+    });
+    output::line(&format!("web UI, API  {url}"));
+    output::line(&format!("router       {clone_url}  (git clone {clone_url}/NAME.git)"));
+    if let Some(ssh_url) = ssh_url {
+        output::line(&format!("ssh          {ssh_url}  (host keys {})", host_keys.join(", ")));
     }
 }

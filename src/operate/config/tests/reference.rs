@@ -60,7 +60,7 @@ fn reference_page_is_current() {
     }
     assert!(
         page == current,
-        "{} is out of date; run `INSTA_UPDATE=always cargo test -p trued-config`",
+        "{} is out of date; run `INSTA_UPDATE=always script/test -p trued-config`",
         path.display()
     );
 }

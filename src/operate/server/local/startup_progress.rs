@@ -10,8 +10,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use trued_db::{Database, components};
-use trued_model::Timestamp;
 use trued_model::fleet::{Fileserver, Health, Intent};
+use trued_model::{ByteSize, Timestamp};
 
 use super::fleet::LocalFileserver;
 use crate::error::format_chain;
@@ -132,6 +132,8 @@ pub fn offline_fileservers<'a>(
         server.health == Health::Online
             && (server.counts_for_replication || is_leaving)
             && seen_since_start(server)
+            // An agent responds before it has measured its disk, and takes no replicas until then.
+            && server.capacity > ByteSize::ZERO
     };
     let has_started = |member: &&LocalFileserver| {
         all.iter().any(|server| server.name == member.name && is_online(server))
@@ -192,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn waits_for_agent_last_seen_before_start() {
+    fn waits_for_a_new_status_with_the_disks_capacity() {
         let name = "fs-01".to_owned();
         let members =
             [LocalFileserver { name, credentials: "key".into(), root: "root".into(), port: 1 }];
@@ -201,6 +203,8 @@ mod tests {
         let started_at = Timestamp::from_millis(100);
         assert_eq!(offline_fileservers(&[seen(99)], &members, started_at), ["fs-01"]);
         assert!(offline_fileservers(&[seen(100)], &members, started_at).is_empty());
+        let unmeasured = Fileserver { capacity: ByteSize::ZERO, ..seen(100) };
+        assert_eq!(offline_fileservers(&[unmeasured], &members, started_at), ["fs-01"]);
     }
 
     #[test]

@@ -170,7 +170,7 @@ impl DirectoryWatcher {
 
     async fn read(&self) -> anyhow::Result<SavedFiles> {
         let data = self.data.clone();
-        Ok(tokio::task::spawn_blocking(move || read_saved(&data)).await?)
+        Ok(trued_runtime::blocking::run(move || read_saved(&data)).await?)
     }
 
     /// Stores the change as a revision, or returns it if it must wait for an operator.
@@ -246,7 +246,7 @@ impl DirectoryWatcher {
         state.applied = Applied { revision, at, files };
         let text = serde_json::to_string_pretty(&state.applied)?;
         let path = self.data.join(APPLIED_FILE);
-        tokio::task::spawn_blocking(move || write_atomically(&path, &text)).await?
+        trued_runtime::blocking::run(move || write_atomically(&path, &text)).await?
     }
 
     /// Stores the pending change, and logs it unless it was logged before.

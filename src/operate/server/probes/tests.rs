@@ -174,6 +174,7 @@ fn dashboards_and_alerts_use_existing_metrics() {
 }
 
 #[test]
+#[ignore = "needs promtool"]
 fn promtool_accepts_metrics_alerts_and_queries() {
     use std::io::Write as _;
     let Some(mut check) = promtool(&["check", "metrics"]) else { return };

@@ -53,6 +53,10 @@ impl EvaluationRequest<'_> {
     fn was(&self, state: GoalState) -> bool {
         self.before.as_ref().is_some_and(|before| before.state == state)
     }
+
+    fn is_first(&self) -> bool {
+        self.before.as_ref().is_none_or(|before| before.evaluated_at.is_none())
+    }
 }
 
 /// Evaluates the goal, merges its findings, and logs the changes.
@@ -259,7 +263,9 @@ fn report_success(
     }
 
     let state = if merged.returned == 0 { GoalState::Met } else { GoalState::Unmet };
-    if request.was(state) && merged.opened == 0 {
+    // A new fleet meets every goal, which is not an event.
+    let is_expected = request.was(state) || (state == GoalState::Met && request.is_first());
+    if is_expected && merged.opened == 0 {
         return;
     }
     let counts = describe_counts(&merged);

@@ -3,7 +3,6 @@
 use super::{MISSING_REPLICAS_GOAL, fast_settings, goal_state, setup};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use trued_db::Engine;
 use trued_db::testing::OpenTransaction;
 use trued_model::goal::GoalState;
 use trued_testkit::on_each_engine;
@@ -62,33 +61,31 @@ on_each_engine! {
             .await;
         stop.cancel();
     }
+}
 
-    async fn population_count_does_not_block_goals(scratch) {
-        let mut fixture = setup(scratch, 3).await;
-        if fixture.db().engine() == Engine::Sqlite {
-            return; // SQLite's write lock covers the whole database.
-        }
-        fixture.write_goal("four-replicas", OUT_OF_SCOPE_GOAL);
-        fixture.repository("a/b", 3, 3).await;
-        fixture.execute("UPDATE counters SET value = 9 WHERE name = 'replicas'").await;
-        // Hold a lock to simulate the slow recount of a large fleet.
-        let lock = "SELECT 1 FROM counters WHERE name = 'replicas' FOR UPDATE";
-        let slow = OpenTransaction::begin(fixture.db(), lock).await;
-        let mut settings = fast_settings();
-        settings.background_scan.interval = Duration::from_hours(1);
-        let stop = fixture.run(settings).await;
-        fixture
-            .wait_until("the unmet goal", async |fixture| {
-                goal_state(fixture, "four-replicas").await == Some(GoalState::Unmet)
-            })
-            .await;
-        slow.commit().await;
-        let counted = "SELECT value FROM counters WHERE name = 'replicas'";
-        fixture
-            .wait_until("the corrected counter", async |fixture| {
-                fixture.query_i64(counted).await == 3
-            })
-            .await;
-        stop.cancel();
-    }
+// SQLite has one write lock for the whole database.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn population_count_does_not_block_goals() {
+    let Some(scratch) = trued_db::testing::postgres().await else { return };
+    let mut fixture = setup(scratch, 3).await;
+    fixture.write_goal("four-replicas", OUT_OF_SCOPE_GOAL);
+    fixture.repository("a/b", 3, 3).await;
+    fixture.execute("UPDATE counters SET value = 9 WHERE name = 'replicas'").await;
+    // Hold a lock to simulate the slow recount of a large fleet.
+    let lock = "SELECT 1 FROM counters WHERE name = 'replicas' FOR UPDATE";
+    let slow = OpenTransaction::begin(fixture.db(), lock).await;
+    let mut settings = fast_settings();
+    settings.background_scan.interval = Duration::from_hours(1);
+    let stop = fixture.run(settings).await;
+    fixture
+        .wait_until("the unmet goal", async |fixture| {
+            goal_state(fixture, "four-replicas").await == Some(GoalState::Unmet)
+        })
+        .await;
+    slow.commit().await;
+    let counted = "SELECT value FROM counters WHERE name = 'replicas'";
+    fixture
+        .wait_until("the corrected counter", async |fixture| fixture.query_i64(counted).await == 3)
+        .await;
+    stop.cancel();
 }

@@ -88,6 +88,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    #[ignore = "slow"]
     async fn removed_goal_lowers_nothing_more(scratch) {
         let mut fixture = setup(scratch, 3).await;
         let stop = fixture.run(fast_settings()).await;

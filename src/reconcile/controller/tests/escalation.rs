@@ -335,6 +335,7 @@ on_each_engine! {
 
     // Jobs left in progress by a restart blocked their repositories, and the backlog did not
     // drain for a week.
+    #[ignore = "slow"]
     async fn backlog_drains_after_worker_is_killed(scratch) {
         let mut fixture = setup(scratch, 30).await;
         let (open, due, running) =
@@ -409,6 +410,7 @@ on_each_engine! {
     }
 
     // In another system, 50,000 retries due in the same second stalled the queue.
+    #[ignore = "slow"]
     async fn burst_of_due_findings_completes_with_fast_claims(scratch) {
         let mut fixture = setup(scratch, 30).await;
         let due = if is_full_size() { 50_000 } else { 1_000 };

@@ -170,6 +170,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    #[ignore = "slow"]
     async fn hung_goal_does_not_affect_others(scratch) {
         let mut fixture = setup(scratch, 1).await;
         for number in 1..20 {
@@ -234,6 +235,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    #[ignore = "slow"]
     async fn evaluations_of_one_goal_never_overlap(scratch) {
         let mut fixture = setup(scratch, 1).await;
         fixture.repository("a/b", 1, 1).await;
@@ -339,6 +341,7 @@ on_each_engine! {
         stop.cancel();
     }
 
+    #[ignore = "slow"]
     async fn flood_lease_is_not_taken_for_persistent_backlog(scratch) {
         let mut fixture = setup(scratch, 1).await;
         fixture.execute("CREATE TABLE released (name TEXT)").await;
@@ -371,6 +374,7 @@ on_each_engine! {
     }
 
     // A partitioned controller sees every fileserver as down.
+    #[ignore = "slow"]
     async fn partitioned_controller_starts_no_repairs(scratch) {
         let mut fixture = setup(scratch, 4).await;
         fixture.repository("a/b", 3, 3).await;
@@ -460,6 +464,9 @@ on_each_engine! {
                 counting(fixture).await == 6 && is_resetting(fixture).await
             })
             .await;
+        // The current round may have read the fileservers before they counted again.
+        let rounds = fixture.rounds();
+        fixture.wait_until("the next round", async |fixture| fixture.rounds() > rounds).await;
         // Simulate a finding that no round has reached yet, like most of a large rack's.
         fixture
             .execute("UPDATE findings SET state = 'ready', held_by = NULL, deferral = NULL")

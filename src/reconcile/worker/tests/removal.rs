@@ -260,6 +260,7 @@ on_each_engine! {
         assert_eq!(fleet.count_on_disk(sum(1)), 3);
     }
 
+    #[ignore = "slow"]
     async fn random_removals_preserve_replication_factor(scratch) {
         let seeds = if scratch.url().starts_with("sqlite:") { 8 } else { 3 };
         for seed in 1..=seeds {

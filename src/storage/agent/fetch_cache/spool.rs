@@ -361,7 +361,7 @@ async fn extend_file(spool: &Spool, cache_fill: &CacheFill) -> io::Result<()> {
         file
     } else {
         let directory = cache_fill.cache.directory.clone();
-        let file = tokio::task::spawn_blocking(move || tempfile::tempfile_in(directory)).await??;
+        let file = trued_runtime::blocking::run(move || tempfile::tempfile_in(directory)).await??;
         let reserved = AtomicU64::new(0);
         let disk_used = Arc::clone(&cache_fill.cache.disk_used);
         Arc::new(SpoolFile { file: Some(file), reserved, disk_used })
@@ -373,7 +373,7 @@ async fn extend_file(spool: &Spool, cache_fill: &CacheFill) -> io::Result<()> {
     file.reserved.fetch_add(end - start, Ordering::Relaxed);
 
     let target = Arc::clone(&file);
-    tokio::task::spawn_blocking(move || {
+    trued_runtime::blocking::run(move || {
         blocks.iter().try_for_each(|block| target.get()?.write_all_at(&block.bytes, block.offset))
     })
     .await??;
@@ -496,7 +496,7 @@ async fn read_at(file: Arc<SpoolFile>, offset: u64, len: u64) -> io::Result<Byte
     if preadv2(file.get()?, &mut [IoSliceMut::new(&mut block)], offset, flags) == Ok(block.len()) {
         return Ok(block.into());
     }
-    tokio::task::spawn_blocking(move || {
+    trued_runtime::blocking::run(move || {
         file.get()?.read_exact_at(&mut block, offset)?;
         Ok(block.into())
     })

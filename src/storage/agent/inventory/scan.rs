@@ -471,5 +471,5 @@ fn is_older_than(path: &Path, age: Duration) -> bool {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+    trued_runtime::blocking::run(work).await.map_err(io::Error::other)?
 }

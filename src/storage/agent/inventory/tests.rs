@@ -463,7 +463,7 @@ async fn later_scans_keep_recent_locks() {
     fs::write(fixture.path("HEAD.lock"), "").unwrap();
     assert_eq!(inspect(&fixture.layout.repository(ID)).unwrap().unwrap().locks.len(), 1);
     let scanner = Arc::clone(&fixture.scanner);
-    tokio::task::spawn_blocking(move || scanner.scan_repository(ID, 2)).await.unwrap().unwrap();
+    trued_runtime::blocking::run(move || scanner.scan_repository(ID, 2)).await.unwrap().unwrap();
     assert!(fixture.path("HEAD.lock").exists());
 }
 
@@ -491,12 +491,15 @@ async fn later_scans_remove_stale_locks() {
     let writer =
         fixture.scanner.epochs.write(ID, Some(1), &CancellationToken::new()).await.unwrap();
     let scanner = Arc::clone(&fixture.scanner);
-    tokio::task::spawn_blocking(move || scanner.scan_repository(ID, 2)).await.unwrap().unwrap();
+    trued_runtime::blocking::run(move || scanner.scan_repository(ID, 2)).await.unwrap().unwrap();
     assert!(lock.exists(), "the repository has a writer");
     drop(writer);
     let removed = async || {
         let scanner = Arc::clone(&fixture.scanner);
-        tokio::task::spawn_blocking(move || scanner.scan_repository(ID, 3)).await.unwrap().unwrap();
+        trued_runtime::blocking::run(move || scanner.scan_repository(ID, 3))
+            .await
+            .unwrap()
+            .unwrap();
         !lock.exists()
     };
     wait_until_async("the replica is removed", secs(10), removed).await;

@@ -139,7 +139,7 @@ impl PushSessions {
             self.release_pins();
             let expired = self.take_expired();
             // Dropping a session deletes its staging directory.
-            let _ = tokio::task::spawn_blocking(move || drop(expired)).await;
+            let _ = trued_runtime::blocking::run(move || drop(expired)).await;
         }
     }
 

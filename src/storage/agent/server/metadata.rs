@@ -92,7 +92,7 @@ pub(super) async fn set_branch_rules(
 async fn access_branch_rules<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, RpcError> {
-    let result = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other).flatten();
+    let result = trued_runtime::blocking::run(work).await.map_err(std::io::Error::other).flatten();
     result.map_err(|error| {
         RpcError::new(RpcErrorCode::Failed, format!("cannot access branch-rules.json: {error}"))
     })

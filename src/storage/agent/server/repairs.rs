@@ -179,7 +179,7 @@ async fn begin_verification(
     id: RepositoryId,
 ) -> Result<(ActivityGuard, Fingerprint), RpcError> {
     let inventory = Arc::clone(&agent.store.inventory);
-    tokio::task::spawn_blocking(move || inventory.mark_verifying(id))
+    trued_runtime::blocking::run(move || inventory.mark_verifying(id))
         .await
         .map_err(io::Error::other)
         .flatten()
@@ -235,7 +235,7 @@ async fn lock_for_repack(
 async fn make_room_for_removal(agent: &AgentState) {
     let layout = agent.store.layout.clone();
     // If no room was made, writing the record reports the full disk.
-    let _ = tokio::task::spawn_blocking(move || ballast::make_room_for_record(&layout)).await;
+    let _ = trued_runtime::blocking::run(move || ballast::make_room_for_record(&layout)).await;
 }
 
 pub(super) async fn quarantine(

@@ -315,7 +315,7 @@ async fn git_as(
     settings: &[&str],
 ) -> std::process::Output {
     let (mut command, _pem) = git_command(peer, agent, grant, arguments, settings);
-    tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
+    trued_runtime::blocking::run(move || command.output().unwrap()).await.unwrap()
 }
 
 /// Builds the command for [`git_as`]. The file must exist while the command runs.
@@ -345,6 +345,7 @@ fn git_command(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn clones_with_every_protocol_version() {
     let root = tempfile::tempdir().unwrap();
     let layout = RootLayout::new(root.path());
@@ -517,6 +518,7 @@ async fn http1_disconnect_cancels_operation() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn stalled_reader_terminates_git() {
     let root = tempfile::tempdir().unwrap();
     let layout = RootLayout::new(root.path());

@@ -48,7 +48,7 @@ pub(super) async fn self_test(
     cancel: &CancellationToken,
 ) -> Result<(), SelfTestFailure> {
     let space = Arc::clone(&store.space);
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || space.restore_ballast()).await {
+    if let Ok(Err(error)) = trued_runtime::blocking::run(move || space.restore_ballast()).await {
         tracing::debug!(%error, "cannot allocate the ballast");
     }
 
@@ -73,7 +73,7 @@ async fn write_and_run_git(
     let file = directory.join("written");
     let timestamp = trued_runtime::clock::now().as_millis().to_string();
     let data_directories = [store.layout.repositories(), store.layout.staging()];
-    let written = tokio::task::spawn_blocking(move || {
+    let written = trued_runtime::blocking::run(move || {
         durable::write(&file, timestamp.as_bytes(), Durability::Durable)
             .map_err(|error| write_failure("write and sync in the root directory", &error))?;
         data_directories.iter().try_for_each(|directory| check_writable(directory))

@@ -13,7 +13,7 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, RpcError> + Send + 'static,
 ) -> Result<T, RpcError> {
-    match tokio::task::spawn_blocking(work).await {
+    match trued_runtime::blocking::run(work).await {
         Ok(result) => result,
         Err(join_error) => Err(RpcError::new(
             RpcErrorCode::Failed,

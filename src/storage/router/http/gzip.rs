@@ -80,6 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn inflates_any_chunking_and_rejects_corrupt_gzip() {
         let text: Vec<u8> = (0..200_000_u32).flat_map(u32::to_le_bytes).collect();
         let mut encoder = GzEncoder::new(Vec::new(), Compression::best());

@@ -235,6 +235,7 @@ async fn openssh(fixture: &Fixture, key: &Path, option: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs OpenSSH"]
 async fn offers_nist_algorithms_refuses_sha1_and_logs_failed_logins() {
     const LOGGED_IN: &str = "Git access only";
     let directory = tempfile::tempdir().unwrap();

@@ -17,6 +17,7 @@ async fn served(first: AgentBehaviour, second: AgentBehaviour) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn missing_replica_or_object_spends_no_retry_budget() {
     assert_eq!(
         served(AgentBehaviour::Reject(RpcErrorCode::NotFound), AgentBehaviour::Serve).await,

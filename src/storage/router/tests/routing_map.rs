@@ -166,6 +166,7 @@ async fn lease(fleet: &TestFleet, name: &str) {
 
 on_each_engine! {
     // The coordinator does not use the map, like a router on which the map is disabled.
+    #[ignore = "needs Redis"]
     async fn reads_see_acknowledged_pushes_whatever_redis_contains(scratch) {
         let Some(redis) = Redis::start() else { return };
         let fleet = fleet(scratch, 3).await;
@@ -221,6 +222,7 @@ on_each_engine! {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn acknowledgements_wait_for_a_replica_that_left_earlier() {
     let Some(redis) = Redis::start() else { return };
     let scenario = async |is_advertisement: bool| {
@@ -243,6 +245,7 @@ async fn acknowledgements_wait_for_a_replica_that_left_earlier() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn forged_and_swapped_entries_are_ignored() {
     let Some(redis) = Redis::start() else { return };
     let fleet = fleet(ScratchDatabase::sqlite().await.unwrap(), 3).await;
@@ -265,6 +268,7 @@ async fn forged_and_swapped_entries_are_ignored() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn map_removes_most_lookups_of_hot_repositories() {
     const READS: u32 = 2_000;
     let Some(redis) = Redis::start() else { return };
@@ -290,6 +294,7 @@ async fn map_removes_most_lookups_of_hot_repositories() {
 }
 
 #[tokio::test]
+#[ignore = "needs Redis"]
 async fn shared_ssh_key_is_rejected_five_seconds_after_its_removal() {
     let Some(redis) = Redis::start() else { return };
     let scratch = ScratchDatabase::sqlite().await.unwrap();

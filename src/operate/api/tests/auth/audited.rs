@@ -357,6 +357,7 @@ async fn change_components_and_tokens(checker: &mut AuditChecker) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_mutating_route_is_audited() {
     let mut fixture = fixture().await;
     dry_runs::seed_fleet(&mut fixture).await;

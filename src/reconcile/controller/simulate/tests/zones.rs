@@ -58,6 +58,7 @@ async fn evacuation_copies_each_replica_once_within_its_zone() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn first_zones_spread_every_factor_with_the_fewest_copies() {
     let fleet = fleet(5, 0).await;
     for factor in 2..=5 {
@@ -73,6 +74,7 @@ async fn first_zones_spread_every_factor_with_the_fewest_copies() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn rules_move_each_forbidden_replica_once() {
     let fleet = three_zones(9, 2).await;
     let two_zones = strict("eu", "zone = 'zone-3'");

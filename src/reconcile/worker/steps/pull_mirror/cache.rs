@@ -14,7 +14,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncSeekExt as _, AsyncWriteExt as _};
-use tokio::task::spawn_blocking;
 use tokio_util::io::ReaderStream;
 use tokio_util::sync::CancellationToken;
 use trued_git::refs::{RefEntry, RefSnapshot};
@@ -24,6 +23,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::mirror::matches_pattern;
 use trued_object_store::lfs::LfsObject;
 use trued_rpc::CallControl;
+use trued_runtime::blocking;
 use trued_runtime::body::ByteStream;
 use trued_upstream::Upstream;
 
@@ -92,7 +92,7 @@ impl MirrorCache {
             fs::create_dir(cache.temporary_directory())?;
             anyhow::Ok(cache)
         };
-        spawn_blocking(open).await?.context(context)
+        blocking::run(open).await?.context(context)
     }
 
     /// Returns a directory for files that last for one pull.
@@ -107,7 +107,7 @@ impl MirrorCache {
     /// Deletes the least recently fetched copies that are not in use, until the others fit.
     pub(super) async fn evict_others(&self, max_size: ByteSize) -> anyhow::Result<()> {
         let copies = self.directory.parent().context("the cache has no parent")?.to_owned();
-        Ok(spawn_blocking(move || evict(&copies, max_size)).await??)
+        Ok(blocking::run(move || evict(&copies, max_size)).await??)
     }
 
     /// Fetches the refs that match `patterns`, and returns them.
@@ -118,7 +118,7 @@ impl MirrorCache {
         patterns: &[String],
     ) -> anyhow::Result<Vec<RefEntry>> {
         let repository = self.repository();
-        spawn_blocking(move || remove_leftovers(&repository)).await?;
+        blocking::run(move || remove_leftovers(&repository)).await?;
         let report = |time| self.report_cpu_time("fetching", time);
         if let Err(error) = upstream.fetch(&self.repository(), format, patterns, &report).await {
             let message = error.to_string();
@@ -138,7 +138,7 @@ impl MirrorCache {
 
         let directory = self.directory.clone();
         let repository = self.repository();
-        let snapshot = spawn_blocking(move || {
+        let snapshot = blocking::run(move || {
             fs::write(directory.join(SIZE_FILE), disk_usage(&directory).to_string())?;
             anyhow::Ok(RefSnapshot::read(&repository, format))
         });

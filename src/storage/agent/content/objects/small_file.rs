@@ -42,7 +42,7 @@ pub(super) async fn answer(
             (file, memory)
         }
     };
-    let (file, memory) = tokio::task::spawn_blocking(read).await.ok()?;
+    let (file, memory) = trued_runtime::blocking::run(read).await.ok()?;
     let file = file?;
     // A slow client holds only the file's real size.
     drop(memory);

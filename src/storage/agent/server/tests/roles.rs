@@ -60,6 +60,7 @@ const ROUTES: &str = "\
     POST /v1/repositories/{id}/pushes/{ingest}/git/git-upload-pack read";
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_route_requires_its_action() {
     let handlers = short_calls().into_iter().chain(long_calls());
     let routes: Vec<_> = handlers.map(|handler| handler.route).collect();

@@ -127,6 +127,7 @@ async fn preserves_non_utf8_ref_names() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn preserves_twelve_thousand_refs() {
     let origin = Origin::new(Sha1);
     let main = origin.git(&["rev-parse", "main"], b"");

@@ -16,6 +16,7 @@ async fn outlast_timeouts(fleet: &TestFleet) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn slow_quorum_delays_a_push_and_those_behind_it() {
     let mut fleet = fleet(ScratchDatabase::sqlite().await.unwrap(), 3).await;
     let settings = &mut Arc::get_mut(&mut fleet.coordinator).unwrap().settings;

@@ -135,7 +135,7 @@ impl SshTrust {
             let paths = self.paths.clone();
             let started = Instant::now();
             // If the task fails, both files count as unreadable.
-            let contents = tokio::task::spawn_blocking(move || read_files(&paths, read_file))
+            let contents = trued_runtime::blocking::run(move || read_files(&paths, read_file))
                 .await
                 .unwrap_or_else(|error| read_files(&self.paths, |_| bail!("{error}")));
             if contents != loaded.contents {

@@ -79,7 +79,7 @@ impl Context {
         let (parsed, memory) = if is_small {
             parse()
         } else {
-            let parsed = tokio::task::spawn_blocking(parse).await;
+            let parsed = trued_runtime::blocking::run(parse).await;
             parsed.map_err(|error| GitError::Failed(format!("cannot parse the body: {error}")))?
         };
         self.memory.lock().push(memory);

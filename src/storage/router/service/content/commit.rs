@@ -186,7 +186,7 @@ impl ContentSession {
         if tree_bytes + file_bytes + MEMORY_PER_COMPONENT * components <= MAX_INLINE_BYTES {
             return work();
         }
-        tokio::task::spawn_blocking(work)
+        trued_runtime::blocking::run(work)
             .await
             .map_err(|error| GitError::Failed(format!("cannot build the commit: {error}")))?
     }

@@ -79,7 +79,7 @@ async fn scan(
     mut scanner: Box<PushScanner>,
     mut block: Bytes,
 ) -> io::Result<(Box<PushScanner>, Bytes)> {
-    let task = tokio::task::spawn_blocking(move || {
+    let task = trued_runtime::blocking::run(move || {
         let length = scanner.scan(&block).map_err(io::Error::other)?;
         block.truncate(length);
         Ok::<_, io::Error>((scanner, block))

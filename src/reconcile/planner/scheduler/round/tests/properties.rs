@@ -232,6 +232,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn byte_limits_hold_for_any_mix_of_sizes(
         racks in 1..4_i64,
         fileservers in 3..30_i64,

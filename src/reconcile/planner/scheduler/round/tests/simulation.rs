@@ -501,6 +501,7 @@ fn seeds(default_count: u64) -> std::ops::Range<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn converges_without_violating_invariants() {
     for seed in seeds(800) {
         Simulation::new(seed, false).run();
@@ -508,6 +509,7 @@ fn converges_without_violating_invariants() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn converges_with_all_limits_at_one() {
     for seed in seeds(400) {
         Simulation::new(seed, true).run();

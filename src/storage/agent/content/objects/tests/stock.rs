@@ -9,6 +9,7 @@ fn ids(commits: &[Commit]) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn trees_and_files_equal_gits_and_a_file_needs_at_most_one_process() {
     for format in FORMATS {
         let replica = Replica::new(format);

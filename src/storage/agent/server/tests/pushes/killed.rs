@@ -16,7 +16,9 @@ const ROOT: &str = "TRUED_TEST_AGENT_ROOT";
 #[tokio::test]
 #[ignore = "child agent that the other tests in this file start and kill"]
 async fn agent_to_be_killed() {
-    let Some(root) = std::env::var_os(ROOT).map(PathBuf::from) else { return };
+    let Some(root) = std::env::var_os(ROOT).map(PathBuf::from) else {
+        return trued_testkit::skip("runs only with the tests that start it as a child");
+    };
     let never = CancellationToken::new();
     let address_file = root.join("address");
     run(options_without_scans(&root), never, |address| {
@@ -267,6 +269,7 @@ fn last_response(trace: &[&str]) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn import_is_synced_before_rename_and_response() {
     if !can_trace() {
         return;
@@ -369,6 +372,7 @@ async fn restart_traced(fixture: &mut PushFixture) -> (ChildAgent, PathBuf) {
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn commit_is_synced_before_response() {
     if !can_trace() {
         return;
@@ -396,6 +400,7 @@ async fn commit_is_synced_before_response() {
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn batch_uses_one_transaction_and_is_synced_before_response() {
     if !can_trace() {
         return;
@@ -431,6 +436,7 @@ fn bytes_read(trace: &[&str], file: &str) -> usize {
 }
 
 #[tokio::test]
+#[ignore = "needs strace"]
 async fn lone_push_needs_few_syncs_and_processes_and_reads_few_refs() {
     if !can_trace() {
         return;

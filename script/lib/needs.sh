@@ -8,15 +8,29 @@ die() {
     exit 2
 }
 
-# Installs Debian packages when running as root. Otherwise prints the install command and exits.
+# Ctrl-C ends the script once its current command has ended, even if that command handles the signal.
+trap 'exit 130' INT
+
+no_services=$(realpath "$(dirname "${BASH_SOURCE[0]}")/no-services")
+
+# Usage: want PROGRAM PACKAGE... Adds the packages to the caller's `missing` if the program is absent.
+want() { command -v "$1" >/dev/null || missing+=("${@:2}"); }
+
+# Installs Debian packages without enabling or starting their services. Without root, prints the
+# command and fails.
 install_packages() {
     if [ "$(id -u)" -ne 0 ] || ! command -v apt-get >/dev/null; then
-        die "missing: $*. Install the packages and retry. On Debian: sudo apt-get install $*"
+        say "packages are missing. On Debian: sudo apt-get install $*"
+        return 2
     fi
-    say "installing $*"
-    apt-get update -qq >&2 || die "apt-get update failed to fetch the package lists"
-    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
-        -o Dpkg::Options::=--force-confold "$@" >&2 || die "apt-get install $* failed"
+    say "installing with apt-get, without enabling any service: $*"
+    local install=(apt-get install -y -qq --no-install-recommends --no-remove --no-upgrade
+        -o Dpkg::Options::=--force-confold -o "DPkg::Path=$no_services:/usr/sbin:/usr/bin:/sbin:/bin")
+    { apt-get update -qq && "${install[@]}" --download-only "$@"; } >&2 || return 2
+    # Ctrl-C waits for this step, because whoever resumed an interrupted dpkg would enable the services.
+    local log
+    log=$(DEBIAN_FRONTEND=noninteractive exec setsid --wait "${install[@]}" "$@" </dev/null 2>&1) \
+        || { say "apt-get failed: $log" && return 2; }
 }
 
 git_is_new_enough() {
@@ -35,8 +49,8 @@ need_tools() {
     # With a locale that is not installed, bash and perl print warnings.
     if [ -n "$(locale 2>&1 >/dev/null)" ]; then export LC_ALL=C.UTF-8; fi
     local missing=()
-    command -v git >/dev/null || missing+=(git)
-    command -v cc >/dev/null || missing+=(gcc)
+    want git git
+    want cc gcc
     if [ -e /etc/debian_version ]; then
         [ -e /usr/include/stdio.h ] || missing+=(libc6-dev)
         # cargo downloads over HTTPS.
@@ -44,7 +58,7 @@ need_tools() {
         # netbase creates /etc/hosts.
         getent hosts localhost >/dev/null || missing+=(netbase)
     fi
-    [ "${#missing[@]}" -eq 0 ] || install_packages "${missing[@]}"
+    [ "${#missing[@]}" -eq 0 ] || install_packages "${missing[@]}" || exit
     git_is_new_enough || die "git 2.39 or newer is required; found $(git --version)"
     # A shell opened before rustup was installed does not have cargo on its PATH.
     command -v cargo >/dev/null || PATH=$PATH:${CARGO_HOME:-~/.cargo}/bin
