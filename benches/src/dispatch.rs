@@ -13,6 +13,7 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use trued_controller::ControllerSettings;
 use trued_db::scratch::ScratchDatabase;
+use trued_db::settings::BackpressureSettings;
 use trued_db::testing::backlog::SyntheticBacklog;
 use trued_db::{Database, attempts};
 use trued_model::ByteSize;
@@ -70,7 +71,8 @@ pub async fn measure(
         stop.cancel();
         durations
     };
-    let ((), durations) = tokio::join!(db.run_monitor(stop.clone()), measuring);
+    let ((), durations) =
+        tokio::join!(db.run_monitor(BackpressureSettings::default(), stop.clone()), measuring);
     let mut durations = durations?;
     if let Some(error) = failed {
         return Err(error);

@@ -25,7 +25,6 @@ pub mod synthetic_fleet;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 use trued_controller::{Controller, ControllerSettings};
 use trued_db::Database;
@@ -91,7 +90,6 @@ fn controller(
         notifier: notifier.clone(),
         trigger: trigger.clone(),
         metrics: Arc::default(),
-        rate: Arc::new(AtomicU32::new(100)),
         rng: Arc::new(Rng::new(1)),
     })
 }

@@ -200,6 +200,8 @@ CREATE TABLE components (
     version    TEXT,              -- version of trued at that time
     saturation TEXT,              -- the limit that last caused the rejection of a Git client
     saturated_at BIGINT,          -- when saturation was last reported
+    failure    TEXT,              -- the requests that a router last reported as failing
+    failing_at BIGINT,            -- time of that report
     key_error  TEXT,              -- why the last update of an agent's trusted keys failed
     key_error_at BIGINT,          -- time of that update
     lfs_store_error TEXT,         -- why it could not use the LFS store at its last heartbeat

@@ -540,7 +540,7 @@ CREATE VIEW repair_history AS
     LEFT JOIN fileservers d ON d.id = h.destination_id;
 
 -- Defines a repository's availability for the CLI, the web UI and the metrics. A replica that is
--- ahead of the database serves reads but rejects pushes.
+-- ahead of the database blocks pushes, and so does a push that recovery cannot decide.
 CREATE VIEW repository_health AS
   SELECT p.id AS repository_id, p.name AS repository, p.replication_factor, p.voter_count, p.version, p.bytes,
          p.replica_count AS replicas, p.rack_count AS racks,
@@ -548,14 +548,20 @@ CREATE VIEW repository_health AS
          (SELECT count(*) FROM findings n WHERE n.repository_id = p.id) AS findings,
          p.miscounted, p.shares_rack,
          (SELECT CASE WHEN count(*) = 0 THEN 'unavailable'
-                      WHEN count(*) - count(l.version) <= p.voter_count / 2 THEN 'read-only'
+                      WHEN count(*) <= p.voter_count / 2 THEN 'read-only'
+                      WHEN EXISTS (SELECT 1 FROM replicas_ahead l
+                                     JOIN replicas a
+                                       ON a.repository_id = p.id AND a.fileserver_id = l.fileserver_id
+                                    WHERE l.repository_id = p.id AND l.version > p.version)
+                      THEN 'read-only'
+                      WHEN (SELECT u.undecided FROM pushes u
+                             WHERE u.repository_id = p.id AND u.state = 'open') IS NOT NULL
+                      THEN 'read-only'
                       WHEN count(*) < p.replication_factor THEN 'degraded'
                       WHEN p.replication_factor < (SELECT min_replication_factor FROM fleet_settings)
                       THEN 'degraded'
                       ELSE 'healthy' END
             FROM healthy_replicas r
-            LEFT JOIN replicas_ahead l
-              ON l.repository_id = r.repository_id AND l.fileserver_id = r.fileserver_id
            WHERE r.repository_id = p.id) AS availability,
          p.created_at, p.last_pushed_at, p.last_read_at, p.last_used_at
     FROM repositories p
@@ -564,8 +570,8 @@ CREATE VIEW repository_health AS
 -- The rows of repository_health that are not healthy, found through indexes. A single-fault
 -- candidate keeps its write quorum, so its rows are not read: it is degraded if it has no spare
 -- replica and the fault is an offline or empty fileserver or an out-of-sync replica.
--- Repositories with a replica ahead of the database or a factor below the minimum need not be
--- candidates, and are always read.
+-- Repositories with a replica ahead of the database, an undecided push or a factor below the
+-- minimum need not be candidates, and are always read.
 CREATE VIEW impaired_repositories AS
   SELECT a.repository_id,
          (SELECT p.name FROM repositories p WHERE p.id = a.repository_id) AS repository,
@@ -582,6 +588,8 @@ CREATE VIEW impaired_repositories AS
                       THEN 'degraded' END AS availability
             FROM live_candidates c
            WHERE NOT EXISTS (SELECT 1 FROM replicas_ahead l WHERE l.repository_id = c.repository_id)
+             AND c.repository_id NOT IN (
+                   SELECT repository_id FROM pushes WHERE state = 'open' AND undecided IS NOT NULL)
              AND (c.single_fault
                   OR (SELECT p.replication_factor FROM repositories p WHERE p.id = c.repository_id)
                      >= (SELECT min_replication_factor FROM fleet_settings))
@@ -589,6 +597,8 @@ CREATE VIEW impaired_repositories AS
           SELECT d.repository_id, (SELECT h.availability FROM repository_health h
                                     WHERE h.repository_id = d.repository_id)
             FROM (SELECT repository_id FROM replicas_ahead
+                  UNION
+                  SELECT repository_id FROM pushes WHERE state = 'open' AND undecided IS NOT NULL
                   UNION
                   SELECT id FROM repositories
                    WHERE replication_factor < 3

@@ -210,7 +210,7 @@ tests:
           - exp_labels: { severity: page }
             exp_annotations:
               summary: "5% of reads or pushes are failing"
-              runbook: docs/runbook/ROUTERS_FAILING.md
+              runbook: docs/runbook/REQUESTS_FAILING.md
       - eval_time: 55m
         alertname: TruedRoutersFailing
         exp_alerts: []
@@ -230,7 +230,7 @@ tests:
           - exp_labels: { severity: page }
             exp_annotations:
               summary: "50% of reads or pushes are failing"
-              runbook: docs/runbook/ROUTERS_FAILING.md
+              runbook: docs/runbook/REQUESTS_FAILING.md
       - eval_time: 55m
         alertname: TruedRoutersFailing
         exp_alerts: []

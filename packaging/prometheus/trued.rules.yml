@@ -110,7 +110,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $value | humanizePercentage }} of reads or pushes are failing"
-          runbook: docs/runbook/ROUTERS_FAILING.md
+          runbook: docs/runbook/REQUESTS_FAILING.md
 
       - alert: TruedBacklogStalled
         expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING|BACKUP_STORE_DOWN"}) == 1

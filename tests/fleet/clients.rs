@@ -1,359 +1,204 @@
-//! Simulated Git clients. They push, force-push, delete, list, fetch and clone through random
-//! routers and record the results. Half of them use SSH.
+//! Simulated users. They run random operations through random routers and controllers, and have
+//! every response judged. Half of them use SSH for Git.
 
-use super::disks::{self, QUORUM};
-use super::ledger::{ChainUpdate, ObservedRead, PushOutcome, RefValue, Register};
+use super::components::{CONTROLLERS, ROUTERS};
+use super::ledger::{RefValue, Register};
+use super::model::{Model, Repository};
+use super::operations::{Agenda, Operation};
+use super::promises::Promise;
+use super::transport::{Access, Remote, Response, Role, Verdict, bearer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use trued_testkit::git::{git, git_command, git_succeeds, isolate};
+use trued_testkit::git::git;
 use trued_testkit::rng::TestRng;
+use trued_testkit::secs;
 
-/// Number of private refs per client and repository.
-const PRIVATE_REFS: usize = 3;
-pub const SHARED_REF: &str = "refs/heads/shared";
-
-/// Maps ref names to commit IDs.
-type RefMap = BTreeMap<String, String>;
-
-/// How clients connect over SSH.
-pub struct SshAccess {
-    /// URL templates, like [`SharedState::routers`].
-    pub routers: Vec<String>,
-    /// The value of `GIT_SSH_COMMAND`.
-    pub command: String,
-}
-
-/// State shared by all clients.
-pub struct SharedState {
-    /// URL template for each router; `{}` is replaced by the repository name.
-    pub routers: Vec<String>,
-    /// SSH access to the same routers, if OpenSSH is installed.
-    pub ssh: Option<SshAccess>,
-    pub repositories: usize,
-    /// Storage roots of all agents.
-    pub roots: Vec<PathBuf>,
-    /// The ID of each repository.
-    pub ids: Vec<i64>,
-    /// Per repository, whether the test has corrupted it. Reads are not checked until it is
-    /// repaired.
-    pub corrupted: Vec<AtomicBool>,
-    pub chains: Vec<Mutex<Vec<ChainUpdate>>>,
-    /// Observed values of each repository's shared ref.
-    pub observed: Vec<Mutex<Vec<ObservedRead>>>,
-    pub violations: Mutex<Vec<String>>,
-    pub acknowledged: AtomicU64,
-    pub acknowledged_over_ssh: AtomicU64,
-    pub rejected: AtomicU64,
-    pub unknown: AtomicU64,
-    pub reads: AtomicU64,
-    pub failed_reads: AtomicU64,
-    pub stopped: AtomicBool,
-}
-
-impl SharedState {
-    pub fn new(
-        routers: Vec<String>,
-        ssh: Option<SshAccess>,
-        roots: Vec<PathBuf>,
-        ids: Vec<i64>,
-    ) -> Self {
-        let repositories = ids.len();
-        Self {
-            routers,
-            ssh,
-            repositories,
-            roots,
-            ids,
-            corrupted: (0..repositories).map(|_| false.into()).collect(),
-            chains: (0..repositories).map(|_| Mutex::default()).collect(),
-            observed: (0..repositories).map(|_| Mutex::default()).collect(),
-            violations: Mutex::default(),
-            acknowledged: 0.into(),
-            acknowledged_over_ssh: 0.into(),
-            rejected: 0.into(),
-            unknown: 0.into(),
-            reads: 0.into(),
-            failed_reads: 0.into(),
-            stopped: false.into(),
-        }
-    }
-
-    /// Records and immediately prints an invariant violation, ignoring duplicates.
-    pub fn report_violation(&self, message: String) {
-        let mut violations = self.violations.lock().expect("mutex poisoned");
-        if !violations.contains(&message) {
-            eprintln!("VIOLATION: {message}");
-            violations.push(message);
-        }
-    }
-
-    fn run_git(&self, store: &Path, arguments: &[&str], seconds: &str) -> Output {
-        let output = isolate(&mut Command::new("timeout"))
-            .args(["-s", "KILL", seconds, "git"])
-            .args(arguments)
-            .current_dir(store)
-            .envs(self.ssh.iter().map(|ssh| ("GIT_SSH_COMMAND", &ssh.command)))
-            .output()
-            .expect("run git");
-        // Back off, so that retries against a dead router do not starve other clients of CPU.
-        if !output.status.success() {
-            std::thread::sleep(Duration::from_millis(200));
-        }
-        output
-    }
-
-    fn is_corrupted(&self, repository: usize) -> bool {
-        self.corrupted[repository].load(Ordering::SeqCst)
-    }
-
-    /// Checks directly on disk that a quorum of replicas has a just-acknowledged update.
-    fn assert_on_quorum(&self, repository: usize, reference: &str, possible: &BTreeSet<RefValue>) {
-        let below_quorum = || {
-            let values = disks::ref_values(&self.roots, self.ids[repository], reference);
-            let have = values.iter().filter(|value| possible.contains(*value)).count();
-            (have < QUORUM).then_some(values)
-        };
-        // Check twice, because replicas can be added or removed during the scan.
-        let values = below_quorum().and_then(|_| below_quorum());
-        if let Some(values) = values.filter(|_| !self.is_corrupted(repository)) {
-            self.report_violation(format!(
-                "r{repository} {reference} was acknowledged, but disks have {values:?}; allowed: \
-                 {possible:?}"
-            ));
-        }
-    }
-}
+/// How often a user tries while no fault is active. The test overloads its machine, so the fleet
+/// may shed a request even then.
+const MAX_TRIES: u64 = 3;
 
 /// One simulated user.
 pub struct Client<'a> {
-    state: &'a SharedState,
-    number: usize,
-    store: PathBuf,
-    tree: String,
-    commit_count: u64,
-    rng: TestRng,
-    /// Expected state of each private ref, keyed by repository and ref name.
-    pub registers: BTreeMap<(usize, String), Register>,
-}
-
-/// Parses the result for one ref from the push report. The exit status alone is not sufficient.
-fn parse_outcome(output: &Output, reference: &str) -> PushOutcome {
-    let stdout = String::from_utf8_lossy(&output.stdout);
-    let line = stdout.lines().find(|line| line.contains(&format!(":{reference}\t")));
-    match line {
-        Some(line) if !line.starts_with('!') && output.status.success() => {
-            PushOutcome::Acknowledged
-        }
-        Some(line)
-            if line.starts_with('!')
-                && line.contains("rejected]")
-                && !line.contains("push outcome unknown") =>
-        {
-            PushOutcome::Rejected
-        }
-        _ => PushOutcome::Unknown,
-    }
+    pub model: &'a Model,
+    pub number: usize,
+    /// A bare repository with every commit of this user.
+    pub store: PathBuf,
+    pub rng: TestRng,
+    /// Expected state of each private ref, by repository ID and ref name.
+    pub registers: BTreeMap<(i64, String), Register>,
+    /// Allowed values of this user's label, by repository ID.
+    pub labels: BTreeMap<i64, BTreeSet<RefValue>>,
+    /// The router for Git, instead of a random one.
+    pub only_router: Option<usize>,
+    last_request_failed: bool,
 }
 
 impl<'a> Client<'a> {
-    pub fn new(state: &'a SharedState, number: usize, directory: &Path, seed: u64) -> Self {
+    pub fn new(model: &'a Model, number: usize, directory: &Path, seed: u64) -> Self {
         let store = directory.join(format!("client-{number}"));
         std::fs::create_dir_all(&store).expect("create directory");
         git(&store, &["init", "-q", "--bare"]);
-        let tree = git(&store, &["hash-object", "-t", "tree", "-w", "/dev/null"]);
-        let rng = TestRng::new(seed.wrapping_add(1 + number as u64));
-        Self { state, number, store, tree, commit_count: 0, rng, registers: BTreeMap::new() }
+        Self {
+            model,
+            number,
+            store,
+            rng: TestRng::new(seed.wrapping_add(1 + number as u64)),
+            registers: BTreeMap::new(),
+            labels: BTreeMap::new(),
+            only_router: None,
+            last_request_failed: false,
+        }
     }
 
-    fn url(&self, router: usize, repository: usize) -> String {
-        let ssh = self.state.ssh.as_ref().filter(|_| self.number.is_multiple_of(2));
-        let routers = ssh.map_or(&self.state.routers, |ssh| &ssh.routers);
-        routers[router].replace("{}", &format!("r{repository}"))
+    /// Runs operations until stopped.
+    pub fn run(&mut self, agenda: &Agenda) {
+        while !self.model.is_stopped() {
+            let repositories = self.model.repositories();
+            let repository = &repositories[self.rng.index(repositories.len())];
+            let turn = agenda.next(&mut self.rng);
+            std::thread::sleep(turn.delay);
+            let started = Instant::now();
+            let is_complete = self.perform(turn.operation, repository);
+            if started.elapsed() > secs(10) {
+                eprintln!("slow: {} on {repository}, {:?}", turn.operation.name, started.elapsed());
+            }
+            agenda.finish(turn, is_complete);
+        }
     }
 
-    /// Runs random operations until stopped.
-    pub fn run(&mut self) {
-        while !self.state.stopped.load(Ordering::SeqCst) {
-            let repository = self.rng.index(self.state.repositories);
-            match self.rng.below(100) {
-                0..=69 => self.push_private(repository),
-                70..=84 => self.push_shared(repository),
-                85..=92 => drop(self.read(repository)),
-                93..=96 => drop(self.fetch(repository)),
-                _ => self.clone(repository),
+    /// Every third user repeats what fails, which shows how long a repository keeps failing.
+    fn perform(&mut self, operation: &Operation, repository: &Repository) -> bool {
+        loop {
+            self.last_request_failed = false;
+            if (operation.run)(self, repository).is_some() {
+                self.model.count(operation.name);
+                return true;
+            }
+            if self.number % 3 != 1 || !self.last_request_failed || !self.expects_faults() {
+                return false;
             }
         }
     }
 
-    /// Creates a unique commit, sometimes with new file content.
-    fn commit(&mut self, parent: Option<&str>) -> String {
-        self.commit_count += 1;
-        if self.commit_count % 10 == 1 {
-            let noise: String = (0..self.rng.below(4_000))
-                .map(|_| char::from(b'!' + u8::try_from(self.rng.below(90)).unwrap_or_default()))
-                .collect();
-            std::fs::write(self.store.join("noise"), noise).expect("written");
-            let blob = git(&self.store, &["hash-object", "-w", "noise"]);
-            std::fs::write(self.store.join("tree"), format!("100644 blob {blob}\tnoise\n"))
-                .expect("written");
-            let file = std::fs::File::open(self.store.join("tree")).expect("open file");
-            let output = git_command(&self.store).arg("mktree").stdin(file).output().expect("git");
-            String::from_utf8_lossy(&output.stdout).trim().clone_into(&mut self.tree);
-        }
-        let message = format!("{} {}", self.number, self.commit_count);
-        let mut arguments = vec!["commit-tree", "-m", &message];
-        arguments.extend(parent.iter().flat_map(|parent| ["-p", parent]));
-        arguments.push(&self.tree);
-        git(&self.store, &arguments)
+    fn expects_faults(&self) -> bool {
+        !self.model.calm.holds() && !self.model.is_stopped()
     }
 
-    fn push(
+    /// Repeats a step that an operation cannot leave undone, for as long as faults may explain its
+    /// failure.
+    pub fn insist<T>(&mut self, mut step: impl FnMut(&mut Self) -> Option<T>) -> Option<T> {
+        let mut tries = 0;
+        while tries < MAX_TRIES {
+            tries += u64::from(!self.expects_faults());
+            if let Some(result) = step(self) {
+                return Some(result);
+            }
+            std::thread::sleep(secs(1));
+        }
+        None
+    }
+
+    /// Sends a request that is documented to work, unless a user has removed `repository`.
+    pub fn request(
         &mut self,
-        repository: usize,
-        reference: &str,
-        change: (&RefValue, &RefValue),
-    ) -> (PushOutcome, usize) {
-        let router = self.rng.index(self.state.routers.len());
-        let lease =
-            format!("--force-with-lease={reference}:{}", change.0.as_deref().unwrap_or_default());
-        let refspec = format!("{}:{reference}", change.1.as_deref().unwrap_or_default());
-        // Occasionally simulate a client that disconnects mid-push.
-        let timeout = if self.rng.below(100) < 2 { "0.2" } else { "60" };
-        let url = self.url(router, repository);
-        let output = self.state.run_git(
-            &self.store,
-            &["push", "--porcelain", &lease, &url, &refspec],
-            timeout,
-        );
-        let outcome = parse_outcome(&output, reference);
-        let count = match outcome {
-            PushOutcome::Acknowledged => &self.state.acknowledged,
-            PushOutcome::Rejected => &self.state.rejected,
-            PushOutcome::Unknown => &self.state.unknown,
-        };
-        count.fetch_add(1, Ordering::Relaxed);
-        if outcome == PushOutcome::Acknowledged && url.starts_with("ssh:") {
-            self.state.acknowledged_over_ssh.fetch_add(1, Ordering::Relaxed);
-        }
-        (outcome, router)
-    }
-
-    fn push_private(&mut self, repository: usize) {
-        let reference = format!("refs/heads/c{}/b{}", self.number, self.rng.index(PRIVATE_REFS));
-        let key = (repository, reference.clone());
-        let possible = self.registers.entry(key.clone()).or_default().allowed_values();
-        let old = if possible.len() == 1 {
-            possible.into_iter().next().expect("one")
-        } else {
-            let Some(observed) = self.read(repository) else { return };
-            observed.get(&reference).cloned()
-        };
-        let new = match (&old, self.rng.below(100)) {
-            (Some(_), 0..=14) => None,
-            (Some(_), 15..=34) | (None, _) => Some(self.commit(None)),
-            (Some(tip), _) => Some(self.commit(Some(tip))),
-        };
-        let (outcome, _) = self.push(repository, &reference, (&old, &new));
-        let register = self.registers.entry(key).or_default();
-        register.record(outcome, (old, new));
-        if outcome == PushOutcome::Acknowledged {
-            self.state.assert_on_quorum(repository, &reference, &register.allowed_values());
-        }
-    }
-
-    fn push_shared(&mut self, repository: usize) {
-        let Some(observed) = self.read(repository) else { return };
-        let old = observed.get(SHARED_REF).cloned();
-        let new = self.commit(None);
+        kind: &str,
+        repository: Option<&Repository>,
+        mut send: impl FnMut() -> Response,
+    ) -> Response {
+        let model = self.model;
+        let request = repository.map_or(kind.to_owned(), |of| format!("{kind} of {of}"));
         let started = Instant::now();
-        let (outcome, router) = self.push(repository, SHARED_REF, (&old, &Some(new.clone())));
-        let link = ChainUpdate { old, new, started, finished: Instant::now(), outcome, router };
-        self.state.chains[repository].lock().expect("mutex poisoned").push(link);
-    }
-
-    /// Lists refs through a random router.
-    fn read(&mut self, repository: usize) -> Option<RefMap> {
-        let state = self.state;
-        self.read_and_check(repository, |store, url| {
-            state.run_git(store, &["ls-remote", "-q", url], "60")
-        })
-    }
-
-    /// Updates a local mirror. Git only updates a ref after receiving all its objects.
-    fn fetch(&mut self, repository: usize) -> Option<RefMap> {
-        let mirror = self.store.join(format!("mirror-{repository}"));
-        if !mirror.exists() {
-            git(&self.store, &["init", "-q", "--bare", mirror.to_str().expect("text")]);
-        }
-        let state = self.state;
-        self.read_and_check(repository, |_, url| {
-            let fetch = ["fetch", "-q", "--prune", "--no-auto-maintenance", url, "+refs/*:refs/*"];
-            let fetched = state.run_git(&mirror, &fetch, "60");
-            let list = ["for-each-ref", "--format=%(objectname)\t%(refname)"];
-            if fetched.status.success() { state.run_git(&mirror, &list, "60") } else { fetched }
-        })
-    }
-
-    /// Reads refs through a random router and checks them against the ledger.
-    fn read_and_check(
-        &mut self,
-        repository: usize,
-        list_refs: impl Fn(&Path, &str) -> Output,
-    ) -> Option<RefMap> {
-        let router = self.rng.index(self.state.routers.len());
-        let corrupted = self.state.is_corrupted(repository);
-        let started = Instant::now();
-        let output = list_refs(&self.store, &self.url(router, repository));
-        self.state.reads.fetch_add(1, Ordering::Relaxed);
-        if !output.status.success() {
-            self.state.failed_reads.fetch_add(1, Ordering::Relaxed);
-            return None;
-        }
-        let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let observed = text.lines().filter_map(|line| line.split_once('\t'));
-        let observed: RefMap =
-            observed.map(|(value, name)| (name.to_owned(), value.to_owned())).collect();
-        if !corrupted && !self.state.is_corrupted(repository) {
-            self.check_private_refs(repository, router, &observed);
-            let shared = ObservedRead { value: observed.get(SHARED_REF).cloned(), started, router };
-            self.state.observed[repository].lock().expect("mutex poisoned").push(shared);
-        }
-        Some(observed)
-    }
-
-    fn check_private_refs(&self, repository: usize, router: usize, observed: &RefMap) {
-        for ((_, reference), register) in
-            self.registers.range((repository, String::new())..(repository + 1, String::new()))
-        {
-            let possible = register.allowed_values();
-            let value = observed.get(reference).cloned();
-            if !possible.contains(&value) {
-                self.state.report_violation(format!(
-                    "r{repository} {reference} was read as {value:?} through router {router}; \
-                     allowed: {possible:?}; {register:?}"
-                ));
+        let mut response = send();
+        for tries in 1..MAX_TRIES {
+            if response.verdict == Verdict::Busy && model.calm.held_since(started) {
+                eprintln!("repeating {request} without a fault: {}", response.text);
+                model.count("requests repeated without a fault");
+                std::thread::sleep(secs(2 * tries));
+                response = send();
             }
         }
+        let is_present = repository.is_none_or(|of| of.present.held_since(started));
+        self.last_request_failed = is_present && !response.is_answered();
+        if !self.last_request_failed {
+            model.judge.record_answer(&request);
+            return response;
+        }
+        model.count("requests failed");
+        if repository.is_some() {
+            model.judge.record_failure(&request, started, &response.text);
+        }
+        if model.calm.held_since(started) {
+            model.judge.report(Promise::RequestsWork, format!("{request}: {}", response.text));
+        }
+        // Back off, so that retries against a dead router do not starve other clients of CPU.
+        std::thread::sleep(Duration::from_millis(200));
+        response
     }
 
-    fn clone(&mut self, repository: usize) {
-        let router = self.rng.index(self.state.routers.len());
-        let url = self.url(router, repository);
-        let output =
-            self.state.run_git(&self.store, &["clone", "-q", "--bare", &url, "clone"], "60");
-        self.state.reads.fetch_add(1, Ordering::Relaxed);
-        let clone = self.store.join("clone");
-        if !output.status.success() {
-            self.state.failed_reads.fetch_add(1, Ordering::Relaxed);
-        } else if !git_succeeds(&clone, &["fsck", "--full"]) {
-            self.state.report_violation(format!(
-                "clone of r{repository} through router {router} is corrupt"
-            ));
-        }
-        let _ = std::fs::remove_dir_all(clone);
+    /// Sends a `trued` command as a [request](Self::request).
+    pub fn command(
+        &mut self,
+        role: Role,
+        repository: Option<&Repository>,
+        arguments: &[&str],
+    ) -> Response {
+        self.refusable_command(role, repository, arguments, &[])
+    }
+
+    /// Like [`Self::command`], if the model expects a refusal for one of these reasons.
+    pub fn refusable_command(
+        &mut self,
+        role: Role,
+        repository: Option<&Repository>,
+        arguments: &[&str],
+        reasons: &[&str],
+    ) -> Response {
+        let endpoints = &self.model.endpoints;
+        let controller = self.rng.index(CONTROLLERS);
+        self.request(&arguments[..2].join(" "), repository, || {
+            endpoints.trued(controller, role, arguments).refusable(reasons)
+        })
+    }
+
+    /// Has an administrator create a Git token with these flags.
+    pub fn git_token(&mut self, access: &[&str]) -> Option<String> {
+        let name = self.model.unique("token-");
+        let arguments = [&["git-token", "create", &name], access].concat();
+        let created = self.command(Role::Admin, None, &arguments).json()?;
+        Some(created["token"].as_str().expect("token").to_owned())
+    }
+
+    /// Returns the repository's name, or sometimes a former one.
+    pub fn name_of(&mut self, repository: &Repository) -> String {
+        let names = repository.names.lock().unwrap();
+        let any = self.rng.index(names.len());
+        names[if self.rng.below(4) == 0 { any } else { names.len() - 1 }].clone()
+    }
+
+    pub fn router_url(&mut self) -> &'a str {
+        &self.model.endpoints.http_urls[self.rng.index(ROUTERS)]
+    }
+
+    /// Returns the URL of a route of the content API.
+    pub fn content_url(&mut self, repository: &Repository, route: &str) -> String {
+        format!("{}/api/v3/repos/{}/{route}", self.router_url(), self.name_of(repository))
+    }
+
+    pub fn remote(&mut self, repository: &Repository, access: Access) -> Remote {
+        let endpoints = &self.model.endpoints;
+        let router = self.only_router.unwrap_or_else(|| self.rng.index(ROUTERS));
+        let header = bearer(repository.owner.token(access));
+        let ssh = endpoints.ssh_commands.get(&access).filter(|_| self.number % 2 == 1);
+        let (base, credential) = match ssh {
+            Some(command) => (&endpoints.ssh_urls[router], format!("core.sshCommand={command}")),
+            None => (&endpoints.http_urls[router], format!("http.extraHeader={header}")),
+        };
+        Remote { router, url: format!("{base}/{}.git", self.name_of(repository)), credential }
+    }
+
+    /// Reports that a response contradicts what was acknowledged.
+    pub fn report_loss(&self, repository: &Repository, message: &str) {
+        self.model.judge.report(Promise::NothingLost, format!("{repository}: {message}"));
     }
 }

@@ -1,5 +1,6 @@
 //! Starts and kills the fleet's component processes, and runs operator commands against them.
 
+use super::git_wrapper::GitWrappers;
 use super::network::Network;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +48,7 @@ pub struct ChaosFleet {
     pub network: Network,
     pub postgres: PostgresServer,
     pub redis: Redis,
+    pub git: GitWrappers,
     components: Vec<FleetComponent>,
     /// Keyed by node index.
     pub proxies: BTreeMap<usize, DelayProxy>,
@@ -57,8 +59,9 @@ pub struct ChaosFleet {
 }
 
 /// Returns a configuration with short schedules, leases and timeouts, so that an hour's recovery
-/// takes about 30 seconds.
-fn settings(redis: &str, cached_routes: bool) -> String {
+/// takes about 30 seconds. The test's own load must not count as a slow database.
+fn settings(directory: &Path, redis: &str, cached_routes: bool) -> String {
+    let directory = directory.display();
     let max_stale = if cached_routes { "60s" } else { "0s" };
     format!(
         "[goals]\nschedule = \"*/5 * * * * *\"\n\
@@ -68,13 +71,15 @@ fn settings(redis: &str, cached_routes: bool) -> String {
          routing_map = true\n[push]\n\
          lease = \"6s\"\nqueue_timeout = \"10s\"\nstall_timeout = \"3s\"\n[router]\n\
          hedge_listings = true\n\
-         anonymous_reads = true\nanonymous_writes = true\nshutdown_grace = \"5s\"\n[route_cache]\n\
-         max_stale = \"{max_stale}\"\n[agent]\nscan_interval = \"3s\"\n"
+         shutdown_grace = \"5s\"\n[route_cache]\n\
+         max_stale = \"{max_stale}\"\n[agent]\nscan_interval = \"3s\"\n\
+         [backpressure]\nmax_latency = \"1s\"\n\
+         [lfs]\nurl = \"{directory}/lfs\"\n[backup]\nurl = \"{directory}/backups\"\n"
     )
 }
 
 /// Returns the built-in repairs with short retry delays.
-fn quick_repairs() -> DefinitionFiles {
+pub fn quick_repairs() -> DefinitionFiles {
     let mut files = trued_revisions::builtin_files();
     files.retain(|path, _| path.starts_with("repairs/"));
     for file in files.values_mut() {
@@ -98,10 +103,13 @@ impl ChaosFleet {
         let network = Network::create(COMPONENTS);
         let postgres = start_databases(directory, &network, &mut redis)?;
         let file = directory.join("trued.toml");
-        std::fs::write(&file, settings(&redis.url(), cached_routes)).expect("written");
-        let directory = directory.to_owned();
+        std::fs::write(&file, settings(directory, &redis.url(), cached_routes)).expect("written");
+        for store in ["lfs", "backups"] {
+            std::fs::create_dir(directory.join(store)).expect("create directory");
+        }
         let mut fleet = Self {
-            directory,
+            directory: directory.to_owned(),
+            git: GitWrappers { directory: directory.join("git") },
             network,
             postgres,
             redis,
@@ -134,6 +142,7 @@ impl ChaosFleet {
             let name = format!("fs-{n}");
             let rack = format!("rack-{}", n % RACKS);
             fleet.network.mount_disk(&fleet.disk(n), "384m");
+            fleet.git.install(n);
             let node = FIRST_AGENT + n - 1;
             let address = format!("{}:7080", fleet.network.address(node));
             let url = format!("https://{}", fleet.proxied_address(node, address));
@@ -190,14 +199,12 @@ impl ChaosFleet {
         self.postgres.url().replace("127.0.0.1", self.network.hub())
     }
 
-    /// Returns a repository's URL on the given router.
-    pub fn clone_url(&self, router: usize, name: &str) -> String {
-        format!("http://{}:7070/{name}.git", self.network.address(FIRST_ROUTER + router))
+    pub fn http_url(&self, router: usize) -> String {
+        format!("http://{}:7070", self.network.address(FIRST_ROUTER + router))
     }
 
-    /// Returns a repository's SSH URL on the given router.
-    pub fn ssh_url(&self, router: usize, name: &str) -> String {
-        format!("ssh://git@{}/{name}.git", self.ssh_address(FIRST_ROUTER + router))
+    pub fn ssh_url(&self, router: usize) -> String {
+        format!("ssh://git@{}", self.ssh_address(FIRST_ROUTER + router))
     }
 
     fn ssh_address(&self, node: usize) -> String {
@@ -224,6 +231,9 @@ impl ChaosFleet {
             .current_dir(&self.directory);
         if (FIRST_ROUTER..FIRST_AGENT).contains(&node) {
             command.env("TRUED_SSH__LISTEN", self.ssh_address(node));
+        }
+        if node >= FIRST_AGENT {
+            command.env("PATH", self.git.path(node - FIRST_AGENT + 1));
         }
         if let Some(library) = &self.faketime {
             let clock = self.directory.join(format!("{}.clock", component.name));
@@ -357,25 +367,13 @@ impl ChaosFleet {
     /// Runs a command against a healthy controller, falling back to the other if it does not
     /// respond.
     pub fn run(&self, arguments: &[&str]) -> Output {
-        let run_on = |node: usize| self.command(node, arguments).output().expect("run trued");
+        let run_on = |node: usize| {
+            api_command(&self.network, node, "20", arguments).output().expect("run trued")
+        };
         let first = usize::from(self.faulty_nodes.contains(&0));
         let output = run_on(first);
         // The controller is unreachable or the command timed out.
         if matches!(output.status.code(), Some(5 | 124)) { run_on(1 - first) } else { output }
-    }
-
-    /// Starts a command against a healthy controller.
-    pub fn spawn(&self, arguments: &[&str]) -> Process {
-        Process::start(&mut self.command(usize::from(self.faulty_nodes.contains(&0)), arguments))
-    }
-
-    fn command(&self, controller: usize, arguments: &[&str]) -> Command {
-        let mut command = self.network.command_on(controller, OsStr::new("timeout"));
-        command.arg("20").arg(program()).args(arguments);
-        command
-            .env("NO_COLOR", "1")
-            .env("TRUED_URL", format!("http://127.0.0.1:{}", api_port(controller)));
-        command
     }
 
     /// Runs a command that must succeed.
@@ -395,11 +393,16 @@ impl ChaosFleet {
         shown.map(|shown| replicas(&shown)).unwrap_or_default()
     }
 
-    /// Returns the names of all repositories, or `None` if no controller responds.
-    pub fn repository_names(&self) -> Option<Vec<String>> {
-        let listed = self.json(&["repo", "list"])?;
-        let repositories = listed["repositories"].as_array()?.iter();
-        repositories.map(|item| item["name"].as_str().map(ToOwned::to_owned)).collect()
+    /// Waits for a new heartbeat of each controller, worker and router, which shows that it has
+    /// reconnected to the database.
+    pub fn wait_until_heard_from(&self) {
+        let now = trued_runtime::clock::now().as_millis();
+        wait_until("every component has sent a heartbeat", secs(120), || {
+            let components = self.json(&["status"]).unwrap_or_default()["components"].take();
+            let all = components.as_array().into_iter().flatten();
+            let heard = all.filter(|component| component["seen_at"].as_i64() > Some(now));
+            if heard.count() == FIRST_AGENT { Ok(()) } else { Err(components.to_string()) }
+        });
     }
 
     /// Waits until all fileservers are online and countable.
@@ -442,6 +445,21 @@ impl FleetComponent {
             .as_ref()
             .is_some_and(|item| item.logs().lines().any(|line| line.starts_with("ready")))
     }
+}
+
+/// Builds a `trued` command that calls one controller, with a timeout in seconds.
+pub fn api_command(
+    network: &Network,
+    controller: usize,
+    timeout: &str,
+    arguments: &[&str],
+) -> Command {
+    let mut command = network.command_on(controller, OsStr::new("timeout"));
+    command.arg(timeout).arg(program()).args(arguments);
+    command
+        .env("NO_COLOR", "1")
+        .env("TRUED_URL", format!("http://127.0.0.1:{}", api_port(controller)));
+    command
 }
 
 fn api_port(node: usize) -> usize {

@@ -1,206 +1,180 @@
 //! Injects disk corruption and tracks its repair. A repository is not corrupted again until it is
-//! healthy.
+//! healthy, so it always keeps an intact, current replica.
 
-use super::clients::SharedState;
-use super::components::{AGENTS, ChaosFleet};
+use super::components::ChaosFleet;
 use super::faults::{FaultKind, ScheduledFault, index};
-use std::collections::{BTreeMap, BTreeSet};
+use super::model::{Model, Repository};
+use super::promises::Promise;
+use std::fs::{File, FileTimes, Permissions};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
 use trued_testkit::git::git_succeeds;
 use trued_testkit::source::try_references;
-use trued_testkit::up::ReplicaInfo;
+use trued_testkit::up::{ReplicaInfo, replica_path};
 
-/// Replication factor of every repository.
+/// Replication factor of every repository, which is the fleet's default.
 pub const REPLICATION_FACTOR: usize = 3;
 
-/// Tracks which repositories are currently corrupted.
-pub struct CorruptionTracker<'a> {
-    pub state: &'a SharedState,
-    corrupted: BTreeSet<usize>,
-    check_count: usize,
+/// Checks that no extra replicas were lost, and notices repositories that have been repaired.
+pub fn check_replicas(fleet: &ChaosFleet, model: &Model, turn: usize) {
+    if !fleet.api_available() {
+        return;
+    }
+    for (position, repository) in model.repositories().iter().enumerate() {
+        let path = replica_path(repository.id);
+        let count = || model.roots.iter().filter(|root| root.join(&path).is_dir()).count();
+        // Count twice, because a replica can move during the scan.
+        let replicas = count().max(count());
+        // At most one replica is corrupted at a time.
+        let expected = REPLICATION_FACTOR - usize::from(!repository.intact.holds());
+        if replicas < expected {
+            let message = format!("{repository} has {replicas} replicas instead of {expected}");
+            model.judge.report(Promise::NothingLost, message);
+        }
+        // No faults are injected during this check, so verify only a third of the repositories
+        // each time.
+        if !repository.intact.holds() && (position + turn).is_multiple_of(3) {
+            let _ = healthy_replicas(fleet, repository);
+        }
+    }
 }
 
-impl<'a> CorruptionTracker<'a> {
-    pub fn new(state: &'a SharedState) -> Self {
-        Self { state, corrupted: BTreeSet::new(), check_count: 0 }
+/// Corrupts one replica of a fully healthy repository. Returns false if nothing was done.
+pub fn corrupt_replica(fleet: &ChaosFleet, model: &Model, step: ScheduledFault) -> bool {
+    let repositories = model.repositories();
+    let repository = &repositories[index(step.target, repositories.len())];
+    if !repository.intact.holds() || !fleet.api_available() {
+        return false;
     }
+    let Ok(replicas) = healthy_replicas(fleet, repository) else { return false };
+    let replica = &replicas[index(step.target >> 12, replicas.len())];
+    eprintln!("corrupting {repository} on {}", replica.fileserver);
+    repository.intact.end();
+    if matches!(step.kind, FaultKind::ReplicaRemoved | FaultKind::RefsLost) {
+        repository.refs_intact.end();
+    }
+    match step.kind {
+        FaultKind::ReplicaRemoved => std::fs::remove_dir_all(&replica.path).is_ok(),
+        FaultKind::BitFlipped => rot_any_file(&replica.path, step.target >> 16),
+        FaultKind::RefsLost => match (step.target >> 16) % 3 {
+            0 => std::fs::write(replica.path.join("HEAD"), "ref: refs/heads/nowhere\n").is_ok(),
+            1 => std::fs::remove_dir_all(replica.path.join("refs/heads")).is_ok(),
+            _ => std::fs::remove_file(replica.path.join("packed-refs")).is_ok(),
+        },
+        _ => {
+            let locks = ["packed-refs.lock", "HEAD.lock", "refs/heads/shared.lock", "config.lock"];
+            locks.map(|lock| std::fs::write(replica.path.join(lock), "").is_ok()).contains(&true)
+        }
+    }
+}
 
-    /// Checks that no extra replicas were lost, and clears repositories that have been repaired.
-    pub fn check(&mut self, fleet: &ChaosFleet) {
-        if !fleet.api_available() {
-            return;
-        }
-        let count = |all: &BTreeMap<String, usize>, repository: usize| {
-            all.get(&format!("{}.git", self.state.ids[repository])).copied().unwrap_or_default()
-        };
-        let first = replica_counts(fleet);
-        let second = replica_counts(fleet);
-        for repository in 0..self.state.repositories {
-            // At most one replica is corrupted at a time.
-            let expected = REPLICATION_FACTOR - usize::from(self.corrupted.contains(&repository));
-            let replicas = count(&first, repository).max(count(&second, repository));
-            if replicas < expected {
-                self.state.report_violation(format!(
-                    "r{repository} has {replicas} replicas; expected at least {expected}"
-                ));
-            }
-        }
-        self.check_count += 1;
-        let check_count = self.check_count;
-        self.corrupted.retain(|repository| {
-            // No faults are injected during this check, so verify only a third of the repositories
-            // each time.
-            if !(repository + check_count).is_multiple_of(3) {
-                return true;
-            }
-            let is_corrupted = healthy_replicas(fleet, *repository).is_err();
-            self.state.corrupted[*repository].store(is_corrupted, Ordering::SeqCst);
-            is_corrupted
-        });
+/// Replaces a fileserver's disk with an empty one, provided that every repository is healthy.
+pub fn wipe_root(fleet: &mut ChaosFleet, model: &Model, n: usize) -> bool {
+    // A repository that is being created may not have all its replicas yet.
+    let Ok(_no_creations) = model.creations.try_write() else { return false };
+    let repositories = model.repositories();
+    if !repositories.iter().all(|repository| repository.intact.holds())
+        || !fleet.api_available()
+        || !repositories.iter().all(|repository| healthy_replicas(fleet, repository).is_ok())
+    {
+        return false;
     }
-
-    fn mark_corrupted(&mut self, repository: usize) {
-        self.state.corrupted[repository].store(true, Ordering::SeqCst);
-        self.corrupted.insert(repository);
+    for repository in repositories {
+        repository.intact.end();
     }
-
-    /// Corrupts one replica of a fully healthy repository. Returns false if nothing was done.
-    pub fn corrupt_replica(&mut self, fleet: &ChaosFleet, step: ScheduledFault) -> bool {
-        let repository = index(step.target, self.state.repositories);
-        if self.corrupted.contains(&repository) || !fleet.api_available() {
-            return false;
-        }
-        let Ok(replicas) = healthy_replicas(fleet, repository) else { return false };
-        let replica = &replicas[index(step.target >> 12, replicas.len())];
-        self.mark_corrupted(repository);
-        match step.kind {
-            FaultKind::ReplicaRemoved => std::fs::remove_dir_all(&replica.path).is_ok(),
-            FaultKind::BitFlipped => flip_a_bit(&replica.path, step.target >> 16),
-            FaultKind::RefsLost => match (step.target >> 16) % 3 {
-                0 => std::fs::write(replica.path.join("HEAD"), "ref: refs/heads/nowhere\n").is_ok(),
-                1 => std::fs::remove_dir_all(replica.path.join("refs/heads")).is_ok(),
-                _ => std::fs::remove_file(replica.path.join("packed-refs")).is_ok(),
-            },
-            _ => {
-                let locks =
-                    ["packed-refs.lock", "HEAD.lock", "refs/heads/shared.lock", "config.lock"];
-                locks
-                    .map(|lock| std::fs::write(replica.path.join(lock), "").is_ok())
-                    .contains(&true)
-            }
-        }
-    }
-
-    /// Replaces a fileserver's disk with an empty one, provided that every repository is healthy.
-    pub fn wipe_root(&mut self, fleet: &mut ChaosFleet, n: usize) -> bool {
-        let all = 0..self.state.repositories;
-        if !self.corrupted.is_empty()
-            || !fleet.api_available()
-            || !all.clone().all(|repository| healthy_replicas(fleet, repository).is_ok())
-            || !super::forks::are_healthy(fleet)
-        {
-            return false;
-        }
-        all.for_each(|repository| self.mark_corrupted(repository));
-        let node = super::components::FIRST_AGENT + n - 1;
-        fleet.kill(node);
-        let root = fleet.disk(n).join("root");
-        std::fs::remove_dir_all(&root).expect("removed");
-        std::fs::create_dir(&root).expect("create directory");
-        fleet.start_component(node);
-        true
-    }
+    let node = super::components::FIRST_AGENT + n - 1;
+    fleet.kill(node);
+    let root = fleet.disk(n).join("root");
+    std::fs::remove_dir_all(&root).expect("removed");
+    std::fs::create_dir(&root).expect("create directory");
+    fleet.start_component(node);
+    true
 }
 
 /// Returns a repository's replicas if there are enough and all are in sync, have identical refs and
-/// pass `git fsck`.
-pub fn healthy_replicas(fleet: &ChaosFleet, repository: usize) -> Result<Vec<ReplicaInfo>, String> {
-    healthy_replicas_of(fleet, &format!("r{repository}"))
-}
-
-/// Like [`healthy_replicas`], by name.
-pub fn healthy_replicas_of(fleet: &ChaosFleet, name: &str) -> Result<Vec<ReplicaInfo>, String> {
-    let replicas = fleet.replicas(name);
+/// pass `git fsck`. The model then counts it as intact.
+pub fn healthy_replicas(
+    fleet: &ChaosFleet,
+    repository: &Repository,
+) -> Result<Vec<ReplicaInfo>, String> {
+    let replicas = fleet.replicas(&repository.id.to_string());
     if replicas.len() < REPLICATION_FACTOR
         || !replicas.iter().all(|replica| replica.state == "live" && replica.in_sync)
     {
-        return Err(format!("{name}: {replicas:#?}"));
+        return Err(format!("{repository}: {replicas:#?}"));
     }
     let references: Vec<_> = replicas.iter().map(|replica| try_references(&replica.path)).collect();
     if references[0].is_none() || references.iter().any(|item| *item != references[0]) {
-        return Err(format!("{name}: replicas differ: {references:#?}"));
+        return Err(format!("{repository}: replicas differ: {references:#?}"));
     }
-    match replicas
-        .iter()
-        .find(|replica| !git_succeeds(&replica.path, &["fsck", "--full", "--no-dangling"]))
-    {
-        Some(replica) => Err(format!("{name}: corrupt: {replica:?}")),
-        None => Ok(replicas),
+    for replica in &replicas {
+        if !git_succeeds(&replica.path, &["fsck", "--full", "--no-dangling"]) {
+            return Err(format!("{repository}: corrupt: {replica:?}"));
+        }
     }
+    repository.intact.begin();
+    repository.refs_intact.begin();
+    Ok(replicas)
 }
 
-/// Flips one bit in a pack or loose object. Returns false if there is none.
-fn flip_a_bit(replica: &Path, random: u64) -> bool {
-    let mut files: Vec<PathBuf> = Vec::new();
-    let folders = std::fs::read_dir(replica.join("objects")).into_iter().flatten().flatten();
-    for folder in
-        folders.filter(|folder| folder.path().is_dir() && !folder.path().ends_with("info"))
-    {
-        let objects = std::fs::read_dir(folder.path())
-            .into_iter()
-            .flatten()
-            .flatten()
-            .map(|file| file.path());
-        files.extend(
-            objects.filter(|path| path.extension().is_none_or(|extension| extension == "pack")),
-        );
-    }
+/// Lists the sizes and paths of a replica's packs and loose objects, smallest first.
+fn object_files(replica: &Path) -> Vec<(u64, PathBuf)> {
+    let mut files: Vec<_> = list_dir(&replica.join("objects"))
+        .iter()
+        .filter(|folder| !folder.ends_with("info"))
+        .flat_map(|folder| list_dir(folder))
+        .filter(|path| path.extension().is_none_or(|extension| extension == "pack"))
+        .filter_map(|path| Some((path.metadata().ok()?.len(), path)))
+        .filter(|(size, _)| *size > 0)
+        .collect();
     files.sort();
-    let Some(file) = (!files.is_empty()).then(|| &files[index(random, files.len())]) else {
-        return false;
-    };
-    let Ok(mut bytes) = std::fs::read(file) else { return false };
-    let at = (!bytes.is_empty()).then(|| index(random >> 8, bytes.len()));
-    if let Some(at) = at {
-        bytes[at] ^= 1 << (random % 8);
-        // Keep the same path, as real disk corruption would. A new inode spares the other forks
-        // that link the file, which may not be healthy.
-        if std::fs::remove_file(file).is_err() {
-            // A merge deleted the pack. Writing it again would leave a pack without an index.
-            return false;
-        }
-        let _ = std::fs::write(file, bytes);
+    files
+}
+
+/// Flips a random bit of a replica's objects. Returns false if it has none.
+fn rot_any_file(replica: &Path, random: u64) -> bool {
+    let files = object_files(replica);
+    let file = files.get(index(random, files.len().max(1)));
+    file.is_some_and(|(size, path)| flip_bit(path, random % (size * 8)).is_ok())
+}
+
+/// Flips a bit in the middle of a replica's largest pack, which every clone needs.
+pub fn rot_largest_file(root: &Path, repository: &Repository) {
+    repository.intact.end();
+    // A merge of packs may delete the file first.
+    trued_testkit::wait_until("a bit is flipped", trued_testkit::secs(30), || {
+        let largest = object_files(&root.join(replica_path(repository.id))).pop();
+        let (size, path) = largest.ok_or("the replica has no objects")?;
+        flip_bit(&path, size / 2 * 8).map_err(|error| error.to_string())
+    });
+}
+
+/// Flips a bit as a disk would, keeping the file's size and times.
+fn flip_bit(path: &Path, bit: u64) -> std::io::Result<()> {
+    let before = path.metadata()?;
+    if before.nlink() > 1 {
+        // A new inode spares the other forks that link the file, which may not be healthy.
+        let bytes = std::fs::read(path)?;
+        std::fs::remove_file(path)?;
+        std::fs::write(path, bytes)?;
     }
-    at.is_some()
+    std::fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    let file = File::options().read(true).write(true).open(path)?;
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, bit / 8)?;
+    file.write_all_at(&[byte[0] ^ (1 << (bit % 8))], bit / 8)?;
+    file.set_permissions(before.permissions())?;
+    file.set_times(
+        FileTimes::new().set_accessed(before.accessed()?).set_modified(before.modified()?),
+    )
 }
 
 /// Writes a file until the disk is full.
 pub fn fill_disk(file: &Path) {
     use std::io::Write as _;
-    let mut file = std::fs::File::create(file).expect("create file");
+    let mut file = File::create(file).expect("create file");
     let noise = vec![1; 1 << 20];
     while file.write_all(&noise).is_ok() {}
-}
-
-/// Counts each repository's replica directories on disk, ignoring the database.
-pub fn replica_counts(fleet: &ChaosFleet) -> BTreeMap<String, usize> {
-    let mut all = BTreeMap::new();
-    for n in 1..=AGENTS {
-        let root = fleet.disk(n).join("root/repositories");
-        for name in
-            list_dir(&root).iter().flat_map(|item| list_dir(item)).flat_map(|two| list_dir(&two))
-        {
-            let name = name
-                .file_name()
-                .map(|name| name.to_string_lossy().into_owned())
-                .unwrap_or_default();
-            if name.strip_suffix(".git").is_some() {
-                *all.entry(name).or_default() += 1;
-            }
-        }
-    }
-    all
 }
 
 fn list_dir(directory: &Path) -> Vec<PathBuf> {

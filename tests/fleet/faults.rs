@@ -8,6 +8,7 @@ use super::components::{
     AGENTS, COMPONENTS, ChaosFleet, DATABASE, FIRST_AGENT, PROXIED, SHARED_SERVICES,
 };
 use super::corruption;
+use super::model::Model;
 use super::network::{Link, Network, drop_packets, throttle};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +27,8 @@ pub enum FaultKind {
     Delay,
     Throttle,
     FullDisk,
+    /// On one fileserver, `git upload-pack` or every Git command hangs.
+    GitHangs,
     ReplicaRemoved,
     RootRemoved,
     BitFlipped,
@@ -41,7 +44,7 @@ pub enum FaultKind {
     GoalBroken,
 }
 
-const ALL_KINDS: [FaultKind; 21] = [
+const ALL_KINDS: [FaultKind; 22] = [
     FaultKind::Kill,
     FaultKind::Restart,
     FaultKind::Stop,
@@ -50,6 +53,7 @@ const ALL_KINDS: [FaultKind; 21] = [
     FaultKind::Delay,
     FaultKind::Throttle,
     FaultKind::FullDisk,
+    FaultKind::GitHangs,
     FaultKind::ReplicaRemoved,
     FaultKind::RootRemoved,
     FaultKind::BitFlipped,
@@ -161,16 +165,11 @@ impl FaultInjector {
 
     /// Injects a fault if possible. The first fault of each kind is retried until it starts,
     /// because some need a healthy fleet.
-    pub fn inject(
-        &mut self,
-        fleet: &mut ChaosFleet,
-        corruption: &mut corruption::CorruptionTracker,
-        step: ScheduledFault,
-    ) {
+    pub fn inject(&mut self, fleet: &mut ChaosFleet, model: &Model, step: ScheduledFault) {
         let waiting = std::mem::take(&mut self.waiting);
         for step in waiting.into_iter().chain([step]) {
             let is_first = !self.injected.contains_key(&step.kind);
-            if !self.try_inject(fleet, corruption, step)
+            if !self.try_inject(fleet, model, step)
                 && is_first
                 && !self.waiting.iter().any(|fault| fault.kind == step.kind)
             {
@@ -179,12 +178,7 @@ impl FaultInjector {
         }
     }
 
-    fn try_inject(
-        &mut self,
-        fleet: &mut ChaosFleet,
-        corruption: &mut corruption::CorruptionTracker,
-        step: ScheduledFault,
-    ) -> bool {
+    fn try_inject(&mut self, fleet: &mut ChaosFleet, model: &Model, step: ScheduledFault) -> bool {
         let injected = match step.kind {
             FaultKind::Kill
             | FaultKind::Restart
@@ -194,12 +188,13 @@ impl FaultInjector {
             | FaultKind::Delay
             | FaultKind::Throttle
             | FaultKind::FullDisk
+            | FaultKind::GitHangs
             | FaultKind::ClockSkew => self.inject_on_component(fleet, step),
             FaultKind::ReplicaRemoved
             | FaultKind::BitFlipped
             | FaultKind::RefsLost
             | FaultKind::StaleLocks => {
-                corruption.corrupt_replica(fleet, step).then(|| (None, no_undo()))
+                corruption::corrupt_replica(fleet, model, step).then(|| (None, no_undo()))
             }
             FaultKind::RootRemoved => {
                 let n = index(step.target, AGENTS);
@@ -208,7 +203,7 @@ impl FaultInjector {
                     .running
                     .iter()
                     .any(|fault| fault.node.is_some_and(|node| node >= FIRST_AGENT));
-                (free && corruption.wipe_root(fleet, n + 1))
+                (free && corruption::wipe_root(fleet, model, n + 1))
                     .then(|| (Some(node), accept_empty(n + 1)))
             }
             // Shared services get one fault at a time.
@@ -226,9 +221,8 @@ impl FaultInjector {
         let Some((node, undo)) = injected else { return false };
         let duration = step.duration.max(min_duration(step.kind));
         let target = node.map_or("a replica", |node| name(fleet, node));
-        let pushes = corruption.state.acknowledged.load(Ordering::Relaxed);
         eprintln!(
-            "fault: {:?} on {target} for {duration:?}, at {}, after {pushes} pushes",
+            "fault: {:?} on {target} for {duration:?}, at {}",
             step.kind,
             trued_runtime::clock::now().as_millis()
         );
@@ -244,7 +238,7 @@ impl FaultInjector {
         step: ScheduledFault,
     ) -> Option<(Option<usize>, Undo)> {
         let node = match step.kind {
-            FaultKind::FullDisk => FIRST_AGENT + index(step.target, AGENTS),
+            FaultKind::FullDisk | FaultKind::GitHangs => FIRST_AGENT + index(step.target, AGENTS),
             FaultKind::Delay => PROXIED[index(step.target, PROXIED.len())],
             _ => index(step.target, COMPONENTS),
         };
@@ -319,6 +313,14 @@ impl FaultInjector {
                 corruption::fill_disk(&file);
                 Box::new(move |_| std::fs::remove_file(&file).is_ok())
             }
+            FaultKind::GitHangs => {
+                let n = node - FIRST_AGENT + 1;
+                fleet.git.hang(n, ["upload-pack", ""][index(step.target >> 20, 2)]);
+                Box::new(move |fleet| {
+                    fleet.git.release(n);
+                    true
+                })
+            }
             _ => {
                 let clock = fleet.directory.join(format!("{}.clock", fleet.name(node)));
                 let jump = ["+3600", "-3600", "+86400", "-40", "+40"][index(step.target >> 20, 5)];
@@ -331,10 +333,11 @@ impl FaultInjector {
 }
 
 /// Minimum duration for a fault to be noticed. Clocks are reloaded every second and goals every two
-/// seconds.
+/// seconds, and a router waits four seconds for a replica.
 fn min_duration(kind: FaultKind) -> Duration {
     match kind {
         FaultKind::ClockSkew | FaultKind::GoalBroken => Duration::from_secs(3),
+        FaultKind::GitHangs => Duration::from_secs(6),
         _ => Duration::ZERO,
     }
 }

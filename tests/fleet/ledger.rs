@@ -20,8 +20,8 @@ pub enum PushOutcome {
     Unknown,
 }
 
-/// A ref with a single writer.
-#[derive(Debug, Default)]
+/// A ref, or a name, with one writer at a time.
+#[derive(Debug)]
 pub struct Register {
     /// Acknowledged values in order.
     acknowledged: Vec<RefValue>,
@@ -30,6 +30,10 @@ pub struct Register {
 }
 
 impl Register {
+    pub fn new(initial: RefValue) -> Self {
+        Self { acknowledged: vec![initial], in_doubt: Vec::new() }
+    }
+
     pub fn record(&mut self, outcome: PushOutcome, change: (RefValue, RefValue)) {
         match outcome {
             PushOutcome::Acknowledged => self.acknowledged.push(change.1),
@@ -78,7 +82,7 @@ pub struct ObservedRead {
     pub value: RefValue,
     pub started: Instant,
     #[expect(dead_code, reason = "shown in violations")]
-    pub router: usize,
+    pub origin: String,
 }
 
 /// Returns the updates leading to `last`, oldest first, and the starting value if no client pushed
@@ -149,7 +153,7 @@ pub fn check_chain(links: &[ChainUpdate], last: &RefValue) -> Vec<String> {
 #[test]
 fn detects_lost_reordered_and_rejected_updates() {
     let value = |name: &str| Some(name.to_owned());
-    let mut register = Register::default();
+    let mut register = Register::new(None);
     register.record(PushOutcome::Acknowledged, (None, value("a")));
     register.record(PushOutcome::Acknowledged, (value("a"), value("b")));
     register.record(PushOutcome::Rejected, (value("b"), value("c")));
@@ -199,7 +203,7 @@ fn detects_stale_reads() {
         link(value("b"), "c", 4, PushOutcome::Unknown),
     ];
     let is_stale = |shown: RefValue, started: u64| {
-        let observed = [ObservedRead { value: shown, started: at(started), router: 1 }];
+        let observed = [ObservedRead { value: shown, started: at(started), origin: String::new() }];
         !find_stale_reads(&links, &value("c"), &observed).is_empty()
     };
     assert!(!is_stale(None, 0) && is_stale(None, 1));

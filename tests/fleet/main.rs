@@ -1,13 +1,9 @@
-//! Chaos test: runs a full fleet under a seeded fault schedule while clients record every
-//! acknowledged update.
+//! Chaos test: users mix all their `operations` on a full fleet under a seeded schedule of
+//! `faults`, while the test checks trued's `promises` against its own `model`.
 //!
 //! Two controllers, two workers, two routers, six agents in three racks, PostgreSQL and Redis run
 //! as processes with separate networks, disks and clocks. Routers serve HTTP and SSH and use the
 //! routing map.
-//!
-//! An acknowledged update must never be lost, read stale or overwritten. Once faults stop, every
-//! goal must be met within [`MAX_EVALUATIONS`], replicas must be identical and intact, and nothing
-//! may be left over.
 //!
 //! Use `script/fleet SEED=… MINUTES=…` for longer runs; the test suite uses a new seed each time.
 //! This is a separate binary because it saturates two CPUs and would make other tests time out.
@@ -16,25 +12,34 @@
 
 mod clients;
 mod components;
+mod convergence;
 mod corruption;
 mod disks;
 mod faults;
-mod forks;
+mod git_wrapper;
 mod ledger;
+mod model;
 mod network;
+mod operations;
+mod promises;
+mod rounds;
+mod sabotage;
+mod transport;
 
-use clients::{Client, SHARED_REF, SharedState, SshAccess};
-use components::{AGENTS, COMPONENTS, ChaosFleet, ROUTERS};
-use corruption::{CorruptionTracker, REPLICATION_FACTOR};
+use clients::Client;
+use components::{AGENTS, ChaosFleet};
 use faults::{FaultInjector, FaultSchedule};
-use forks::{Forker, TEMPLATE};
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-use trued_testkit::ssh::{SshClient, require_openssh};
-use trued_testkit::{secs, wait_until};
+use model::Model;
+use operations::{Agenda, creation};
+use promises::{Judge, MAX_UNREPORTED, Promise};
+use rounds::SILENT_FAULTS;
+use std::sync::Mutex;
+use std::time::Duration;
+use transport::Endpoints;
+use trued_testkit::secs;
 
-/// Number of five-second evaluations within which every goal must be met after faults stop.
-const MAX_EVALUATIONS: u64 = 36;
+/// Most seconds of faults in one round.
+const MAX_STORM_SECONDS: u64 = 120;
 /// A run at least this long must inject every selected fault kind.
 const LONG_RUN: Duration = secs(20 * 60);
 /// Default number of clients; override with `TRUED_TEST_CLIENTS`.
@@ -42,10 +47,11 @@ const DEFAULT_CLIENTS: u64 = 6;
 
 /// Goal name, parameter name, default value and test value.
 type ParamOverride = (&'static str, &'static str, &'static str, &'static str);
-/// Makes scrubs, repacks and excess replica removal frequent enough to overlap with faults.
+/// Finds the flipped bits that no client reads. Reverted after each recovery.
+const SCRUB_OVERRIDE: ParamOverride = ("replicas-scrubbed", "age", "30d", "30s");
+/// Makes repacks and excess replica removal frequent enough to overlap with faults.
 /// Reverted afterwards so that the fleet can become idle.
-const MAINTENANCE_OVERRIDES: [ParamOverride; 4] = [
-    ("replicas-scrubbed", "age", "30d", "30s"),
+const MAINTENANCE_OVERRIDES: [ParamOverride; 3] = [
     ("replicas-packed", "interval", "10m", "90s"),
     ("replicas-packed", "packs", "50", "2"),
     ("replicas-not-excess", "grace", "1h", "30s"),
@@ -54,12 +60,16 @@ const MAINTENANCE_OVERRIDES: [ParamOverride; 4] = [
 /// returned.
 const UNFINISHED_OVERRIDE: ParamOverride = ("changes-finish", "after", "1h", "30s");
 
+/// Held by a test that runs a fleet, which has fixed ports. nextest runs these tests alone anyway.
+static MACHINE: Mutex<()> = Mutex::new(());
+
 fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_whatever_fails() {
+    let _machine = MACHINE.lock();
     if network::rerun_in_namespace("nothing_acknowledged_is_lost_whatever_fails") {
         return;
     }
@@ -82,116 +92,104 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let Some(mut fleet) = ChaosFleet::start(directory.path(), faketime, cached_routes) else {
         return trued_testkit::skip("PostgreSQL or Redis is not installed");
     };
-    create_repositories(&fleet, if duration >= LONG_RUN { 12 } else { 8 });
-    let mut forker = Forker::new(duration);
-    override_params(&fleet, &MAINTENANCE_OVERRIDES, true);
-    override_params(&fleet, &[UNFINISHED_OVERRIDE], true);
-    let routers = (0..ROUTERS).map(|router| fleet.clone_url(router, "{}")).collect();
-    let roots = (1..=AGENTS).map(|n| fleet.disk(n).join("root")).collect();
-    let ssh = require_openssh().then(|| register_ssh_key(&fleet));
-    let ids = format!("SELECT id FROM repositories WHERE name <> '{TEMPLATE}' ORDER BY id");
-    let ids = fleet.postgres.query("trued", &ids);
-    let ids = ids.lines().map(|id| id.parse().expect("parse a repository ID")).collect();
-    let state = SharedState::new(routers, ssh, roots, ids);
-    // Until all replicas are healthy, not all of them vote on pushes.
-    wait_until_healthy(&fleet, &state, secs(120));
-    let client_count =
-        usize::try_from(env_number("TRUED_TEST_CLIENTS").unwrap_or(DEFAULT_CLIENTS)).expect("few");
-    let mut clients: Vec<Client> =
-        (0..client_count).map(|n| Client::new(&state, n, directory.path(), seed)).collect();
+    let model = new_model(&fleet, MAX_UNREPORTED);
+    let mut faults = FaultInjector::default();
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let faults = std::thread::scope(|scope| {
-            let pushing: Vec<_> =
-                clients.iter_mut().map(|client| scope.spawn(|| client.run())).collect();
-            let stop = StopClientsOnDrop(&state);
-            let faults = run_faults(&mut fleet, &state, &mut schedule, &mut forker, duration);
-            drop(stop);
-            for handle in pushing {
-                handle.join().expect("client thread panicked");
-            }
-            faults
-        });
-        // Catch the panic so that the summary is always printed.
-        let healing = std::panic::AssertUnwindSafe(|| {
-            assert_recovers(&mut fleet, &state, &clients, &mut forker, faults.count());
-        });
-        if std::panic::catch_unwind(healing).is_err() {
-            state.report_violation(format!(
-                "the fleet did not recover: see above; {}",
-                describe_attempts(&fleet)
-            ));
-        }
-        faults
+        run(&mut fleet, &model, &mut faults, &mut schedule, seed, duration);
     }));
     if let Some(log_dir) = std::env::var_os("TRUED_TEST_LOGS") {
         fleet.write_logs(std::path::Path::new(&log_dir));
     }
-    let faults = result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    report_summary(&model, &faults, seed);
+    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    assert_eq!(fleet.leaked_secrets(), [""; 0], "their secret keys appear in a log");
+
     let never: Vec<_> =
         schedule.kinds.iter().filter(|kind| !faults.injected.contains_key(kind)).collect();
-    if duration >= LONG_RUN && !never.is_empty() {
-        state.report_violation(format!("these faults were never injected: {never:?}"));
-    }
-    report_summary(&state, &faults, seed);
+    assert!(duration < LONG_RUN || never.is_empty(), "these faults were never injected: {never:?}");
+    assert!(faults.count() > 0, "no fault was injected");
+    assert!(
+        model.counts().contains_key("pushes over SSH") || model.endpoints.ssh_commands.is_empty(),
+        "no push over SSH was acknowledged"
+    );
 }
 
-/// Creates the repositories that clients push to. Every fourth is a fork.
-fn create_repositories(fleet: &ChaosFleet, count: usize) {
-    forks::import_template(fleet);
-    let replicas = REPLICATION_FACTOR.to_string();
-    for n in 0..count {
-        let name = format!("r{n}");
-        if n.is_multiple_of(4) {
-            fleet.run_ok(&["repo", "fork", TEMPLATE, &name, "--replicas", &replicas]);
-        } else {
-            fleet.run_ok(&["repo", "create", &name, "--replicas", &replicas]);
+fn new_model(fleet: &ChaosFleet, max_unreported: Duration) -> Model {
+    let roots = (1..=AGENTS).map(|n| fleet.disk(n).join("root")).collect();
+    Model::new(Endpoints::register(fleet), Judge::new(max_unreported), roots)
+}
+
+/// Runs rounds whose storms add up to `duration`. Stops after a round that broke a promise.
+fn run(
+    fleet: &mut ChaosFleet,
+    model: &Model,
+    faults: &mut FaultInjector,
+    schedule: &mut FaultSchedule,
+    seed: u64,
+    duration: Duration,
+) {
+    // It takes two clients to use both HTTP and SSH.
+    let client_count = env_number("TRUED_TEST_CLIENTS").unwrap_or(DEFAULT_CLIENTS).max(2);
+    let mut clients: Vec<Client> = (0..usize::try_from(client_count).expect("few"))
+        .map(|n| Client::new(model, n, &fleet.directory, seed))
+        .collect();
+    create_repositories(&mut clients[0]).expect("create repositories");
+    override_params(fleet, &[UNFINISHED_OVERRIDE], true);
+    // Until all replicas are healthy, not all of them vote on pushes.
+    convergence::check_recovery(fleet, model, convergence::RECOVERY_TIMEOUT);
+
+    let round_count = duration.as_secs().div_ceil(MAX_STORM_SECONDS);
+    for round in 0..round_count {
+        println!("round {} of {round_count}", round + 1);
+        let storm = secs(duration.as_secs() / round_count);
+        rounds::remove_surplus(&mut clients[0]);
+        // The seed's lowest bit selects the route cache.
+        let silent = SILENT_FAULTS[faults::index(seed / 2 + round, SILENT_FAULTS.len())];
+        rounds::silent_fault(fleet, &mut clients[0], silent);
+        override_params(fleet, &MAINTENANCE_OVERRIDES, true);
+        override_params(fleet, &[SCRUB_OVERRIDE], true);
+        let agenda = Agenda::new(storm);
+        rounds::with_users(model, &mut clients, &agenda, || {
+            rounds::storm(fleet, model, faults, schedule, storm);
+            override_params(fleet, &[SCRUB_OVERRIDE], false);
+            if model.calm.holds() {
+                rounds::calm(model, &agenda, storm / 4);
+            }
+        });
+        override_params(fleet, &MAINTENANCE_OVERRIDES, false);
+        if model.calm.holds() {
+            convergence::check_idle(fleet, model);
+        }
+        rounds::audit(model, &mut clients);
+        if !model.judge.violations().is_empty() {
+            return;
         }
     }
+    convergence::check_shutdown(fleet, model, faults.count());
 }
 
-/// Registers the key that all SSH clients use.
-fn register_ssh_key(fleet: &ChaosFleet) -> SshAccess {
-    let client = SshClient::generate(&fleet.directory, "clients");
-    fleet.run_ok(&["ssh-key", "add", "clients", &client.public_key(), "--write", "**"]);
-    let routers = (0..ROUTERS).map(|router| fleet.ssh_url(router, "{}")).collect();
-    SshAccess { routers, command: client.command_line() }
+/// Creates an imported repository, a fork that shares its objects, and two empty repositories.
+fn create_repositories(client: &mut Client) -> Option<()> {
+    creation::import(client)?;
+    let imported = &client.model.repositories()[0];
+    creation::fork_as_admin(client, imported)?;
+    (0..2).try_for_each(|_| creation::create(client))
 }
 
 /// Prints statistics and fails the test if any violation was recorded.
-fn report_summary(state: &SharedState, faults: &FaultInjector, seed: u64) {
-    let violations = state.violations.lock().expect("mutex poisoned");
-    let count = |number: &std::sync::atomic::AtomicU64| number.load(Ordering::Relaxed);
-    let reads = count(&state.reads);
-    let failed = count(&state.failed_reads);
+fn report_summary(model: &Model, faults: &FaultInjector, seed: u64) {
+    let violations = model.judge.violations();
+    let counts = model.counts();
     println!("faults by kind: {:?}", faults.injected);
+    println!("completed operations and other events: {counts:?}");
     println!(
-        "rejected: {}, unknown: {}, reads: {reads}, failed reads: {failed}",
-        count(&state.rejected),
-        count(&state.unknown)
-    );
-    let acknowledged = count(&state.acknowledged);
-    let over_ssh = count(&state.acknowledged_over_ssh);
-    println!("pushes over SSH: {over_ssh}");
-    println!(
-        "acknowledged: {acknowledged}, faults: {}, lost: {}, seed: {seed}",
+        "acknowledged: {}, faults: {}, lost: {}, violations: {}, seed: {seed}",
+        counts.get("updates acknowledged").unwrap_or(&0),
         faults.count(),
+        violations.iter().filter(|(promise, _)| *promise == Promise::NothingLost).count(),
         violations.len()
     );
     assert!(violations.is_empty(), "{violations:#?}");
-    assert!(
-        acknowledged > 0 && faults.count() > 0,
-        "no push was acknowledged or no fault was injected"
-    );
-    assert!(over_ssh > 0 || state.ssh.is_none(), "no push over SSH was acknowledged");
-}
-
-/// Stops the clients on drop, including during a panic.
-struct StopClientsOnDrop<'a>(&'a SharedState);
-
-impl Drop for StopClientsOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.stopped.store(true, Ordering::SeqCst);
-    }
 }
 
 /// Shortens the goals' intervals to seconds, or restores the defaults.
@@ -201,165 +199,5 @@ fn override_params(fleet: &ChaosFleet, goals: &[ParamOverride], is_on: bool) {
         trued_testkit::goals::set_goal(goal, &["--param", &param], |arguments| {
             fleet.run(arguments)
         });
-    }
-}
-
-/// Injects faults for the given duration, then reverts them all.
-fn run_faults(
-    fleet: &mut ChaosFleet,
-    state: &SharedState,
-    schedule: &mut FaultSchedule,
-    forker: &mut Forker,
-    duration: Duration,
-) -> FaultInjector {
-    let mut faults = FaultInjector::default();
-    let mut corruption = CorruptionTracker::new(state);
-    let started = Instant::now();
-    while started.elapsed() < duration {
-        let step = schedule.next();
-        let next = Instant::now() + step.delay;
-        corruption.check(fleet);
-        while Instant::now() < next {
-            std::thread::sleep(Duration::from_millis(100));
-            faults.revert(fleet, false);
-        }
-        for crash in fleet.crashed() {
-            state.report_violation(crash);
-        }
-        forker.fork_if_due(fleet);
-        faults.inject(fleet, &mut corruption, step);
-    }
-    wait_until("all faults are reverted", secs(120), || {
-        faults.revert(fleet, true);
-        if faults.is_empty() { Ok(()) } else { Err("a fault is still active".to_owned()) }
-    });
-    faults
-}
-
-fn wait_until_healthy(fleet: &ChaosFleet, state: &SharedState, timeout: Duration) {
-    wait_until("every replica is healthy", timeout, || {
-        (0..state.repositories)
-            .try_for_each(|repository| corruption::healthy_replicas(fleet, repository).map(drop))
-    });
-}
-
-/// Checks the final state: healthy replicas, all goals met, refs consistent with the ledger and no
-/// leftovers.
-fn assert_recovers(
-    fleet: &mut ChaosFleet,
-    state: &SharedState,
-    clients: &[Client],
-    forker: &mut Forker,
-    faults: usize,
-) {
-    let started = Instant::now();
-    let timeout = secs(5 * MAX_EVALUATIONS);
-    for crash in fleet.wait_until_started() {
-        state.report_violation(crash);
-    }
-    fleet.wait_until_countable();
-    wait_until_healthy(fleet, state, timeout);
-    forker.assert_complete(fleet, timeout);
-    println!("healthy after {:?}", started.elapsed());
-    override_params(fleet, &MAINTENANCE_OVERRIDES, false);
-    let restored_at = trued_runtime::clock::now();
-    wait_until("every goal is met", timeout, || fleet.met_since(restored_at));
-    println!("every goal is met after {:?}", started.elapsed());
-    // Check that later repairs broke nothing.
-    wait_until_healthy(fleet, state, secs(30));
-    for repository in 0..state.repositories {
-        check_final_refs(fleet, state, clients, repository);
-    }
-    let open = r"
-        SELECT (SELECT count(*) FROM pushes WHERE state = 'open')
-                 + (SELECT count(*) FROM attempts)
-                 + (SELECT count(*)
-                      FROM repositories
-                     WHERE write_lock_until > (SELECT now FROM clock))";
-    wait_until("no push, attempt or write lock remains", secs(30), || {
-        match fleet.postgres.query("trued", open).as_str() {
-            "0" => Ok(()),
-            other => Err(other.to_owned()),
-        }
-    });
-    for node in (0..COMPONENTS).rev() {
-        fleet.process(node).signal("TERM");
-        // An agent waits up to 30 seconds for its requests before it stops.
-        let code = fleet.process(node).wait_for_exit(secs(60));
-        if code != Some(0) {
-            state.report_violation(format!("{} exited with {code:?}", fleet.name(node)));
-        }
-    }
-    // No lease may last over a minute, regardless of its holder's clock.
-    let leases = "SELECT count(*) FROM leases WHERE until > (SELECT now FROM clock) + 60000";
-    let leases = fleet.postgres.query("trued", leases);
-    if leases != "0" {
-        state.report_violation(format!("{leases} leases expire too late"));
-    }
-    for leftover in disks::find_leftovers(&state.roots, faults) {
-        state.report_violation(leftover);
-    }
-    for component in fleet.leaked_secrets() {
-        state.report_violation(format!("the secret key of {component} appears in a log"));
-    }
-    let leftover =
-        std::process::Command::new("pgrep").args(["-x", "git"]).output().expect("run pgrep");
-    if network::in_namespace() && !leftover.stdout.is_empty() {
-        state.report_violation(format!(
-            "leftover git processes: {}",
-            String::from_utf8_lossy(&leftover.stdout)
-        ));
-    }
-}
-
-/// Summarises current and past attempts for open findings. Some CI logs keep only the last lines of
-/// a run.
-fn describe_attempts(fleet: &ChaosFleet) -> String {
-    let attempts = r"
-        (SELECT goal, subject, state, progress
-           FROM attempts
-          LIMIT 10)
-        UNION ALL
-        (SELECT goal, subject, outcome, left(message, 200)
-           FROM attempt_history
-          WHERE finding_id IN (SELECT id FROM findings)
-          ORDER BY id DESC
-          LIMIT 10)";
-    format!("attempts: {}", fleet.postgres.query("trued", attempts))
-}
-
-/// Checks a repository's final refs against the clients' ledgers.
-fn check_final_refs(
-    fleet: &ChaosFleet,
-    state: &SharedState,
-    clients: &[Client],
-    repository: usize,
-) {
-    let replica = fleet.replicas(&format!("r{repository}")).remove(0);
-    let text = trued_testkit::source::references(&replica.path);
-    let final_value = |reference: &str| {
-        // The first line is HEAD, which points to the first branch pushed.
-        let line = text.lines().skip(1).find(|line| line.split(' ').nth(1) == Some(reference));
-        line.and_then(|line| line.split(' ').next()).map(ToOwned::to_owned)
-    };
-    for client in clients {
-        for ((_, reference), register) in
-            client.registers.iter().filter(|((of, _), _)| *of == repository)
-        {
-            let value = final_value(reference);
-            if !register.allowed_values().contains(&value) {
-                state.report_violation(format!(
-                    "r{repository} {reference} has final value {value:?}: {register:?}"
-                ));
-            }
-        }
-    }
-    let chain = state.chains[repository].lock().expect("mutex poisoned");
-    let observed = state.observed[repository].lock().expect("mutex poisoned");
-    let last = final_value(SHARED_REF);
-    let mut violations = ledger::check_chain(&chain, &last);
-    violations.extend(ledger::find_stale_reads(&chain, &last, &observed));
-    for violation in violations {
-        state.report_violation(format!("r{repository} {SHARED_REF}: {violation}"));
     }
 }

@@ -26,6 +26,7 @@ pub struct Link {
 }
 
 /// The nodes, and the hub where the databases and clients run.
+#[derive(Clone)]
 pub struct Network {
     isolated: bool,
 }

@@ -36,6 +36,7 @@ mod encryption;
 mod fairness;
 mod forks;
 mod framing;
+mod git_faults;
 mod git_guide;
 mod git_versions;
 mod goal_commands;

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
+use trued_db::settings::BackpressureSettings;
 use trued_testkit::fleet::TestFleet;
 use trued_testkit::git::{git_client, output_text};
 use trued_testkit::postgres::PostgresServer;
@@ -306,10 +307,36 @@ fn slow_database_throttles_dispatch_and_recovers_gradually() {
         reported.contains("BREAKER     sql throttles dispatch and evaluation to"),
         "{reported}"
     );
+    assert!(reported.contains("SATURATED"), "{reported}");
     proxy.delay(Duration::ZERO);
     let back = wait_for_rate(&fleet, secs(180), |rate| rate == 100);
     assert!(low.iter().any(|rate| *rate < 100), "{low:?}");
     assert!(back.len() >= 4, "the rate should recover in steps: {back:?}");
+}
+
+// `commit_delay` slows only the commits that wait for the disk, and no query.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_commits_throttle_even_an_idle_process() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let slow = ["fsync=on", "synchronous_commit=on", "commit_delay=100000", "commit_siblings=0"];
+    let Some(server) = PostgresServer::start(directory.path(), &slow) else {
+        return trued_testkit::skip("no PostgreSQL server is installed");
+    };
+    server.query("trued", "CREATE TABLE fleet AS SELECT 1 AS id");
+    let db = Database::open(&server.url()).await.expect("opened");
+    let max_latency = Duration::from_millis(20);
+    let settings = BackpressureSettings { max_latency, ..BackpressureSettings::default() };
+    let stop = CancellationToken::new();
+    let limited = async {
+        let is_limited = async || {
+            let pressure = db.backpressure();
+            pressure.has_slow_commits && pressure.client_rate().is_some()
+        };
+        wait_until_async("clients are limited", secs(90), is_limited).await;
+        stop.cancel();
+    };
+    tokio::join!(db.run_monitor(settings, stop.clone()), limited);
+    db.close().await;
 }
 
 /// Waits until the dispatch rate satisfies the predicate and returns the successive values
@@ -357,7 +384,7 @@ async fn password_file_is_reloaded_without_restart() {
         db.schema().await.expect("asked");
         stop.cancel();
     };
-    tokio::join!(db.run_monitor(stop.clone()), changing);
+    tokio::join!(db.run_monitor(BackpressureSettings::default(), stop.clone()), changing);
     db.close().await;
 }
 

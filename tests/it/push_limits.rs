@@ -43,3 +43,33 @@ fn rejections_name_the_limit_and_change_nothing() {
     assert_eq!(wait_for_identical_refs(|| fleet.replicas("thing"), 3), refs);
     git_client_ok(&source, &["push", "-q", &url, "main:refs/heads/new"]);
 }
+
+#[test]
+fn parallel_pushes_through_two_routers_stay_within_the_size_limit() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    let source = heavy(directory.path(), "thing", 700 << 10);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    let urls = ["rt-1", "rt-2"]
+        .map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).git));
+    let clones: Vec<_> =
+        (0..8).map(|number| heavy(directory.path(), &format!("w{number}"), 500 << 10)).collect();
+    for (number, clone) in clones.iter().enumerate() {
+        git(clone, &["commit", "-q", "--amend", "-m", &number.to_string()]);
+    }
+
+    let outputs: Vec<_> = std::thread::scope(|scope| {
+        let mut pushes = Vec::new();
+        for (number, clone) in clones.iter().enumerate() {
+            let url = &urls[number % 2];
+            let refspec = format!("main:refs/heads/w{number}");
+            pushes.push(scope.spawn(move || git_client(clone, &["push", url, &refspec])));
+        }
+        pushes.into_iter().map(|push| push.join().expect("push")).collect()
+    });
+    let refused: Vec<_> =
+        outputs.iter().filter(|output| !output.status.success()).map(output_text).collect();
+    assert_eq!(refused.len(), 7, "{refused:?}");
+    assert!(refused.iter().all(|text| text.contains("push.max_repository_size")), "{refused:?}");
+}

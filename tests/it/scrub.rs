@@ -4,7 +4,7 @@ use crate::router::read_order;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use trued_testkit::git::{git_client, git_succeeds};
+use trued_testkit::git::{git, git_client, git_client_ok, git_succeeds};
 use trued_testkit::source::heavy;
 use trued_testkit::up::{LocalFleet, assert_healthy};
 use trued_testkit::{secs, wait_until};
@@ -59,4 +59,27 @@ fn a_corrupt_replica_that_serves_clones_heals_without_a_scrub_request() {
             Err("still corrupt".to_owned())
         }
     });
+}
+
+#[test]
+fn rot_after_a_clean_check_fails_at_most_two_full_or_shallow_clones() {
+    let up = LocalFleet::quiet(&[]);
+    for (name, option) in [("full", "--no-single-branch"), ("shallow", "--depth=1")] {
+        let source = heavy(&up.sources(), name, 1 << 20);
+        up.run_ok(&["repo", "import", source.to_str().unwrap()]);
+        let url = crate::router::clone_url(&up, name);
+        let clones = || {
+            let directory = tempfile::tempdir().unwrap();
+            git_client(directory.path(), &["clone", "--bare", option, &url]).status.success()
+        };
+        assert!(clones());
+        corrupt_pack(&read_order(&up.json(&["repo", "show", name]))[0].path);
+        // With this branch, shallow clones are too small to pay for a check of the whole replica.
+        let ballast = heavy(&up.sources(), &format!("{name}-ballast"), 6 << 20);
+        git_client_ok(&ballast, &["push", &url, "main:ballast"]);
+        git(&source, &["commit", "--allow-empty", "-m", "bypass the cache"]);
+        git_client_ok(&source, &["push", &url, "main"]);
+        let results = [(); 5].map(|()| clones());
+        assert_eq!(results[2..], [true; 3], "{name}: {}", up.logs());
+    }
 }

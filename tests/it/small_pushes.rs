@@ -39,7 +39,7 @@ impl ObservedFleet {
         let path = std::env::var("PATH").unwrap();
         let log = root.join("git.log");
         let script = format!(
-            "#!/bin/sh\nprintf '%s\\n' \"$*\" >> '{}'\nPATH=${{PATH#*:}}\nexec git \"$@\"\n",
+            "#!/bin/sh\nprintf '%s\\n' \"$*\" >> '{}'\nPATH='{path}'\nexec git \"$@\"\n",
             log.display()
         );
         let bin = root.join("bin");

@@ -8,6 +8,9 @@ use trued_model::checksum::Checksum;
 pub struct Content(pub u8);
 
 impl Content {
+    /// Part of a push is applied.
+    pub const MIXTURE: Self = Self(5);
+
     /// Returns the content after applying a push. Applying it twice has no effect.
     pub fn with(self, push: usize) -> Self {
         if self.has(push) {

@@ -2,7 +2,7 @@
 
 use super::content::Content;
 use super::state::{
-    Barrier, CatchUp, ModelConfig, OpenPushRow, PushPhase, RecoveryPhase, Resync, State,
+    Barrier, CatchUp, Commits, ModelConfig, OpenPushRow, PushPhase, RecoveryPhase, Resync, State,
     VoterState, voter_count, with,
 };
 use trued_model::fleet::{Intent, ReplicaState};
@@ -28,6 +28,9 @@ pub fn successors(state: &State, rules: &ModelConfig) -> Transitions {
         if state.replicas[at].prepared.is_some() {
             let aborted = with(state, |draft| draft.replicas[at].prepared = None);
             next.push(("an agent aborts its prepared update", aborted));
+        }
+        if rules.commits == Commits::Settled {
+            settle(state, at, &mut next);
         }
         resync(state, rules, at, &mut next);
     }
@@ -144,7 +147,7 @@ fn voting(
                 "a replica votes",
                 with(state, |draft| {
                     draft.replicas[at].prepared = Some((push_id, epoch));
-                    draft.replicas[at].slots[push] = VoterState::Voted(draft.replicas[at].content);
+                    draft.replicas[at].slots[push] = VoterState::Voted(replica.visible());
                 }),
             ));
         }
@@ -225,13 +228,13 @@ fn committing(
     for at in state.indices() {
         let replica = &state.replicas[at];
         if replica.slots[push] == VoterState::CommitSent {
-            commit(state, push, at, replica.prepared == Some((push_id, epoch)), next);
+            commit(state, rules, push, at, replica.prepared == Some((push_id, epoch)), next);
         }
         // A follower prepares and commits in one step, if its content matches the base.
         if replica.slots[push] == VoterState::Follower {
             let can_commit =
-                epoch > replica.fence && replica.prepared.is_none() && replica.content == base;
-            commit(state, push, at, can_commit, next);
+                epoch > replica.fence && replica.prepared.is_none() && replica.visible() == base;
+            commit(state, rules, push, at, can_commit, next);
         }
     }
     let done = |at: &usize| state.replicas[*at].slots[push] == VoterState::Committed;
@@ -257,7 +260,26 @@ fn committing(
 }
 
 /// A replica receives a commit. Its response is either delivered or lost.
-fn commit(state: &State, push: usize, at: usize, can_commit: bool, next: &mut Transitions) {
+fn commit(
+    state: &State,
+    rules: &ModelConfig,
+    push: usize,
+    at: usize,
+    can_commit: bool,
+    next: &mut Transitions,
+) {
+    let PushPhase::Committing { version, .. } = state.pushes[push] else { return };
+    if can_commit && rules.commits != Commits::Atomic {
+        next.push((
+            "a replica stops halfway",
+            with(state, |draft| {
+                let replica = &mut draft.replicas[at];
+                replica.slots[push] = VoterState::Inactive;
+                replica.prepared = None;
+                replica.halfway = Some((replica.content.with(push), version + 1));
+            }),
+        ));
+    }
     for delivered in [true, false] {
         next.push((
             if delivered {
@@ -266,10 +288,6 @@ fn commit(state: &State, push: usize, at: usize, can_commit: bool, next: &mut Tr
                 "a replica commits but its response is lost"
             },
             with(state, |draft| {
-                let version = match draft.pushes[push] {
-                    PushPhase::Committing { version, .. } => version,
-                    _ => 0,
-                };
                 let replica = &mut draft.replicas[at];
                 replica.slots[push] = if can_commit && delivered {
                     VoterState::Committed
@@ -284,6 +302,17 @@ fn commit(state: &State, push: usize, at: usize, can_commit: bool, next: &mut Tr
             }),
         ));
     }
+}
+
+fn settle(state: &State, at: usize, next: &mut Transitions) {
+    let Some((content, journal)) = state.replicas[at].halfway else { return };
+    let reverted = with(state, |draft| draft.replicas[at].halfway = None);
+    let finished = with(&reverted, |draft| {
+        draft.replicas[at].content = content;
+        draft.replicas[at].journal = journal;
+    });
+    next.push(("an agent reverts its commit", reverted));
+    next.push(("an agent finishes its commit", finished));
 }
 
 fn close(state: &mut State) {
@@ -355,7 +384,7 @@ fn fence(
         "a replica is fenced and reports its state",
         with(state, |draft| {
             let replica = &mut draft.replicas[at];
-            replica.fence_responses[recoverer] = Some((replica.content, replica.journal));
+            replica.fence_responses[recoverer] = Some((replica.visible(), replica.journal));
             if rules.fence {
                 replica.fence = replica.fence.max(epoch - 1);
                 replica.prepared = replica.prepared.filter(|(_, prepared)| *prepared >= epoch);
@@ -456,6 +485,7 @@ fn roll_forward(
                     replica.needs_roll_forward[recoverer] = false;
                     replica.equal[recoverer] = delivered;
                     replica.content = new;
+                    replica.halfway = None;
                     replica.journal = replica.journal.max(version + 1);
                 }),
             ));
@@ -523,6 +553,7 @@ fn resync(state: &State, rules: &ModelConfig, at: usize, next: &mut Transitions)
                         replica.prepared = None;
                     }
                     replica.content = source;
+                    replica.halfway = None;
                     replica.resync = Resync::Checksummed { version, content: source };
                 }),
             ));

@@ -33,8 +33,9 @@ pub fn violated_invariant(state: &State, rules: &ModelConfig) -> Option<String> 
         }
     }
     let is_current = |index: usize| {
-        let content = state.replicas[index].content;
-        content == state.authoritative || state.row.is_some_and(|row| row.new == content)
+        let replica = &state.replicas[index];
+        let pending = replica.halfway.map_or(replica.content, |(content, _)| content);
+        replica.visible() == state.authoritative || state.row.is_some_and(|row| row.new == pending)
     };
     let diverged = state
         .indices()

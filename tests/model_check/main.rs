@@ -20,7 +20,7 @@ mod state;
 
 use events::successors;
 use invariants::violated_invariant;
-use state::{CatchUp, ModelConfig, State};
+use state::{CatchUp, Commits, ModelConfig, State};
 use std::collections::{HashMap, VecDeque};
 
 /// Result of a search.
@@ -32,8 +32,7 @@ struct SearchResult {
 }
 
 /// Visits every reachable state, stopping at the first invariant violation.
-fn explore(rules: &ModelConfig) -> SearchResult {
-    let first = State::initial(rules);
+fn explore(first: State, rules: &ModelConfig) -> SearchResult {
     let mut came_from: HashMap<State, Option<(State, String)>> = HashMap::from([(first, None)]);
     let mut queue = VecDeque::from([first]);
     let mut explored = SearchResult { states: 0, coverage: [false; 3], counterexample: None };
@@ -67,7 +66,7 @@ fn event_trace(came_from: &HashMap<State, Option<(State, String)>>, end: State) 
 }
 
 fn assert_safe(rules: &ModelConfig) {
-    let explored = explore(rules);
+    let explored = explore(State::initial(rules), rules);
     if let Some((violation, event_trace)) = &explored.counterexample {
         panic!("{violation}\n  {}", event_trace.join("\n  "));
     }
@@ -80,7 +79,7 @@ fn assert_safe(rules: &ModelConfig) {
 }
 
 fn expect_violation(rules: &ModelConfig) -> String {
-    let explored = explore(rules);
+    let explored = explore(State::initial(rules), rules);
     let (violation, event_trace) =
         explored.counterexample.expect("disabling the rule should violate an invariant");
     println!("{} states, then: {violation}\n  {}", explored.states, event_trace.join("\n  "));
@@ -115,6 +114,36 @@ fn safe_with_four_replicas() {
 #[test]
 fn safe_with_non_voting_follower() {
     assert_safe(&ModelConfig { takeovers: 1, resyncs: 0, ..ModelConfig::of(4, 3) });
+}
+
+#[test]
+fn safe_when_commits_stop_halfway() {
+    let commits = Commits::Settled;
+    assert_safe(&ModelConfig { commits, takeovers: 2, ..ModelConfig::of(2, 2) });
+    assert_safe(&ModelConfig { commits, ..ModelConfig::of(3, 3) });
+}
+
+#[test]
+fn push_that_stops_halfway_on_all_voters_ends_only_if_agents_settle_it() {
+    for (commits, ends) in [(Commits::Settled, true), (Commits::Abandoned, false)] {
+        let rules = ModelConfig { commits, resyncs: 0, ..ModelConfig::of(3, 3) };
+        let mut state = State::initial(&rules);
+        for (event, times) in [
+            ("a router reads the refs", 1),
+            ("a push is opened", 1),
+            ("a replica votes", 3),
+            ("a quorum agrees and the router sends commit", 1),
+            ("a replica stops halfway", 3),
+        ] {
+            for _ in 0..times {
+                // The last way to open a push includes every replica.
+                state = successors(&state, &rules).iter().rfind(|next| next.0 == event).unwrap().1;
+            }
+        }
+        let explored = explore(state, &rules);
+        assert_eq!(explored.counterexample, None);
+        assert_eq!(explored.coverage, [ends; 3], "{commits:?}");
+    }
 }
 
 #[test]

@@ -22,6 +22,17 @@ pub struct ModelConfig {
     /// A push opens, and a vote counts, only if its base is the authoritative state.
     pub base: bool,
     pub catch_up: CatchUp,
+    pub commits: Commits,
+}
+
+/// Whether a replica's commit can stop halfway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Commits {
+    Atomic,
+    /// The agent may finish or revert such a commit at any later time, even after a fence.
+    Settled,
+    /// A deliberate fault: the agent leaves it as it is.
+    Abandoned,
 }
 
 /// Whether a resync may run a final pass under the write barrier.
@@ -53,6 +64,7 @@ impl ModelConfig {
             fixed_voter_count: true,
             base: true,
             catch_up: CatchUp::Disabled,
+            commits: Commits::Atomic,
         }
     }
 }
@@ -88,6 +100,9 @@ pub struct ModelReplica {
     pub journal: u8,
     /// The prepared push and its epoch.
     pub prepared: Option<(u8, u8)>,
+    /// The content and journal version that a commit that stopped halfway would have written.
+    /// `content` is then the one before it.
+    pub halfway: Option<(Content, u8)>,
     pub slots: [VoterState; 2],
     /// Content and journal version reported to each recovery process.
     pub fence_responses: [Option<(Content, u8)>; 2],
@@ -97,6 +112,13 @@ pub struct ModelReplica {
     pub equal: [bool; 2],
     pub resync: Resync,
     pub barrier: Barrier,
+}
+
+impl ModelReplica {
+    /// Returns the content that a checksum of the refs shows.
+    pub fn visible(&self) -> Content {
+        if self.halfway.is_some() { Content::MIXTURE } else { self.content }
+    }
 }
 
 /// Progress of a replica's resync.

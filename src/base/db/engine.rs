@@ -4,6 +4,7 @@
 //! one is in use except to choose between variants of a statement.
 
 pub mod address;
+pub mod backpressure;
 pub(crate) mod batches;
 pub mod health;
 pub(crate) mod pool_monitor;
@@ -15,3 +16,4 @@ pub(crate) mod sqlite;
 pub(crate) mod timeouts;
 pub(crate) mod transaction;
 pub(crate) mod values;
+pub(crate) mod write_times;

@@ -21,18 +21,22 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use trued_model::Timestamp;
 
+use backpressure::Backpressure;
 use engine::batches::Batches;
+use engine::write_times::WriteTimes;
 use engine::{pool_monitor, postgres, schema, sqlite};
+use settings::BackpressureSettings;
 
 pub use access::{
     audit, components, credentials, dashboards_role, git_tokens, goals_role, join_tokens, secrets,
     ssh_keys, tokens,
 };
-pub use engine::{address, health, query};
+pub use engine::{address, backpressure, health, query};
 pub use health::DatabaseHealth;
 pub use policy::{
     branch_rules, debug_rules, fleet_settings, goal_overrides, limits, pauses, quota_overrides,
@@ -122,6 +126,8 @@ pub struct Database {
     pools: Pools,
     merge_permits: Arc<Semaphore>,
     batches: Arc<Batches>,
+    write_times: WriteTimes,
+    backpressure: Arc<Mutex<Backpressure>>,
     audit_entries: Vec<Arc<audit::PendingAuditEntry>>,
 }
 
@@ -269,6 +275,8 @@ impl Database {
             pools,
             merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)),
             batches: Arc::default(),
+            write_times: WriteTimes::default(),
+            backpressure: Arc::default(),
             audit_entries: Vec::new(),
         })
     }
@@ -285,12 +293,22 @@ impl Database {
         &self.url
     }
 
-    /// Monitors database health and replaces unusable connections until `stop` is cancelled.
-    pub async fn run_monitor(&self, stop: CancellationToken) {
-        match &self.pools {
-            Pools::Sqlite(file) => file.run_monitor(stop).await,
-            Pools::Postgres(server) => pool_monitor::run(server, stop).await,
-        }
+    /// Monitors the database's health and speed, and replaces unusable connections, until `stop` is
+    /// cancelled.
+    pub async fn run_monitor(&self, settings: BackpressureSettings, stop: CancellationToken) {
+        let maintain = async {
+            match &self.pools {
+                Pools::Sqlite(file) => file.run_checkpoints(&stop).await,
+                Pools::Postgres(server) => pool_monitor::run(server, stop.clone()).await,
+            }
+        };
+        let probe = Box::pin(backpressure::run_probes(self, &settings, &stop));
+        tokio::join!(maintain, probe, backpressure::run(self, &settings, &stop));
+    }
+
+    /// Returns how much work the monitor currently allows.
+    pub fn backpressure(&self) -> Backpressure {
+        *self.backpressure.lock()
     }
 
     /// Returns the result of the latest health check.

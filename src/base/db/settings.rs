@@ -1,8 +1,9 @@
-//! How components connect to the database.
+//! How components connect to the database, and when they consider it slow.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use trued_model::settings::format::{database_url, optional, path};
+use trued_model::settings::format::{database_url, duration, optional, path, positive_duration};
 use trued_model::settings_section;
 
 settings_section! {
@@ -25,5 +26,20 @@ settings_section! {
         /// database.
         #[format(database_url())]
         goals_url: String = String::new(),
+    }
+}
+
+settings_section! {
+    /// The `[backpressure]` section.
+    #[derive(Copy)]
+    pub struct BackpressureSettings {
+        /// Time for a database write, including its wait for a connection, above which dispatch and
+        /// evaluation slow down. If writes still take twice as long, routers limit them too.
+        #[format(positive_duration())]
+        max_latency: Duration = Duration::from_millis(250),
+
+        /// Standby replication lag above which repairs slow down. 0s disables the check.
+        #[format(duration())]
+        max_replication_lag: Duration = Duration::from_secs(30),
     }
 }

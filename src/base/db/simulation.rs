@@ -15,6 +15,7 @@ use trued_model::{ByteSize, Millis, Timestamp};
 
 use crate::engine::sqlite::SqliteBackend;
 use crate::engine::transaction::Tx;
+use crate::engine::write_times::WriteTimes;
 use crate::query::Query;
 use crate::{Database, MAX_CONCURRENT_MERGES, Pools, Result, SqlContext as _, goals};
 
@@ -88,6 +89,8 @@ impl SimulationDatabase {
             pools: Pools::Sqlite(SqliteBackend::open_disposable(&path).await?),
             merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)),
             batches: Arc::default(),
+            write_times: WriteTimes::default(),
+            backpressure: Arc::default(),
             audit_entries: Vec::new(),
         };
         database.migrate().await?;

@@ -24,6 +24,13 @@ pub fn query(db: &Database, sql: impl sqlx::SqlSafeStr) -> Query<'static> {
     db.write(sql)
 }
 
+/// Sets the rates of a database that has no monitor, as if its commits were slow.
+pub fn throttle(db: &Database, repair_rate: u32, client_rate: u32) {
+    let mut backpressure = db.backpressure.lock();
+    *backpressure = crate::Backpressure::at(repair_rate, client_rate);
+    backpressure.has_slow_commits = true;
+}
+
 /// Like [`query`] for a read-only statement, which does not wait for SQLite's writer.
 pub fn read(db: &Database, sql: impl sqlx::SqlSafeStr) -> Query<'static> {
     db.read(sql)

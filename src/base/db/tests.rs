@@ -58,6 +58,7 @@ mod traffic_minutes;
 mod trends;
 mod use_times;
 mod webhook_events;
+mod write_times;
 
 /// Runs a test body on each available engine.
 macro_rules! on_each_engine {

@@ -11,7 +11,7 @@ use trued_model::permissions::matches_glob;
 
 /// How far the issuer's clock may be ahead. It applies only to `nbf`.
 const NOT_BEFORE_LEEWAY: Duration = Duration::from_mins(1);
-/// The end of the year 9999, in seconds. Later times are clamped to it.
+/// The end of the year 9999, in seconds. A later time is probably in milliseconds.
 const LATEST_TIME: f64 = 253_402_300_799.0;
 /// Maximum length of a user name, in bytes.
 const MAX_USER_LEN: usize = 128;
@@ -32,14 +32,15 @@ impl Claims {
     /// Returns the expiry of a token that is valid at `now`.
     pub(crate) fn check_period(&self, now: Timestamp) -> Result<Timestamp, TokenError> {
         let expires_at = self.0.get("exp").and_then(timestamp);
-        let expires_at = expires_at.ok_or(TokenError::Invalid("exp is missing or not a number"))?;
+        let expires_at =
+            expires_at.ok_or(TokenError::Invalid("exp is missing or not a time in seconds"))?;
         if expires_at <= now {
             return Err(TokenError::Invalid("the token has expired"));
         }
         if let Some(start) = self.0.get("nbf")
             && timestamp(start).is_none_or(|start| start > now + NOT_BEFORE_LEEWAY)
         {
-            return Err(TokenError::Invalid("nbf is in the future or not a number"));
+            return Err(TokenError::Invalid("nbf is in the future or not a time in seconds"));
         }
         Ok(expires_at)
     }
@@ -104,6 +105,6 @@ fn scalar_text(value: &Value) -> Option<String> {
 }
 
 fn timestamp(value: &Value) -> Option<Timestamp> {
-    let seconds = value.as_f64()?.clamp(0.0, LATEST_TIME);
+    let seconds = value.as_f64().filter(|seconds| *seconds <= LATEST_TIME)?.max(0.0);
     Some(Timestamp::EPOCH + Duration::try_from_secs_f64(seconds).ok()?)
 }

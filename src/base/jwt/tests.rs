@@ -57,13 +57,16 @@ async fn refuses_wrong_claims() {
     let now = trued_runtime::clock::now().as_secs();
     let token = |changes: Value| issuer.sign_claims(&claims_with(&changes));
 
-    for changes in [json!({}), json!({ "aud": ["x", AUDIENCE], "nbf": now + 30, "exp": 1e30 })] {
+    for changes in [json!({}), json!({ "aud": ["x", AUDIENCE], "nbf": now + 30, "exp": 1e10 })] {
         assert_eq!(verifier.verify_git(&token(changes), CLIENT).await.unwrap().user, "ann");
     }
     for changes in [
         json!({ "aud": "other" }),
         json!({ "aud": null }),
         json!({ "exp": now }),
+        json!({ "exp": (now - 86_400) * 1_000 }),
+        json!({ "exp": (now + 60) * 1_000 }),
+        json!({ "exp": 1e30 }),
         json!({ "exp": null }),
         json!({ "exp": "9999999999" }),
         json!({ "nbf": now + 3_600 }),

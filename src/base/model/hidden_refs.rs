@@ -60,7 +60,7 @@ impl HiddenRefs {
     }
 }
 
-fn pattern_prefix(pattern: &str) -> &[u8] {
+pub(crate) fn pattern_prefix(pattern: &str) -> &[u8] {
     let prefix = pattern.strip_prefix('!').unwrap_or(pattern);
     // `^` selects the name including its git namespace. Replicas have no namespaces.
     prefix.strip_prefix('^').unwrap_or(prefix).trim_end_matches('/').as_bytes()

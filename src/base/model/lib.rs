@@ -51,6 +51,7 @@ mod time;
 pub mod traffic;
 pub mod trend;
 pub mod units;
+pub mod version;
 pub mod window;
 pub mod wire;
 

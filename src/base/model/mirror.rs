@@ -2,7 +2,7 @@
 
 use crate::checksum::RefTarget;
 use crate::push::{HEAD, RefListing};
-use crate::refname;
+use crate::refname::{self, NewNameError};
 use crate::wire::push::{RefCommand, RefName};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -45,6 +45,13 @@ pub fn matches_pattern(pattern: &str, name: &[u8]) -> bool {
     }
 }
 
+/// Returns whether a pull skips a ref that the mirror lacks, because its name is too costly.
+/// Failing instead would let one upstream ref stop all others.
+pub fn is_skipped(current: &RefListing, name: &[u8]) -> bool {
+    matches!(refname::check_new(name), Err(NewNameError::TooLong | NewNameError::TooDeep))
+        && current.get(&RefName(name.to_vec())).is_none()
+}
+
 /// A pull would delete all mirrored refs or all mirrored branches. Contains that noun.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the upstream has no {0} left to mirror; refusing to delete those of the mirror")]
@@ -70,7 +77,7 @@ pub fn plan_pull(
     let desired: BTreeMap<RefName, RefTarget> = upstream
         .into_iter()
         .map(|(name, target)| (RefName(name), target))
-        .filter(|(name, _)| is_mirrored(name))
+        .filter(|(name, _)| is_mirrored(name) && !is_skipped(current, &name.0))
         .collect();
     let existing: Vec<&RefName> = current.refs.keys().filter(|name| is_mirrored(name)).collect();
     check_not_emptied(&existing, &desired)?;
@@ -154,6 +161,15 @@ mod tests {
         let RefTarget::Symbolic(head) = &to.head else { unreachable!() };
         let refs = to.refs.iter().map(|(name, target)| (name.0.clone(), target.clone()));
         plan_pull(from, DEFAULT_REF_PATTERNS, Some(head), refs)
+    }
+
+    #[test]
+    fn skips_a_costly_name_unless_the_mirror_has_it() {
+        let deep = format!("heads/{}x", "d/".repeat(40));
+        let upstream = listing(&["heads/a", &deep], "2");
+        assert_eq!(plan(&listing(&["heads/a"], "2"), &upstream), Ok(Vec::new()));
+        let updates = plan(&listing(&["heads/a", &deep], "1"), &upstream).unwrap();
+        assert_eq!(updates.iter().filter(|update| update.new.is_some()).count(), 2);
     }
 
     fn branches() -> impl Strategy<Value = Vec<&'static str>> {

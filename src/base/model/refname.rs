@@ -1,7 +1,81 @@
-//! Validates Git ref names, so that an untrusted name cannot become a path outside `refs/`.
+//! Validates Git ref names, so that an untrusted name cannot become a path outside `refs/`, and
+//! limits what a name may cost.
+
+use crate::ByteSize;
+use crate::fleet::ObjectFormat;
 
 /// Maximum length of a ref name in bytes. A loose ref is a file, so git is limited by `PATH_MAX`.
 pub const MAX_REF_NAME_BYTES: usize = 4_096;
+/// Maximum length of one component of a loose ref's name: the file name limit minus `.lock`.
+pub const MAX_COMPONENT_BYTES: usize = 250;
+/// Maximum length of a new ref's name. It leaves most of `PATH_MAX` to storage roots and clones.
+const MAX_NEW_NAME_BYTES: usize = 512;
+/// Maximum number of components of a new ref's name. Dependency bots put file paths into names.
+const MAX_NEW_COMPONENTS: usize = 32;
+/// The directories that a repository has even without refs.
+pub const STANDARD_DIRECTORIES: [&[u8]; 3] = [b"refs", b"refs/heads", b"refs/tags"];
+/// The disk space of a small file or directory on common file systems.
+pub(crate) const BLOCK_BYTES: u64 = 4_096;
+
+/// Why no ref may be created with a name. An existing ref may have such a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NewNameError {
+    #[error(
+        "refname too long: a new ref may have {MAX_NEW_NAME_BYTES} bytes, and \
+         {MAX_COMPONENT_BYTES} between slashes"
+    )]
+    TooLong,
+    #[error("refname too deep: a new ref may have {MAX_NEW_COMPONENTS} levels")]
+    TooDeep,
+    #[error("ambiguous name: a new branch or tag may not be named like a full object ID")]
+    LikeObjectId,
+}
+
+/// Applies the rules for the name of a new ref, beyond those of [`is_valid_ref`].
+pub fn check_new(name: &[u8]) -> Result<(), NewNameError> {
+    let components = || name.split(|byte| *byte == b'/');
+    if name.len() > MAX_NEW_NAME_BYTES || components().any(|part| part.len() > MAX_COMPONENT_BYTES)
+    {
+        return Err(NewNameError::TooLong);
+    }
+    if components().count() > MAX_NEW_COMPONENTS {
+        return Err(NewNameError::TooDeep);
+    }
+    // Git tries these names for `git clone --branch ID` and similar commands.
+    match components().collect::<Vec<_>>()[..] {
+        [b"refs", short]
+        | [b"refs", b"heads" | b"tags" | b"remotes", short]
+        | [b"refs", b"remotes", short, b"HEAD"]
+            if is_like_object_id(short) =>
+        {
+            Err(NewNameError::LikeObjectId)
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_like_object_id(text: &[u8]) -> bool {
+    ObjectFormat::ALL.iter().any(|format| format.hex_len() == text.len())
+        && text.iter().all(u8::is_ascii_hexdigit)
+}
+
+/// What refs take on disk until they are packed: a file each, and their directories. A shared
+/// directory counts for every ref, so that the cost follows from the names alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LooseCost {
+    pub inodes: u64,
+}
+
+impl LooseCost {
+    pub fn of<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> Self {
+        let paths = names.into_iter().flat_map(|name| ancestors(name).chain([name]));
+        Self { inodes: paths.filter(|path| !STANDARD_DIRECTORIES.contains(path)).count() as u64 }
+    }
+
+    pub const fn bytes(self) -> ByteSize {
+        ByteSize::new(self.inodes * BLOCK_BYTES)
+    }
+}
 
 /// Returns whether `name` is a valid ref name under `refs/`.
 pub fn is_valid_ref(name: &[u8]) -> bool {

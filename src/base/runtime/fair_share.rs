@@ -181,6 +181,8 @@ fn subtract<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K, count: usize)
 
 #[derive(Debug)]
 struct State {
+    /// `slots` exceeds this after a reduction, until enough of them are released.
+    capacity: usize,
     slots: Ledger,
     /// Places in the queue, which are shared by the same rule.
     places: Ledger,
@@ -198,6 +200,7 @@ struct Waiter {
 impl State {
     /// Grants free slots to waiters, starting with those that hold the fewest.
     fn grant_to_waiters(&mut self) {
+        self.slots.resize(self.capacity);
         loop {
             let waiters = self.queue.iter().map(|waiter| &waiter.client).enumerate();
             let next = waiters
@@ -229,8 +232,17 @@ impl FairSemaphore {
     pub fn new(limit: &'static str, capacity: usize, max_waiters: usize) -> Self {
         let slots = Ledger::new(capacity);
         let places = Ledger::new(max_waiters);
-        let state = State { slots, places, queue: Vec::new(), last_rejection: None };
+        let state = State { capacity, slots, places, queue: Vec::new(), last_rejection: None };
         Self { limit, state: Arc::new(Mutex::new(state)) }
+    }
+
+    /// Changes the number of slots. Those in use stay valid.
+    pub fn resize(&self, capacity: usize) {
+        let mut state = self.state.lock();
+        if state.capacity != capacity {
+            state.capacity = capacity;
+            state.grant_to_waiters();
+        }
     }
 
     /// Takes one slot without waiting.

@@ -3,8 +3,10 @@
 use trued_db::DatabaseError;
 use trued_db::error::format_chain;
 use trued_goals::diagnostic::nearest;
+use trued_goals::session::GoalError;
 use trued_model::operator::{Operator, OperatorRole};
 use trued_model::push::RefUpdateError;
+use trued_runtime::memory::MemoryError;
 
 /// The category of an [`AdminError`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +85,22 @@ impl From<RefUpdateError> for AdminError {
     }
 }
 
+impl From<GoalError> for AdminError {
+    fn from(error: GoalError) -> Self {
+        let kind = if error.is_definition_error { ErrorKind::Refused } else { ErrorKind::Failed };
+        Self::new(kind, error.message)
+    }
+}
+
+impl From<MemoryError> for AdminError {
+    fn from(error: MemoryError) -> Self {
+        match error {
+            MemoryError::InUse(_) => Self::unavailable(error.to_string()),
+            MemoryError::TooLarge(_) => Self::bad_request(error.to_string()),
+        }
+    }
+}
+
 impl From<DatabaseError> for AdminError {
     fn from(error: DatabaseError) -> Self {
         match &error {
@@ -140,6 +158,11 @@ mod tests {
         let source = sqlx::query("SELECT no_such").execute(&pool).await.unwrap_err();
         let problem = AdminError::from(DatabaseError::Sql { context: "reading goals", source });
         assert_eq!(problem.kind, ErrorKind::Failed);
+    }
+
+    #[test]
+    fn request_that_can_never_fit_in_memory_is_not_an_outage() {
+        assert_eq!(AdminError::from(MemoryError::TooLarge(1)).kind, ErrorKind::BadRequest);
     }
 
     #[test]

@@ -107,6 +107,7 @@ pub(crate) async fn removed_repository(
     id: RepositoryId,
 ) -> Result<Option<Repository>, AdminError> {
     // A page starts after the given ID.
-    let page = repositories::removed_page(&admin.db, RepositoryId(id.0 - 1), 1).await?;
+    let page =
+        repositories::removed_page(&admin.db, RepositoryId(id.0.saturating_sub(1)), 1).await?;
     Ok(page.into_iter().find(|repository| repository.id == id))
 }

@@ -8,7 +8,6 @@ use crate::traffic::rankings::RankingCache;
 use ed25519_dalek::SigningKey;
 use futures::future::BoxFuture;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use tokio_util::sync::CancellationToken;
 use trued_db::Database;
 use trued_goals::session::GoalEvaluator;
@@ -79,8 +78,6 @@ pub struct Admin {
     pub placement: Arc<dyn Placement>,
     /// Outbox for notifications between processes, if configured.
     pub outbox: Option<Outbox>,
-    /// Current rate of this process's controller, in percent of normal.
-    pub rate_percent: Arc<AtomicU32>,
     pub snapshot: Arc<StatusSnapshot>,
     pub drain_history: Arc<DrainHistory>,
     pub rankings: Arc<RankingCache>,

@@ -84,7 +84,7 @@ pub struct BackpressureStatus {
     pub name: String,
     /// This controller's current rate, in percent of normal.
     pub rate_percent: u32,
-    /// Latest database round-trip time.
+    /// Latest round-trip time of a database write.
     pub round_trip_ms: Option<Millis>,
     /// Replication lag of the slowest standby.
     pub lag_ms: Millis,

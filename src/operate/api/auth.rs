@@ -31,7 +31,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
-use body::buffer_and_validate;
+use body::{buffer_and_validate, encodes_nul};
 use session::{LoginFailed, session_cookie};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -41,7 +41,7 @@ use trued_admin::error::check_role;
 use trued_db::tokens;
 use trued_model::client::Client;
 use trued_model::operator::{Operator, OperatorRole};
-use trued_runtime::body::{BodyDeadline, into_stream, with_recheck};
+use trued_runtime::body::{BodyDeadline, drain, into_stream, with_recheck};
 use trued_runtime::listener::ClientAddress;
 use trued_runtime::memory::Account;
 use trued_runtime::origin;
@@ -126,6 +126,12 @@ pub async fn authenticate(State(api): State<ApiState>, request: Request, next: N
         && let Err(error) = connection.assign(&Client::new(&operator.name, address.network()))
     {
         return ApiError::from(error).into_response();
+    }
+
+    // PostgreSQL rejects NUL in text.
+    if encodes_nul(request.uri().to_string().as_bytes()) {
+        drain(into_stream(request.into_body())).await;
+        return ApiError::bad_request("the URL must not contain NUL characters").into_response();
     }
 
     let logged_in = matches!(auth_method, AuthMethod::Cookie(_));

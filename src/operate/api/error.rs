@@ -91,7 +91,7 @@ impl From<AdminError> for ApiError {
 
 impl From<MemoryError> for ApiError {
     fn from(error: MemoryError) -> Self {
-        Self::unavailable(error.to_string())
+        AdminError::from(error).into()
     }
 }
 

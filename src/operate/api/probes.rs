@@ -52,7 +52,8 @@ impl Probe for ProbeState {
 
     fn metrics(&self) -> String {
         let db_health = self.db.health();
-        self.dependencies.set_database_status(db_health.problem().is_none(), db_health.round_trip);
+        self.dependencies
+            .set_database_status(db_health.problem().is_none(), self.db.backpressure().latency);
         if let Some(outbox) = &self.outbox {
             let is_down = matches!(outbox.transport_status(), TransportStatus::Down { .. });
             self.dependencies.set_redis_up(!is_down);

@@ -35,6 +35,7 @@ mod connection_loss;
 mod debug_rules;
 mod doubles;
 mod dry_runs;
+mod hostile;
 mod imports;
 mod join;
 mod lfs;
@@ -88,7 +89,6 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
             max_utilization: 90,
             placement: Arc::new(WeightedPlacement { max_utilization: 90 }),
             outbox: None,
-            rate_percent: Arc::new(std::sync::atomic::AtomicU32::new(100)),
             snapshot: Arc::default(),
             drain_history: Arc::default(),
             rankings: Arc::default(),

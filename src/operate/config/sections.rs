@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use trued_agent::{AdmissionSettings, AgentSettings, FetchCacheSettings, OperationLogSettings};
 use trued_api::settings::{HttpSettings, JoinSettings};
 use trued_controller::{
-    BackgroundScanSettings, BackpressureSettings, DispatchSettings, FleetSettings, GoalsSettings,
-    HeartbeatSettings, RetentionSettings, WebhookSettings,
+    BackgroundScanSettings, DispatchSettings, FleetSettings, GoalsSettings, HeartbeatSettings,
+    RetentionSettings, WebhookSettings,
 };
-use trued_db::settings::DatabaseSettings;
+use trued_db::settings::{BackpressureSettings, DatabaseSettings};
 use trued_jwt::JwtSettings;
 use trued_model::settings::{Field, value};
 use trued_notify::RedisSettings;

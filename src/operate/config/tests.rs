@@ -94,9 +94,28 @@ fn timeouts_intervals_and_leases_must_be_positive() {
 }
 
 #[test]
+fn refuses_hidden_refs_that_would_hide_nothing() {
+    for (text, reason) in [
+        ("refs/pull,refs/x", "is not one ref pattern"),
+        ("refs/pull, refs/x", "is not one ref pattern"),
+        ("refs/pull;!refs/pull/1", "is not one ref pattern"),
+        ("refs/pull:refs/x", "matches no ref"),
+        ("refs/pull/*", "matches no ref"),
+        ("refs//pull", "matches no ref"),
+        ("^!refs/pull", "matches no ref"),
+        ("*", "matches no ref"),
+    ] {
+        let variable = ("TRUED_ROUTER__HIDE_REFS".to_owned(), text.to_owned());
+        let layers = ConfigLayers::load(Path::new(MISSING_FILE), None, std::iter::once(variable));
+        let error = layers.unwrap_err().to_string();
+        assert!(error.contains(reason), "{text}: {error}");
+    }
+}
+
+#[test]
 fn lists_are_arrays_in_files_and_words_elsewhere() {
-    let expected = ["refs/heads/a,b", "refs/tags/*"];
-    let layers = load("[router]\nhide_refs = ['refs/heads/a,b', 'refs/tags/*']\n").unwrap();
+    let expected = ["refs/heads/a,b", "refs/tags"];
+    let layers = load("[router]\nhide_refs = ['refs/heads/a,b', 'refs/tags']\n").unwrap();
     assert_eq!(layers.parsed().router.hide_refs.patterns(), expected);
     let variable = ("TRUED_ROUTER__HIDE_REFS".to_owned(), expected.join(" "));
     let layers = ConfigLayers::load(Path::new(MISSING_FILE), None, std::iter::once(variable));

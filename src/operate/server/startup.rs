@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use trued_api::starting;
 use trued_config::Config;
 use trued_db::Database;
+use trued_db::settings::BackpressureSettings;
 use trued_runtime::listener::{self, ListenerSettings, Transport};
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::tls::ServerCertificate;
@@ -135,7 +136,7 @@ impl Startup {
         if let Some(file) = &config.database.password_file {
             db.set_password_file(file.clone());
         }
-        start_pool_monitor(&db, &self.shutdown);
+        start_pool_monitor(&db, config.backpressure, &self.shutdown);
         Ok(db)
     }
 
@@ -211,10 +212,10 @@ impl Startup {
 
 /// Runs the pool monitor until all other tasks have finished. Attempt results are written during
 /// shutdown, and the database may recover in that time.
-fn start_pool_monitor(db: &Database, shutdown: &Shutdown) {
+fn start_pool_monitor(db: &Database, settings: BackpressureSettings, shutdown: &Shutdown) {
     let db = db.clone();
     shutdown.spawn_support("database", move |stop| {
         let db = db.clone();
-        async move { db.run_monitor(stop).await }
+        async move { db.run_monitor(settings, stop).await }
     });
 }

@@ -7,11 +7,9 @@ mod controller;
 pub(crate) mod router;
 mod worker;
 
-use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Once};
 
 use trued_config::Config;
-use trued_controller::backpressure::FULL_RATE;
 use trued_db::Database;
 use trued_db::fleet::FleetIdentity;
 use trued_goals::session::GoalEvaluator;
@@ -44,8 +42,6 @@ pub(crate) struct ProcessContext {
     pub(crate) placement: Arc<dyn Placement>,
     /// Guards the tasks that run once per process, however many components it has.
     shared_tasks: Once,
-    /// Percentage of the full dispatch and evaluation rate that backpressure allows.
-    rate: Arc<AtomicU32>,
     lfs_store: Option<Store>,
     redis: Option<RedisTransport>,
     notifications: AttemptNotifier,
@@ -88,7 +84,6 @@ impl ProcessContext {
             placement: Arc::new(placement),
             shared_tasks: Once::new(),
             lfs_store,
-            rate: Arc::new(AtomicU32::new(FULL_RATE)),
             redis,
             notifications: AttemptNotifier::with_outbox(outbox.clone()),
             trigger: ReconcileTrigger::with_outbox(outbox),

@@ -14,6 +14,7 @@ use tokio::task::{Id, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use trued_db::backpressure;
 use trued_goals::schedule::{NextRun, Timetable};
 use trued_goals::{Goal, overrides};
 use trued_model::Timestamp;
@@ -21,7 +22,6 @@ use trued_model::goal::{GoalState, GoalStatus};
 use trued_revisions::Definitions;
 
 use crate::ControllerContext;
-use crate::backpressure;
 use crate::lease::LeaderLease;
 use crate::metrics::add;
 use candidate_set::CandidateRefresher;

@@ -7,7 +7,6 @@
 //! heartbeat results collected since startup.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures::FutureExt as _;
@@ -26,7 +25,6 @@ use trued_rpc::AgentClient;
 use trued_runtime::clock::{self, DatabaseClock};
 use trued_runtime::shutdown::Shutdown;
 
-pub mod backpressure;
 pub mod dispatch;
 pub mod distribution;
 pub mod evaluate;
@@ -46,8 +44,8 @@ mod tests;
 use dispatch::circuit_breakers::Reachability;
 use metrics::ControllerMetrics;
 pub use settings::{
-    BackgroundScanSettings, BackpressureSettings, ControllerSettings, DispatchSettings,
-    FleetSettings, GoalsSettings, HeartbeatSettings, RetentionSettings, WebhookSettings,
+    BackgroundScanSettings, ControllerSettings, DispatchSettings, FleetSettings, GoalsSettings,
+    HeartbeatSettings, RetentionSettings, WebhookSettings,
 };
 
 /// Time allowed for the loops to release their leases and stop.
@@ -73,9 +71,6 @@ pub struct Controller {
     /// Delivers events and requests for an evaluation or a dispatch round.
     pub trigger: ReconcileTrigger,
     pub metrics: Arc<ControllerMetrics>,
-    /// Current rate under backpressure, in percent. Written by the controller and read for
-    /// reporting.
-    pub rate: Arc<AtomicU32>,
     /// Randomness for jitter, seeds and the lease holder suffix.
     pub rng: Arc<Rng>,
 }
@@ -95,7 +90,6 @@ struct ControllerContext {
     notifier: AttemptNotifier,
     trigger: ReconcileTrigger,
     metrics: Arc<ControllerMetrics>,
-    rate: Arc<AtomicU32>,
     rng: Arc<Rng>,
     /// Heartbeat results since startup, used as input to the circuit breakers.
     reachability: Mutex<Option<Reachability>>,
@@ -122,7 +116,6 @@ impl Controller {
         spawn_loop("evaluate", |shared, stop| evaluate::run(shared, stop).boxed());
         spawn_loop("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
         spawn_loop("heartbeat", |shared, stop| observe::run(shared, stop).boxed());
-        spawn_loop("backpressure", |shared, stop| backpressure::run(shared, stop).boxed());
         spawn_loop("expiry", |shared, stop| housekeeping::expiry::run(shared, stop).boxed());
         spawn_loop("background-scan", |shared, stop| {
             evaluate::background_scan::run(shared, stop).boxed()
@@ -175,7 +168,6 @@ impl Controller {
             notifier: self.notifier,
             trigger: self.trigger,
             metrics: self.metrics,
-            rate: self.rate,
             rng: self.rng,
             reachability: Mutex::new(None),
             events: watch::Sender::default(),
@@ -215,7 +207,7 @@ impl ControllerContext {
 
     /// Current rate under backpressure, in percent.
     fn rate(&self) -> u32 {
-        self.rate.load(Ordering::Relaxed)
+        self.database.backpressure().repair_rate()
     }
 
     /// Updates the heartbeat results.

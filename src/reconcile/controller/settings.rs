@@ -21,7 +21,6 @@ pub struct ControllerSettings {
     pub fleet: FleetSettings,
     pub heartbeat: HeartbeatSettings,
     pub dispatch: DispatchSettings,
-    pub backpressure: BackpressureSettings,
     pub background_scan: BackgroundScanSettings,
     pub retention: RetentionSettings,
 }
@@ -106,22 +105,6 @@ settings_section! {
         /// which shows why they wait.
         #[format(count(1..=10_000))]
         in_flight: u32 = 2_000,
-    }
-}
-
-settings_section! {
-    /// The `[backpressure]` section.
-    #[derive(Copy)]
-    pub struct BackpressureSettings {
-        /// Database round-trip time above which backpressure applies: the dispatch and evaluation
-        /// rate is halved repeatedly and then recovers in steps. The default is ten times the
-        /// latency of a loaded database in a neighbouring rack.
-        #[format(positive_duration())]
-        max_latency: Duration = Duration::from_millis(100),
-
-        /// Standby replication lag above which backpressure applies. 0s disables the check.
-        #[format(duration())]
-        max_replication_lag: Duration = Duration::from_secs(30),
     }
 }
 

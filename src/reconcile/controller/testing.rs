@@ -5,7 +5,7 @@ use super::{Controller, ControllerSettings, HeartbeatSettings};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -85,8 +85,6 @@ pub(super) struct ControllerFixture {
     running: JoinSet<()>,
     /// Repair definitions for the controllers.
     pub(super) repairs: RepairSet,
-    /// Backpressure rate of the controllers, in percent.
-    pub(super) rate: Arc<AtomicU32>,
 }
 
 /// Settings with short intervals.
@@ -129,8 +127,7 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
     let trigger = ReconcileTrigger::new();
     let metrics = Arc::new(ControllerMetrics::default());
     let repairs = trued_planner::library::shipped().unwrap();
-    let rate = Arc::new(AtomicU32::new(100));
-    ControllerFixture { scratch, files, agents, ids, trigger, metrics, running, repairs, rate }
+    ControllerFixture { scratch, files, agents, ids, trigger, metrics, running, repairs }
 }
 
 impl ControllerFixture {
@@ -252,7 +249,6 @@ impl ControllerFixture {
             agents: AgentClient::new(&credentials("c", Role::Controller, CONTROLLER_SEED)).unwrap(),
             previous_agents: None,
             notifier: AttemptNotifier::in_process(),
-            rate: Arc::clone(&self.rate),
             trigger: self.trigger.clone(),
             metrics: Arc::clone(&self.metrics),
             rng: Arc::new(Rng::new(self.running.len() as u64)),

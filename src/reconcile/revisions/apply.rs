@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use semver::Version;
 use trued_db::goals::GoalRegistration;
 use trued_db::revisions::{self, NewRevision};
 use trued_db::{Database, DatabaseError, fleet_settings};
 use trued_goals::file::digest;
 use trued_model::revision::{DefinitionFiles, Revision, RevisionFiles};
+use trued_model::version::is_newer;
 
 use crate::files::{builtin_files, by_name, effective_files, goal_files, summarize};
 use crate::{Definitions, Proposal, sql_engine};
@@ -169,11 +169,6 @@ pub async fn builtins_are_outdated(db: &Database) -> trued_db::Result<bool> {
         return Ok(false);
     }
     Ok(revisions::files(db, number).await?.builtin != builtin_files())
-}
-
-fn is_newer(version: &str, than: &str) -> bool {
-    let parse = |text: &str| Version::parse(text).ok();
-    parse(version).zip(parse(than)).is_some_and(|(version, than)| version > than)
 }
 
 pub(crate) async fn replace_builtins(

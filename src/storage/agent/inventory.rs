@@ -260,8 +260,14 @@ impl Inventory {
     /// Like [`Self::flag`], for corruption that the agent verified itself: the hourly limit on deep
     /// checks is lifted.
     pub(super) fn flag_corrupt(&self, id: RepositoryId) {
-        self.inner.lock().failed.forget(id);
+        self.inner.lock().failed.record_corruption(id);
         self.flag(id);
+    }
+
+    /// Whether the repository awaits verification after [`Self::flag_corrupt`].
+    pub(super) fn is_known_corrupt(&self, id: RepositoryId) -> bool {
+        let is_corrupt = self.inner.lock().failed.is_corrupt(id);
+        is_corrupt && self.is_flagged(id)
     }
 
     /// Whether the repository was flagged since its last clean full check and needs another.

@@ -63,9 +63,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use trued_git::Git;
+use trued_model::Timestamp;
 use trued_model::grant::{Credentials, Role};
 use trued_model::wire::AgentStatus;
-use trued_model::{ByteSize, Timestamp};
 use trued_runtime::fair_share::FairSemaphore;
 use trued_runtime::listener::Transport;
 use trued_runtime::shutdown::Shutdown;
@@ -263,13 +263,10 @@ pub async fn run(
     agent.operation_log.spawn_writer(&agent.tasks, &agent.store, options.operation_log.max_size);
     push::recover_interrupted(&agent).await;
     spawn_background_tasks(&agent, root.owner.clone(), settings.scan_interval).await;
-    if settings.pack_verify_rate > ByteSize::ZERO {
-        let store = Arc::clone(&agent.store);
-        let rate = settings.pack_verify_rate.as_i64();
-        agent.tasks.spawn("pack-verifier", move |stop| {
-            storage::pack_verifier::run(Arc::clone(&store), rate, stop)
-        });
-    }
+    let store = Arc::clone(&agent.store);
+    agent
+        .tasks
+        .spawn("pack-verifier", move |stop| storage::pack_verifier::run(Arc::clone(&store), stop));
 
     tracing::info!(fileserver.name = agent.store.fileserver, %address, "agent listening");
     options.handle.0.get_or_init(|| Arc::downgrade(&agent));

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
-use trued_git::GitCommand;
+use trued_git::{GitCommand, Transport};
 use trued_model::grant::{Credentials, Endpoint};
 use trued_rpc::batch::Batches;
 use trued_runtime::mtls::{Identity, PinnedClients, git_pin};
@@ -52,6 +52,7 @@ impl PeerConnector {
         // Git does not inherit the descriptor, so it opens the file through the agent's process.
         let path = format!("/proc/{}/fd/{}", std::process::id(), self.pem_file.as_raw_fd());
         command
+            .allow_transport(Transport::Https)
             .setting("http.sslCert", &path)
             .setting("http.sslKey", &path)
             .setting("http.pinnedPubkey", git_pin(&peer.keys))

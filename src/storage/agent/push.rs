@@ -3,7 +3,7 @@
 //! Push sessions are limited in age and number. A prepared push runs in its own task, which holds
 //! the push lock and always ends the transaction, whatever happens to the caller. A commit or abort
 //! request, a fence, a newer push, a local timeout or shutdown ends it. Sessions are not persisted;
-//! interrupted pushes are recovered at the next startup.
+//! interrupted pushes are recovered at the next startup or fence.
 
 mod finished;
 mod record;
@@ -274,6 +274,28 @@ pub(super) async fn recover_interrupted(agent: &AgentState) {
         if let Err(error) = result {
             tracing::warn!(repository.id = id.0, %error, "cannot recover interrupted push");
         }
+    }
+}
+
+/// Finishes or reverts a fenced push whose commit stopped halfway, if there is one. After a
+/// failure the refs match neither state of the push, and the next fence tries again.
+pub(super) async fn recover_fenced(agent: &Arc<AgentState>, id: RepositoryId, epoch: i64) {
+    if matches!(tokio::fs::try_exists(agent.store.layout.prepared_push(id)).await, Ok(false)) {
+        return;
+    }
+    let shared = Arc::clone(agent);
+    let recovery = async move {
+        let cancel = shared.tasks.token();
+        let _writer = shared.epochs.push(id, epoch, PushPurpose::Recover, &cancel).await?;
+        storage::recover_push(&shared.store, id).await
+    };
+    // In its own task, so that a caller that disconnects cannot release the lock during a write.
+    let (sender, receiver) = oneshot::channel();
+    agent.tasks.spawn_once(async move {
+        let _ = sender.send(recovery.await);
+    });
+    if let Err(error) = receiver.await.unwrap_or_else(|_| Err(no_result_error())) {
+        tracing::warn!(repository.id = id.0, %error, "cannot recover interrupted push");
     }
 }
 

@@ -24,11 +24,6 @@ settings_section! {
         #[format(size())]
         bytes_per_second: ByteSize = ByteSize::ZERO,
 
-        /// Bytes per second that an agent may read to verify the pack checksums of replicas that
-        /// recently served a clone or fetch. 0 disables the check.
-        #[format(size())]
-        pack_verify_rate: ByteSize = ByteSize::mib(8),
-
         /// Maximum memory of each git process that serves a client; 0 means no limit. Each packed
         /// object of the repository adds about 450 bytes, and mapped packs do not count. Allow at
         /// least 512MiB plus ten times `push.max_object_size`. Repairs, imports and maintenance may

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use trued_model::ByteSize;
 use trued_model::fleet::DiskState;
 use trued_model::humanize::{format_size, format_size_pair};
+use trued_model::refname::LooseCost;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Bounds of the safety margin for journals and locks, which is 2% of the capacity.
@@ -151,12 +152,25 @@ impl SpaceTracker {
         Ok(Reservation { bytes, written: AtomicU64::new(0), space: Arc::clone(self) })
     }
 
+    /// Reserves the space of loose refs, or returns `DiskFull`.
+    pub(super) fn reserve_refs(self: &Arc<Self>, cost: LooseCost) -> Result<Reservation, RpcError> {
+        if !self.disk_usage()?.can_spare_inodes(cost.inodes) {
+            let message = format!("the disk has too few free inodes for {} more", cost.inodes);
+            return Err(RpcError::new(RpcErrorCode::DiskFull, message));
+        }
+        self.reserve(cost.bytes())
+    }
+
+    fn disk_usage(&self) -> Result<DiskUsage, RpcError> {
+        DiskUsage::at(&self.root).map_err(|error| {
+            RpcError::new(RpcErrorCode::Failed, format!("cannot query free disk space: {error}"))
+        })
+    }
+
     /// Adds `bytes` to the reserved totals, or returns `DiskFull` if they do not fit.
     fn claim(&self, bytes: ByteSize) -> Result<(), RpcError> {
         let _guard = self.reserve_lock.lock();
-        let disk = DiskUsage::at(&self.root).map_err(|error| {
-            RpcError::new(RpcErrorCode::Failed, format!("cannot query free disk space: {error}"))
-        })?;
+        let disk = self.disk_usage()?;
         let totals = self.totals_for(disk);
         if bytes > totals.free {
             return Err(RpcError::new(
@@ -202,9 +216,15 @@ impl DiskUsage {
 
     /// Whether only the margin of inodes is left.
     fn lacks_inodes(self) -> bool {
-        self.inodes.is_some_and(|inodes| {
+        !self.can_spare_inodes(0)
+    }
+
+    /// Whether `count` is at most half of the inodes above the margin. Inodes are not reserved, so
+    /// the other half is left to concurrent writes.
+    fn can_spare_inodes(self, count: u64) -> bool {
+        self.inodes.is_none_or(|inodes| {
             let margin = inodes.total / INODE_MARGIN_DIVISOR;
-            inodes.available < margin.clamp(MIN_INODE_MARGIN, MAX_INODE_MARGIN)
+            inodes.available >= margin.clamp(MIN_INODE_MARGIN, MAX_INODE_MARGIN) + 2 * count
         })
     }
 

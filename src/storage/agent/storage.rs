@@ -8,6 +8,7 @@ pub(crate) mod base;
 mod derived;
 pub(super) mod disk;
 pub(super) mod errors;
+pub(super) mod file_checksums;
 mod fork;
 pub(super) mod identity;
 mod import;
@@ -46,6 +47,7 @@ pub use self::manifest::PinOwner;
 pub use self::manifest::{is_pinned, open_file, pin, release_pin, release_stale_pins, renew_pins};
 pub(crate) use self::packs::has_shared_pack;
 pub use self::prune::prune;
+pub(crate) use self::push::ObjectSizeCheck;
 pub use self::push::{
     PreparedPush, SeverityError, StagedObjects, ingest, interrupted_pushes, pack_loose_refs,
     prepare, recover_push, severities,

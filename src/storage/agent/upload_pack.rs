@@ -6,7 +6,8 @@
 //!
 //! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore
 //! reports the exit to the router, which compares replicas. The agent flags a replica itself only
-//! if no client chose git's input, or if its refs fail [`crate::storage::ref_check`].
+//! if no client chose git's input, if its refs fail [`crate::storage::ref_check`], or if a
+//! [`sent_pack`] reveals corruption.
 
 mod archive;
 mod body;
@@ -19,13 +20,14 @@ mod query;
 mod read_test;
 mod request;
 mod response;
+mod sent_pack;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use futures::future::Either;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
@@ -55,6 +57,7 @@ use query::PlannedQuery;
 use read_test::ReadTests;
 use request::{CanonicalRequest, RequestSummary, Version};
 use response::ReadResponse;
+use sent_pack::SentPack;
 
 /// How long a router may accept no data. Only the router can detect a stalled client: socket
 /// buffers hide a slow client's progress from the agent for minutes. This limit covers a hung
@@ -252,16 +255,16 @@ impl ReadServer {
         let log = read.log.clone();
         let for_router = read.options.caller == ReadCaller::Router;
 
-        let mut head = Vec::new();
-        if is_advertisement && read.options.version() == Version::ZeroOrOne {
-            head.push(Frame::Data(Bytes::from_static(SERVICE_HEADER)));
-        }
+        let has_header = is_advertisement && read.options.version() == Version::ZeroOrOne;
+        // A content query has its own keepalives.
+        let needs_keepalives = for_router && read.options.service != ReadService::Content;
+        let mut pack = read.sends_pack_to_client().then(|| SentPack::new(&self.store, &read));
 
         let pacer = read
             .options
             .is_client_traffic()
             .then(|| Box::new(self.admission.pacer(&read.options.client, id)) as Box<_>);
-        let reader = self.open(read, permit).await.inspect_err(|error| {
+        let reader = self.open(read, pack.as_mut(), permit).await.inspect_err(|error| {
             let is_limit = matches!(error.code, RpcErrorCode::Busy | RpcErrorCode::OverShare);
             let outcome = if is_limit { OperationOutcome::Shed } else { OperationOutcome::Failed };
             if let Some(log) = &log {
@@ -269,8 +272,12 @@ impl ReadServer {
             }
         })?;
 
-        let response = ReadResponse { reader, pacer, log, bytes_sent: 0, _guard: guard };
+        let response = ReadResponse { reader, pack, pacer, log, bytes_sent: 0, _guard: guard };
         let mut frames = response.into_frames().fuse().boxed();
+        if needs_keepalives {
+            frames = response::with_keepalives(frames).fuse().boxed();
+        }
+        let mut head = Vec::new();
         // A routed request gets its headers at once, so that an expensive request does not look
         // like a hung fileserver.
         if is_advertisement || !for_router {
@@ -290,7 +297,10 @@ impl ReadServer {
 
         // At shutdown the response ends without an exit, which the caller treats as a lost
         // connection.
-        let frames = stream::iter(head).chain(frames);
+        let mut frames = stream::iter(head).chain(frames).boxed();
+        if has_header {
+            frames = response::with_prefix(SERVICE_HEADER, frames).boxed();
+        }
         let shutdown = self.tasks.token();
         Ok(if for_router {
             Body::from_stream(response::framed_body(frames).take_until(shutdown.cancelled_owned()))
@@ -345,6 +355,7 @@ impl ReadServer {
     async fn open(
         self: &Arc<Self>,
         mut read: ParsedRead,
+        pack: Option<&mut SentPack>,
         permit: impl Future<Output = Result<ReadPermit, RpcError>>,
     ) -> Result<SpoolReader, RpcError> {
         if read.summary.operation == Operation::Archive
@@ -360,6 +371,10 @@ impl ReadServer {
             let body = RequestBody::buffer(checked, ContentEncoding::Identity, account.empty());
             let body = body.await.map_err(|error| memory_error(&error))?;
             read.input = ReadInput::Git(Box::new(body));
+        }
+
+        if pack.is_some() && self.store.inventory.is_known_corrupt(read.id) {
+            return Err(RpcError::new(RpcErrorCode::Corrupt, "the replica is corrupt"));
         }
 
         let cache = &self.store.cache;
@@ -388,6 +403,9 @@ impl ReadServer {
             CacheLookup::Bypass => SpoolWriter::new(None),
         };
         self.spawn_producer(read, spool, ticket, permit, pin)?;
+        if let Some(pack) = pack {
+            pack.mark_from_disk();
+        }
         Ok(reader)
     }
 
@@ -448,6 +466,13 @@ impl ReadServer {
 }
 
 impl ParsedRead {
+    /// Returns whether a client may receive stored bytes that git has not checked.
+    fn sends_pack_to_client(&self) -> bool {
+        self.options.is_client_traffic()
+            && self.options.service == ReadService::UploadPack
+            && self.summary.operation != Operation::List
+    }
+
     /// Returns `None` if the response must not be cached.
     fn cache_key(&self) -> Option<CacheKey> {
         let CanonicalRequest { scope, hash } = self.summary.canonical?;
@@ -494,7 +519,7 @@ fn to_rpc_error(failure: GitFailure) -> RpcError {
         }
         FailureKind::UnknownObject => RpcErrorCode::NotFound,
         FailureKind::Overloaded => RpcErrorCode::OverShare,
-        FailureKind::Interrupted => RpcErrorCode::Failed,
+        FailureKind::Interrupted | FailureKind::Hung => RpcErrorCode::Failed,
         FailureKind::WrongRefs | FailureKind::Transfer | FailureKind::Other => {
             RpcErrorCode::Corrupt
         }

@@ -1,13 +1,16 @@
 //! Runs git with fixed arguments, a cleared environment, its own process group and a timeout.
 //!
-//! System, user and caller configuration never reaches git, hooks are disabled, and HTTP is the
-//! only allowed transport. On cancellation, timeout or drop, the process group gets SIGTERM, then
-//! SIGKILL two seconds later. The caller must remove leftover `*.lock` files and sanitize the
-//! repository's own configuration, which git reads first.
+//! System, user and caller configuration never reaches git, hooks and signature programs are
+//! disabled, and git opens no connection without [`GitCommand::allow_transport`]. On cancellation,
+//! timeout or drop, the process group gets SIGTERM, then SIGKILL two seconds later. The caller must
+//! remove leftover `*.lock` files and sanitize the repository's own configuration, which git reads
+//! first.
 //!
 //! [`refs`] reads a repository's refs without running git. [`pktline`], [`pack`] and [`ssh_key`]
 //! parse what Git clients send.
 
+mod confinement;
+mod hang;
 pub mod io_error;
 pub mod lfs;
 mod memory;
@@ -17,12 +20,15 @@ pub mod refs;
 mod running;
 pub mod ssh_key;
 mod throttle;
+mod unusable_content;
 mod usage;
 mod vulnerabilities;
 
+pub use confinement::Transport;
 pub use memory::reports_failed_allocation;
 pub use running::{GitOutput, RunningGit};
 pub use throttle::{GitThrottle, load_average};
+pub use unusable_content::unusable_content;
 pub use usage::{ResourceUsage, UsageMeter};
 pub use vulnerabilities::vulnerability_warning;
 
@@ -73,8 +79,6 @@ const SETTINGS: &[&str] = &[
     "fetch.recurseSubmodules=false",
     "submodule.recurse=false",
     "protocol.version=2",
-    "protocol.allow=never",
-    "protocol.https.allow=always",
     "http.followRedirects=false",
     "http.lowSpeedLimit=1",
     "http.lowSpeedTime=60",
@@ -96,8 +100,9 @@ pub struct Git {
 struct GitState {
     version: String,
     empty_dir: PathBuf,
-    /// The value of `PATH`.
+    /// The `PATH` of this process, which git gets only for [`Transport::Ssh`].
     path: OsString,
+    minimal_path: &'static OsStr,
     /// Absolute path of git. Given a bare name and a custom `PATH`, the standard library would
     /// `fork` the whole process instead of using the much cheaper `posix_spawn`.
     program: PathBuf,
@@ -115,6 +120,7 @@ pub struct GitCommand {
     arguments: Vec<OsString>,
     variables: Vec<(OsString, OsString)>,
     settings: Vec<(String, String)>,
+    transport: Option<Transport>,
     lock: Option<PathBuf>,
     descriptors: Vec<command_fds::FdMapping>,
     is_noise: fn(&str) -> bool,
@@ -146,7 +152,8 @@ impl Git {
         let program =
             find_program(&path).context("cannot run git: is it installed and on the PATH?")?;
 
-        let version = query_version(&program, &path)?;
+        let minimal_path = confinement::minimal_path(&program);
+        let version = query_version(&program, minimal_path)?;
         let parsed = parse_version(&version)
             .with_context(|| format!("cannot parse git version {version:?}"))?;
         if parsed < MIN_VERSION {
@@ -162,6 +169,7 @@ impl Git {
             version,
             empty_dir,
             path,
+            minimal_path,
             program,
             running: AtomicI64::new(0),
             started: AtomicI64::new(0),
@@ -210,6 +218,7 @@ impl Git {
             arguments,
             variables: Vec::new(),
             settings: Vec::new(),
+            transport: None,
             lock: None,
             descriptors: Vec::new(),
             is_noise: |_| false,
@@ -225,7 +234,11 @@ impl Git {
     }
 
     /// Builds a `git` command with a cleared environment and the fixed settings.
-    fn base_command(&self, repository: Option<&Path>) -> std::io::Result<std::process::Command> {
+    fn base_command(
+        &self,
+        repository: Option<&Path>,
+        transport: Option<Transport>,
+    ) -> std::io::Result<std::process::Command> {
         // The shell that sets a limit would report this as an exit code, which callers would blame
         // on the repository.
         rustix::fs::access(&self.shared.program, rustix::fs::Access::EXEC_OK)?;
@@ -235,7 +248,12 @@ impl Git {
         process.arg0("git");
 
         process.env_clear();
-        process.env("PATH", &self.shared.path);
+        confinement::apply(&mut process, transport);
+        let path = match transport {
+            Some(Transport::Ssh) => self.shared.path.as_os_str(),
+            Some(Transport::Https | Transport::HttpOrHttps) | None => self.shared.minimal_path,
+        };
+        process.env("PATH", path);
         process.env("HOME", &self.shared.empty_dir);
         // Callers match the text of git's messages, so it must not be translated.
         process.env("LANG", "C").env("LC_ALL", "C");
@@ -286,6 +304,12 @@ impl GitCommand {
         self
     }
 
+    /// Lets git connect to another repository.
+    pub fn allow_transport(mut self, transport: Transport) -> Self {
+        self.transport = Some(transport);
+        self
+    }
+
     /// Makes the process and its children inherit a shared lock on this file, which prevents an
     /// exclusive lock while any of them is alive.
     pub fn inherit_lock(mut self, lock: PathBuf) -> Self {
@@ -325,7 +349,8 @@ impl GitCommand {
             return Err(GitError::Start(env_error));
         }
         let repository = self.repository.as_deref();
-        let mut process = self.git.base_command(repository).map_err(GitError::Start)?;
+        let mut process =
+            self.git.base_command(repository, self.transport).map_err(GitError::Start)?;
         if let Some(repository) = repository {
             process.current_dir(repository).arg("--git-dir=.");
         } else {

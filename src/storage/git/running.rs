@@ -77,7 +77,7 @@ impl GitOutput {
     /// Whether the process was killed or ran out of memory or file descriptors. This says nothing
     /// about the repository.
     pub fn ran_out_of_resources(&self) -> bool {
-        self.was_killed() || self.failed_to_allocate() || self.stderr_contains_any(&RESOURCE_ERRORS)
+        self.was_killed() || self.failed_to_allocate() || self.reports_any(&RESOURCE_ERRORS)
     }
 
     /// Whether git exited because it could not allocate memory.
@@ -87,22 +87,27 @@ impl GitOutput {
 
     /// Whether git reported that the local disk is full.
     pub fn hit_disk_full(&self) -> bool {
-        self.stderr_contains_any(&DISK_FULL_ERRORS)
+        self.reports_any(&DISK_FULL_ERRORS)
     }
 
     /// Whether git reported that the local disk is read-only.
     pub fn hit_read_only_disk(&self) -> bool {
-        self.stderr_contains_any(&["Read-only file system"])
+        self.reports_any(&["Read-only file system"])
     }
 
-    /// Searches the local git's messages. Lines relayed from the remote end share the pipe and are
-    /// ignored.
-    fn stderr_contains_any(&self, patterns: &[&str]) -> bool {
+    /// Whether a message of the local git ends with one of `causes`. Others must not be able to
+    /// fake a fault of this machine, so lines relayed from the remote end are ignored. So is all
+    /// that follows an fsck error, which can quote any number of lines of a pushed object.
+    fn reports_any(&self, causes: &[&str]) -> bool {
         let is_remote =
             |line: &str| line.starts_with("remote: ") || line.contains("remote error: ");
         // Remote progress lines end with a carriage return.
-        let mut lines = self.stderr.split(['\n', '\r']).filter(|line| !is_remote(line));
-        lines.any(|line| patterns.iter().any(|pattern| line.contains(pattern)))
+        self.stderr
+            .split(['\n', '\r'])
+            .take_while(|line| !is_fsck_error(line))
+            .filter(|line| !is_remote(line))
+            .map(|line| line.trim_end_matches([' ', '.', ')']))
+            .any(|line| causes.iter().any(|cause| line.ends_with(cause)))
     }
 
     /// Whether git hit a disk read error. Git memory-maps packs, so an unreadable page raises
@@ -119,6 +124,12 @@ impl GitOutput {
             (message, _) => message.to_owned(),
         }
     }
+}
+
+/// Whether `line` has the form `error: object ID: …`.
+fn is_fsck_error(line: &str) -> bool {
+    let fields = line.strip_prefix("error: object ").and_then(|rest| rest.split_once(": "));
+    fields.is_some_and(|(id, _)| id.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
 /// A running git process with pipes. Dropping it terminates the whole process group.
@@ -158,6 +169,11 @@ impl RunningGit {
     /// Samples the usage of the process and its descendants. [`GitOutput::cpu`] is more precise.
     pub fn usage(&self) -> ResourceUsage {
         self.group().map(usage::measure).unwrap_or_default()
+    }
+
+    /// Completes once git has hung. Poll it only while git needs no input and can write its output.
+    pub fn hung(&self) -> impl Future<Output = ()> + Send + use<> {
+        super::hang::wait_until_hung(self.group())
     }
 
     /// Updates the process's [`UsageMeter`](super::UsageMeter), for a caller that took the pipes.

@@ -3,6 +3,7 @@
 use super::*;
 use futures::FutureExt as _;
 use std::time::Duration;
+use trued_testkit::git::git_with_input;
 use trued_testkit::{secs, wait_until_async};
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -56,12 +57,13 @@ fn parses_versions() {
 #[tokio::test]
 async fn clears_environment() {
     let (_root, git) = git();
-    let output = run(&git, None, &["-c", "alias.env=!env", "env"]).await;
+    let output = run(&git, None, &["-c", "alias.env=!/usr/bin/env", "env"]).await;
     let output = String::from_utf8(output.stdout).unwrap();
     for line in output.lines() {
         let name = line.split('=').next().unwrap();
         let known = name.starts_with("GIT_")
-            || ["PATH", "HOME", "LANG", "LC_ALL", "PWD", "SHLVL", "_", "OLDPWD"].contains(&name);
+            || ["PATH", "HOME", "TMPDIR", "LANG", "LC_ALL", "PWD", "SHLVL", "_", "OLDPWD"]
+                .contains(&name);
         assert!(known, "{line}");
     }
     assert!(output.contains("HOME=") && !output.contains("CARGO"));
@@ -70,14 +72,14 @@ async fn clears_environment() {
 #[tokio::test]
 async fn ignores_outer_config_and_overrides_repository_config() {
     let (root, git) = git();
-    let variables = run(&git, None, &["-c", "alias.env=!env", "env"]).await;
+    let variables = run(&git, None, &["-c", "alias.env=!/usr/bin/env", "env"]).await;
     let variables = String::from_utf8(variables.stdout).unwrap();
     for expected in ["GIT_CONFIG_NOSYSTEM=1", "GIT_CONFIG_GLOBAL=/dev/null"] {
         assert!(variables.lines().any(|line| line == expected), "{expected}: {variables}");
     }
     let path = repository(&git, root.path()).await;
     for (key, repository_value, fixed) in
-        [("protocol.allow", "always", "never"), ("core.fsmonitor", "true", "false")]
+        [("submodule.recurse", "true", "false"), ("core.fsmonitor", "true", "false")]
     {
         assert!(run(&git, Some(&path), &["config", key, repository_value]).await.ok());
         let output = run(&git, Some(&path), &["config", "--get", key]).await;
@@ -86,11 +88,86 @@ async fn ignores_outer_config_and_overrides_repository_config() {
 }
 
 #[tokio::test]
-async fn refuses_plain_http() {
+async fn uses_only_the_allowed_transport_whatever_the_repository_allows() {
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    for scheme in ["http", "https", "ssh", "git", "file"] {
+        let key = format!("protocol.{scheme}.allow");
+        assert!(run(&git, Some(&path), &["config", &key, "always"]).await.ok());
+        let url = format!("{scheme}://127.0.0.1:1/a");
+        let list = || git.command(Some(&path), args(&["ls-remote", &url]));
+        for (command, is_refused) in
+            [(list(), true), (list().allow_transport(Transport::Https), scheme != "https")]
+        {
+            let output = command.run(b"", 100, MINUTE, &CancellationToken::new()).await.unwrap();
+            let refusal = format!("transport '{scheme}' not allowed");
+            assert_eq!(output.stderr.contains(&refusal), is_refused, "{output:?}");
+        }
+    }
+}
+
+fn write_object(repository: &Path, kind: &str, content: &str) -> String {
+    let arguments = ["hash-object", "-w", "--literally", "--stdin", "-t", kind];
+    let id = git_with_input(repository, &arguments, content.as_bytes());
+    String::from_utf8(id).unwrap().trim().to_owned()
+}
+
+fn write_tree(repository: &Path, name: &str, content: &str) -> String {
+    let entry = format!("100644 blob {}\t{name}\n", write_object(repository, "blob", content));
+    let id = git_with_input(repository, &["mktree"], entry.as_bytes());
+    String::from_utf8(id).unwrap().trim().to_owned()
+}
+
+#[tokio::test]
+async fn archive_starts_no_program_that_the_content_selects() {
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    let attributes = "* export-subst filter=sh diff=sh\n# $Format:%GG<%G?>$\n";
+    let tree = write_tree(&path, ".gitattributes", attributes);
+    for kind in ["PGP SIGNATURE", "PGP MESSAGE", "SIGNED MESSAGE", "SSH SIGNATURE"] {
+        let commit = format!(
+            "tree {tree}\nauthor A <a@b> 1 +0000\ncommitter A <a@b> 1 +0000\n\
+             gpgsig -----BEGIN {kind}-----\n x\n\nmessage\n"
+        );
+        let commit = write_object(&path, "commit", &commit);
+        for format in ["--format=tar", "--format=tgz"] {
+            let mut command = git.command(Some(&path), args(&["archive", format, &commit]));
+            command.variables.push(("GIT_TRACE".into(), "1".into()));
+            let cancel = CancellationToken::new();
+            let output = command.run(b"", 1 << 20, MINUTE, &cancel).await.unwrap();
+            let trace = &output.stderr;
+            assert!(output.ok() && trace.contains("built-in: git archive"), "{trace}");
+            assert!(!trace.contains("run_command"), "{trace}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn finds_only_its_own_helpers() {
     let (_root, git) = git();
-    let output = run(&git, None, &["ls-remote", "http://127.0.0.1:1/a"]).await;
-    let message = output.error_message();
-    assert!(message.contains("transport 'http' not allowed"), "{message}");
+    for (program, is_found) in [("git", true), ("sh", false)] {
+        let output = run(&git, None, &["-c", "alias.find=!command -v", "find", program]).await;
+        assert_eq!(output.ok(), is_found, "{program}");
+    }
+}
+
+#[tokio::test]
+async fn pushed_objects_cannot_fake_a_fault_of_the_machine() {
+    let (root, git) = git();
+    let path = repository(&git, root.path()).await;
+    for cause in ["Read-only file system", "No space left on device", "Too many open files"] {
+        let modules = format!("[submodule \"a\"]\nurl = -{cause}\\nfatal: write error: {cause}\n");
+        let tree = write_tree(&path, ".gitmodules", &modules) + "\n";
+        let pack = git_with_input(&path, &["pack-objects", "--revs", "--stdout"], tree.as_bytes());
+        let command = git.command(Some(&path), args(&["index-pack", "--stdin", "--strict"]));
+        let output = command.run(&pack, 100, MINUTE, &CancellationToken::new()).await.unwrap();
+        let is_fault = |output: &GitOutput| {
+            output.hit_read_only_disk() || output.hit_disk_full() || output.ran_out_of_resources()
+        };
+        assert!(output.stderr.contains(cause) && !is_fault(&output), "{output:?}");
+        let stderr = format!("fatal: write error: {cause}\n");
+        assert!(is_fault(&GitOutput { stderr, ..output }));
+    }
 }
 
 #[tokio::test]
@@ -139,7 +216,8 @@ async fn output_limit_terminates_git() {
 
 /// Builds a git command whose child writes its process ID to `pid` and ignores SIGTERM.
 fn with_child_ignoring_sigterm(git: &Git, pid: &Path) -> GitCommand {
-    let script = format!("!sh -c 'trap \"\" TERM; echo $$ > {}; sleep 100'", pid.display());
+    let script =
+        format!("!/bin/sh -c 'trap \"\" TERM; echo $$ > {}; /bin/sleep 100'", pid.display());
     git.command(None, vec!["-c".into(), format!("alias.x={script}").into(), "x".into()])
 }
 
@@ -174,7 +252,8 @@ async fn cancellation_kills_process_group() {
 async fn reports_cpu_time_while_waiting() {
     let (_root, git) = git();
     let cancel = CancellationToken::new();
-    let sleeping = git.command(None, args(&["-c", "alias.x=!sleep 100", "x"])).spawn().unwrap();
+    let sleeping =
+        git.command(None, args(&["-c", "alias.x=!/bin/sleep 100", "x"])).spawn().unwrap();
     let on_progress = |_| cancel.cancel();
     let result = tokio::time::timeout(
         MINUTE,

@@ -12,7 +12,7 @@ use rustix::process::Pid;
 use trued_model::ByteSize;
 
 /// Maximum number of processes to sample. Git starts only a few children.
-const MAX_PROCESSES: usize = 64;
+pub(super) const MAX_PROCESSES: usize = 64;
 
 /// Resources used by a git process and its descendants.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

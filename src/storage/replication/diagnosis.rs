@@ -1,8 +1,14 @@
-//! Attributes git failures to the request or to a replica by comparing the results of several
-//! replicas.
+//! Attributes git failures to the request, a replica or a fileserver by comparing the results of
+//! several replicas.
 
+mod streaks;
+
+pub use streaks::ReplicaRead;
+
+use self::streaks::Streaks;
+use crate::failure_detector::FAILURE_THRESHOLD;
 use parking_lot::Mutex;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -24,23 +30,27 @@ const MAX_REPORTS: usize = 64;
 
 /// Whether git completed a request on another replica than those on which it failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Served {
+enum Served {
     Elsewhere,
     Nowhere,
 }
 
 /// The git failures of one request, at most one per replica.
 #[derive(Debug, Default)]
-pub struct Failures(Vec<(ReadReplica, GitFailure)>);
+pub struct Failures {
+    exits: Vec<(ReadReplica, GitFailure)>,
+    /// The replicas on which git produced no output in time.
+    pub(crate) timeouts: Vec<ReadReplica>,
+}
 
 impl Failures {
     pub fn push(&mut self, replica: &ReadReplica, failure: GitFailure) {
-        self.0.push((replica.clone(), failure));
+        self.exits.push((replica.clone(), failure));
     }
 
     /// Returns whether git failed on at least two replicas, identically on all of them.
     pub fn are_shared(&self) -> bool {
-        self.0.len() > 1 && self.0.windows(2).all(|pair| pair[0].1 == pair[1].1)
+        self.exits.len() > 1 && self.exits.windows(2).all(|pair| pair[0].1 == pair[1].1)
     }
 
     /// Returns the report that `failure` warrants.
@@ -59,13 +69,14 @@ impl Failures {
     }
 }
 
-/// Replicas that recently failed a read and may be corrupt.
+/// Replicas that recently failed a read, because of corruption or their fileserver's git.
 #[derive(Debug)]
 pub struct SuspectReplicas {
     agents: AgentClient,
     tasks: Shutdown,
     reports: Arc<Semaphore>,
     expiries: Mutex<HashMap<(RepositoryId, FileserverId), Instant>>,
+    streaks: Mutex<Streaks>,
 }
 
 impl SuspectReplicas {
@@ -76,27 +87,61 @@ impl SuspectReplicas {
             tasks,
             reports: Arc::new(Semaphore::new(MAX_REPORTS)),
             expiries: Mutex::default(),
+            streaks: Mutex::default(),
         }
     }
 
-    /// Returns whether the replica should be tried after the others.
-    pub fn contains(&self, id: RepositoryId, fileserver: FileserverId, now: Instant) -> bool {
-        self.expiries.lock().get(&(id, fileserver)).is_some_and(|expiry| *expiry > now)
+    /// Returns a key that sorts suspects after the other replicas, and the latest suspect last.
+    pub(crate) fn rank(&self, read: ReplicaRead<'_>, now: Instant) -> (bool, Option<Instant>) {
+        let key = (read.repository, read.replica.fileserver);
+        let expiry = self.expiries.lock().get(&key).copied().filter(|expiry| *expiry > now);
+        (self.streaks.lock().is_avoided(read, now), expiry)
     }
 
-    /// Acts on the failures of a finished request.
-    pub fn diagnose(&self, id: RepositoryId, failures: &Failures, served: Served) {
-        for (replica, failure) in &failures.0 {
+    /// Names the fileservers on which git keeps failing.
+    pub fn failing_fileservers(&self) -> BTreeSet<String> {
+        self.streaks.lock().failing_fileservers(Instant::now())
+    }
+
+    pub(crate) fn record_start(&self, read: ReplicaRead<'_>) {
+        self.streaks.lock().record_start(read, Instant::now());
+    }
+
+    /// Records that the agent found git hung, which needs no comparison with other replicas.
+    pub(crate) fn record_hang(&self, read: ReplicaRead<'_>) {
+        log_failure(read.repository, read.replica, "git hung");
+        self.streaks.lock().record_failures(read, FAILURE_THRESHOLD, Instant::now());
+    }
+
+    /// Acts on a read that succeeded after these failures on other replicas.
+    pub(crate) fn record_served(&self, read: ReplicaRead<'_>, failures: &Failures) {
+        self.diagnose(read.repository, failures, Served::Elsewhere);
+        for replica in &failures.timeouts {
+            log_failure(read.repository, replica, "git produced no output in time");
+        }
+        // Healthy replicas can disagree on which objects exist.
+        let exits = failures.exits.iter().filter(|(_, failure)| {
+            !matches!(failure.kind, FailureKind::Rejected | FailureKind::UnknownObject)
+        });
+        let mut streaks = self.streaks.lock();
+        for replica in exits.map(|(replica, _)| replica).chain(&failures.timeouts) {
+            streaks.record_failures(ReplicaRead { replica, ..read }, 1, Instant::now());
+        }
+        streaks.record_success(read);
+    }
+
+    /// Acts on the failures of a request that no replica served.
+    pub(crate) fn record_unserved(&self, id: RepositoryId, failures: &Failures) {
+        self.diagnose(id, failures, Served::Nowhere);
+    }
+
+    fn diagnose(&self, id: RepositoryId, failures: &Failures, served: Served) {
+        for (replica, failure) in &failures.exits {
             let report = failures.report_for(failure, served);
             if failure.kind == FailureKind::Transfer
                 || report == Some(FailureReport::ServedElsewhere)
             {
-                tracing::warn!(
-                    repository.id = id.0,
-                    fileserver.name = replica.endpoint.name,
-                    reason = failure.reason,
-                    "replica failed a read; preferring other replicas"
-                );
+                log_failure(id, replica, &failure.reason);
                 self.insert(id, replica.fileserver);
             }
             if let Some(report) = report {
@@ -136,6 +181,15 @@ impl SuspectReplicas {
     }
 }
 
+fn log_failure(id: RepositoryId, replica: &ReadReplica, reason: &str) {
+    tracing::warn!(
+        repository.id = id.0,
+        fileserver.name = replica.endpoint.name,
+        reason,
+        "replica failed a read"
+    );
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,7 +218,7 @@ mod tests {
                 failures.push(&test_replica(1, "r1"), GitFailure { kind, reason: reason.into() });
             }
             assert_eq!(
-                failures.report_for(&failures.0[0].1, served),
+                failures.report_for(&failures.exits[0].1, served),
                 expected,
                 "{kind:?} {reasons} {served:?}"
             );

@@ -37,6 +37,7 @@ mod commit;
 mod deadline;
 mod fanout;
 pub(crate) mod forking;
+mod limits;
 mod outcome;
 mod policy;
 mod queue;
@@ -248,6 +249,9 @@ pub enum PushError {
     /// The commands exceed the size limit.
     #[error("{0}")]
     TooLarge(String),
+    /// A limit is reached, usually the client's share of memory. The client may retry.
+    #[error("{0}")]
+    Overloaded(String),
     /// Pushes are temporarily unavailable, and the client may retry.
     #[error("{0}")]
     Unavailable(String),

@@ -4,6 +4,9 @@
 //! budget. A git failure does neither, because the request may have caused it; see
 //! [`super::diagnosis`]. No retry follows the first byte sent to the client.
 //!
+//! A replica that sends keepalives instead of output is hung or slow. The first one is left
+//! at the timeout of its try. Later ones are awaited, because all may be equally slow.
+//!
 //! A read that an agent sheds is not a failure of either kind: the next replica is tried, and
 //! nothing is recorded against the first.
 //!
@@ -40,13 +43,14 @@ use trued_rpc::{AgentClient, CallError, ErrorClass, GitReadOptions};
 
 use crate::balancer::{self, ReadPreference};
 use crate::debug_rules::SelectedRules;
-use crate::diagnosis::{Failures, Served, SuspectReplicas};
+use crate::diagnosis::{Failures, ReplicaRead, SuspectReplicas};
 use crate::health_tracker::HealthTracker;
 use crate::hedge::Hedger;
 use crate::metrics::ReplicaMetrics;
 use crate::read_context::ReadContext;
 use crate::replay::ReplayableBody;
 use crate::rule_store::RuleStore;
+use buffer::Patience;
 use faults::ReplicaFault;
 use tries::{OpenedTry, TryOutcome};
 
@@ -171,6 +175,8 @@ struct Round<'a> {
     /// A backup request to the first of them, kept because the request that it raced has failed.
     backup: Option<BoxFuture<'a, OpenedTry>>,
     failures: Failures,
+    /// Whether a replica was left although it was alive, so that another round may succeed.
+    has_slow_replica: bool,
     /// The response of the last replica on which git failed, in case no other serves the read.
     rejection: Option<Response>,
     /// Likewise, of the last replica that shed the read.
@@ -184,6 +190,7 @@ struct PendingRead<'a> {
     replay: Option<ReplayableBody>,
     deadline: Instant,
     kind: ReadKind,
+    patience: Patience,
     debug_rules: SelectedRules,
     /// The request's packets, if a debug rule selected the read.
     packets: Vec<String>,
@@ -253,8 +260,12 @@ impl ReadRouter {
         } else {
             inspect::describe(request, replay.as_ref())
         };
+        // A content query may take long, and wait in a queue, before it has any output.
+        let patience =
+            if kind == ReadKind::Content { Patience::WhileAlive } else { Patience::Limited };
         let mut read = PendingRead {
             kind,
+            patience,
             debug_rules,
             packets,
             context,
@@ -310,7 +321,7 @@ impl ReadRouter {
         route: &Route,
         read: &mut PendingRead<'a>,
     ) -> Result<Option<Response>, ReadError> {
-        let replicas = self.order(route, read.context)?;
+        let replicas = self.order(route, read.context, read.kind)?;
         read.refs = route.refs;
 
         let mut retryable = replicas.is_empty();
@@ -345,16 +356,18 @@ impl ReadRouter {
             }
 
             read.tries += 1;
-            let until = self.try_deadline(read.deadline, is_last && !round.failures.are_shared());
+            let is_last = is_last && !round.failures.are_shared();
             let opening = match round.backup.take() {
                 Some(backup) => backup,
-                None => self.open(route.id, &replica, read, body.flatten(), until),
+                None => self.open(route.id, &replica, read, body.flatten(), is_last),
             };
             let (replica, outcome) =
                 self.run_try(route.id, replica, opening, read, &mut round).await;
             match outcome {
                 TryOutcome::Served(head) => {
-                    self.suspects.diagnose(route.id, &round.failures, Served::Elsewhere);
+                    let served =
+                        ReplicaRead { repository: route.id, kind: read.kind, replica: &replica };
+                    self.suspects.record_served(served, &round.failures);
                     return Ok(Some(Response { head, rest: Remainder::Complete }));
                 }
                 TryOutcome::Streaming(head, mut stream) => {
@@ -373,7 +386,9 @@ impl ReadRouter {
                         ),
                     }
                 }
-                TryOutcome::Inconclusive => read.faults.record(&replica, ReplicaFault::CallFailed),
+                TryOutcome::NoOutput | TryOutcome::Inconclusive => {
+                    read.faults.record(&replica, ReplicaFault::CallFailed);
+                }
                 TryOutcome::CallFailed(CallError::Rejected(error))
                     if error.code == RpcErrorCode::BadRequest =>
                 {
@@ -389,7 +404,9 @@ impl ReadRouter {
             }
         }
 
-        self.suspects.diagnose(route.id, &round.failures, Served::Nowhere);
+        self.suspects.record_unserved(route.id, &round.failures);
+        retryable |= round.has_slow_replica;
+        read.may_recover |= round.has_slow_replica;
         // Another round would add load to the replicas that shed the read.
         let response = round.shed.or(round.rejection);
         if response.is_some() || retryable { Ok(response) } else { Err(read.give_up(route)) }
@@ -429,7 +446,12 @@ impl ReadRouter {
     }
 
     /// Returns the replicas in the order to try them. Fails if the routing rules exclude them all.
-    fn order(&self, route: &Route, context: &ReadContext) -> Result<Vec<ReadReplica>, ReadError> {
+    fn order(
+        &self,
+        route: &Route,
+        context: &ReadContext,
+        kind: ReadKind,
+    ) -> Result<Vec<ReadReplica>, ReadError> {
         let tiers = if let Some(pinned) = &context.route_override {
             let is_pinned = |replica: &ReadReplica| replica.endpoint.name == pinned.fileserver;
             Some(vec![route.replicas.iter().position(is_pinned).into_iter().collect()])
@@ -453,8 +475,8 @@ impl ReadRouter {
         let mut order = balancer::order(route.id, &route.replicas, snapshot, preference);
         // The sort is stable, so it only moves the suspects to the end.
         order.preferred.sort_by_cached_key(|index| {
-            let replica = route.replicas.get(*index);
-            replica.is_some_and(|replica| self.suspects.contains(route.id, replica.fileserver, now))
+            let replica = route.replicas.get(*index)?;
+            Some(self.suspects.rank(ReplicaRead { repository: route.id, kind, replica }, now))
         });
         let indexes = order.preferred.iter().chain(&order.last_resort);
         Ok(indexes.filter_map(|index| route.replicas.get(*index).cloned()).collect())

@@ -6,6 +6,7 @@
 //! observations, and controllers decide fleet health.
 
 pub mod authorize;
+mod failure_report;
 pub mod http;
 pub mod leased_cache;
 pub mod lfs;
@@ -22,6 +23,7 @@ pub use settings::{LfsSettings, RouteCacheSettings, RouterSettings, SshSettings}
 
 use authorize::Authorizer;
 use authorize::tokens::CredentialCache;
+use failure_report::FailureReporter;
 use leased_cache::LeaseStore;
 use metrics::{RouterMetrics, SshMetrics};
 use recent_reads::RecentReads;
@@ -87,10 +89,10 @@ impl Router {
         let route_cache = self.start_route_cache(shutdown, &metrics);
         let reads = self.start_reads(shutdown);
         let recent_reads = self.start_recording_reads(shutdown);
-        self.start_request_history(shutdown, &metrics);
+        self.start_request_history(shutdown, &metrics, Arc::clone(&reads.suspects));
         // A push coordinator belongs to one router, so this cell is still empty.
         let _ = self.push_coordinator.health_tracker.set(Arc::clone(&reads.health_tracker));
-        let limits = Arc::new(ConcurrencyLimits::new(&self.settings));
+        let limits = Arc::new(ConcurrencyLimits::new(&self.settings, self.database.clone()));
         self.start_reports(shutdown, Arc::clone(&reads.health_tracker), Arc::clone(&limits));
 
         let credentials = CredentialCache::new(
@@ -216,12 +218,27 @@ impl Router {
         recent_reads
     }
 
-    fn start_request_history(&self, shutdown: &Shutdown, metrics: &RouterMetrics) {
+    fn start_request_history(
+        &self,
+        shutdown: &Shutdown,
+        metrics: &RouterMetrics,
+        suspects: Arc<SuspectReplicas>,
+    ) {
         let reads = metrics.tally.clone();
         let pushes = self.push_coordinator.metrics.tally.clone();
         let db = self.database.clone();
+        let failures = FailureReporter {
+            router: self.name.clone(),
+            reads: reads.clone(),
+            pushes: pushes.clone(),
+            suspects,
+        };
         shutdown.spawn_support("request history", move |stop| {
-            RequestHistory::new(reads.clone(), pushes.clone()).run(db.clone(), stop)
+            RequestHistory::new(reads.clone(), pushes.clone()).run(
+                db.clone(),
+                failures.clone(),
+                stop,
+            )
         });
     }
 

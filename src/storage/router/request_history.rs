@@ -1,5 +1,5 @@
-//! Stores the outcomes and latencies of requests, for the web UI's charts. An idle router writes
-//! nothing.
+//! Stores the outcomes and latencies of requests, for the web UI's charts and for the status. An
+//! idle router writes nothing.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,6 +11,8 @@ use trued_db::{Database, request_minutes};
 use trued_model::trend::{RequestCounts, RequestKind};
 use trued_replication::request_tally::RequestTally;
 use trued_runtime::periodic::Ticker;
+
+use crate::failure_report::FailureReporter;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(5);
 /// Batches that wait for the database, which covers an outage of an hour. Older ones are dropped.
@@ -37,9 +39,17 @@ impl RequestHistory {
     }
 
     /// Flushes periodically, and once more after `stop` is cancelled.
-    pub(crate) async fn run(mut self, db: Database, stop: CancellationToken) {
+    pub(crate) async fn run(
+        mut self,
+        db: Database,
+        failures: FailureReporter,
+        stop: CancellationToken,
+    ) {
         let mut ticker = Ticker::delayed(&stop);
         while ticker.tick(FLUSH_INTERVAL).await {
+            if let Err(error) = failures.report(&db).await {
+                tracing::debug!(error = %format_chain(&error), "cannot report failing requests");
+            }
             self.flush(&db).await;
         }
         self.flush(&db).await;

@@ -67,9 +67,8 @@ struct Outage {
     last_tried: Instant,
 }
 
-/// Routes by requested name, in two generations. The older one is dropped at once, so no LRU order
-/// is needed. Keys are exact, because only the database knows whether `x.git` is its own repository
-/// or means `x`.
+/// Routes by the repository's own name, in two generations. The older one is dropped at once, so no
+/// LRU order is needed.
 #[derive(Debug)]
 struct CacheGenerations {
     generation_size: usize,
@@ -139,7 +138,9 @@ impl RouteCache {
     }
 
     fn is_database_writable(&self) -> bool {
-        matches!(self.db.health().state, DatabaseState::Available) && !self.is_database_down()
+        matches!(self.db.health().state, DatabaseState::Available)
+            && !self.db.backpressure().has_slow_commits
+            && !self.is_database_down()
     }
 
     /// Records a lease, then reads the route. In this order, every writer either precedes the read
@@ -257,7 +258,11 @@ impl RouteCache {
         // The cache is invalidated by current name, so an entry under a former name would go stale.
         match found.as_ref().filter(|route| !target.uses_former_name(route)) {
             Some(route) => state.routes.put(&target.name, route, at),
-            None => state.routes.invalidate(target.bare_name(), Instant::now()),
+            None => {
+                for name in [target.name.as_str(), target.bare_name()] {
+                    state.routes.invalidate(name, Instant::now());
+                }
+            }
         }
         found
     }
@@ -287,7 +292,9 @@ impl CacheState {
         max_stale: Duration,
     ) -> Option<Arc<Route>> {
         let since = self.outage.map_or(now, |outage| outage.since);
-        let entry = self.routes.get(&target.name)?;
+        let entry = self.routes.get(&target.name).or_else(|| {
+            self.routes.get(target.bare_name()).filter(|entry| !entry.route.has_git_namesake)
+        })?;
         if now >= since + max_stale || since >= entry.at + max_stale {
             return None;
         }
@@ -305,8 +312,13 @@ impl CacheGenerations {
         }
     }
 
-    /// Caches a route. `at` is when its lookup started.
-    fn put(&mut self, name: &str, route: &Arc<Route>, at: Instant) {
+    /// Caches the route that was found for `requested`. `at` is when its lookup started.
+    fn put(&mut self, requested: &str, route: &Arc<Route>, at: Instant) {
+        let name = route.name.as_str();
+        // The lookup shows that no repository has the requested name any more.
+        if requested != name && self.get(requested).is_some_and(|entry| entry.at <= at) {
+            self.invalidate(requested, Instant::now());
+        }
         if self.generation_size == 0 || self.invalidated_since(name, at) {
             return;
         }
@@ -320,12 +332,9 @@ impl CacheGenerations {
         self.current.get(name).or_else(|| self.previous.get(name))
     }
 
-    /// Invalidates a repository's name with and without `.git`.
     fn invalidate(&mut self, name: &str, now: Instant) {
-        for name in [name, format!("{name}.git").as_str()] {
-            self.current.remove(name);
-            self.previous.remove(name);
-        }
+        self.current.remove(name);
+        self.previous.remove(name);
         while self.invalidated.front().is_some_and(|(at, _)| *at + INVALIDATION_RETENTION < now) {
             self.invalidated.pop_front();
         }
@@ -333,9 +342,8 @@ impl CacheGenerations {
     }
 
     fn invalidated_since(&self, name: &str, lookup_started: Instant) -> bool {
-        let bare_name = name.strip_suffix(".git");
         let mut since = self.invalidated.iter().rev().take_while(|(at, _)| *at >= lookup_started);
-        since.any(|(_, invalidated)| invalidated == name || Some(invalidated.as_str()) == bare_name)
+        since.any(|(_, invalidated)| invalidated == name)
     }
 }
 
@@ -392,19 +400,31 @@ mod tests {
     }
 
     #[test]
-    fn git_suffix_does_not_fall_back_in_cache() {
+    fn git_suffix_is_optional_unless_it_names_another_repository() {
         let routes = CacheGenerations::new(10);
         let mut state = CacheState { routes, outage: None };
         let now = Instant::now();
         let found = |state: &CacheState, name: &str| {
             state.cached(&target(name), now, Duration::from_mins(5)).map(|route| route.id.0)
         };
-        state.routes.put("x", &route(1, "x"), now);
-        assert_eq!(found(&state, "x"), Some(1), "x.git may be another repository");
-        assert_eq!(found(&state, "x.git"), None, "x.git may be another repository");
+        for requested in ["a", "b.git"] {
+            let name = requested.trim_end_matches(".git");
+            state.routes.put(requested, &route(9, name), now);
+            assert_eq!(found(&state, name), Some(9));
+            assert_eq!(found(&state, &format!("{name}.git")), Some(9));
+        }
+        state.routes.put("c.git", &route(8, "c.git"), now);
+        assert_eq!(found(&state, "c"), None);
+
+        let shadowed = Route { has_git_namesake: true, ..Route::clone(&route(1, "x")) };
+        state.routes.put("x", &Arc::new(shadowed), now);
+        assert_eq!(found(&state, "x"), Some(1), "x.git is another repository");
+        assert_eq!(found(&state, "x.git"), None, "x.git is another repository");
         state.routes.put("x.git", &route(2, "x.git"), now);
         assert_eq!(found(&state, "x"), Some(1));
         assert_eq!(found(&state, "x.git"), Some(2));
+        state.routes.put("x.git", &route(1, "x"), now);
+        assert_eq!(found(&state, "x.git"), Some(1), "the other repository was removed");
         state.routes.put("y.git", &route(3, "y"), now);
         state.routes.invalidate("y", now);
         assert_eq!(found(&state, "y.git"), None, "invalidation covers the .git alias");
@@ -417,7 +437,7 @@ mod tests {
         let after = |seconds| lookup_started + Duration::from_secs(seconds);
         cache.invalidate("x", after(1));
         for name in ["x", "x.git", "y"] {
-            cache.put(name, &route(1, name), lookup_started);
+            cache.put(name, &route(1, name.trim_end_matches(".git")), lookup_started);
         }
         assert!(
             cache.get("x").is_none() && cache.get("x.git").is_none(),

@@ -29,7 +29,7 @@ use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use tokio::io::AsyncReadExt as _;
 use tokio_util::sync::CancellationToken;
-use trued_git::{Git, GitCommand, GitOutput};
+use trued_git::{Git, GitCommand, GitOutput, Transport};
 use trued_model::fleet::ObjectFormat;
 use trued_runtime::body::ByteStream;
 use trued_runtime::http::describe_error;
@@ -268,7 +268,11 @@ impl Upstream {
 
     fn command(&self, repository: Option<&Path>, arguments: &[&str]) -> GitCommand {
         let arguments = arguments.iter().map(OsString::from).collect();
-        let command = self.options.git.command(repository, arguments);
+        let transport = match self.url.location {
+            Location::Http(_) => Transport::HttpOrHttps,
+            Location::Ssh(_) => Transport::Ssh,
+        };
+        let command = self.options.git.command(repository, arguments).allow_transport(transport);
         self.settings.iter().fold(command, |command, (key, value)| command.setting(key, value))
     }
 
@@ -310,14 +314,12 @@ impl Upstream {
         let mut set = |key: &str, value: &str| settings.push((key.to_owned(), value.to_owned()));
         let Location::Http(url) = &self.url.location else {
             let ssh = self.credentials.ssh_command(self.files.path())?;
-            set("protocol.ssh.allow", "always");
             set("ssh.variant", "ssh");
             set("alias.ssh", &format!("!{ssh}"));
             set("core.sshCommand", &ssh);
             return Ok(settings);
         };
 
-        set("protocol.http.allow", "always");
         if let Some(basic) = self.credentials.basic() {
             let key = format!("http.{}.extraHeader", url.origin().ascii_serialization());
             set(&key, &format!("Authorization: Basic {basic}"));

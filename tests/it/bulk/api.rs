@@ -3,7 +3,6 @@
 use super::doubles::{AcceptingStorage, IdleSimulator, fixed_goals};
 use ed25519_dalek::SigningKey;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use trued_admin::Admin;
@@ -40,7 +39,6 @@ pub async fn serve(db: &Database, tasks: &Shutdown) -> String {
         max_utilization: 90,
         placement: Arc::new(FirstAvailable),
         outbox: None,
-        rate_percent: Arc::new(AtomicU32::new(100)),
         snapshot: Arc::default(),
         drain_history: Arc::default(),
         rankings: Arc::default(),

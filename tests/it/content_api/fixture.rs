@@ -91,6 +91,7 @@ impl Fixture {
             "reader": self.issuer.sign("rita", json!({"read": ["acme/*"]})),
             "agent": self.issuer.sign("agent", limited),
             "limited_admin": self.issuer.sign("lee", json!({"admin": ["acme/*"], "refs": []})),
+            "forker": self.issuer.sign("fay", json!({"read": ["acme/guarded"], "admin": ["fay/*"]})),
             "outsider": self.issuer.sign("otto", json!({"admin": ["other/*"]})),
         });
         let call = format!(

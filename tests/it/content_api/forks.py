@@ -156,6 +156,9 @@ def forking_needs_both_rights():
         api.using(role).send("POST", "/forks", body).expect(403, 404)
     same(api.get("/forks"), [])
 
+    api.using("forker").send("POST", "/forks", {}).expect(202)
+    same(Client("/repos/fay/guarded").using("forker").refs(), {"refs/heads/main": root.commit})
+
 
 def the_hook_checks_a_fork():
     git = Git.init("hooked", "--bare")

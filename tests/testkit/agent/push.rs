@@ -29,8 +29,8 @@ use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::push::{RefListing, checksum_after};
 use trued_model::wire::push::{
     Ancestry, FenceRequest, FenceResponse, FinishRequest, FinishResponse, IngestRequest,
-    IngestResponse, IngestResult, PrepareRequest, RefCommand, RefMove, RefName, RefSelection,
-    SelectedRefs, Vote,
+    IngestResponse, IngestResult, IngestSizes, PrepareRequest, RefCommand, RefMove, RefName,
+    RefSelection, SelectedRefs, Vote,
 };
 use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, StreamMessage};
 use trued_rpc::AgentClient;
@@ -453,7 +453,9 @@ async fn stage(agent: FakeAgent, ingest: String, body: Body) -> Response {
     agent
         .handle("pack", |replica| {
             if replica.ingests.contains(&ingest) {
-                done_response(&IngestResult { bytes, objects: 1, rejected: Vec::new(), ancestry })
+                let sizes = IngestSizes { replica: ByteSize::ZERO, staged: bytes };
+                let rejected = Vec::new();
+                done_response(&IngestResult { bytes, objects: 1, rejected, ancestry, sizes })
             } else {
                 reject(RpcErrorCode::NotFound)
             }

@@ -339,6 +339,39 @@ pub async fn saturated(db: &Database, since: Timestamp) -> Result<Vec<(String, S
     .sql_context("reading saturated components")
 }
 
+/// Records that the described requests keep failing on the router `name`.
+pub async fn record_failure(db: &Database, name: &str, failure: &str) -> Result<()> {
+    db.write(
+        r"/* components::record_failure */
+          UPDATE components
+             SET failure = $2, failing_at = (SELECT now FROM clock)
+           WHERE name = $1 AND revoked_at IS NULL",
+    )
+    .bind(name)
+    .bind(printable(failure, MAX_DEPENDENCY_ERROR_CHARS))
+    .execute()
+    .await
+    .sql_context("recording failing requests")?;
+    Ok(())
+}
+
+/// Returns up to 1,000 different failures that routers reported after `since`.
+pub async fn failures(db: &Database, since: Timestamp) -> Result<Vec<String>> {
+    db.read(
+        r"/* components::failures */
+          SELECT DISTINCT failure
+            FROM components
+           WHERE failing_at > $1 AND revoked_at IS NULL
+           ORDER BY failure
+           LIMIT 1000",
+    )
+    .bind(since)
+    .fetch_all()
+    .await
+    .map(|rows: Vec<(String,)>| rows.into_iter().map(|(failure,)| failure).collect())
+    .sql_context("reading failing requests")
+}
+
 /// Records why an update of the trusted keys of agent `name` failed, or `None` after a success.
 pub async fn record_key_update(db: &Database, name: &str, error: Option<&str>) -> Result<()> {
     db.write(

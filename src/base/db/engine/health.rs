@@ -1,4 +1,4 @@
-//! Database health as seen by this process: availability, latency and durability.
+//! Database health as seen by this process: availability and durability.
 //!
 //! These are plain values. The monitor updates them, and readers get the latest probe result
 //! without blocking.
@@ -11,8 +11,6 @@ use trued_model::Timestamp;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatabaseHealth {
     pub state: DatabaseState,
-    /// Query round-trip time, if measured.
-    pub round_trip: Option<Duration>,
     /// Replication lag of the slowest standby.
     pub replication_lag: Duration,
     /// Warnings about settings that endanger acknowledged writes or prevent monitoring.
@@ -54,7 +52,6 @@ impl Default for DatabaseHealth {
     fn default() -> Self {
         Self {
             state: DatabaseState::Available,
-            round_trip: None,
             replication_lag: Duration::ZERO,
             warnings: Vec::new(),
         }

@@ -19,7 +19,9 @@ use trued_model::Millis;
 use trued_runtime::periodic::Ticker;
 
 use crate::engine::postgres::{PostgresBackend, ProbeOutcome, is_auth_failure};
+use crate::engine::transaction::Tx;
 use crate::health::{DurabilitySettings, durability_warnings};
+use crate::{Database, SqlContext as _};
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeouts for a query and for a new connection. Their sum is below ten seconds.
@@ -87,11 +89,9 @@ async fn check_current(
     state: &mut MonitorState,
     mut connection: PgConnection,
 ) -> Option<PgConnection> {
-    let started = Instant::now();
     if !is_writable(&mut connection).await {
         return None;
     }
-    let round_trip = started.elapsed();
 
     // An existing connection does not prove that new ones succeed. If the pool is unusable,
     // reconnect to find out.
@@ -105,7 +105,7 @@ async fn check_current(
     let writes = waiting_writes(&mut connection).await;
     let stalled = state.standby_waits.update(writes, Instant::now());
     let outcome = if stalled { ProbeOutcome::WaitingForStandby } else { ProbeOutcome::Available };
-    if server.record_probe(&outcome, |health| health.round_trip = Some(round_trip)) {
+    if server.record_probe(&outcome, |_| ()) {
         if let Some(problem) = server.health().problem() {
             tracing::error!("{problem}");
         } else {
@@ -118,6 +118,21 @@ async fn check_current(
         read_settings(server, &outcome, &mut connection).await;
     }
     Some(connection)
+}
+
+/// Times a commit that waits for the disk and the standbys. PostgreSQL logs a row lock like a
+/// change, but this one blocks no other probe and leaves no dead row.
+pub(crate) async fn probe_commit(db: &Database) -> crate::Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    let write = async {
+        let sql = r"/* pool_monitor::probe_commit, postgres */
+            SELECT id
+              FROM fleet
+               FOR KEY SHARE SKIP LOCKED";
+        tx.query(sql).execute().await.sql_context("probing the database")?;
+        tx.commit().await
+    };
+    db.write_times.time_probe(Box::pin(write)).await
 }
 
 /// When to replace the pool if the writable server turns out to be the current one.
@@ -166,7 +181,7 @@ async fn switch_to_primary(server: &PostgresBackend, index: usize, replacement: 
     {
         server.replace_pool(index);
     }
-    if server.record_probe(&ProbeOutcome::Available, |health| health.round_trip = None) {
+    if server.record_probe(&ProbeOutcome::Available, |_| ()) {
         tracing::info!(server = server.display_address(index), "the database is available again");
     }
 }
@@ -180,7 +195,7 @@ fn record_outage(server: &PostgresBackend, readable: Option<usize>, connect_erro
             ProbeOutcome::Down(format!("no response within {} s", CONNECT_TIMEOUT.as_secs()))
         }
     };
-    let changed = server.record_probe(&outcome, |health| health.round_trip = None);
+    let changed = server.record_probe(&outcome, |_| ());
     if changed {
         let message = server.health().problem().unwrap_or_default();
         tracing::error!("{message}");

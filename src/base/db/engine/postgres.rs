@@ -15,7 +15,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
 use sqlx::{ConnectOptions, Connection as _, PgConnection, Postgres, Transaction};
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use trued_model::Timestamp;
@@ -27,6 +27,8 @@ use crate::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext, address};
 
 /// Maximum number of pooled connections per process.
 const MAX_CONNECTIONS: u32 = 20;
+/// How many of them writes may hold. The others keep reads working while commits are slow.
+const MAX_WRITERS: usize = 17;
 
 /// Connections idle for less than this are not pinged before use, unless another connection was
 /// lost meanwhile.
@@ -64,6 +66,7 @@ struct Inner {
     health: watch::Sender<DatabaseHealth>,
     /// Tasks that are executing `BEGIN`.
     begin_tasks: TaskTracker,
+    writers: Arc<Semaphore>,
 }
 
 /// The pool in use and the index of the address that it connects to.
@@ -112,6 +115,7 @@ impl PostgresBackend {
                 generation: watch::Sender::new(0),
                 health: watch::Sender::default(),
                 begin_tasks: TaskTracker::new(),
+                writers: Arc::new(Semaphore::new(MAX_WRITERS)),
             }),
         })
     }
@@ -164,7 +168,13 @@ impl PostgresBackend {
     pub(crate) fn pool_handle(&self) -> PoolHandle {
         // Subscribe first, so that a concurrent replacement is not missed.
         let generation = self.inner.generation.subscribe();
-        PoolHandle { pool: self.pool(), server: self.clone(), generation, is_write: false }
+        PoolHandle {
+            pool: self.pool(),
+            server: self.clone(),
+            generation,
+            is_write: false,
+            permit: None,
+        }
     }
 
     /// Like [`Self::pool_handle`], but its statements are not sent while no server is writable.
@@ -288,6 +298,7 @@ pub(crate) struct PoolHandle {
     server: PostgresBackend,
     generation: watch::Receiver<u64>,
     is_write: bool,
+    permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl std::fmt::Debug for PoolHandle {
@@ -299,6 +310,20 @@ impl std::fmt::Debug for PoolHandle {
 impl PoolHandle {
     pub(crate) const fn pool(&self) -> &PgPool {
         &self.pool
+    }
+
+    /// Waits until a write handle is one of the [`MAX_WRITERS`], unless it is already.
+    pub(crate) async fn admit(mut self) -> sqlx::Result<Self> {
+        if self.is_write && self.permit.is_none() {
+            let acquire = async {
+                let permit = Arc::clone(&self.server.inner.writers).acquire_owned();
+                let permit = tokio::time::timeout(CONNECTION_TIMEOUT, permit).await;
+                permit.ok().and_then(std::result::Result::ok).ok_or(sqlx::Error::PoolTimedOut)
+            };
+            let permit = self.run(acquire).await?;
+            self.permit = Some(Arc::new(permit));
+        }
+        Ok(self)
     }
 
     /// Runs a statement, failing it if the database is down or the pool is replaced.

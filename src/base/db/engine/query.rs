@@ -9,10 +9,12 @@ use futures::future::BoxFuture;
 use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
 use sqlx::{Encode, Executor, FromRow, IntoArguments, Pool, Postgres, SqlSafeStr, Sqlite, Type};
+use tokio::time::Instant;
 
 use crate::engine::postgres::PoolHandle;
 use crate::engine::spare_reader::SpareReader;
 use crate::engine::transaction::Tx;
+use crate::engine::write_times::WriteTimes;
 use crate::{Database, Pools};
 
 /// A value that both engines accept as a parameter.
@@ -33,7 +35,11 @@ impl<T> Row for T where T: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, 
 
 /// A statement with its parameters and the connection that will run it.
 #[must_use = "a query does nothing until it is executed or fetched"]
-pub struct Query<'c>(Target<'c>);
+pub struct Query<'c> {
+    target: Target<'c>,
+    /// Set for a write that commits on its own.
+    times: Option<WriteTimes>,
+}
 
 enum Target<'c> {
     /// A read outside a transaction fetches its rows through the spare reader.
@@ -56,10 +62,11 @@ impl Database {
 
     /// Starts a write that commits on its own. It does not write the handle's audit entries.
     pub(crate) fn write(&self, sql: impl SqlSafeStr) -> Query<'static> {
-        match self.pools() {
+        let query = match self.pools() {
             Pools::Sqlite(file) => Query::sqlite(sql, Connection::Pooled(file.write.clone()), None),
             Pools::Postgres(server) => Query::pooled(sql, server.write_handle()),
-        }
+        };
+        Query { times: Some(self.write_times.clone()), ..query }
     }
 }
 
@@ -67,11 +74,11 @@ impl Tx {
     /// Starts a statement in this transaction.
     pub(crate) fn query(&mut self, sql: impl SqlSafeStr) -> Query<'_> {
         match self {
-            Self::Sqlite(transaction) => {
+            Self::Sqlite(transaction, _) => {
                 Query::sqlite(sql, Connection::Held(&mut **transaction), None)
             }
             Self::Dedicated(connection) => Query::sqlite(sql, Connection::Held(connection), None),
-            Self::Postgres(transaction, handle) => {
+            Self::Postgres(transaction, handle, _) => {
                 Query::postgres(sql, Connection::Held(&mut **transaction), handle.clone())
             }
         }
@@ -86,7 +93,8 @@ impl<'c> Query<'c> {
     ) -> Self {
         #[cfg(test)]
         crate::tests::count_statement();
-        Self(Target::Sqlite(Statement { query: sqlx::query(sql), connection }, spare))
+        let target = Target::Sqlite(Statement { query: sqlx::query(sql), connection }, spare);
+        Self { target, times: None }
     }
 
     fn postgres(
@@ -96,7 +104,8 @@ impl<'c> Query<'c> {
     ) -> Self {
         #[cfg(test)]
         crate::tests::count_statement();
-        Self(Target::Postgres(Statement { query: sqlx::query(sql), connection }, handle))
+        let target = Target::Postgres(Statement { query: sqlx::query(sql), connection }, handle);
+        Self { target, times: None }
     }
 
     fn pooled(sql: impl SqlSafeStr, handle: PoolHandle) -> Self {
@@ -105,31 +114,26 @@ impl<'c> Query<'c> {
 
     /// Binds the next parameter, starting with `$1`.
     pub fn bind<'v>(self, value: impl Parameter<'v>) -> Self {
-        Self(match self.0 {
+        let target = match self.target {
             Target::Sqlite(statement, spare) => Target::Sqlite(statement.bind(value), spare),
             Target::Postgres(statement, handle) => Target::Postgres(statement.bind(value), handle),
-        })
+        };
+        Self { target, ..self }
     }
 
     /// Plans the statement on every run instead of keeping it prepared on the connection. A kept
     /// plan would be wrong for a temporary table whose size varies.
     pub fn uncached(self) -> Self {
-        Self(match self.0 {
+        let target = match self.target {
             Target::Sqlite(statement, spare) => Target::Sqlite(statement.uncached(), spare),
             Target::Postgres(statement, handle) => Target::Postgres(statement.uncached(), handle),
-        })
+        };
+        Self { target, ..self }
     }
 
     /// Runs the statement and returns the number of rows that it changed.
     pub fn execute(self) -> BoxFuture<'c, sqlx::Result<u64>> {
-        Box::pin(async move {
-            Ok(match self.0 {
-                Target::Sqlite(statement, _) => statement.execute().await?.rows_affected(),
-                Target::Postgres(statement, handle) => {
-                    handle.run(statement.execute()).await?.rows_affected()
-                }
-            })
-        })
+        timed(self.times, self.target.execute(), |changed| *changed == 0)
     }
 
     /// Returns all rows. The statement must bound their number.
@@ -178,10 +182,45 @@ impl<'c> Query<'c> {
     }
 
     fn fetch(self, fetch: Fetch) -> BoxFuture<'c, sqlx::Result<Rows>> {
+        timed(self.times, self.target.fetch(fetch), Rows::is_empty)
+    }
+}
+
+/// Records the time of a write, unless it changed nothing and so had nothing to commit.
+fn timed<'c, T: 'c>(
+    times: Option<WriteTimes>,
+    statement: BoxFuture<'c, sqlx::Result<T>>,
+    changed_nothing: fn(&T) -> bool,
+) -> BoxFuture<'c, sqlx::Result<T>> {
+    let Some(times) = times else { return statement };
+    Box::pin(async move {
+        let started = Instant::now();
+        let result = statement.await;
+        if !result.as_ref().is_ok_and(changed_nothing) {
+            times.record(started.elapsed());
+        }
+        result
+    })
+}
+
+impl<'c> Target<'c> {
+    fn execute(self) -> BoxFuture<'c, sqlx::Result<u64>> {
         Box::pin(async move {
-            match self.0 {
-                Target::Sqlite(statement, None) => statement.fetch(fetch).await.map(Rows::Sqlite),
-                Target::Sqlite(Statement { query, .. }, Some(spare)) => {
+            Ok(match self {
+                Self::Sqlite(statement, _) => statement.execute().await?.rows_affected(),
+                Self::Postgres(statement, handle) => {
+                    let handle = handle.admit().await?;
+                    handle.run(statement.execute()).await?.rows_affected()
+                }
+            })
+        })
+    }
+
+    fn fetch(self, fetch: Fetch) -> BoxFuture<'c, sqlx::Result<Rows>> {
+        Box::pin(async move {
+            match self {
+                Self::Sqlite(statement, None) => statement.fetch(fetch).await.map(Rows::Sqlite),
+                Self::Sqlite(Statement { query, .. }, Some(spare)) => {
                     let mut reader = spare.acquire().await?;
                     let connection = &mut *reader.connection;
                     let rows = match fetch {
@@ -191,7 +230,8 @@ impl<'c> Query<'c> {
                     spare.keep(reader);
                     Ok(Rows::Sqlite(rows))
                 }
-                Target::Postgres(statement, handle) => {
+                Self::Postgres(statement, handle) => {
+                    let handle = handle.admit().await?;
                     handle.run(Box::pin(statement.fetch(fetch))).await.map(Rows::Postgres)
                 }
             }
@@ -211,6 +251,13 @@ enum Rows {
 }
 
 impl Rows {
+    fn is_empty(&self) -> bool {
+        match self {
+            Self::Sqlite(rows) => rows.is_empty(),
+            Self::Postgres(rows) => rows.is_empty(),
+        }
+    }
+
     /// Frees each row as it is decoded, so that a large result is not held twice.
     fn decode<T: Row>(self) -> sqlx::Result<Vec<T>> {
         let mut decoded = Vec::new();

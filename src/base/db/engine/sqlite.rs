@@ -21,6 +21,7 @@ use trued_runtime::periodic::Ticker;
 
 use crate::engine::spare_reader::SpareReader;
 use crate::engine::timeouts;
+use crate::engine::write_times::WriteTimes;
 use crate::health::{DatabaseHealth, DatabaseState};
 use crate::{CONNECTION_TIMEOUT, DatabaseError, Result, SqlContext};
 
@@ -29,10 +30,7 @@ const READ_POOL_SIZE: u32 = 9;
 /// Timeout for acquiring the write connection. Writers queue in order, so a long wait means high
 /// load rather than failure, and a caller that timed out would only retry.
 const WRITE_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Probe interval while healthy.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between WAL checkpoints, and between probes while writes fail.
-const SHORT_INTERVAL: Duration = Duration::from_secs(1);
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
 /// WAL size in pages (64 MB) above which a write runs a checkpoint itself and waits for the disk.
 const WAL_AUTOCHECKPOINT_PAGES: &str = "16384";
 /// Name of the threads on which sqlx runs this database's connections.
@@ -144,34 +142,18 @@ impl SqliteBackend {
         self.health.borrow().clone()
     }
 
-    /// Runs write probes and background WAL checkpoints until `stop` is cancelled.
-    pub(crate) async fn run_monitor(&self, stop: CancellationToken) {
-        tokio::join!(self.checkpoint_loop(&stop), self.probe_loop(&stop));
-    }
-
-    /// Checkpoints the WAL without blocking writers.
-    async fn checkpoint_loop(&self, stop: &CancellationToken) {
+    /// Checkpoints the WAL without blocking writers, until `stop` is cancelled.
+    pub(crate) async fn run_checkpoints(&self, stop: &CancellationToken) {
         let mut ticker = Ticker::delayed(stop);
-        while ticker.tick(SHORT_INTERVAL).await {
+        while ticker.tick(CHECKPOINT_INTERVAL).await {
             // The next probe reports a full or failing disk.
             let _ = sqlx::query("PRAGMA wal_checkpoint(PASSIVE)").execute(&self.read).await;
         }
     }
 
-    async fn probe_loop(&self, stop: &CancellationToken) {
-        let interval = || match self.health().state {
-            DatabaseState::Available => PROBE_INTERVAL,
-            _ => SHORT_INTERVAL,
-        };
-        let mut ticker = Ticker::delayed(stop);
-        while ticker.tick(interval()).await {
-            self.probe().await;
-        }
-    }
-
     /// Performs a real write and updates the health state.
-    pub(crate) async fn probe(&self) {
-        let state = match self.try_write().await {
+    pub(crate) async fn probe(&self, times: &WriteTimes) {
+        let state = match self.try_write(times).await {
             Ok(()) => DatabaseState::Available,
             Err(error) => match storage_error_message(&error) {
                 Some(reason) => DatabaseState::Unwritable { since: clock::now(), reason },
@@ -195,7 +177,7 @@ impl SqliteBackend {
     }
 
     /// Changes a row and reverts it, because SQLite skips writes that change nothing.
-    async fn try_write(&self) -> std::result::Result<(), sqlx::Error> {
+    async fn try_write(&self, times: &WriteTimes) -> std::result::Result<(), sqlx::Error> {
         let mut transaction = self.write.begin_with("BEGIN IMMEDIATE").await?;
         for sql in [
             r"/* sqlite::probe */
@@ -209,7 +191,7 @@ impl SqliteBackend {
         ] {
             sqlx::query(sql).execute(&mut *transaction).await?;
         }
-        transaction.commit().await
+        times.time_probe(transaction.commit()).await
     }
 }
 
@@ -365,7 +347,7 @@ mod tests {
     #[tokio::test]
     async fn discards_connection_after_implicit_rollback() {
         let scratch = ScratchDatabase::sqlite().await.unwrap();
-        let Ok(Tx::Sqlite(mut transaction)) = Tx::begin(scratch.database()).await else {
+        let Ok(Tx::Sqlite(mut transaction, _)) = Tx::begin(scratch.database()).await else {
             panic!("failed to begin a SQLite transaction")
         };
         sqlx::query("ROLLBACK").execute(&mut *transaction).await.unwrap();
@@ -376,7 +358,7 @@ mod tests {
 
     /// Returns the transaction's `PRAGMA synchronous` level.
     async fn synchronous_level(tx: crate::Result<Tx>) -> i64 {
-        let Ok(Tx::Sqlite(mut transaction)) = tx else {
+        let Ok(Tx::Sqlite(mut transaction, _)) = tx else {
             panic!("failed to begin a SQLite transaction")
         };
         let level =
@@ -444,7 +426,7 @@ mod tests {
             }
             stop.cancel();
         };
-        let both = async { tokio::join!(file.run_monitor(stop.clone()), checkpointed) };
+        let both = async { tokio::join!(file.run_checkpoints(&stop), checkpointed) };
         tokio::time::timeout(WRITE_ACQUIRE_TIMEOUT, both)
             .await
             .expect("the WAL should be checkpointed");
@@ -480,14 +462,14 @@ mod tests {
         .execute(&file.write)
         .await
         .unwrap();
-        file.probe().await;
+        file.probe(&WriteTimes::default()).await;
         assert_eq!(file.health().problem(), None);
         sqlx::query("PRAGMA query_only = ON").execute(&file.write).await.unwrap();
-        file.probe().await;
+        file.probe(&WriteTimes::default()).await;
         let message = scratch.database().health().problem().unwrap();
         assert!(message.starts_with("the database file is not writable: "), "{message}");
         sqlx::query("PRAGMA query_only = OFF").execute(&file.write).await.unwrap();
-        file.probe().await;
+        file.probe(&WriteTimes::default()).await;
         assert_eq!(file.health().problem(), None);
         scratch.close().await;
     }

@@ -54,9 +54,9 @@ pub(crate) async fn begin(db: &Database, timeout: Duration) -> Result<Tx> {
         file.reset_writer_after_use();
     }
     let result = match &mut tx {
-        Tx::Sqlite(transaction) => limit_sqlite(transaction, timeout).await,
+        Tx::Sqlite(transaction, _) => limit_sqlite(transaction, timeout).await,
         Tx::Dedicated(connection) => limit_sqlite(connection, timeout).await,
-        Tx::Postgres(transaction, handle) => {
+        Tx::Postgres(transaction, handle, _) => {
             let sql = r"/* timeouts::begin, postgres */
                 SELECT set_config('statement_timeout', $1, true)";
             let query = sqlx::query(sql).bind(timeout.as_millis().to_string());

@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{Connection, Postgres, SqlStr, Sqlite, Transaction};
+use tokio::time::Instant;
 
 use crate::engine::postgres::{PoolHandle, PostgresBackend};
 use crate::engine::sqlite::SqliteBackend;
 use crate::engine::timeouts;
+use crate::engine::write_times::CommitTimer;
 use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext};
 
 /// Maximum number of attempts for a transaction that conflicts with another.
@@ -38,13 +40,14 @@ const COMMIT_AND_CHAIN: &str = r"COMMIT /* transaction::commit_and_chain */ AND 
     SET LOCAL lock_timeout = '10s';
     SET LOCAL idle_in_transaction_session_timeout = '15s'";
 
-/// A read-write transaction. Rolls back when dropped.
+/// A read-write transaction. Rolls back when dropped. Only those of [`Tx::begin`] have a timer: the
+/// others do not wait for the disk, or write in bulk.
 #[derive(Debug)]
 pub(crate) enum Tx {
-    Sqlite(Transaction<'static, Sqlite>),
+    Sqlite(Transaction<'static, Sqlite>, Option<CommitTimer>),
     /// A dedicated SQLite connection outside the pools; see [`Tx::begin_staging`].
     Dedicated(SqliteConnection),
-    Postgres(Transaction<'static, Postgres>, PoolHandle),
+    Postgres(Transaction<'static, Postgres>, PoolHandle, Option<CommitTimer>),
 }
 
 /// Runs `transaction` again, a few times, if it was rolled back because of a conflict.
@@ -75,10 +78,16 @@ impl Tx {
     /// Begins a transaction and writes the handle's pending audit entries in it, so that they
     /// commit atomically with the change.
     pub(crate) async fn begin(db: &Database) -> Result<Self> {
-        let mut tx = match db.pools() {
-            Pools::Sqlite(pools) => Self::begin_sqlite(pools).await?,
-            Pools::Postgres(server) => Self::begin_postgres(server, BEGIN).await?,
+        let started = Instant::now();
+        let begun = match db.pools() {
+            Pools::Sqlite(pools) => Self::begin_sqlite(pools).await,
+            Pools::Postgres(server) => Self::begin_postgres(server, BEGIN).await,
         };
+        let waited = started.elapsed();
+        let mut tx = begun.inspect_err(|_| db.write_times.record(waited))?;
+        if let Self::Sqlite(_, timer) | Self::Postgres(_, _, timer) = &mut tx {
+            *timer = Some(CommitTimer { times: db.write_times.clone(), waited });
+        }
         for entry in db.audit_entries() {
             // Boxed to keep the future small; most transactions have no audit entry.
             Box::pin(entry.insert(&mut tx)).await?;
@@ -114,7 +123,7 @@ impl Tx {
         let try_begin = || async {
             file.write.begin_with("BEGIN IMMEDIATE").await.sql_context("beginning a transaction")
         };
-        retry_conflicts(try_begin).await.map(Self::Sqlite)
+        Ok(Self::Sqlite(retry_conflicts(try_begin).await?, None))
     }
 
     async fn begin_unsynced_sqlite(file: &SqliteBackend) -> Result<Self> {
@@ -124,13 +133,14 @@ impl Tx {
         file.reset_writer_after_use();
         let begin = SqlStr::from_static("PRAGMA synchronous = NORMAL; BEGIN IMMEDIATE");
         let transaction = Transaction::<Sqlite>::begin(connection, Some(begin)).await;
-        transaction.sql_context(context).map(Self::Sqlite)
+        Ok(Self::Sqlite(transaction.sql_context(context)?, None))
     }
 
     async fn begin_postgres(server: &PostgresBackend, begin: &'static str) -> Result<Self> {
-        let handle = server.write_handle();
-        let transaction = handle.begin(begin).await.sql_context("beginning a transaction")?;
-        Ok(Self::Postgres(transaction, handle))
+        let context = "beginning a transaction";
+        let handle = server.write_handle().admit().await.sql_context(context)?;
+        let transaction = handle.begin(begin).await.sql_context(context)?;
+        Ok(Self::Postgres(transaction, handle, None))
     }
 
     /// Starts the write phase, whose locks block other writers. Takes the write lock on a dedicated
@@ -138,7 +148,7 @@ impl Tx {
     pub(crate) async fn start_writing(&mut self) -> Result<()> {
         let context = "starting a transaction's write phase";
         match self {
-            Self::Sqlite(_) => Ok(()),
+            Self::Sqlite(..) => Ok(()),
             Self::Dedicated(connection) => {
                 timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.sql_context(context)?;
                 let mut attempts = 0;
@@ -160,7 +170,7 @@ impl Tx {
 
     pub(crate) const fn engine(&self) -> Engine {
         match self {
-            Self::Sqlite(_) | Self::Dedicated(_) => Engine::Sqlite,
+            Self::Sqlite(..) | Self::Dedicated(_) => Engine::Sqlite,
             Self::Postgres(..) => Engine::Postgres,
         }
     }
@@ -177,7 +187,7 @@ impl Tx {
     /// On PostgreSQL, commits and starts a new transaction that keeps the temporary tables. Does
     /// nothing on SQLite, where no other writer could run meanwhile.
     pub(crate) async fn commit_and_chain(&mut self) -> Result<()> {
-        let Self::Postgres(transaction, handle) = self else { return Ok(()) };
+        let Self::Postgres(transaction, handle, _) = self else { return Ok(()) };
         let commit = sqlx::Executor::execute(&mut **transaction, COMMIT_AND_CHAIN);
         handle.run(commit).await.sql_context("committing a transaction")?;
         Ok(())
@@ -195,15 +205,20 @@ impl Tx {
 
     pub(crate) async fn commit(self) -> Result<()> {
         let context = "committing a transaction";
-        match self {
-            Self::Sqlite(transaction) => transaction.commit().await.sql_context(context),
+        let started = Instant::now();
+        let (result, timer) = match self {
+            Self::Sqlite(transaction, timer) => (transaction.commit().await, timer),
             Self::Dedicated(mut connection) => {
                 sqlx::query("COMMIT").execute(&mut connection).await.sql_context(context)?;
-                connection.close().await.sql_context(context)
+                (connection.close().await, None)
             }
-            Self::Postgres(transaction, handle) => {
-                handle.run(transaction.commit()).await.sql_context(context)
+            Self::Postgres(transaction, handle, timer) => {
+                (handle.run(transaction.commit()).await, timer)
             }
+        };
+        if let Some(CommitTimer { times, waited }) = timer {
+            times.record(waited + started.elapsed());
         }
+        result.sql_context(context)
     }
 }

@@ -96,6 +96,11 @@ pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
                        + (SELECT count(*)
                             FROM (SELECT 1 AS n FROM replicas_ahead LIMIT $1) AS s)
                        + (SELECT count(*)
+                            FROM (SELECT 1 AS n
+                                    FROM pushes
+                                   WHERE state = 'open' AND undecided IS NOT NULL
+                                   LIMIT $1) AS s)
+                       + (SELECT count(*)
                             FROM (SELECT id
                                     FROM repositories
                                    WHERE replication_factor < 3
@@ -335,8 +340,8 @@ fn window_end(suspects: &BTreeSet<RepositoryId>, size: usize) -> Option<Reposito
 }
 
 /// Returns the first repositories above `after` that are miscounted, or have a replica that is out
-/// of sync, not live or ahead of the database, or have a factor below the minimum. Each such factor
-/// has its own term, so that the index returns its IDs in order.
+/// of sync, not live or ahead of the database, or have an undecided push or a factor below the
+/// minimum. Each such factor has its own term, so that the index returns its IDs in order.
 async fn flagged_after(
     db: &Database,
     after: RepositoryId,
@@ -391,6 +396,13 @@ async fn flagged_after(
                                                 WHERE min_replication_factor > 2)
                    ORDER BY id
                    LIMIT $2) AS f
+           UNION
+          SELECT id
+            FROM (SELECT repository_id AS id
+                    FROM pushes
+                   WHERE state = 'open' AND undecided IS NOT NULL AND repository_id > $1
+                   ORDER BY 1
+                   LIMIT $2) AS g
            ORDER BY 1
            LIMIT $2",
     )

@@ -18,12 +18,17 @@ use crate::{Database, Result, SqlContext};
 pub struct Route {
     pub id: RepositoryId,
     pub name: String,
-    /// In-sync replicas that are live or leaving.
+    /// Whether `name` with `.git` appended is the name of another repository.
+    pub has_git_namesake: bool,
+    /// The live or leaving replicas that are in sync. While the database is behind, those that are
+    /// furthest ahead of it.
     pub replicas: Vec<ReadReplica>,
     /// The other live or leaving replicas. They can catch up and vote after the route was read.
     pub out_of_sync: Vec<ReadReplica>,
     /// The authoritative refs. `None` until the repository has been created.
     pub refs: Option<RefState>,
+    /// The highest version of any replica, if that is ahead of the database.
+    pub version_ahead: Option<i64>,
     /// The voter count, from which the write quorum is computed.
     pub voter_count: u32,
     /// Whether the route comes from a router's cache because the database is down. Its replicas
@@ -36,9 +41,11 @@ impl Route {
         Self {
             id,
             name,
+            has_git_namesake: false,
             replicas: Vec::new(),
             out_of_sync: Vec::new(),
             refs: None,
+            version_ahead: None,
             voter_count: 0,
             is_fallback: false,
         }
@@ -69,8 +76,11 @@ struct RouteRow {
     name: String,
     refs: Option<RefState>,
     voter_count: u32,
+    has_git_namesake: bool,
     in_sync: bool,
-    /// `None` if the repository has no live or leaving replica.
+    /// The replica's version, if it is ahead of the database.
+    version_ahead: Option<i64>,
+    /// `None` unless the replica is live or leaving.
     replica: Option<ReadReplica>,
 }
 
@@ -84,6 +94,8 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for RouteRow {
             refs: row.read_checksum("checksum")?.map(|checksum| RefState { version, checksum }),
             voter_count: row.read_u32("voter_count")?,
             in_sync: in_sync == Some(true),
+            has_git_namesake: row.read("has_git_namesake")?,
+            version_ahead: row.read("version_ahead")?,
             replica: replica_from_row(row)?,
         })
     }
@@ -91,16 +103,25 @@ impl<R: EngineRow> sqlx::FromRow<'_, R> for RouteRow {
 
 /// Returns the route for `name`, or for `fallback` if no repository has that name.
 pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
-    let rows: Vec<RouteRow> = db
+    let mut rows: Vec<RouteRow> = db
         .read(
             r"/* routing::by_name */
               SELECT r.id, r.name, r.version, r.checksum, r.checksum_key, r.voter_count,
+                     (SELECT n.id
+                        FROM repositories n
+                       WHERE n.name = r.name || '.git' AND n.removed_at IS NULL)
+                       IS NOT NULL AS has_git_namesake,
+                     (SELECT l.version
+                        FROM replicas_ahead l
+                       WHERE l.repository_id = r.id
+                         AND l.fileserver_id = p.fileserver_id
+                         AND l.version > r.version) AS version_ahead,
                      p.fileserver_id, p.in_sync, p.state,
                      f.name AS fileserver, f.url, k.name AS rack, f.intent, f.health, f.empty_since,
                      f.load, c.public_key, c.next_public_key
                 FROM repositories r
-                LEFT JOIN replicas p ON p.repository_id = r.id AND p.state IN ('live', 'leaving')
-                LEFT JOIN fileservers f ON f.id = p.fileserver_id
+                LEFT JOIN replicas p ON p.repository_id = r.id
+                LEFT JOIN fileservers f ON f.id = p.fileserver_id AND p.state IN ('live', 'leaving')
                 LEFT JOIN components c ON c.id = f.name AND c.revoked_at IS NULL
                 LEFT JOIN racks k ON k.id = f.rack_id
                WHERE r.name IN ($1, $2) AND r.removed_at IS NULL
@@ -114,15 +135,21 @@ pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option
 
     // The query returns both repositories if both names exist. `name` takes precedence.
     let has_name = rows.iter().any(|row| row.name == name);
-    let mut rows = rows.into_iter().filter(|row| !has_name || row.name == name).peekable();
-    let Some(first) = rows.peek() else { return Ok(None) };
+    rows.retain(|row| !has_name || row.name == name);
+    let Some(first) = rows.first() else { return Ok(None) };
+    let version_ahead = rows.iter().filter_map(|row| row.version_ahead).max();
     let mut route = Route {
+        has_git_namesake: first.has_git_namesake,
         refs: first.refs,
+        version_ahead,
         voter_count: first.voter_count,
         ..Route::empty(first.id, first.name.clone())
     };
     for row in rows {
-        let list = if row.in_sync { &mut route.replicas } else { &mut route.out_of_sync };
+        // `in_sync` compares a replica with the database, so it means nothing if that is behind.
+        let is_current =
+            if version_ahead.is_some() { row.version_ahead == version_ahead } else { row.in_sync };
+        let list = if is_current { &mut route.replicas } else { &mut route.out_of_sync };
         list.extend(row.replica);
     }
     Ok(Some(route))

@@ -186,11 +186,11 @@ impl Snapshot {
 
 async fn begin_read_only(db: &Database) -> Result<Tx> {
     match db.pools() {
-        Pools::Sqlite(file) => file.read.begin().await.map(Tx::Sqlite),
+        Pools::Sqlite(file) => file.read.begin().await.map(|begun| Tx::Sqlite(begun, None)),
         Pools::Postgres(server) => {
             let handle = server.pool_handle();
             let begun = handle.begin("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await;
-            begun.map(|transaction| Tx::Postgres(transaction, handle))
+            begun.map(|transaction| Tx::Postgres(transaction, handle, None))
         }
     }
     .sql_context(CONTEXT)

@@ -79,7 +79,7 @@ pub async fn known_repositories(
 
 /// Returns the replicas whose journalled version is ahead of the database with no open push to
 /// explain it. Call it after querying the agent, so that any push the agent committed is either
-/// open or closed in the database.
+/// open or closed in the database. An open push explains only the next version.
 pub async fn ahead_of_database(
     db: &Database,
     journalled: &[(RepositoryId, i64)],
@@ -93,7 +93,9 @@ pub async fn ahead_of_database(
              AND p.removed_at IS NULL
              AND NOT EXISTS (SELECT 1
                                FROM pushes u
-                              WHERE u.repository_id = p.id AND u.state = 'open')
+                              WHERE u.repository_id = p.id
+                                AND u.state = 'open'
+                                AND s.value->>'version' = p.version + 1)
            ORDER BY p.id",
         r"/* inventory::ahead_of_database, postgres */
           SELECT p.id, s.version
@@ -103,7 +105,9 @@ pub async fn ahead_of_database(
              AND p.removed_at IS NULL
              AND NOT EXISTS (SELECT 1
                                FROM pushes u
-                              WHERE u.repository_id = p.id AND u.state = 'open')
+                              WHERE u.repository_id = p.id
+                                AND u.state = 'open'
+                                AND s.version = p.version + 1)
            ORDER BY p.id",
     );
     db.read(sql)

@@ -678,7 +678,8 @@ async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     }
     if purging + lost > 0 {
         return Err(DatabaseError::Rejected(format!(
-            "a replica of repository {id} is being purged; try again in two minutes"
+            "a replica of repository {id} is being purged, backed up or repaired; \
+             try again in two minutes"
         )));
     }
     Ok(())

@@ -51,6 +51,22 @@ on_each_engine! {
         assert_eq!(counts(db).await, [4, 0, 0, 0]);
     }
 
+    async fn undecided_push_makes_a_repository_read_only(db) {
+        let on = fileservers(db, 3).await;
+        repository(db, "whole", 3, &on).await;
+        repository(db, "short", 3, &on[..2]).await;
+        let open = r"
+            INSERT INTO pushes
+                   (repository_id, state, base_version, epoch, router, commands, voters, opened_at,
+                    lease_until)
+            SELECT id, 'open', 1, 1, 'r', '[]', '[]', 1, 1
+              FROM repositories";
+        execute(db, open).await;
+        assert_eq!(counts(db).await, [1, 1, 0, 0]);
+        execute(db, "UPDATE pushes SET undecided = 'no voter matches'").await;
+        assert_eq!(counts(db).await, [0, 0, 2, 0]);
+    }
+
     async fn only_stale_replicas_with_a_reachable_source_delay_readiness(db) {
         let on = fileservers(db, 3).await;
         for name in ["a", "b", "c"] {
@@ -139,7 +155,7 @@ on_each_engine! {
         assert!(!availability::is_cheap_to_count(db, 3).await.unwrap());
     }
 
-    async fn replica_ahead_of_database_is_not_in_the_write_quorum(db) {
+    async fn replica_ahead_of_database_makes_its_repository_read_only(db) {
         let on = fileservers(db, 3).await;
         repository(db, "a", 3, &on).await;
         for (change, expected) in [
@@ -153,7 +169,7 @@ on_each_engine! {
             (
                 r"DELETE FROM replicas_ahead
                    WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs2')",
-                [1, 0, 0, 0],
+                [0, 0, 1, 0],
             ),
             ("UPDATE fileservers SET health = 'offline' WHERE name = 'fs1'", [0, 0, 1, 0]),
             ("DELETE FROM replicas_ahead", [0, 1, 0, 0]),

@@ -139,6 +139,8 @@ on_each_engine! {
         )
         .await;
         assert!(ahead_of_database(db, &reported).await.unwrap().is_empty());
+        let beyond = [(created.id, created.version + 2)];
+        assert_eq!(ahead_of_database(db, &beyond).await.unwrap(), beyond);
     }
 
     async fn later_change_raises_flagged_generation(db) {

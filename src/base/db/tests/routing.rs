@@ -6,8 +6,9 @@ use trued_model::fleet::{Health, Intent, ReplicaState};
 use trued_model::id::FileserverId;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
-use crate::repositories;
+use crate::inventory::{self, InventoryDiff};
 use crate::routing::{FileserverObservation, by_name, peer_reports, record_observations, resolve};
+use crate::{pushes, repositories};
 
 on_each_engine! {
     async fn name_resolves_to_in_sync_replicas_only(db) {
@@ -47,6 +48,26 @@ on_each_engine! {
         assert!(last.root_replaced);
     }
 
+    async fn replica_known_to_be_behind_another_is_not_read(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "it", 3, &on).await.id;
+        // Every combination of three versions, of which the database has the first.
+        for combination in 0..27 {
+            let versions = [1, 3, 9].map(|digit| 1 + combination / digit % 3);
+            let newest = versions.into_iter().max().unwrap();
+            let mut expected = Vec::new();
+            for (fileserver, version) in on.iter().zip(versions) {
+                let found = InventoryDiff { ahead: vec![(id, version)], ..Default::default() };
+                inventory::record(db, *fileserver, &found).await.unwrap();
+                expected.extend((version == newest).then_some(*fileserver));
+            }
+            let route = by_name(db, "it", "it").await.unwrap().unwrap();
+            let read: Vec<_> = route.replicas.iter().map(|replica| replica.fileserver).collect();
+            assert_eq!(read, expected, "{versions:?}");
+            assert_eq!(pushes::blockers(db, id).await.unwrap().is_database_behind, newest > 1);
+        }
+    }
+
     async fn exact_name_takes_precedence_over_stripped_git_suffix(db) {
         let on = fileservers(db, 1).await;
         let bare = repository(db, "it", 1, &on).await;
@@ -54,7 +75,10 @@ on_each_engine! {
             by_name(db, name, or).await.unwrap().map(|route| (route.id, route.replicas.len()))
         };
         assert_eq!(found("it.git", "it").await, Some((bare.id, 1)));
+        let is_taken = async || by_name(db, "it", "it").await.unwrap().unwrap().has_git_namesake;
+        assert!(!is_taken().await);
         let dotted = repository(db, "it.git", 1, &on).await;
+        assert!(is_taken().await);
         assert_eq!(found("it.git", "it").await, Some((dotted.id, 1)));
         assert_eq!(found("it", "it").await, Some((bare.id, 1)));
         assert_eq!(found("IT", "IT").await, None, "names are case-sensitive");

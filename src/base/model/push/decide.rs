@@ -16,8 +16,6 @@ use crate::fleet::ObjectFormat;
 use crate::refname;
 use crate::wire::push::{RefCommand, RefName};
 
-/// Maximum length of one path component: the file name limit minus `.lock`.
-const MAX_COMPONENT_LEN: usize = 250;
 /// Maximum length of a ref name: the limit for a path in the repository, minus `.lock`.
 const MAX_REF_NAME_LEN: usize = 4_000;
 
@@ -190,9 +188,10 @@ fn check_name(command: &RefCommand, rules: CommandRules) -> Result<(), RejectRea
     // them, so that a populated repository gets `refs/stash` just as an imported one does.
     let rest = name.strip_prefix(b"refs/").unwrap_or_default();
     let depth_allowed = rest.contains(&b'/') || command.new.is_none() || rules.by_server;
-    if name.len() > MAX_REF_NAME_LEN
-        || name.split(|byte| *byte == b'/').any(|component| component.len() > MAX_COMPONENT_LEN)
-    {
+    let is_too_long = name.len() > MAX_REF_NAME_LEN
+        || name.split(|byte| *byte == b'/').any(|part| part.len() > refname::MAX_COMPONENT_BYTES);
+    // An import can bring such a name in `packed-refs`, and deleting it needs no file.
+    if is_too_long && command.new.is_some() {
         return Err(RejectReason::TooLong);
     }
     if depth_allowed && refname::is_valid_ref(name) { Ok(()) } else { Err(RejectReason::FunnyName) }

@@ -8,7 +8,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use super::{RawValue, value};
-use crate::hidden_refs::HiddenRefs;
+use crate::hidden_refs::{HiddenRefs, pattern_prefix};
+use crate::refname::is_valid_ref;
 use crate::units::{ByteSize, format_exact_duration, format_exact_size};
 
 type Parser<T> = Box<dyn Fn(&RawValue) -> Result<T, String>>;
@@ -177,24 +178,30 @@ pub fn schedule() -> Format<Option<cron::Schedule>> {
 
 /// Full ref names or prefixes. An element that can match no ref is rejected, because it would
 /// hide nothing.
-fn ref_patterns() -> Format<Vec<String>> {
-    let parse = |text: &str| {
-        if text.is_empty() || text.contains(char::is_whitespace) {
-            return Err(format!("{text:?} is not one ref pattern; write one element for each"));
-        }
-        let name = text.trim_start_matches(['!', '^']);
-        if !name.starts_with("refs/") && !["refs", "HEAD", "*"].contains(&name) {
-            return Err(format!(
-                "{text:?} matches no ref; write it in full, as in refs/heads/main"
-            ));
-        }
-        Ok(text.to_owned())
-    };
-    list("ref patterns", Format::new("a ref pattern", parse, String::clone))
+pub fn hidden_refs() -> Format<HiddenRefs> {
+    list("ref patterns", checked("a ref pattern", check_ref_prefix))
+        .wrapped(HiddenRefs::new, |hidden| hidden.patterns().to_vec())
 }
 
-pub fn hidden_refs() -> Format<HiddenRefs> {
-    ref_patterns().wrapped(HiddenRefs::new, |hidden| hidden.patterns().to_vec())
+fn check_ref_prefix(text: &str) -> Result<(), String> {
+    let is_prefix = |pattern: &str| {
+        let name = pattern_prefix(pattern);
+        name == b"HEAD" || is_valid_ref(&[name, b"/x"].concat())
+    };
+    // Ref names may contain these characters, so only what follows them shows a list.
+    let is_list = text.split([',', ';']).skip(1).any(|rest| rest.is_empty() || is_prefix(rest));
+    if is_list || text.contains(char::is_whitespace) {
+        return Err(format!(
+            "{text:?} is not one ref pattern; write one element for each, or separate them with \
+             spaces in a variable"
+        ));
+    }
+    if !is_prefix(text) {
+        return Err(format!(
+            "{text:?} matches no ref; write a full name or prefix without wildcards, as in refs/pull"
+        ));
+    }
+    Ok(())
 }
 
 /// Text that `check` accepts.

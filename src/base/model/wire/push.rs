@@ -11,6 +11,7 @@ use crate::ByteSize;
 use crate::checksum::{Checksum, RefTarget};
 use crate::client::Client;
 use crate::hidden_refs::HiddenRefs;
+use crate::humanize::format_size;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -67,6 +68,12 @@ pub struct RefCommand {
     pub old: Option<RefTarget>,
     /// The new value, or `None` to delete the ref.
     pub new: Option<RefTarget>,
+}
+
+impl RefCommand {
+    pub const fn is_creation(&self) -> bool {
+        self.old.is_none() && self.new.is_some()
+    }
 }
 
 /// Selects refs of a replica, so that the cost of a push does not depend on the other refs.
@@ -172,14 +179,35 @@ pub struct IngestLimits {
     pub max_object_size: ByteSize,
     /// Maximum total inflated size of the pack's objects, its deltas and their external bases.
     pub max_inflated_size: ByteSize,
-    /// Maximum sum of `repository_size` and the size of a pack that contains objects.
+    /// A replica stops receiving a large pack that would grow it beyond this size. Otherwise it
+    /// reports its [`IngestSizes`], and the router decides.
     pub max_repository_size: ByteSize,
-    /// The repository's size according to the database. Replicas differ in size on disk.
-    pub repository_size: ByteSize,
+}
+
+/// What a replica has measured for the limit on a repository's size. Zero without a limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IngestSizes {
+    /// The replica when the upload began, or zero if the agent has not measured it yet.
+    pub replica: ByteSize,
+    /// The pack as stored, with its index and the bases of its deltas.
+    pub staged: ByteSize,
 }
 
 /// Starts the message of a `Rejected` error for a pack that exceeds its [`IngestLimits`].
 pub const LIMIT_EXCEEDED: &str = "limit exceeded: ";
+/// Starts the result of [`repository_full_message`].
+pub const REPOSITORY_FULL: &str = "limit exceeded: the push would grow the repository";
+
+/// Explains that a push does not fit into a repository of this size.
+pub fn repository_full_message(size: ByteSize, limit: ByteSize) -> String {
+    format!(
+        "{REPOSITORY_FULL} from {} to more than push.max_repository_size ({}); each new ref \
+         counts at least {} KiB until refs are packed",
+        format_size(size),
+        format_size(limit),
+        crate::refname::BLOCK_BYTES >> 10
+    )
+}
 
 /// Identifies the ingest to upload objects to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -218,6 +246,8 @@ pub struct IngestResult {
     /// The answer for each of [`IngestRequest::moves`], in order. A missing answer is unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ancestry: Vec<Ancestry>,
+    #[serde(default)]
+    pub sizes: IngestSizes,
 }
 
 /// A command that this replica cannot apply.

@@ -143,7 +143,7 @@ pub struct InspectResponse {
     pub forced: Vec<Option<bool>>,
 }
 
-/// A read that git did not complete. It is never evidence against the fileserver.
+/// A read that git did not complete. It never marks the fileserver offline.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GitFailure {
     pub kind: FailureKind,
@@ -170,9 +170,12 @@ pub enum FailureKind {
     WrongRefs,
     /// Git was killed, timed out or ran out of resources.
     Interrupted,
+    /// Git stopped running without waiting for a CPU or a disk. No request can cause that.
+    Hung,
     /// Admission control shed the request. Another replica may have capacity.
     Overloaded,
-    /// Git accepted the request and failed while producing the pack or archive.
+    /// Git accepted the request and failed while producing the pack or archive, or it fails
+    /// whatever the request is.
     Transfer,
     /// Any other non-zero exit.
     Other,

@@ -117,10 +117,8 @@ async fn admit<'a>(
     let object = LfsObject { oid, size: query.size };
 
     let needed = store.url().upload_memory(object.size);
-    let memory = MemoryBudget::process()
-        .reserve_within(&Client::default(), needed, MEMORY_TIMEOUT)
-        .await
-        .map_err(|error| AdminError::unavailable(error.to_string()))?;
+    let memory =
+        MemoryBudget::process().reserve_within(&Client::default(), needed, MEMORY_TIMEOUT).await?;
 
     for id in [repository].into_iter().chain(query.restored_from.map(RepositoryId)) {
         let records = lfs::find(&admin.db, id, vec![oid.to_string()]).await?;

@@ -37,7 +37,7 @@ pub async fn populate(
         Ok(memory) => memory,
         Err(error) => {
             drain(body).await;
-            return Err(AdminError::unavailable(error.to_string()));
+            return Err(error.into());
         }
     };
 
@@ -80,10 +80,6 @@ async fn read_preamble(
     query: &PopulateQuery,
     body: &mut ByteStream,
 ) -> Result<Preamble, AdminError> {
-    // The audit log cannot store NUL, and the middleware checks only request bodies.
-    if query.reason.as_ref().is_some_and(|reason| reason.contains('\0')) {
-        return Err(AdminError::bad_request("the reason must not contain NUL characters"));
-    }
     let repository = find_active_repository(admin, name).await?;
     if repository.object_format != query.object_format {
         let expected = repository.object_format;

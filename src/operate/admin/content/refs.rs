@@ -12,6 +12,7 @@ use trued_api_types::{
 };
 use trued_model::checksum::RefTarget;
 use trued_model::operator::Operator;
+use trued_model::refname;
 use trued_model::wire::push::{RefCommand, RefName};
 
 /// Maximum ref updates per request. A push allows more.
@@ -90,11 +91,16 @@ fn to_result(outcome: RefOutcome) -> RefChangeResult {
 
 fn to_command(change: &RefChange) -> Result<RefCommand, AdminError> {
     let name = RefName(change.name.as_bytes().to_vec());
-    Ok(RefCommand {
+    let command = RefCommand {
         name,
         old: parse_ref_value(change, change.old.as_ref())?,
         new: parse_ref_value(change, change.new.as_ref())?,
-    })
+    };
+    if command.is_creation() {
+        refname::check_new(&command.name.0)
+            .map_err(|error| AdminError::bad_request(format!("{}: {error}", change.name)))?;
+    }
+    Ok(command)
 }
 
 /// Parses the old or new value of an update. `None` means that the ref does not exist.
@@ -123,6 +129,14 @@ mod tests {
     fn change(old: Option<&str>, new: Option<&str>) -> RefChange {
         let own = |text: Option<&str>| text.map(str::to_owned);
         RefChange { name: "refs/heads/x".to_owned(), old: own(old), new: own(new) }
+    }
+
+    #[test]
+    fn branch_named_like_an_object_id_can_only_be_deleted() {
+        let oid = "1".repeat(40);
+        let named = |change| RefChange { name: format!("refs/heads/{oid}"), ..change };
+        assert!(to_command(&named(change(None, Some(&oid)))).is_err());
+        assert!(to_command(&named(change(Some(&oid), None))).is_ok());
     }
 
     #[test]

@@ -37,6 +37,9 @@ pub const PUSH_FAILURE_WINDOW: Duration = Duration::from_mins(10);
 /// How long `SATURATED` stays raised after a component last reported saturation.
 pub const SATURATION_WINDOW: Duration = Duration::from_mins(4);
 
+/// How long a router's report of failing requests counts. It repeats them every five seconds.
+pub const FAILURE_REPORT_WINDOW: Duration = Duration::from_secs(12);
+
 /// How long `KEYS_OUTDATED` stays raised after a failed update, which is retried at each heartbeat.
 pub const KEY_ERROR_WINDOW: Duration = Duration::from_mins(2);
 
@@ -61,7 +64,7 @@ pub const ALL: &[&str] = &[
     "COMPONENT_DOWN",
     "LFS_STORE_DOWN",
     "BACKUP_STORE_DOWN",
-    "PUSHES_FAILING",
+    "REQUESTS_FAILING",
     "SATURATED",
     "UNKNOWN_REPOSITORY",
     "REPOSITORY_STUCK",
@@ -116,6 +119,8 @@ pub struct HealthInputs<'a> {
     pub confining_rules: &'a [String],
     /// Push outcomes during the last [`PUSH_FAILURE_WINDOW`].
     pub recent_pushes: RecentPushCounts,
+    /// What routers reported as failing during the last [`FAILURE_REPORT_WINDOW`].
+    pub failures: &'a [String],
     /// `(component, limit)` pairs reported during the last [`SATURATION_WINDOW`].
     pub saturated: &'a [(String, String)],
     /// Repairs with work that has been ready for `STALLED_AFTER` and no attempt finished in that
@@ -224,7 +229,7 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "DISK_NEARLY_FULL" => disks::nearly_full(inputs),
         "CONTROLLER_PARTITIONED" => fileservers::controller_partitioned(inputs),
         "DATABASE_BEHIND" => repositories::database_behind(inputs),
-        "PUSHES_FAILING" => service::pushes_failing(inputs),
+        "REQUESTS_FAILING" => service::requests_failing(inputs),
         "SATURATED" => service::saturated(inputs),
         "UNKNOWN_REPOSITORY" => repositories::unknown_repository(inputs),
         "REPOSITORY_STUCK" => backlog::repository_stuck(inputs),

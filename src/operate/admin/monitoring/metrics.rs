@@ -206,7 +206,7 @@ trued_runtime::metrics! {
     pub struct DependencyMetrics {
         #[metric("database_up", "1 while the database is reachable and writable")]
         database_up: Gauge,
-        #[metric("database_round_trip_seconds", "Latest database round-trip time")]
+        #[metric("database_round_trip_seconds", "Latest round-trip time of a database write")]
         database_round_trip: FloatGauge[],
         #[metric("redis_up", "1 while Redis accepts writes from this process")]
         redis_up: Gauge[],
@@ -214,7 +214,6 @@ trued_runtime::metrics! {
 }
 
 impl DependencyMetrics {
-    /// The round-trip time is measured only for PostgreSQL.
     pub fn set_database_status(&self, up: bool, round_trip: Option<Duration>) {
         self.database_up.set(i64::from(up));
         if let Some(round_trip) = round_trip {

@@ -319,8 +319,9 @@ impl MetricsSampler {
     /// Updates the metrics that need no database query.
     fn export_process_metrics(&self, admin: &Admin, sample_state: &mut SampleState) {
         let db_health = admin.db.health();
-        self.dependencies.set_database_status(db_health.problem().is_none(), db_health.round_trip);
-        self.metrics.set_rate_ratio(admin.rate_percent.load(Ordering::Relaxed));
+        let backpressure = admin.db.backpressure();
+        self.dependencies.set_database_status(db_health.problem().is_none(), backpressure.latency);
+        self.metrics.set_rate_ratio(backpressure.repair_rate());
         if let Some(problem) = db_health.problem().filter(|_| db_health.is_down()) {
             tracing::debug!(error = problem, "skipping database metrics");
             self.metrics.set_health_code("DATABASE_DOWN", true);

@@ -98,6 +98,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         lost_lfs: &[],
         confining_rules: &[],
         recent_pushes: pushes::RecentPushCounts::default(),
+        failures: &[],
         saturated: &[],
         stalled: &[],
         overdue_goals: &[],
@@ -178,7 +179,7 @@ pub(crate) async fn assess(
     let GoalFacts { states, overdue, outlooks, pending_change, invalid_overrides } = goal_facts?;
     let ControlFacts { breakers, held, drains, pauses, components, key_errors, saturated } =
         control_facts?;
-    let RepositoryFacts { repositories, unknown, ahead, recent_pushes, stalled } =
+    let RepositoryFacts { repositories, unknown, ahead, recent_pushes, failures, stalled } =
         repository_facts?;
 
     let dependency_errors =
@@ -214,6 +215,7 @@ pub(crate) async fn assess(
         lost_lfs: &lost_lfs,
         confining_rules: &confining_rules,
         recent_pushes,
+        failures: &failures,
         saturated: &saturated,
         stalled: &stalled,
         overdue_goals: &overdue,

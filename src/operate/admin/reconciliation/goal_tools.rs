@@ -13,8 +13,7 @@ use trued_model::goal::GoalStatus;
 pub async fn explain(admin: &Admin, name: String) -> Result<GoalPlan, AdminError> {
     let definitions = fresh_definitions(admin).await?;
     let goal = find_goal(&definitions, &name)?;
-    let plan =
-        admin.source.plan(goal).await.map_err(|problem| AdminError::failed(problem.message))?;
+    let plan = admin.source.plan(goal).await?;
     // Report exactly the warnings that checking the file would.
     let lint::PlanWarnings { warnings, ignored } =
         lint::lint_plan(goal, admin.source.engine(), &plan);

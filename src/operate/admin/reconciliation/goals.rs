@@ -140,7 +140,7 @@ pub async fn checked_goal(
     match library::check(path, text, &admin.source, &repairs).await {
         Ok(checked_goal) => Ok(Ok(checked_goal)),
         Err(problem) if problem.is_definition_error => Ok(Err(problem.message)),
-        Err(problem) => Err(AdminError::failed(problem.message)),
+        Err(problem) => Err(problem.into()),
     }
 }
 
@@ -183,7 +183,7 @@ pub async fn run(admin: &Admin, name: String, query: GoalRunQuery) -> Result<Goa
     let evaluator = evaluator(admin, &definitions);
     let (evaluated, rows) =
         tokio::join!(evaluator.evaluate(goal, sender), collect_first(receiver, limit));
-    let evaluated = evaluated.map_err(|problem| AdminError::failed(problem.message))?;
+    let evaluated = evaluated?;
 
     let names = names::resolve(admin, rows.iter().map(|row| &row.subject)).await?;
     let warnings = lint::correctness_warnings(goal, admin.source.engine());

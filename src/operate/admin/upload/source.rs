@@ -114,7 +114,7 @@ impl ImportSource {
         let directory = git_directory(path)?;
         let config = fs::read_to_string(directory.join("config")).unwrap_or_default();
         let config = config.to_lowercase();
-        check_full_history(&directory, &config)?;
+        check_full_history(&directory)?;
         let format = if has_original_format(&config) {
             ObjectFormat::Sha1
         } else {
@@ -243,18 +243,15 @@ fn has_original_format(config: &str) -> bool {
     versions.map(str::trim).eq(["repositoryformatversion = 0"]) && !config.contains("extensions")
 }
 
-/// Rejects shallow and partial clones. `config` is in lowercase.
-fn check_full_history(directory: &Path, config: &str) -> Result<(), AdminError> {
+/// Rejects shallow and partial clones.
+fn check_full_history(directory: &Path) -> Result<(), AdminError> {
     if fs::metadata(directory.join("shallow")).is_ok_and(|file| file.len() > 0) {
         return Err(AdminError::failed(
             "the repository is shallow; run `git fetch --unshallow` to fetch its full history",
         ));
     }
 
-    if has_promisor_pack(directory)
-        || config.contains("partialclone")
-        || config.contains("promisor")
-    {
+    if has_promisor_pack(directory) {
         return Err(AdminError::failed("the repository is a partial clone and lacks some objects"));
     }
     Ok(())

@@ -76,8 +76,8 @@ fn escapes_nul(json: &[u8]) -> bool {
     false
 }
 
-/// Whether a URL-encoded form contains a NUL.
-fn encodes_nul(form: &[u8]) -> bool {
+/// Whether a URL or a URL-encoded form contains a NUL.
+pub(super) fn encodes_nul(form: &[u8]) -> bool {
     form.contains(&0) || form.windows(3).any(|window| window == b"%00")
 }
 

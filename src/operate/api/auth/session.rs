@@ -57,7 +57,7 @@ fn safe_redirect_target(next: &str) -> &str {
     // Browsers read `//host` and `/\host` as another site, and remove tabs and line breaks first.
     let is_local = next.starts_with('/')
         && !next.starts_with("//")
-        && !next.contains(['\\', '\r', '\n', '\t']);
+        && !next.contains(|c: char| c == '\\' || c.is_control());
     if is_local { next } else { "/" }
 }
 
@@ -107,6 +107,15 @@ mod tests {
             ["", "https://evil.example", "//evil.example", "/\\evil.example", "/x\r\nset-cookie: a"]
         {
             assert_eq!(safe_redirect_target(other), "/", "{other:?}");
+        }
+    }
+
+    #[test]
+    fn every_target_is_a_valid_header() {
+        for character in '\0'..='\u{200}' {
+            let next = format!("/{character}");
+            let response = Redirect::to(safe_redirect_target(&next)).into_response();
+            assert!(response.status().is_redirection(), "{next:?}");
         }
     }
 

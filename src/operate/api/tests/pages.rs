@@ -72,7 +72,7 @@ async fn search_finds_every_kind_and_is_bounded() {
         assert_eq!(search("suffice").await, ["copies-suffice"]);
         assert_eq!(search("edge").await, ["edge-router"]);
         assert_eq!(search("crowd").await.len(), 20);
-        for text in ["", "%00", "%25", "rowd", "%3Cb%3E"] {
+        for text in ["", "%01", "%25", "rowd", "%3Cb%3E"] {
             assert!(search(text).await.is_empty(), "{text}");
         }
         let page = get(&fixture, "/search?q=crowd").await;

@@ -78,7 +78,7 @@ pub async fn show(
     user: UiUser,
     Query(params): Query<SearchParams>,
 ) -> PageResult {
-    // No name has control characters, and PostgreSQL rejects NUL.
+    // No name has control characters.
     let text: String =
         params.q.trim().chars().filter(|c| !c.is_control()).take(MAX_TEXT_CHARS).collect();
     let groups = if text.is_empty() { Vec::new() } else { search(&admin, &text).await? };

@@ -77,7 +77,6 @@ impl ProcessContext {
             notifier: self.notifications.clone(),
             trigger: self.trigger.clone(),
             metrics: Arc::new(self.registry.register()),
-            rate: Arc::clone(&self.rate),
             rng: Arc::clone(&self.rng),
         })
     }
@@ -89,7 +88,6 @@ impl ProcessContext {
             fleet: config.fleet,
             heartbeat: config.heartbeat,
             dispatch: config.dispatch,
-            backpressure: config.backpressure,
             background_scan: config.background_scan,
             retention: config.retention,
         }
@@ -164,7 +162,6 @@ impl ProcessContext {
             max_utilization,
             placement: Arc::clone(&self.placement),
             outbox: self.outbox(),
-            rate_percent: Arc::clone(&self.rate),
             snapshot: Arc::default(),
             drain_history: Arc::default(),
             rankings: Arc::default(),

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -162,7 +161,6 @@ impl World {
             notifier: AttemptNotifier::in_process(),
             trigger: ReconcileTrigger::new(),
             metrics: Arc::default(),
-            rate: Arc::new(AtomicU32::new(100)),
             // The same question gets the same answer.
             rng: Arc::new(Rng::new(0)),
         };

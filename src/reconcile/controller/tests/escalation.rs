@@ -3,7 +3,6 @@
 
 use super::{ControllerFixture, MISSING_REPLICAS_GOAL, fast_settings, setup};
 use crate::ControllerSettings;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use trued_db::testing::backlog::SyntheticBacklog;
@@ -315,12 +314,12 @@ on_each_engine! {
         let stop = fixture.run(fast_settings()).await;
         // No latency is sampled in this test, so the rate stays as set.
         fixture.wait_until("dispatch rounds", async |fixture| fixture.rounds() > 5).await;
-        fixture.rate.store(25, Ordering::Relaxed);
+        trued_db::testing::throttle(fixture.db(), 25, 100);
         for number in 0..6 {
             fixture.repository(&format!("r/{number}"), 3, 2).await;
         }
         for (rate, running) in [(25, 1), (50, 2), (100, 4)] {
-            fixture.rate.store(rate, Ordering::Relaxed);
+            trued_db::testing::throttle(fixture.db(), rate, 100);
             fixture
                 .wait_until("the attempts that the rate allows", async |fixture| {
                     attempts::live(fixture.db()).await.unwrap().len() == running

@@ -18,7 +18,7 @@ use trued_model::checksum::RefTarget;
 use trued_model::humanize::{format_count, truncate};
 use trued_model::id::RepositoryId;
 use trued_model::lfs::LfsState;
-use trued_model::mirror::{MirrorCredentials, matches_pattern, plan_pull};
+use trued_model::mirror::{MirrorCredentials, is_skipped, matches_pattern, plan_pull};
 use trued_model::push::RefUpdateError;
 use trued_model::wire::push::RefCommand;
 use trued_object_store::StoreError;
@@ -110,12 +110,19 @@ impl Pull<'_> {
         let exists = |pattern: &&str| remote.refs.keys().any(|name| matches_pattern(pattern, name));
         let patterns: Vec<_> = mirror.refs.split(' ').filter(exists).map(str::to_owned).collect();
         let current = push::list_refs(&worker.coordinator, id).await?;
+        let is_mirrored = |name: &[u8]| patterns.iter().any(|it| matches_pattern(it, name));
+        let skipped =
+            remote.refs.keys().filter(|name| is_mirrored(name) && is_skipped(&current, name));
+        let skipped = match skipped.count() {
+            0 => String::new(),
+            count => format!("; skipped {}: name too long or deep", format_count(count, "ref")),
+        };
         let head = remote.head;
         let listed = remote.refs.into_iter().map(|(name, oid)| (name, RefTarget::Object(oid)));
         let is_up_to_date = plan_pull(&current, &mirror.refs, head.as_deref(), listed)?.is_empty();
         let rescan = self.rescans_lfs().await?;
         if is_up_to_date && (!rescan || patterns.is_empty()) {
-            return Ok(StepOutcome::succeeded("already up to date"));
+            return Ok(StepOutcome::succeeded(format!("already up to date{skipped}")));
         }
 
         cache.evict_others(worker.settings.mirror_cache_size).await?;
@@ -138,7 +145,7 @@ impl Pull<'_> {
             self.commit(&cache, commands, &known).await?
         };
         let note = warning.map_or_else(String::new, |warning| format!("; {warning}"));
-        let message = format!("updated {}{note}", format_count(count, "ref"));
+        let message = format!("updated {}{skipped}{note}", format_count(count, "ref"));
         Ok(StepOutcome::Succeeded { message, bytes })
     }
 

@@ -227,7 +227,7 @@ impl QueryError {
     }
 
     /// An object is missing or unreadable, or git's output about it makes no sense.
-    fn damaged(reason: impl Into<String>) -> Self {
+    pub(crate) fn damaged(reason: impl Into<String>) -> Self {
         Self::new(FailureKind::Transfer, reason)
     }
 }

@@ -25,6 +25,8 @@ struct FailureState {
     /// cause of a concurrent failure.
     failures: u64,
     last_clean_check: Option<Timestamp>,
+    /// Whether the agent has found corruption since that check.
+    is_corrupt: bool,
 }
 
 impl FailureTracker {
@@ -33,6 +35,19 @@ impl FailureTracker {
         if self.repositories.len() < MAX_TRACKED || self.repositories.contains_key(&id) {
             self.repositories.entry(id).or_default().failures += 1;
         }
+    }
+
+    /// Records proven corruption, which lifts the hourly limit.
+    pub(super) fn record_corruption(&mut self, id: RepositoryId) {
+        self.record_failure(id);
+        if let Some(state) = self.repositories.get_mut(&id) {
+            state.last_clean_check = None;
+            state.is_corrupt = true;
+        }
+    }
+
+    pub(super) fn is_corrupt(&self, id: RepositoryId) -> bool {
+        self.repositories.get(&id).is_some_and(|state| state.is_corrupt)
     }
 
     /// Returns the number of failures not yet covered by a check.
@@ -61,6 +76,7 @@ impl FailureTracker {
             *state = FailureState {
                 failures: state.failures.saturating_sub(failures),
                 last_clean_check: Some(now),
+                is_corrupt: false,
             };
         }
     }

@@ -5,6 +5,7 @@
 //! can be updated for a few files.
 
 use super::FileIdentity;
+use crate::storage::disk::counted_size;
 use rustix::io::Errno;
 use std::fs::{DirEntry, Metadata};
 use std::io;
@@ -14,7 +15,7 @@ use std::path::{Path, PathBuf};
 use trued_git::io_error::is_transient;
 use trued_model::ByteSize;
 
-/// Maximum depth traversed under `refs/`. No valid ref name is this deep.
+/// Maximum depth traversed under `refs/`. No new ref is this deep.
 const MAX_DEPTH: usize = 256;
 /// Maximum number of lock files reported per repository. The rest are left for the next scan.
 const MAX_LOCKS: usize = 1_000;
@@ -114,7 +115,11 @@ pub(crate) fn disk_usage(repository: &Path) -> io::Result<ByteSize> {
         for entry in sorted_entries(&directory)? {
             match entry.metadata() {
                 Ok(metadata) if metadata.is_dir() => pending.push(entry.path()),
-                Ok(metadata) => bytes += ByteSize::new(metadata.len()),
+                Ok(metadata) => {
+                    let path = entry.path();
+                    let relative = path.strip_prefix(repository).unwrap_or(&path);
+                    bytes += counted_size(relative, &metadata);
+                }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
@@ -229,7 +234,7 @@ impl<'a> Inspector<'a> {
                 hasher.update(&part.to_le_bytes());
             }
             hasher.update(&metadata.mode().to_le_bytes());
-            self.summary.other_bytes += ByteSize::new(metadata.len());
+            self.summary.other_bytes += counted_size(path, metadata);
         }
 
         let mut digest = [0; 16];

@@ -178,12 +178,7 @@ async fn serve_request(
     let encoding = if is_gzip { ContentEncoding::Gzip } else { ContentEncoding::Identity };
     let body =
         run_git(agent, id, headers, GitReadRequest::Service { request, encoding }, options).await?;
-    let body = if is_repair {
-        throttled(agent, body)
-    } else {
-        agent.store.pack_checks.record_read(id);
-        body
-    };
+    let body = if is_repair { throttled(agent, body) } else { body };
     Ok(git_response(service.result_type(), body))
 }
 

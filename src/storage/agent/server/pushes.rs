@@ -208,6 +208,7 @@ pub(super) async fn fence(
     let tasks = agent.tasks.clone();
     let step = async move {
         agent.epochs.fence_for_recovery(id, epoch, request.epoch).await?;
+        push::recover_fenced(&agent, id, epoch).await;
         let _permit = acquire_permit(&agent.check_permits, "checks").await?;
         let found = storage::checksum(&agent.store, id).await?;
         Ok(FenceResponse { checksum: found.checksum, journal_version: found.journal_version })

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use trued_git::io_error::write_error_code;
 use trued_model::ByteSize;
+use trued_model::refname::{self, LooseCost};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 /// Runs blocking work on the blocking thread pool.
@@ -93,12 +95,23 @@ pub(super) fn sync_tree(path: &Path) -> Result<(), RpcError> {
         .map_err(|error| io_error("cannot sync", path, &error))
 }
 
+/// Returns what a file adds to a replica's size. `path` is relative to the replica.
+pub(crate) fn counted_size(path: &Path, metadata: &fs::Metadata) -> ByteSize {
+    let name = path.as_os_str().as_bytes();
+    // A loose ref takes a hundred times its length.
+    if metadata.is_file() && refname::is_valid_ref(name) {
+        LooseCost::of([name]).bytes()
+    } else {
+        ByteSize::new(metadata.len())
+    }
+}
+
 /// Returns the total size of a tree, or 0 if it does not exist.
 pub(crate) fn usage(path: &Path) -> ByteSize {
     let mut bytes = ByteSize::ZERO;
     // Ignore errors caused by concurrent deletion.
-    let _ = walk(path, &mut |_, metadata| {
-        bytes += ByteSize::new(metadata.len());
+    let _ = walk(path, &mut |file, metadata| {
+        bytes += counted_size(file.strip_prefix(path).unwrap_or(file), metadata);
         Ok(())
     });
     bytes
@@ -114,6 +127,19 @@ pub(crate) fn unshared_usage(path: &Path) -> ByteSize {
         Ok(())
     });
     bytes
+}
+
+/// Removes the empty directories of a replica's refs. Git keeps those directly below `refs`, whose
+/// names clients choose. The caller has exclusive access to the refs.
+pub(super) fn remove_empty_ref_directories(repository: &Path) {
+    // What remains only takes space.
+    let _ = walk(&repository.join("refs"), &mut |path, metadata| {
+        let name = path.strip_prefix(repository).unwrap_or(path).as_os_str().as_bytes();
+        if metadata.is_dir() && !refname::STANDARD_DIRECTORIES.contains(&name) {
+            let _ = fs::remove_dir(path);
+        }
+        Ok(())
+    });
 }
 
 /// Visits a tree's files before their directory. Skips symlinks.

@@ -2,7 +2,7 @@
 //! reach: a base, and a top-up with the rest.
 //!
 //! The first fork to need either builds it in its own staging directory, and the cache adopts the
-//! files. Later forks only link them and write their refs, without running git.
+//! files. Later forks only verify and link them and write their refs, without running git.
 
 mod choice;
 pub(super) mod salvaged;
@@ -17,6 +17,7 @@ use trued_model::ByteSize;
 use trued_model::base::{BaseId, BaseSpec};
 use trued_model::checksum::Checksum;
 use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
 use trued_model::wire::{ForkRequest, ForkResponse, RpcError, RpcErrorCode};
 use trued_pack::connectivity::PeeledTags;
 use trued_runtime::shutdown::failpoint;
@@ -24,6 +25,7 @@ use trued_runtime::shutdown::failpoint;
 use self::source::ForkSource;
 use super::base::{self, BaseCache, LinkedBase, TopUp};
 use super::errors::{bad_request, cancelled};
+use super::shared_files::link_intact_base;
 use super::staging::StagingDir;
 use super::{disk, import, packs, ref_writer, replica_dir};
 use crate::store::{OperationContext, ReplicaStore, Reservation};
@@ -190,7 +192,7 @@ impl Forker<'_> {
             return Ok(peeled);
         };
         let spec = self.choose_base(request.base.as_ref(), trunk).await?;
-        let base = self.add_base(&spec).await?;
+        let base = self.add_base(request.identity.repository, &spec).await?;
         if spec.tips == self.tips { Ok(PeeledTags::new()) } else { self.add_top_up(&base).await }
     }
 
@@ -212,15 +214,21 @@ impl Forker<'_> {
         Box::pin(self.source.choose_base(earlier, trunk, self.tips)).await
     }
 
-    async fn add_base(&mut self, spec: &BaseSpec) -> Result<LinkedBase, RpcError> {
+    async fn add_base(
+        &mut self,
+        fork: RepositoryId,
+        spec: &BaseSpec,
+    ) -> Result<LinkedBase, RpcError> {
         let format = self.format;
         let id = spec.id(format);
         self.base = Some(id);
-        let link = move |cache: &BaseCache, staged: &Path| cache.link(id, staged);
-        if let Some(base) = with_cache(self.store, self.staged, link).await? {
+        let cached = link_intact_base(self.store, id, fork, format, self.staged, self.work);
+        if let Some(base) = cached.await? {
             return Ok(base);
         }
         let _turn = self.wait_for_turn(id).await?;
+        // Whoever added the base meanwhile has verified it.
+        let link = move |cache: &BaseCache, staged: &Path| cache.link(id, staged);
         if let Some(base) = with_cache(self.store, self.staged, link).await? {
             return Ok(base);
         }

@@ -281,6 +281,7 @@ pub(super) async fn pack_refs(context: GitContext<'_>) -> Result<(), RpcError> {
     context.run_checked(arguments, b"", RpcErrorCode::Corrupt).await?;
     let repository = context.repository.to_path_buf();
     disk::blocking(move || {
+        disk::remove_empty_ref_directories(&repository);
         disk::sync_tree(&repository.join("refs"))?;
         disk::sync_directory(&repository)
     })

@@ -1,106 +1,139 @@
-//! Verifies the pack checksums of replicas that serve clients, in the background and within an I/O
-//! budget.
+//! Finds the bit rot that fails clones and fetches, at a cost in proportion to them.
 //!
 //! `git upload-pack` copies pack data without checking it, so bit rot fails on the client while the
-//! agent sees a success. A mismatch flags the replica in the inventory. The deep check that follows
-//! decides whether to rebuild it.
+//! agent sees a success. Each response therefore earns its replica credit, and a replica whose
+//! credit covers its size has its files verified at once. One clone pays for that. After a response
+//! that does not, such as a shallow or abandoned clone, the response to its retry is inspected.
+//!
+//! Corruption flags the replica, which empties its fetch cache and sends its fetches to other
+//! replicas. The deep check that follows decides whether to rebuild it.
 
 use super::shared_files::{Reuse, SharedFiles};
-use super::{disk, packs, replica_dir};
+use super::{derived, disk, packs, replica_dir};
 use crate::store::{BandwidthLimiter, ReplicaStore};
 use futures::future::join_all;
+use hashlink::{LinkedHashSet, LruCache};
 use parking_lot::Mutex;
-use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::io::AsyncReadExt as _;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use trued_git::io_error::read_error;
+use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
-/// Replicas tracked at a time. Reads of others are ignored until there is space.
-const MAX_TRACKED: usize = 100_000;
-/// Checks that share the budget, so that one large replica does not block the queue.
+/// Maximum number of credits, of expected retries and of queued checks.
+const MAX_TRACKED: usize = 50_000;
+/// Checks that run at a time, so that one large replica does not block the queue.
 const CONCURRENCY: usize = 4;
-/// Bytes per read. A shorter read is charged in full, which also limits I/O operations.
-const BLOCK_SIZE: usize = 256 * 1024;
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A replica is not checked again for this multiple of the time its check took, within the bounds
-/// below.
-const COOLDOWN_FACTOR: u32 = 50;
-const MIN_COOLDOWN: Duration = Duration::from_secs(30);
-const MAX_COOLDOWN: Duration = Duration::from_hours(24);
+/// Credit for starting git, which takes far longer than verifying this much.
+const START_CREDIT: ByteSize = ByteSize::kib(128);
 
-/// Replicas that await a check or are in their cooldown.
-#[derive(Debug, Default)]
-pub(crate) struct CheckQueue(Mutex<QueueState>);
+/// The hash of a canonical request.
+type RequestHash = [u8; 32];
 
-#[derive(Debug, Default)]
-struct QueueState {
-    /// Whether each tracked replica has served a read since its last check started.
-    was_read: HashMap<RepositoryId, bool>,
-    /// Tracked replicas that are not being checked, by the end of their cooldown.
-    due: BTreeSet<(Instant, RepositoryId)>,
+/// A response to a client's clone or fetch.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PackResponse {
+    pub(crate) repository: RepositoryId,
+    pub(crate) request: Option<RequestHash>,
+    pub(crate) bytes: ByteSize,
+    /// Whether git produced it, and not the fetch cache.
+    pub(crate) is_from_disk: bool,
+    /// `false` if the client left early, as git does at the first corrupt object.
+    pub(crate) has_ended: bool,
+}
+
+/// The checks that responses have earned.
+#[derive(Debug)]
+pub(crate) struct CheckQueue {
+    /// Has the replicas that git has read since their last check.
+    credits: Mutex<LruCache<RepositoryId, ByteSize>>,
+    /// The requests whose next response is inspected. `None` stands for any request.
+    retries: Mutex<LruCache<(RepositoryId, Option<RequestHash>), ()>>,
+    due: Mutex<LinkedHashSet<RepositoryId>>,
+    queued: Notify,
+}
+
+impl Default for CheckQueue {
+    fn default() -> Self {
+        Self {
+            credits: Mutex::new(LruCache::new(MAX_TRACKED)),
+            retries: Mutex::new(LruCache::new(MAX_TRACKED)),
+            due: Mutex::default(),
+            queued: Notify::new(),
+        }
+    }
 }
 
 impl CheckQueue {
-    /// Schedules a check: immediately, or at the end of the replica's cooldown.
-    pub(crate) fn record_read(&self, id: RepositoryId) {
-        let mut state = self.0.lock();
-        let has_room = state.was_read.len() < MAX_TRACKED || state.was_read.contains_key(&id);
-        // A replica that is already tracked is queued or being checked.
-        if has_room && state.was_read.insert(id, true).is_none() {
-            state.due.insert((Instant::now(), id));
+    /// Credits a response to its replica, whose `size` is zero if it is unknown. Returns whether
+    /// that has queued a check.
+    pub(crate) fn credit(&self, response: &PackResponse, size: ByteSize) -> bool {
+        let id = response.repository;
+        let mut credits = self.credits.lock();
+        let credit = match credits.remove(&id) {
+            credit if response.is_from_disk => credit.unwrap_or(ByteSize::ZERO) + START_CREDIT,
+            Some(credit) => credit,
+            // The last check came after git had produced this response.
+            None => return false,
+        };
+        let credit = credit + response.bytes;
+        // The last response counts twice, because a clone lacks the indexes and hidden refs.
+        let is_paid = size > ByteSize::ZERO && credit + response.bytes >= size;
+        let mut due = self.due.lock();
+        if !is_paid || due.len() >= MAX_TRACKED {
+            credits.insert(id, credit);
+            return false;
+        }
+        // Unlike `insert`, this keeps the replica's place in the queue.
+        due.replace(id);
+        self.queued.notify_one();
+        true
+    }
+
+    /// Has the retry of a response inspected. After an abandoned one, that is any next request,
+    /// because a push may change what the client asks for.
+    pub(crate) fn expect_retry(&self, response: &PackResponse) {
+        let mut retries = self.retries.lock();
+        retries.insert((response.repository, response.request), ());
+        if !response.has_ended {
+            retries.insert((response.repository, None), ());
         }
     }
 
-    /// Takes the next replica to check, and forgets those that were not read during their cooldown.
-    fn next(&self, now: Instant) -> Option<RepositoryId> {
-        let mut state = self.0.lock();
-        while let Some(&(due_at, id)) = state.due.first() {
-            if due_at > now {
-                break;
+    /// Returns whether a response that is about to start must be inspected.
+    pub(crate) fn take_retry(&self, response: &PackResponse) -> bool {
+        let mut retries = self.retries.lock();
+        let same = retries.remove(&(response.repository, response.request));
+        let any = retries.remove(&(response.repository, None));
+        same.or(any).is_some()
+    }
+
+    async fn next(&self) -> RepositoryId {
+        loop {
+            if let Some(id) = self.due.lock().pop_front() {
+                return id;
             }
-            state.due.pop_first();
-            if state.was_read.remove(&id) == Some(true) {
-                state.was_read.insert(id, false);
-                return Some(id);
-            }
+            self.queued.notified().await;
         }
-        None
-    }
-
-    /// Starts the cooldown of a replica whose check has ended.
-    fn finish(&self, id: RepositoryId, started: Instant, now: Instant) {
-        self.0.lock().due.insert((now + cooldown(now - started), id));
     }
 }
 
-/// Returns the time until the next check, after one that took this long.
-pub(super) fn cooldown(took: Duration) -> Duration {
-    took.saturating_mul(COOLDOWN_FACTOR).clamp(MIN_COOLDOWN, MAX_COOLDOWN)
-}
-
-/// Checks queued replicas until stopped, reading at most `bytes_per_second` in total.
-pub(crate) async fn run(store: Arc<ReplicaStore>, bytes_per_second: i64, stop: CancellationToken) {
-    let budget = BandwidthLimiter::new(bytes_per_second);
-    let workers = join_all((0..CONCURRENCY).map(|_| check_queued_replicas(&store, &budget)));
+/// Checks queued replicas until stopped.
+pub(crate) async fn run(store: Arc<ReplicaStore>, stop: CancellationToken) {
+    let workers = join_all((0..CONCURRENCY).map(|_| check_queued_replicas(&store)));
     stop.run_until_cancelled(workers).await;
 }
 
-async fn check_queued_replicas(store: &ReplicaStore, budget: &BandwidthLimiter) {
+async fn check_queued_replicas(store: &ReplicaStore) {
     loop {
-        let started = Instant::now();
-        let Some(id) = store.pack_checks.next(started) else {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            continue;
-        };
-        match find_corrupt_file(store, id, budget).await {
+        let id = store.pack_checks.next().await;
+        match find_corrupt_file(store, id).await {
             Ok(None) => {}
             Ok(Some(file)) => {
                 tracing::warn!(
@@ -114,115 +147,124 @@ async fn check_queued_replicas(store: &ReplicaStore, budget: &BandwidthLimiter) 
                 tracing::debug!(repository.id = id.0, %error, "pack checksum verification skipped");
             }
         }
-        store.pack_checks.finish(id, started, Instant::now());
     }
 }
 
-/// Names the first pack or index that is unreadable or does not match its checksum.
+/// Names the first pack or index that is unreadable or does not match its checksum. Git itself
+/// notices a corrupt loose object, because it inflates those.
 async fn find_corrupt_file(
     store: &ReplicaStore,
     id: RepositoryId,
-    budget: &BandwidthLimiter,
 ) -> Result<Option<String>, RpcError> {
+    let unlimited = BandwidthLimiter::new(0);
     let replica = replica_dir::open(store, id).await?;
     let shared = SharedFiles::of(store, id, replica.format).await;
     if let Some(shared) = &shared {
-        match shared.check(store, Reuse::Cooldown, budget).await {
+        match shared.check(store, Reuse::Since(Instant::now()), &unlimited).await {
             Err(error) if error.code == RpcErrorCode::Corrupt => return Ok(Some(error.message)),
             result => result?,
         }
     }
     let root = replica.path.clone();
-    for pack in disk::blocking(move || Ok(packs::scan(&root)?.packs)).await? {
-        if shared.as_ref().is_some_and(|shared| shared.has_pack(&pack)) {
+    for name in disk::blocking(move || files_with_checksums(&root)).await? {
+        if shared.as_ref().is_some_and(|shared| shared.has_file(Path::new(&name))) {
             continue;
         }
-        for name in [format!("{pack}.pack"), format!("{pack}.idx")] {
-            let path = replica.path.join("objects/pack").join(&name);
-            let is_corrupt = match matches_checksum(&path, replica.format, budget).await {
-                Ok(matches) => !matches,
-                // A repack may have deleted the file since the scan.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => false,
-                Err(error) => read_error(&name, &error).code == RpcErrorCode::Corrupt,
-            };
-            if is_corrupt {
-                return Ok(Some(name));
-            }
+        let path = replica.path.join(&name);
+        if is_corrupt(store, &path, replica.format).await {
+            return Ok(Some(name));
         }
     }
     Ok(None)
 }
 
-/// Whether a file ends with the hash of all its preceding bytes.
-pub(super) async fn matches_checksum(
-    path: &Path,
+/// Fails and flags the replica if its commit-graph is corrupt. Git would trust the graph and
+/// silently walk the wrong history. Reads about 60 bytes for each commit.
+pub(crate) async fn check_commit_graph(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    replica: &Path,
     format: ObjectFormat,
-    budget: &BandwidthLimiter,
-) -> io::Result<bool> {
-    match format {
-        ObjectFormat::Sha1 => checksum_matches::<sha1::Sha1>(path, budget).await,
-        ObjectFormat::Sha256 => checksum_matches::<sha2::Sha256>(path, budget).await,
+) -> Result<(), RpcError> {
+    let root = replica.to_owned();
+    let indexes = disk::blocking(move || Ok(derived::list_indexes(&root))).await?;
+    for file in indexes.iter().filter(|file| file.path.ends_with("graph")) {
+        if is_corrupt(store, &replica.join(&file.path), format).await {
+            store.inventory.flag_corrupt(id);
+            return Err(RpcError::new(RpcErrorCode::Corrupt, format!("{} is corrupt", file.path)));
+        }
+    }
+    Ok(())
+}
+
+async fn is_corrupt(store: &ReplicaStore, path: &Path, format: ObjectFormat) -> bool {
+    match store.checksums.is_intact(path, format, &BandwidthLimiter::new(0)).await {
+        Ok(is_intact) => !is_intact,
+        // A repack may have deleted the file since it was listed.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        Err(error) => read_error("cannot verify a file", &error).code == RpcErrorCode::Corrupt,
     }
 }
 
-async fn checksum_matches<D: sha1::Digest>(
-    path: &Path,
-    budget: &BandwidthLimiter,
-) -> io::Result<bool> {
-    let mut file = tokio::fs::File::open(path).await?;
-    let mut trailer = vec![0; <D as sha1::Digest>::output_size()];
-    let mut remaining = file.metadata().await?.len().saturating_sub(trailer.len() as u64);
-    let mut hasher = D::new();
-    let mut buffer = vec![0; BLOCK_SIZE];
-    while remaining > 0 {
-        budget.acquire(BLOCK_SIZE).await;
-        let length =
-            usize::try_from(remaining).map_or(BLOCK_SIZE, |remaining| remaining.min(BLOCK_SIZE));
-        file.read_exact(&mut buffer[..length]).await?;
-        hasher.update(&buffer[..length]);
-        remaining -= length as u64;
-    }
-
-    file.read_exact(&mut trailer).await?;
-    Ok(hasher.finalize()[..] == trailer[..])
+/// Blocks.
+fn files_with_checksums(replica: &Path) -> Result<Vec<String>, RpcError> {
+    let mut files = packs::scan(replica)?.files;
+    files.retain(|file| file.path.starts_with("objects/pack/"));
+    files.extend(derived::list_indexes(replica));
+    let paths = files.into_iter().map(|file| file.path);
+    Ok(paths.filter(|path| path != derived::GRAPH_CHAIN).collect())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use proptest::prelude::*;
+
+    const SIZE: ByteSize = ByteSize::mib(500);
+    const CLONE: PackResponse = PackResponse {
+        repository: RepositoryId(1),
+        request: Some([1; 32]),
+        bytes: ByteSize::mib(450),
+        is_from_disk: true,
+        has_ended: true,
+    };
 
     #[test]
-    fn reads_during_the_cooldown_cause_one_check_after_it() {
+    fn every_clone_from_the_disk_is_checked_and_none_from_the_cache() {
         let queue = CheckQueue::default();
-        let id = RepositoryId(1);
-        queue.record_read(id);
-        let now = Instant::now();
-        assert_eq!(queue.next(now), Some(id));
-        queue.record_read(id);
-        queue.finish(id, now, now);
-        queue.record_read(id);
-        assert_eq!(queue.next(now + MIN_COOLDOWN / 2), None);
-        assert_eq!(queue.next(now + MIN_COOLDOWN), Some(id));
-        queue.finish(id, now, now);
-        assert_eq!(queue.next(now + MAX_COOLDOWN), None);
-        assert!(queue.0.lock().was_read.is_empty(), "an idle replica is forgotten");
+        for is_from_disk in [true, true, false, false, true] {
+            assert_eq!(queue.credit(&PackResponse { is_from_disk, ..CLONE }, SIZE), is_from_disk);
+        }
     }
 
-    #[tokio::test]
-    async fn flipped_bit_in_any_block_fails_checksum() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let budget = BandwidthLimiter::new(0);
-        let mut bytes = vec![7_u8; BLOCK_SIZE + 10];
-        let hash = <sha2::Sha256 as sha2::Digest>::digest(&bytes);
-        bytes.extend_from_slice(&hash[..]);
-        for (offset, flip) in [(0, 0), (0, 1), (BLOCK_SIZE + 9, 1), (BLOCK_SIZE + 10, 1)] {
-            let mut bytes = bytes.clone();
-            bytes[offset] ^= flip;
-            std::fs::write(file.path(), bytes).unwrap();
-            assert_eq!(
-                checksum_matches::<sha2::Sha256>(file.path(), &budget).await.unwrap(),
-                flip == 0
-            );
+    #[test]
+    fn a_response_earns_one_inspection_of_its_retry() {
+        let other = PackResponse { request: Some([2; 32]), ..CLONE };
+        for has_ended in [true, false] {
+            let queue = CheckQueue::default();
+            queue.expect_retry(&PackResponse { has_ended, ..CLONE });
+            assert_eq!(queue.take_retry(&other), !has_ended);
+            assert!(queue.take_retry(&CLONE));
+            assert!(!queue.take_retry(&CLONE));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn checks_read_at_most_twice_what_clients_received(
+            responses in prop::collection::vec((0..30_u32, any::<bool>()), 0..300)
+        ) {
+            let queue = CheckQueue::default();
+            let mut earned = ByteSize::ZERO;
+            let mut spent = ByteSize::ZERO;
+            for (exponent, is_from_disk) in responses {
+                let bytes = ByteSize::new(1 << exponent);
+                earned += bytes + bytes + START_CREDIT;
+                if queue.credit(&PackResponse { bytes, is_from_disk, ..CLONE }, SIZE) {
+                    spent += SIZE;
+                }
+                prop_assert!(spent <= earned);
+            }
         }
     }
 }

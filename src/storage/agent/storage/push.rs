@@ -20,6 +20,7 @@ mod transaction;
 pub use commit::{pack_loose_refs, recover_push};
 pub use fsck::{SeverityError, severities};
 pub use ingest::{StagedObjects, ingest};
+pub(crate) use object_sizes::ObjectSizeCheck;
 pub use prepare::{PreparedPush, interrupted_pushes, prepare};
 
 use trued_model::wire::push::LIMIT_EXCEEDED;

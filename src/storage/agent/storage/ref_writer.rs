@@ -230,6 +230,7 @@ impl RefDiff {
 async fn sync_refs(context: GitContext<'_>) -> Result<(), RpcError> {
     let repository = context.repository.to_path_buf();
     disk::blocking(move || {
+        disk::remove_empty_ref_directories(&repository);
         disk::sync_tree(&repository.join("refs"))?;
         disk::sync(&repository.join("HEAD"))?;
         disk::sync_directory(&repository)

@@ -151,7 +151,8 @@ pub(super) fn remove_stale_locks(repository: &Path) -> Result<Vec<String>, RpcEr
     let is_stale = |name: &str| is_lock(name) || name == "packed-refs.new";
     remove_matching(repository, repository, Depth::TopLevel, &is_stale, &mut removed)?;
     let refs = repository.join("refs");
-    remove_matching(repository, &refs, Depth::Recursive, &is_stale, &mut removed)?;
+    // `packed-refs.new` is a valid name for a branch.
+    remove_matching(repository, &refs, Depth::Recursive, &is_lock, &mut removed)?;
     let reftable = repository.join("reftable");
     remove_matching(repository, &reftable, Depth::TopLevel, &is_stale, &mut removed)?;
     Ok(removed)

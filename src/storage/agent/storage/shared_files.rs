@@ -6,7 +6,7 @@
 //! bitmap and commit-graph, which a fork cannot regenerate without ending the sharing.
 
 use super::base::{self, LinkedBase};
-use super::{disk, errors, manifest, pack_verifier, packs, replica_dir};
+use super::{disk, errors, manifest, packs, replica_dir};
 use crate::inventory::FileIdentity;
 use crate::store::{BandwidthLimiter, OperationContext, ReplicaStore};
 use hashlink::LruCache;
@@ -19,6 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use trued_git::io_error::read_error;
+use trued_model::ByteSize;
+use trued_model::base::BaseId;
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
@@ -27,6 +29,8 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 const MAX_REMEMBERED: usize = 100_000;
 /// A read is recent for this long, or for as long as it took if that is longer.
 const RECENT: Duration = Duration::from_mins(1);
+/// A larger base takes too long to read for every new link, so a recent read suffices.
+const MAX_REREAD: ByteSize = ByteSize::mib(64);
 
 /// Which earlier read of a file makes another unnecessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,8 +42,8 @@ pub(super) enum Reuse {
     Recent,
     /// One that began within this time.
     Period(Duration),
-    /// One that is running, or whose cooldown in the pack verifier has not ended.
-    Cooldown,
+    /// One that began after this instant. Those who wait for their turn share the next read.
+    Since(Instant),
 }
 
 /// The last clean reads of a fileserver's shared files.
@@ -87,7 +91,7 @@ impl CleanRead {
             Reuse::Untouched => is_recent && self.reader != reader && self.changed == changed,
             Reuse::Recent => is_recent,
             Reuse::Period(period) => self.started.elapsed() < period,
-            Reuse::Cooldown => self.finished.elapsed() < pack_verifier::cooldown(took),
+            Reuse::Since(instant) => self.started > instant,
         }
     }
 }
@@ -144,6 +148,10 @@ impl SharedFiles {
     /// Restricts the checks to the top-ups.
     pub(super) fn skip_base(&mut self) {
         self.paths.retain(|path| !self.base.files.contains(path));
+    }
+
+    pub(super) fn has_file(&self, path: &Path) -> bool {
+        self.paths.iter().any(|shared| shared == path)
     }
 
     pub(super) fn has_pack(&self, pack: &str) -> bool {
@@ -225,13 +233,10 @@ impl SharedFiles {
     ) -> Result<(), RpcError> {
         let reads = store.shared_reads.of(file.identity);
         let _turn = match reuse {
-            Reuse::Cooldown => {
-                // The current reader flags this replica too if it finds corruption.
-                let Ok(turn) = reads.throttled.try_lock() else { return Ok(()) };
-                turn
-            }
             Reuse::Period(_) => reads.throttled.lock().await,
-            Reuse::Never | Reuse::Untouched | Reuse::Recent => reads.urgent.lock().await,
+            Reuse::Never | Reuse::Untouched | Reuse::Recent | Reuse::Since(_) => {
+                reads.urgent.lock().await
+            }
         };
         if store.inventory.is_corrupt(file.identity) {
             return Err(self.condemn(store, file).await);
@@ -243,7 +248,7 @@ impl SharedFiles {
 
         let started = Instant::now();
         let path = self.replica.join(file.path);
-        match pack_verifier::matches_checksum(&path, self.format, budget).await {
+        match store.checksums.is_intact(&path, self.format, budget).await {
             Ok(true) => {
                 let finished = Instant::now();
                 let read = CleanRead { reader: self.id, changed: file.changed, started, finished };
@@ -297,6 +302,34 @@ struct SharedFile<'a> {
     changed: [i64; 2],
 }
 
+/// Links a cached base into the staged replica of repository `id`, unless the base is absent or
+/// turns out to be corrupt.
+pub(super) async fn link_intact_base(
+    store: &ReplicaStore,
+    base: BaseId,
+    id: RepositoryId,
+    format: ObjectFormat,
+    staged: &Path,
+    work: &OperationContext,
+) -> Result<Option<LinkedBase>, RpcError> {
+    let bases = Arc::clone(&store.bases);
+    let path = staged.to_owned();
+    let Some(linked) = disk::blocking(move || bases.link(base, &path)).await? else {
+        return Ok(None);
+    };
+    let reuse =
+        if linked.bytes > MAX_REREAD { Reuse::Recent } else { Reuse::Since(Instant::now()) };
+    let shared = SharedFiles::new(id, staged, format, linked);
+    match shared.check_now(store, reuse, work).await {
+        Err(error) if error.code == RpcErrorCode::Corrupt => {
+            let links: Vec<_> = shared.base.files.iter().map(|file| staged.join(file)).collect();
+            disk::blocking(move || disk::remove_files(&links)).await?;
+            Ok(None)
+        }
+        result => result.map(|()| Some(shared.base)),
+    }
+}
+
 /// Runs a check as a phase of an operation.
 pub(super) async fn as_phase<T>(
     work: &OperationContext,
@@ -341,7 +374,7 @@ mod tests {
         assert!(!read.satisfies(Reuse::Never, sibling, read.changed));
 
         tokio::time::advance(RECENT).await;
-        for reuse in [Reuse::Untouched, Reuse::Recent, Reuse::Cooldown, Reuse::Period(RECENT)] {
+        for reuse in [Reuse::Untouched, Reuse::Recent, Reuse::Since(now), Reuse::Period(RECENT)] {
             assert!(!read.satisfies(reuse, sibling, read.changed), "{reuse:?}");
         }
         assert!(read.satisfies(Reuse::Period(2 * RECENT), sibling, [2, 0]));

@@ -37,6 +37,8 @@ pub(super) struct OutputScanner {
     messages: Vec<u8>,
     /// Whether `messages` report a failed allocation. Asked once per block of a pack.
     failed_allocation: bool,
+    /// The first message that says that git cannot process the content.
+    unusable_content: Option<String>,
     /// Bytes scanned since the start of git's error packet.
     since_error: usize,
 }
@@ -52,9 +54,11 @@ impl OutputScanner {
             self.skip -= skipped;
             if self.in_message && self.prefix.is_empty() {
                 self.messages.extend_from_slice(&block[..skipped]);
+                let text = String::from_utf8_lossy(&self.messages);
+                self.failed_allocation = trued_git::reports_failed_allocation(&text);
+                self.unusable_content =
+                    self.unusable_content.take().or_else(|| trued_git::unusable_content(&text));
                 self.messages.drain(..self.messages.len().saturating_sub(MAX_MESSAGES));
-                self.failed_allocation =
-                    trued_git::reports_failed_allocation(&String::from_utf8_lossy(&self.messages));
             }
 
             let Some((byte, rest)) = block[skipped..].split_first() else { return };
@@ -138,7 +142,9 @@ impl OutputScanner {
         // afterwards.
         let accepted =
             if service == ReadService::UploadArchive { Phase::Data } else { Phase::SideBand };
-        if self.phase >= accepted {
+        if service == ReadService::UploadArchive && self.unusable_content.is_some() {
+            FailureKind::InvalidRequest
+        } else if self.phase >= accepted {
             FailureKind::Transfer
         } else if self.error_sent {
             FailureKind::Rejected
@@ -163,7 +169,7 @@ impl OutputScanner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use FailureKind::{Other, Rejected, Transfer};
+    use FailureKind::{InvalidRequest, Other, Rejected, Transfer};
     use ReadService::{UploadArchive, UploadPack};
 
     #[test]
@@ -192,6 +198,7 @@ mod tests {
             (UploadPack, "0008NAK\nPACK0000", Transfer, None),
             (UploadArchive, "0008ACK\n00000007\x02no0007\x03no", Rejected, None),
             (UploadArchive, "0008ACK\n00000008\x01tar0007\x03no", Transfer, None),
+            (UploadArchive, "0006\x01t0019\x02error: path too long0005\x03", InvalidRequest, None),
         ] {
             for size in [1, 3, 100] {
                 let mut scanner = OutputScanner::default();

@@ -197,6 +197,8 @@ impl Producer {
             self.admit(git, &mut stdout, ARCHIVE_PREAMBLE, &mut block).await?;
         }
 
+        let has_whole_request = body.is_complete();
+        let mut hang = std::pin::pin!(git.hung());
         let mut feeding = body.feed(stdin).boxed().fuse();
         let mut samples =
             tokio::time::interval_at(Instant::now() + SAMPLE_INTERVAL, SAMPLE_INTERVAL);
@@ -210,15 +212,22 @@ impl Producer {
                 block.reserve(BLOCK_SIZE);
             }
             let mut is_overdue = false;
+            let awaits_client = !has_whole_request && !feeding.is_terminated();
             tokio::select! {
                 fed = &mut feeding, if !feeding.is_terminated() => {
                     let kind = FailureKind::BadBody;
                     fed.map_err(|error| GitFailure { kind, reason: error.to_string() })?;
                 }
                 read = stdout.read_buf(&mut block), if stdout_open => {
-                    stdout_open = read.map_err(|error| interrupted(error.to_string()))? > 0;
+                    let length = read.map_err(|error| interrupted(error.to_string()))?;
+                    stdout_open = length > 0;
                     last_output = Instant::now();
+                    // `upload-pack` sends keepalives for as long as `pack-objects` hangs.
+                    if length > pktline::KEEPALIVE.len() {
+                        hang.set(git.hung());
+                    }
                 }
+                () = &mut hang, if self.can_fail_over() && !awaits_client => return Err(hung()),
                 Some(arrived) = async { Some(gate.as_mut()?.arrival().await) } => {
                     if let Some(gate) = gate.take().filter(|_| arrived) {
                         // Git wrote the end of the negotiation before it started the hook.
@@ -260,6 +269,11 @@ impl Producer {
         let source = self.source.clone();
         let checked = disk::blocking(move || ref_check::check(&store, &source, expected).map(drop));
         checked.await.map_err(|error| ref_check_failure(self.id, &error))
+    }
+
+    /// Returns whether the caller has other replicas to try.
+    fn can_fail_over(&self) -> bool {
+        self.options.caller != ReadCaller::Direct
     }
 
     /// Returns how long the caller may accept no data.
@@ -333,7 +347,10 @@ impl Producer {
         }
 
         let mut preamble = stdout.take(preamble_len);
-        let read = tokio::time::timeout(OUTPUT_TIMEOUT, preamble.read_to_end(block)).await;
+        let read = tokio::select! {
+            read = tokio::time::timeout(OUTPUT_TIMEOUT, preamble.read_to_end(block)) => read,
+            () = git.hung(), if self.can_fail_over() => return Err(hung()),
+        };
         read.map_err(std::io::Error::from)
             .flatten()
             .map_err(|error| interrupted(error.to_string()))?;
@@ -489,7 +506,24 @@ impl Producer {
         {
             return FailureKind::InvalidRequest;
         }
-        self.progress.output.failure_kind(self.options.service)
+        match self.progress.output.failure_kind(self.options.service) {
+            FailureKind::Other if self.fails_without_request(&cancel).await => {
+                FailureKind::Transfer
+            }
+            kind => kind,
+        }
+    }
+
+    /// Returns `true` if `upload-pack` fails even for an empty request, so that the client is not
+    /// at fault. `false` means unknown.
+    async fn fails_without_request(&self, cancel: &CancellationToken) -> bool {
+        if self.options.service != ReadService::UploadPack {
+            return false;
+        }
+        let path = &self.source.repository;
+        let command = build_command(&self.server.store, path, &self.options, self.exchange);
+        let exit = command.run(b"0000", MAX_VALIDATION_OUTPUT, VALIDATION_TIMEOUT, cancel).await;
+        exit.is_ok_and(|exit| !exit.ok())
     }
 
     /// Flags or tests the replica if the failure is evidence against it without a comparison to
@@ -514,6 +548,10 @@ impl Producer {
             _ => tracing::debug!(repository.id = self.id.0, reason = failure.reason, "read failed"),
         }
     }
+}
+
+fn hung() -> GitFailure {
+    GitFailure { kind: FailureKind::Hung, reason: "git hung on the fileserver; try again".into() }
 }
 
 fn interrupted(reason: impl Into<String>) -> GitFailure {

@@ -8,7 +8,7 @@ use super::EXIT_TIMEOUT;
 use crate::storage;
 use crate::store::ReplicaStore;
 use parking_lot::Mutex;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -22,6 +22,11 @@ const TIMEOUT: Duration = Duration::from_mins(30);
 /// Idle time after a test that found no fault, as a multiple of its duration. Limits the load that
 /// clients can cause.
 const IDLE_FACTOR: u32 = 4;
+/// The least that a failed read costs. After a test that found no fault, a replica's failed reads
+/// must add up to the duration of that test before they cause another.
+const FAILED_READ_COST: Duration = Duration::from_millis(10);
+/// Time after which one failed read causes a test again.
+const DEBT_TTL: Duration = Duration::from_hours(1);
 /// The first command walks the history. The second inflates every reachable object, because git
 /// does not check the bytes that it reuses from a pack. Neither depends on a particular pack, so a
 /// repack need not wait for them.
@@ -36,16 +41,36 @@ const COMMANDS: [&str; 2] = [
 pub(crate) struct ReadTests {
     queued: Mutex<HashSet<RepositoryId>>,
     running: tokio::sync::Mutex<()>,
+    debts: Mutex<HashMap<RepositoryId, Debt>>,
+}
+
+/// The part of a needless test that failed reads have not yet paid for.
+#[derive(Debug)]
+struct Debt {
+    remaining: Duration,
+    since: Instant,
+}
+
+impl Debt {
+    fn is_open(&self) -> bool {
+        !self.remaining.is_zero() && self.since.elapsed() < DEBT_TTL
+    }
 }
 
 impl ReadTests {
-    /// Queues a test unless the replica is already queued or the queue is full.
+    /// Queues a test unless the replica is in debt or already queued, or the queue is full.
     pub(crate) fn schedule(
         self: &Arc<Self>,
         store: &Arc<ReplicaStore>,
         tasks: &Shutdown,
         id: RepositoryId,
     ) {
+        if let Some(debt) = self.debts.lock().get_mut(&id) {
+            debt.remaining = debt.remaining.saturating_sub(FAILED_READ_COST);
+            if debt.is_open() {
+                return;
+            }
+        }
         let mut queued = self.queued.lock();
         if queued.len() >= MAX_QUEUED || !queued.insert(id) {
             return;
@@ -60,9 +85,10 @@ impl ReadTests {
 
     async fn run(&self, store: &ReplicaStore, id: RepositoryId, cancel: &CancellationToken) {
         let _running = self.running.lock().await;
-        self.queued.lock().remove(&id);
         let started = Instant::now();
-        match tokio::time::timeout(TIMEOUT, find_fault(store, id, cancel)).await {
+        let result = tokio::time::timeout(TIMEOUT, find_fault(store, id, cancel)).await;
+        self.queued.lock().remove(&id);
+        match result {
             Ok(Ok(Some(reason))) => {
                 tracing::warn!(repository.id = id.0, reason, "read test failed; replica flagged");
                 // This flags the other forks too, if the fault is in their base.
@@ -76,7 +102,16 @@ impl ReadTests {
             }
             Err(_) => tracing::warn!(repository.id = id.0, "read test timed out"),
         }
+        self.record_debt(id, started.elapsed());
         tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
+    }
+
+    fn record_debt(&self, id: RepositoryId, remaining: Duration) {
+        let mut debts = self.debts.lock();
+        debts.retain(|_, debt| debt.is_open());
+        if debts.len() < MAX_QUEUED {
+            debts.insert(id, Debt { remaining, since: Instant::now() });
+        }
     }
 }
 

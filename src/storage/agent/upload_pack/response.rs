@@ -4,20 +4,28 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
+use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use trued_model::ByteSize;
 use trued_model::traffic::OperationOutcome;
 use trued_model::wire::read::{FailureKind, Frame, GitFailure, ROUTER_CLOSES_AFTER};
 use trued_runtime::body::ByteStream;
 
+use super::sent_pack::SentPack;
 use super::{ROUTER_SEND_TIMEOUT, ReadGuard};
 use crate::fetch_cache::{SpoolItem, SpoolReader};
 use crate::operation_log::PendingOperation;
 
+/// Interval between keepalives before the first output. Well below a router's timeout for one try.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
+/// Limits the wait for the first output to a minute, because a disk can block for ever.
+const MAX_KEEPALIVES: u32 = 120;
+
 /// One response and everything that it holds.
 pub(super) struct ReadResponse {
     pub(super) reader: SpoolReader,
+    pub(super) pack: Option<SentPack>,
     /// Charges a number of bytes and returns the pause before sending them.
     pub(super) pacer: Option<Box<dyn Fn(ByteSize) -> Duration + Send + Sync>>,
     pub(super) log: Option<Arc<PendingOperation>>,
@@ -37,7 +45,13 @@ impl ReadResponse {
     }
 
     async fn next(&mut self) -> Frame {
-        match self.reader.next().await {
+        let mut item = self.reader.next().await;
+        if let Some(pack) = &mut self.pack
+            && let Err(failure) = pack.observe(&item).await
+        {
+            item = SpoolItem::Exit(Err(failure));
+        }
+        match item {
             SpoolItem::Notice(packet) => Frame::Data(packet),
             SpoolItem::Data(block) => {
                 self.bytes_sent = self.bytes_sent.saturating_add(block.len());
@@ -76,6 +90,31 @@ impl Drop for ReadResponse {
     }
 }
 
+/// Adds empty frames until the first one arrives, so that a router can tell slow from dead.
+pub(super) fn with_keepalives(frames: BoxStream<'static, Frame>) -> impl Stream<Item = Frame> {
+    stream::unfold((frames, MAX_KEEPALIVES), |(mut frames, remaining)| async move {
+        if remaining == 0 {
+            return Some((frames.next().await?, (frames, 0)));
+        }
+        match tokio::time::timeout(KEEPALIVE_INTERVAL, frames.next()).await {
+            Ok(frame) => Some((frame?, (frames, 0))),
+            Err(_) => Some((Frame::Data(Bytes::new()), (frames, remaining - 1))),
+        }
+    })
+}
+
+/// Sends `prefix` just before the first output. Any earlier, it would end the router's failover.
+pub(super) fn with_prefix(
+    prefix: &'static [u8],
+    frames: BoxStream<'static, Frame>,
+) -> impl Stream<Item = Frame> {
+    let mut prefix = Some(Frame::Data(Bytes::from_static(prefix)));
+    frames.flat_map(move |frame| {
+        let is_output = matches!(&frame, Frame::Data(block) if !block.is_empty());
+        stream::iter(prefix.take_if(|_| is_output).into_iter().chain([frame]))
+    })
+}
+
 /// Encodes frames for a router. After a long response, the body stays open until the router closes
 /// the connection; see [`ROUTER_CLOSES_AFTER`].
 pub(super) fn framed_body(frames: impl Stream<Item = Frame> + Send + 'static) -> ByteStream {
@@ -111,6 +150,17 @@ pub(super) fn plain_body(frames: impl Stream<Item = Frame> + Send + 'static) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_listing_sends_only_keepalives_before_its_output() {
+        let slow = stream::iter(["a", "b"]).then(|text| async move {
+            tokio::time::sleep(KEEPALIVE_INTERVAL * 5 / 2).await;
+            Frame::Data(text.into())
+        });
+        let frames = with_prefix(b"header", with_keepalives(slow.boxed()).boxed());
+        let expected = ["", "", "header", "a", "b"].map(|text| Frame::Data(text.into()));
+        assert_eq!(frames.collect::<Vec<_>>().await, expected);
+    }
 
     #[tokio::test]
     async fn plain_response_ends_cleanly_only_after_git_exits() {

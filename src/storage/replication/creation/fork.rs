@@ -11,6 +11,7 @@ mod replicas;
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use tokio::time::{Instant, timeout};
 use trued_db::labels::{self, LabelOwner};
 use trued_db::repositories::forking::{self, ForkOutcome, SourceDetails, WrittenFork};
@@ -29,9 +30,16 @@ use trued_runtime::memory::MemoryError;
 use trued_runtime::shutdown::failpoint;
 
 use super::on_push::place_first;
+use super::quota::Account;
 use super::{CreateError, Creation, RepositoryCreator};
 use crate::push::forking::{ForkSource, find_refusal, read_source, run_hook};
-use crate::push::{AccessCheck, AccessError, PushCoordinator};
+use crate::push::{AccessError, PushCoordinator};
+
+/// Repeats the authorization of a fork.
+pub trait ForkAccessCheck: std::fmt::Debug + Send + Sync {
+    /// Checks that the client may still read the source and create the new name.
+    fn verify(&self) -> BoxFuture<'_, Result<(), AccessError>>;
+}
 
 /// What to fork, and for whom. The caller has authorized the request.
 #[derive(Debug, Clone)]
@@ -44,17 +52,17 @@ pub struct ForkOptions<'a> {
     pub user: &'a str,
     /// For the audit log.
     pub reason: Option<&'a str>,
-    /// Whether it counts towards [`RepositoryCreator::quota`].
+    /// Whether it counts towards [`RepositoryCreator::quota`] even if it succeeds.
     pub is_charged: bool,
     /// `None` for the fleet's default.
     pub replication_factor: Option<u32>,
     /// Added to the source's labels, which a fork inherits so that the same rules select it.
     pub labels: Labels,
     pub lfs: Option<&'a LfsStore>,
-    /// Set for a Git client, and verified for the source just before the fork becomes visible. The
+    /// Set for a Git client, and verified just before the fork becomes visible. The
     /// branch rules and the pre-receive hook must then allow the user to create every ref of the
     /// fork. A hook that reads objects does not run, so the caller must decide in its place.
-    pub access_check: Option<Arc<dyn AccessCheck>>,
+    pub access_check: Option<Arc<dyn ForkAccessCheck>>,
 }
 
 /// Why a fork was not created. The messages are fit for Git users.
@@ -148,7 +156,9 @@ impl RepositoryCreator {
 
         // A failure after this point counts too, because it can leave a plan and replicas behind.
         if options.is_charged {
-            self.quota.charge(options.user, options.name, Instant::now())?;
+            self.quota.charge(Account::Creations(options.user), None, Instant::now())?;
+        } else if options.access_check.is_some() {
+            self.quota.check(Account::RefusedForks(options.user), Instant::now())?;
         }
         let id = forking::begin(db, options.source, source.version, &creation.repository, &chosen)
             .await?;
@@ -223,15 +233,37 @@ impl PendingFork<'_> {
         creation: &mut Creation<'_>,
         chosen: Vec<FileserverId>,
     ) -> Result<Repository, ForkError> {
-        let db = &self.creator.database;
-        let options = self.options;
-        let replication_factor = creation.repository.replication_factor;
         if let Err(error) = self.check_refs(&creation.repository.labels).await {
             // No fileserver has anything to clean up.
-            repositories::replan_import(db, self.id, &[]).await?;
+            repositories::replan_import(&self.creator.database, self.id, &[]).await?;
             return Err(error);
         }
 
+        let result = self.write_and_finish(creation, chosen).await;
+        // An outage must not use up the limit of a platform that retries.
+        let is_refused = matches!(
+            result,
+            Err(ForkError::Forbidden(_)
+                | ForkError::Invalid(_)
+                | ForkError::Exists
+                | ForkError::SourceNotFound)
+        );
+        if is_refused && !self.options.is_charged {
+            // It fails only if the account is already at its limit.
+            let account = Account::RefusedForks(self.options.user);
+            let _ = self.creator.quota.charge(account, None, Instant::now());
+        }
+        result
+    }
+
+    async fn write_and_finish(
+        &self,
+        creation: &mut Creation<'_>,
+        chosen: Vec<FileserverId>,
+    ) -> Result<Repository, ForkError> {
+        let db = &self.creator.database;
+        let options = self.options;
+        let replication_factor = creation.repository.replication_factor;
         let checksum =
             self.refs.checksum(&self.coordinator.checksum_key, creation.repository.object_format);
         let mut replicas = Box::pin(self.write_replicas(creation, chosen, checksum)).await?;
@@ -240,7 +272,7 @@ impl PendingFork<'_> {
         let copied = Box::pin(self.copy_lfs_objects(&replicas, creation.fleet)).await?;
         self.drop_drained(&mut replicas, replication_factor).await?;
         if let Some(check) = &options.access_check {
-            check.verify(options.source, &self.source.repository.name).await?;
+            check.verify().await?;
         }
 
         let event = audit::AuditEvent {
@@ -281,10 +313,12 @@ impl PendingFork<'_> {
     /// the hook.
     async fn check_refs(&self, labels: &Labels) -> Result<(), ForkError> {
         let options = self.options;
-        let Some(check) = &options.access_check else { return Ok(()) };
+        if options.access_check.is_none() {
+            return Ok(());
+        }
         let rules = branch_rules::current(&self.creator.database).await?;
         let rules = rules.select(self.id, options.name, labels);
-        let refusal = find_refusal(&self.refs, &rules, options.user, check.ref_limit()).await;
+        let refusal = find_refusal(&self.refs, &rules, options.user).await;
         if let Some(reason) = refusal {
             return Err(ForkError::Forbidden(reason));
         }

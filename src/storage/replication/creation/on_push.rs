@@ -4,6 +4,7 @@
 //!
 //! Concurrent first pushes create a single repository, because a name has only one import plan.
 
+use super::quota::Account;
 use super::{
     Agreement, Creation, CreationQuota, NoQuorum, PlacementError, WrittenReplica, require_quorum,
 };
@@ -167,7 +168,7 @@ impl RepositoryCreator {
 
         // A failure after this point counts too, because it can leave a plan and replicas behind.
         if request.is_charged {
-            self.quota.charge(user, name, Instant::now())?;
+            self.quota.charge(Account::Creations(user), Some(name), Instant::now())?;
         }
         let Some(mut import) = unless_exists(creation.begin(db, &chosen).await)? else {
             return Ok(false);

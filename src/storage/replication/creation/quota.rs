@@ -1,14 +1,14 @@
-//! Limits how many repositories one user may create by pushing. Each router counts in memory.
+//! Limits how many repositories one user may create. Each router counts in memory.
 
 use super::CreateError;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::Duration;
 use tokio::time::Instant;
 
 const WINDOW: Duration = Duration::from_hours(1);
-/// Maximum number of recorded creations, 32 bytes each. Beyond it, the oldest expire early.
+/// Maximum number of recorded creations, 40 bytes each. Beyond it, the oldest expire early.
 const MAX_CREATIONS: usize = 100_000;
 
 /// The creations of the last hour.
@@ -24,8 +24,16 @@ pub struct CreationQuota {
 #[derive(Debug)]
 struct Creation {
     at: Instant,
-    user: u64,
-    repository: u64,
+    account: u64,
+    repository: Option<u64>,
+}
+
+/// What is counted of a user. The limit applies to each account separately.
+#[derive(Debug, Clone, Copy, Hash)]
+pub(super) enum Account<'a> {
+    Creations(&'a str),
+    /// Forks that would have been free, but were refused after their replicas were written.
+    RefusedForks(&'a str),
 }
 
 impl CreationQuota {
@@ -34,27 +42,47 @@ impl CreationQuota {
         Self { per_hour, hasher: RandomState::new(), creations: Mutex::default() }
     }
 
-    /// Records a creation, or fails at the limit. Retries for the same name count once.
-    pub(super) fn charge(&self, user: &str, name: &str, now: Instant) -> Result<(), CreateError> {
-        let user = self.hasher.hash_one(user);
-        let repository = self.hasher.hash_one(name);
-        let mut creations = self.creations.lock();
-        while creations.front().is_some_and(|oldest| oldest.at + WINDOW <= now) {
-            creations.pop_front();
-        }
+    /// Fails if the account is at the limit.
+    pub(super) fn check(&self, account: Account<'_>, now: Instant) -> Result<(), CreateError> {
+        self.require_room(&self.recent(now), self.hasher.hash_one(account))
+    }
 
-        let own = || creations.iter().filter(|creation| creation.user == user);
-        if own().any(|creation| creation.repository == repository) {
+    /// Records a creation, or fails at the limit. Attempts with the same `name` count once, so give
+    /// it only if a retry continues the earlier attempt.
+    pub(super) fn charge(
+        &self,
+        account: Account<'_>,
+        name: Option<&str>,
+        now: Instant,
+    ) -> Result<(), CreateError> {
+        let account = self.hasher.hash_one(account);
+        let repository = name.map(|name| self.hasher.hash_one(name));
+        let mut creations = self.recent(now);
+        let is_same = |other: &Creation| other.account == account && other.repository == repository;
+        if name.is_some() && creations.iter().any(is_same) {
             return Ok(());
         }
-        if own().count() >= self.per_hour {
-            return Err(CreateError::QuotaExceeded(self.per_hour));
-        }
+        self.require_room(&creations, account)?;
 
         if creations.len() >= MAX_CREATIONS {
             creations.pop_front();
         }
-        creations.push_back(Creation { at: now, user, repository });
+        creations.push_back(Creation { at: now, account, repository });
+        Ok(())
+    }
+
+    fn recent(&self, now: Instant) -> MutexGuard<'_, VecDeque<Creation>> {
+        let mut creations = self.creations.lock();
+        while creations.front().is_some_and(|oldest| oldest.at + WINDOW <= now) {
+            creations.pop_front();
+        }
+        creations
+    }
+
+    fn require_room(&self, recent: &VecDeque<Creation>, account: u64) -> Result<(), CreateError> {
+        if recent.iter().filter(|creation| creation.account == account).count() >= self.per_hour {
+            return Err(CreateError::QuotaExceeded(self.per_hour));
+        }
         Ok(())
     }
 }
@@ -76,7 +104,11 @@ mod tests {
             ("ann", "d", 60, true),
             ("ann", "e", 61, false),
         ] {
-            let result = quota.charge(user, name, start + Duration::from_mins(minute));
+            let result = quota.charge(
+                Account::Creations(user),
+                Some(name),
+                start + Duration::from_mins(minute),
+            );
             assert_eq!(result.is_ok(), allowed, "{user} {name} {minute}");
         }
     }
@@ -85,9 +117,9 @@ mod tests {
     fn memory_is_bounded() {
         let quota = CreationQuota::new(1);
         let at = Instant::now();
-        let others = (0..MAX_CREATIONS).map(|_| Creation { at, user: 0, repository: 0 });
+        let others = (0..MAX_CREATIONS).map(|_| Creation { at, account: 0, repository: None });
         quota.creations.lock().extend(others);
-        quota.charge("ann", "a", at).unwrap();
+        quota.charge(Account::Creations("ann"), None, at).unwrap();
         assert_eq!(quota.creations.lock().len(), MAX_CREATIONS);
     }
 }

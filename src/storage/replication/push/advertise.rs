@@ -4,7 +4,7 @@
 //! because repositories do not share objects.
 
 use super::deadline::QueueDeadline;
-use super::outcome::OUTCOME_UNAVAILABLE;
+use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_UNAVAILABLE};
 use super::snapshot::PushSnapshot;
 use super::{DATABASE_DOWN_MESSAGE, PushCoordinator, PushError, waiting};
 use bytes::{Bytes, BytesMut};
@@ -43,9 +43,13 @@ pub async fn advertise(
     version: u8,
 ) -> Result<Bytes, PushError> {
     let result = build_advertisement(coordinator, repository, client, version).await;
-    if matches!(result, Err(PushError::Unavailable(_))) {
-        coordinator.metrics.rejected_early(OUTCOME_UNAVAILABLE);
-    }
+    let outcome = match &result {
+        Err(PushError::Unavailable(_)) => OUTCOME_UNAVAILABLE,
+        Err(PushError::Overloaded(_)) => OUTCOME_OVERLOADED,
+        _ => return result,
+    };
+    coordinator.metrics.rejected_early(outcome);
+    coordinator.metrics.tally.attribute(repository, outcome);
     result
 }
 
@@ -63,7 +67,6 @@ async fn build_advertisement(
     let account = coordinator.memory.account(client);
     let mut deadline = QueueDeadline::new(coordinator, repository);
     let mut mismatch_since = Instant::now();
-    let mut is_first_try = true;
     loop {
         let snapshot = match PushSnapshot::read(coordinator, repository).await {
             Ok(Some(snapshot)) => snapshot,
@@ -74,19 +77,17 @@ async fn build_advertisement(
             }
         };
 
+        if snapshot.blockers.is_database_behind {
+            return Err(PushError::Unavailable(DATABASE_BEHIND_MESSAGE.to_owned()));
+        }
         // Fail now, because the push would be rejected after the upload.
         if let Some(reason) = snapshot.quorum_error() {
             coordinator.metrics.quorum_missed();
-            let database_behind = is_database_behind(coordinator, repository).await;
-            return Err(PushError::Unavailable(if database_behind {
-                DATABASE_BEHIND_MESSAGE.to_owned()
-            } else {
-                reason
-            }));
+            return Err(PushError::Unavailable(reason));
         }
 
         let listed = snapshot.charged_refs(coordinator, client, &selection, Some(&account)).await;
-        let listed = listed.map_err(|error| PushError::Unavailable(error.to_string()))?;
+        let listed = listed.map_err(|error| PushError::Overloaded(error.to_string()))?;
         if let Some(advertised) = listed {
             // Git reports "Everything up-to-date" from this alone, which acknowledges the refs.
             // A snapshot without leases rules out outdated routes only for its own version.
@@ -96,9 +97,6 @@ async fn build_advertisement(
             let format = snapshot.repository.object_format;
             let hidden_refs = &coordinator.settings.hidden_refs;
             return Ok(encode_advertisement(&advertised.listing, format, version, hidden_refs));
-        }
-        if std::mem::take(&mut is_first_try) && is_database_behind(coordinator, repository).await {
-            return Err(PushError::Unavailable(DATABASE_BEHIND_MESSAGE.to_owned()));
         }
 
         let previous = waiting::pending_push(coordinator, repository)

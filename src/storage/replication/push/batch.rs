@@ -9,6 +9,7 @@
 use super::access::AccessError;
 use super::commands::ReceivePackRequest;
 use super::commit::{CommitOutcome, PushTransaction};
+use super::limits::Growth;
 use super::outcome::Refusal;
 use super::policy::{Policy, Rejections};
 use super::queue::{PushQueue, QueuedPush, SymrefTargets, Waiter};
@@ -22,7 +23,6 @@ use trued_db::pushes::{
     self, BlockingPush, OpenOutcome, OpenPush, OpenPushRequest, PushEntry, WriteLock, turn,
 };
 use trued_db::{DatabaseError, repositories};
-use trued_model::Millis;
 use trued_model::branch_rules::RepositoryRules;
 use trued_model::fleet::Repository;
 use trued_model::id::RepositoryId;
@@ -31,6 +31,7 @@ use trued_model::push::{
     first_branch_head,
 };
 use trued_model::wire::push::{RefCommand, RefName, RefSelection};
+use trued_model::{ByteSize, Millis};
 
 /// Interval between checks whether another router's push has ended.
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -146,6 +147,7 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
     };
 
     let mut batch = PushBatch::default();
+    let mut added = ByteSize::ZERO;
     let mut deferred = Vec::new();
     let mut members: Vec<Member> = Vec::new();
     for waiter in retain_authorized(waiters, &snapshot.repository).await {
@@ -161,9 +163,15 @@ pub(super) async fn run(coordinator: &Arc<PushCoordinator>, queue: &PushQueue) -
         // A batch has one vote, so its members must be staged on the same replicas.
         let same_replicas =
             |first: &Member| first.waiter.push.staged.ready_ids() == staged.ready_ids();
-        if members.first().is_none_or(same_replicas)
+        let growth = Growth::new(&snapshot.repository, staged, &validated.commands);
+        // The batch may still abort, so a push that would fit without it waits for the next one.
+        let fits =
+            waiter.push.request.by_server || growth.check(&coordinator.settings, added).is_ok();
+        if fits
+            && members.first().is_none_or(same_replicas)
             && batch.try_add(&commands_read(&waiter.push), &validated.commands, &current.listing)
         {
+            added += growth.added;
             members.push(Member { waiter, validated });
         } else {
             deferred.push(waiter);
@@ -355,6 +363,20 @@ async fn validate(
         validate_commands(request, &rejected, |commands| decide(commands, listing, rules));
     if validated.commands.is_empty() {
         return Err(QueueStep::Done(QueueOutcome::NoChange(validated.results)));
+    }
+    if !request.by_server && coordinator.settings.max_repository_size > ByteSize::ZERO {
+        // Another router has committed since the snapshot, whose size is therefore out of date.
+        if current.version != snapshot.repository.version {
+            return Err(QueueStep::behind_other_pushes());
+        }
+        let growth = Growth::new(&snapshot.repository, &push.staged, &validated.commands);
+        if let Err(refusal) = growth.check(&coordinator.settings, ByteSize::ZERO) {
+            // Any accepted command would install the whole pack.
+            for (_, result) in &mut validated.results {
+                result.get_or_insert_with(|| refusal.clone());
+            }
+            return Err(QueueStep::Done(QueueOutcome::NoChange(validated.results)));
+        }
     }
     // HEAD is part of the checksum, so it moves in the same vote and commit as the branch.
     if !request.by_server

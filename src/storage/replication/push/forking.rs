@@ -49,6 +49,11 @@ pub(crate) async fn read_source(
     for _ in 0..MAX_TRIES {
         let snapshot = PushSnapshot::read(coordinator, id).await?;
         let snapshot = snapshot.ok_or(ForkError::SourceNotFound)?;
+        if snapshot.blockers.is_database_behind {
+            let reason = "the source is ahead of the database: it cannot be forked until an \
+                          operator rolls the database forward (DATABASE_BEHIND)";
+            return Err(ForkError::Unavailable(reason.to_owned()));
+        }
         let listed = snapshot.charged_refs(coordinator, client, selection, Some(&account)).await?;
         if let Some(listed) = listed {
             let version = listed.version;
@@ -68,16 +73,15 @@ pub(crate) async fn find_refusal(
     refs: &RefListing,
     rules: &RepositoryRules,
     user: &str,
-    ref_limit: Option<&[String]>,
 ) -> Option<String> {
     let request = equivalent_push(refs);
-    // A fork has no hidden refs.
+    // A fork has no hidden refs, and a client that is limited to some refs cannot fork.
     let hidden_refs = HiddenRefs::default();
-    let policy = Policy { hidden_refs: &hidden_refs, rules, user, ref_limit };
+    let policy = Policy { hidden_refs: &hidden_refs, rules, user, ref_limit: None };
 
     let empty = RefListing { head: refs.head.clone(), refs: BTreeMap::new() };
     let mut rejected = Rejections::new();
-    let findings = policy.check(&request).await;
+    let findings = policy.check_permissions(&request).await;
     findings.conclude(&request.commands, &empty, &BTreeMap::new(), &mut rejected);
     if let Some((name, refusal)) = rejected.pop_first() {
         return Some(describe_refusal(&name, &refusal.reason));
@@ -130,4 +134,20 @@ fn equivalent_push(refs: &RefListing) -> ReceivePackRequest {
 
 fn describe_refusal(name: &RefName, reason: &str) -> String {
     format!("the fork cannot have {name}: {reason}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::fleet::ObjectFormat;
+
+    #[tokio::test]
+    async fn a_fork_keeps_refs_that_could_not_be_created_now() {
+        let id = "a".repeat(40);
+        let deep = "a/".repeat(40);
+        let text =
+            format!("HEAD ref:{INITIAL_HEAD}\n{id} refs/heads/{deep}x\n{id} refs/tags/{id}\n");
+        let refs = RefListing::parse(text.as_bytes(), ObjectFormat::Sha1).unwrap();
+        assert_eq!(find_refusal(&refs, &RepositoryRules::default(), "ann").await, None);
+    }
 }

@@ -69,7 +69,7 @@ impl Refusal {
         Self::new(RefusalKind::Overloaded, reason)
     }
 
-    const fn outcome(&self) -> &'static str {
+    pub(super) const fn outcome(&self) -> &'static str {
         match self.kind {
             RefusalKind::Removed
             | RefusalKind::Stale

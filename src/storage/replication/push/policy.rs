@@ -5,7 +5,7 @@
 //! cannot outlast a new rule. Both checks trust the client's old values. That is safe because a
 //! command is committed only if its old value is the current one.
 //!
-//! Size and count limits are enforced during parsing.
+//! The names of new refs are checked here too. For sizes and counts, see [`super::limits`].
 
 pub mod pre_receive;
 
@@ -19,6 +19,7 @@ use trued_model::checksum::RefTarget;
 use trued_model::hidden_refs::HiddenRefs;
 use trued_model::permissions::matches_glob;
 use trued_model::push::{INITIAL_HEAD, RefListing, RejectReason};
+use trued_model::refname;
 use trued_model::wire::push::{Ancestry, RefCommand, RefMove, RefName};
 
 /// Commands that are checked before other tasks get a turn.
@@ -67,6 +68,17 @@ pub(super) fn ref_limit(check: Option<&dyn AccessCheck>) -> Option<&[String]> {
 impl Policy<'_> {
     /// Runs the checks that need neither refs nor objects.
     pub(super) async fn check(&self, request: &ReceivePackRequest) -> Findings {
+        let mut findings = self.check_permissions(request).await;
+        for command in request.commands.iter().filter(|command| command.is_creation()) {
+            if let Err(error) = refname::check_new(&command.name.0) {
+                findings.rejected.insert(command.name.clone(), Refusal::invalid(error.to_string()));
+            }
+        }
+        findings
+    }
+
+    /// Like [`Self::check`], without the limits on new names, which copies of refs are exempt from.
+    pub(super) async fn check_permissions(&self, request: &ReceivePackRequest) -> Findings {
         let mut findings = Findings::default();
         for (index, commands) in request.commands.chunks(COMMANDS_PER_YIELD).enumerate() {
             if index > 0 {

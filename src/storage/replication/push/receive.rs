@@ -1,8 +1,10 @@
 //! Receives one push: parses its commands, applies the policy and forwards its pack. A
 //! [`PushTask`] then completes it.
 
+use super::advertise::DATABASE_BEHIND_MESSAGE;
 use super::commands::{self, CommandsError, ParsedRequest, ReceivePackRequest, RequestLimits};
 use super::fanout::{self, FanoutError, ReplicaSink, fan_out};
+use super::limits::check_inodes;
 use super::outcome::{OUTCOME_OVERLOADED, OUTCOME_REJECTED, Refusal, ref_names, report_of};
 use super::policy::{Findings, Policy, Rejections};
 use super::report::StatusReport;
@@ -29,10 +31,11 @@ use trued_runtime::memory::{Reservation, hold};
 pub(super) mod first_push;
 pub(super) mod submit;
 
-/// Size budget per command, enough for the packet header, two object IDs and a long name.
-const BYTES_PER_COMMAND: usize = 512;
+/// Size budget per command, enough for two object IDs and a long name. The budget of all commands
+/// also bounds a row of the push log.
+const BYTES_PER_COMMAND: usize = 256;
 /// Lower bound of the size budget of all commands and shallow lines.
-const MIN_COMMAND_BYTES: usize = 64 * BYTES_PER_COMMAND;
+const MIN_COMMAND_BYTES: usize = 128 * BYTES_PER_COMMAND;
 /// Memory in bytes for inflating a request and splitting it into lines.
 const PARSER_MEMORY: usize = 384 * 1024;
 
@@ -125,7 +128,7 @@ fn reserve_parser(
 ) -> Result<Reservation, PushError> {
     coordinator.memory.reserve(client, PARSER_MEMORY).map_err(|error| {
         coordinator.metrics.rejected_early(OUTCOME_OVERLOADED);
-        PushError::Unavailable(error.to_string())
+        PushError::Overloaded(error.to_string())
     })
 }
 
@@ -183,7 +186,7 @@ async fn reject_unparsable(
             let report = StatusReport::rejected(std::iter::empty(), &error.to_string());
             return Ok(PushResult::complete(report.encode(*capabilities)));
         }
-        CommandsError::Memory(..) => PushError::Unavailable(error.to_string()),
+        CommandsError::Memory(..) => PushError::Overloaded(error.to_string()),
         CommandsError::TooLarge(_) => PushError::TooLarge(error.to_string()),
         CommandsError::Malformed(_)
         | CommandsError::Packets(PacketError::Malformed | PacketError::Truncated) => {
@@ -226,6 +229,7 @@ async fn push(
     match start_push(coordinator, snapshot, request, pack, context, started).await {
         Ok(task) => Ok(PushResult { report: task.start(Arc::clone(memory)) }),
         Err(NotStarted::Refused(refusal)) => {
+            coordinator.metrics.tally.attribute(context.repository, refusal.outcome());
             Ok(drain_and_reject(coordinator, rest, request, refusal, started).await)
         }
         Err(NotStarted::ByPolicy(rejected)) => {
@@ -262,6 +266,7 @@ async fn start_push(
     if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
         return Err(NotStarted::ByPolicy(rejected));
     }
+    check_inodes(&coordinator.settings, &permitted)?;
 
     // The parser's memory covers what is read ahead.
     let whole_pack = if let Some(pack) = pack.as_deref_mut() {
@@ -408,6 +413,9 @@ pub(super) fn check_writable(
         && let Some(url) = &blockers.upstream
     {
         return Err(Refusal::forbidden(mirrors::refusal_message(url)));
+    }
+    if blockers.is_database_behind {
+        return Err(Refusal::unavailable(DATABASE_BEHIND_MESSAGE));
     }
     if let Some(lock) = &blockers.lock {
         return Err(Refusal::unavailable(batch::write_lock_message(lock)));

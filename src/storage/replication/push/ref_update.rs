@@ -224,7 +224,7 @@ async fn push_commands(
         ..ReceivePackRequest::default()
     };
     let client = Client::new(actor, Client::default().address);
-    let checks = if pack.is_some() { PackChecks::Lenient } else { PackChecks::Strict };
+    let checks = PackChecks::Lenient;
     let whole_pack = pack.is_none().then(bytes::Bytes::new);
     let commands = &request.commands;
     let begun =

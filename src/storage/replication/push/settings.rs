@@ -50,7 +50,7 @@ settings_section! {
         pre_receive_max_memory: ByteSize = ByteSize::gib(2),
 
         /// A push may not grow a repository beyond this size on disk; 0 means no limit. Pushes
-        /// without new objects, such as deletions, are always accepted.
+        /// without new objects or refs, such as deletions, are always accepted.
         #[format(size())]
         max_repository_size: ByteSize = ByteSize::ZERO,
 

@@ -12,6 +12,7 @@ use super::{PushCoordinator, waiting};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -27,6 +28,8 @@ use trued_runtime::memory::Reservation;
 
 /// Extra lifetime of the hook's grant to read objects, to allow for clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(30);
+/// A push is stalled if staging takes this long, plus a second for each MiB of its pack.
+const STALLED_AFTER: Duration = Duration::from_secs(8);
 /// Keepalives and report packets that may wait for a slow client.
 const BUFFERED_PACKETS: usize = 4;
 
@@ -152,6 +155,7 @@ impl PushTask {
             "push finished"
         );
         coordinator.metrics.completed(result.outcome, pack_size, started.elapsed());
+        coordinator.metrics.tally.attribute(repository, result.outcome);
         result
     }
 
@@ -166,11 +170,16 @@ impl PushTask {
             hook_context,
             access_check,
             upload,
+            pack_size,
             started,
             ..
         } = self;
 
-        let staged = match upload.await_staged(&coordinator, started, &disconnected).await {
+        let staged = tokio::select! {
+            staged = upload.await_staged(&coordinator, started, &disconnected) => staged,
+            never = report_stall(&coordinator, repository, pack_size) => match never {},
+        };
+        let staged = match staged {
             Ok(staged) => staged,
             Err(error) => return failed_upload(&coordinator, &request, error),
         };
@@ -199,6 +208,20 @@ impl PushTask {
         };
         let outcome = waiting::commit(&coordinator, repository, push, hook_context).await;
         FinishedPush::dequeued(&coordinator, &request, outcome)
+    }
+}
+
+/// Counts the repository as failing while a push is stalled. The push continues, because a hung
+/// git and a slow disk can look alike.
+async fn report_stall(
+    coordinator: &PushCoordinator,
+    repository: RepositoryId,
+    pack_size: ByteSize,
+) -> Infallible {
+    tokio::time::sleep(STALLED_AFTER + Duration::from_secs(pack_size.as_u64() >> 20)).await;
+    loop {
+        coordinator.metrics.tally.record_failure(repository);
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 

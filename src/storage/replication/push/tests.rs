@@ -22,6 +22,7 @@ use trued_testkit::on_each_engine;
 mod batches;
 mod calls;
 mod failure_detection;
+mod limits;
 mod pre_receive;
 mod recovery;
 mod rules;
@@ -515,7 +516,9 @@ on_each_engine! {
     async fn commands_are_charged_until_the_report_is_read(scratch) {
         let mut fleet = fleet(scratch, 3).await;
         let memory = trued_runtime::memory::MemoryBudget::new(16 << 20);
-        Arc::get_mut(&mut fleet.coordinator).unwrap().memory = memory.clone();
+        let coordinator = Arc::get_mut(&mut fleet.coordinator).unwrap();
+        coordinator.memory = memory.clone();
+        coordinator.settings.max_ref_updates = 2_000;
         let names: Vec<_> = (0..100).map(|n| format!("refs/heads/{n:04000}")).collect();
         let commands: Vec<_> = names.iter().map(|name| create(name)).collect();
         let body = request(CAPABILITIES, &commands, b"PACKx");

@@ -36,8 +36,8 @@ use trued_model::fleet::quorum;
 use trued_model::goal::GoalEvent;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::wire::push::{
-    Ancestry, IngestLimits, IngestRequest, IngestResult, InlinePack, LIMIT_EXCEEDED, RefCommand,
-    RefMove, RefName, SelectedRefs,
+    Ancestry, IngestLimits, IngestRequest, IngestResult, IngestSizes, InlinePack, LIMIT_EXCEEDED,
+    REPOSITORY_FULL, RefCommand, RefMove, RefName, SelectedRefs,
 };
 use trued_model::wire::route::Empty;
 use trued_model::wire::{RpcErrorCode, calls, scope};
@@ -85,6 +85,7 @@ pub(super) struct PackUpload {
     request: IngestRequest,
     targets: Vec<FileserverId>,
     readable_count: usize,
+    version: i64,
     /// Whether a replica declined the push for lack of capacity.
     pub(super) found_busy: bool,
 }
@@ -103,6 +104,10 @@ pub(super) struct StagedReplicas {
     pub(super) rejected_commands: BTreeMap<RefName, String>,
     /// What the replicas found for each move that they were asked about.
     pub(super) ancestry: BTreeMap<RefMove, Ancestry>,
+    /// The largest sizes that the replicas have measured.
+    pub(super) sizes: IngestSizes,
+    /// The repository's version before they did.
+    pub(super) version: i64,
 }
 
 /// Why an upload did not reach a quorum.
@@ -183,9 +188,7 @@ impl PackUpload {
         let repository = snapshot.repository.id;
         let commands = commands.to_vec();
         let mut request = match checks {
-            PackChecks::Strict => {
-                checked_request(&coordinator.settings, snapshot, client, commands)
-            }
+            PackChecks::Strict => checked_request(&coordinator.settings, client, commands),
             PackChecks::Lenient => unchecked_request(client, commands),
         };
         let needed = quorum(snapshot.repository.voter_count) as usize;
@@ -240,6 +243,7 @@ impl PackUpload {
             request,
             targets,
             readable_count,
+            version: snapshot.repository.version,
             found_busy,
         };
         Ok((sinks, upload))
@@ -330,6 +334,11 @@ impl PackUpload {
         results.retain(|(id, _)| !missing_objects.contains(id));
         flag_for_verification(coordinator, self.repository, missing_objects);
         let ancestry = combine_ancestry(&self.request.moves, &results);
+        let sizes =
+            results.iter().fold(IngestSizes::default(), |largest, (_, result)| IngestSizes {
+                replica: largest.replica.max(result.sizes.replica),
+                staged: largest.staged.max(result.sizes.staged),
+            });
         let staged = find_quorum(&self.participants, results, failed, self.needed).map(
             |AgreeingReplicas { ready, rejected_commands }| StagedReplicas {
                 ready,
@@ -338,6 +347,8 @@ impl PackUpload {
                 readable_count: self.readable_count,
                 rejected_commands,
                 ancestry,
+                sizes,
+                version: self.version,
             },
         );
 
@@ -486,7 +497,6 @@ fn record_result(
 
 fn checked_request(
     settings: &PushSettings,
-    snapshot: &PushSnapshot,
     client: &Client,
     commands: Vec<RefCommand>,
 ) -> IngestRequest {
@@ -499,7 +509,6 @@ fn checked_request(
             max_object_size: settings.max_object_size,
             max_inflated_size: settings.max_inflated_size,
             max_repository_size: settings.max_repository_size,
-            repository_size: snapshot.repository.bytes,
         },
         moves: Vec::new(),
         pack: None,
@@ -746,6 +755,12 @@ fn find_quorum(
     if let Some(message) = failed.iter().find_map(|(_, error)| error.over_share_message()) {
         return Err(UploadError::OverShare(message.to_owned()));
     }
+    let rejected =
+        failed.iter().filter_map(|(_, error)| rejection_message(error)).collect::<Vec<_>>();
+    // Replicas differ in size, and the largest must not go out of sync for that.
+    if let Some(message) = rejected.iter().find(|message| message.starts_with(REPOSITORY_FULL)) {
+        return Err(UploadError::Rejected((*message).to_owned()));
+    }
 
     let received = results.len();
     let mut groups: BTreeMap<Vec<RefName>, Vec<(FileserverId, IngestResult)>> = BTreeMap::new();
@@ -766,8 +781,6 @@ fn find_quorum(
         return Ok(AgreeingReplicas { ready, rejected_commands });
     }
 
-    let rejected =
-        failed.iter().filter_map(|(_, error)| rejection_message(error)).collect::<Vec<_>>();
     match rejected.first() {
         Some(message) if rejected.len() >= needed || received == 0 => {
             Err(UploadError::Rejected((*message).to_owned()))
@@ -838,6 +851,7 @@ mod tests {
                 objects: 1,
                 rejected: rejected_commands.collect(),
                 ancestry: Vec::new(),
+                sizes: IngestSizes::default(),
             },
         )
     }
@@ -951,6 +965,14 @@ mod tests {
         let failed = [(FileserverId(3), RpcError::new(RpcErrorCode::OverShare, "share").into())];
         let result = find_quorum(&participants(), vec![ready(1, &[]), ready(2, &[])], &failed, 2);
         assert_eq!(result.err(), Some(UploadError::OverShare("share".to_owned())));
+    }
+
+    #[test]
+    fn size_limit_reached_on_one_replica_rejects_the_push() {
+        let error = RpcError::new(RpcErrorCode::Rejected, REPOSITORY_FULL);
+        let failed = [(FileserverId(3), error.into())];
+        let result = find_quorum(&participants(), vec![ready(1, &[]), ready(2, &[])], &failed, 2);
+        assert_eq!(result.err(), Some(UploadError::Rejected(REPOSITORY_FULL.to_owned())));
     }
 
     #[test]

@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::StreamExt as _;
 use tokio::time::Instant;
 use trued_model::wire::read::{Frame, GitFailure};
 use trued_rpc::{CallError, Frames};
@@ -16,7 +16,7 @@ use trued_rpc::{CallError, Frames};
 const MAX_BUFFERED_BYTES: usize = 64 << 10;
 /// Maximum buffering time after the first data arrives.
 const MAX_BUFFER_TIME: Duration = Duration::from_secs(1);
-/// Maximum pause after a keepalive. An agent sends one every two seconds.
+/// Maximum pause after a keepalive. An agent sends one at least every two seconds.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state of a response when buffering ends.
@@ -29,26 +29,45 @@ pub(super) enum Buffered {
     NoOutput,
 }
 
-/// Removes the keepalives that precede any output, for a client that receives none. Its read can
-/// then fail over however long it waited. Each keepalive postpones `until`. Returns the time spent,
-/// or zero if there was no keepalive.
-pub(super) async fn skip_keepalives(frames: &mut Frames, until: &mut Instant) -> Duration {
+/// Whether a try waits for a replica that is alive but has no output yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Patience {
+    /// Only until its deadline, because another replica may be faster.
+    Limited,
+    /// Each keepalive postpones its deadline.
+    WhileAlive,
+}
+
+/// The start of a response.
+pub(super) struct FirstFrame {
+    /// `None` after a timeout.
+    pub(super) frame: Option<Result<Frame, CallError>>,
+    /// The time until the last keepalive, or zero if there was none.
+    pub(super) alive_for: Duration,
+}
+
+/// Waits for the first frame that is not a keepalive. The client has then received nothing, so its
+/// read can fail over however long it waited.
+pub(super) async fn skip_keepalives(
+    frames: &mut Frames,
+    mut until: Instant,
+    patience: Patience,
+) -> FirstFrame {
     let started = Instant::now();
-    let mut was_alive = false;
+    let mut alive_for = Duration::ZERO;
     loop {
-        let frame = tokio::time::timeout_at(*until, frames.next()).await.ok().flatten();
+        let frame = tokio::time::timeout_at(until, frames.next()).await.ok().flatten();
         if !matches!(&frame, Some(Ok(Frame::Data(block))) if block.is_empty()) {
-            let rest = std::mem::replace(frames, stream::empty().boxed());
-            *frames = stream::iter(frame).chain(rest).boxed();
-            return if was_alive { started.elapsed() } else { Duration::ZERO };
+            return FirstFrame { frame, alive_for };
         }
-        was_alive = true;
-        *until = Instant::now() + KEEPALIVE_TIMEOUT;
+        alive_for = started.elapsed();
+        if patience == Patience::WhileAlive {
+            until = until.max(Instant::now() + KEEPALIVE_TIMEOUT);
+        }
     }
 }
 
-/// Buffers the start of a response. The first frame must arrive before `until`. An empty frame
-/// counts, so a queued read keeps its place in the agent's queue.
+/// Buffers the start of a response. The first frame must arrive before `until`.
 pub(super) async fn buffer_response(
     mut frames: Frames,
     mut until: Instant,
@@ -74,6 +93,7 @@ pub(super) async fn buffer_response(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::stream;
 
     /// Buffers blocks of the given sizes, followed by `last` and then by silence.
     async fn buffer(
@@ -123,9 +143,10 @@ mod tests {
             Ok(Frame::Data(Bytes::new()))
         });
         let mut frames: Frames = keepalives.chain(stream::iter([Err(reset())])).boxed();
-        let mut until = Instant::now() + MAX_BUFFER_TIME;
-        assert!(skip_keepalives(&mut frames, &mut until).await >= MAX_BUFFER_TIME * 10);
-        assert!(buffer_response(frames, until).await.is_err());
+        let until = Instant::now() + MAX_BUFFER_TIME;
+        let first = skip_keepalives(&mut frames, until, Patience::WhileAlive).await;
+        assert!(first.alive_for >= MAX_BUFFER_TIME * 10);
+        assert!(matches!(first.frame, Some(Err(_))));
     }
 
     #[tokio::test(start_paused = true)]

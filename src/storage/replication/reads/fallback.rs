@@ -70,6 +70,9 @@ fn select_current(cached: &Route, reports: &[Report<'_>]) -> Option<Route> {
         return None;
     }
     let highest = reports.iter().map(|(_, state)| state.version).max()?;
+    if cached.version_ahead.is_some_and(|known| highest < known) {
+        return None;
+    }
     let unchanged = cached.refs.filter(|refs| refs.version >= highest);
     let refs = unchanged.or_else(|| agreed_state(cached, reports, highest))?;
 
@@ -131,6 +134,13 @@ mod tests {
         }
         let current = select_current(&route, &reports)?;
         Some(current.replicas.iter().map(|replica| replica.fileserver.0).collect())
+    }
+
+    #[test]
+    fn majority_behind_a_known_version_is_not_read() {
+        let route = Route { version_ahead: Some(7), ..route(3) };
+        let reports: Vec<_> = route.replicas.iter().map(|one| (one, state(6, b'b'))).collect();
+        assert_eq!(select_current(&route, &reports), None);
     }
 
     #[test]

@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use trued_db::routing::ReadReplica;
+use trued_model::debug_rule::ReadKind;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, Frame};
 use trued_rpc::Frames;
 
-use crate::diagnosis::{Failures, Served, SuspectReplicas};
+use crate::diagnosis::{Failures, ReplicaRead, SuspectReplicas};
 use crate::health_tracker::RequestGuard;
 
 /// Maximum pause in an agent's response. Git sends a keepalive every five seconds while it prepares
@@ -25,6 +26,7 @@ pub struct ResponseStream {
     /// Whether a broken connection counts against the fileserver.
     pub(super) small_request: bool,
     pub(super) id: RepositoryId,
+    pub(super) kind: ReadKind,
     pub(super) replica: ReadReplica,
     /// Failures on the replicas tried earlier. They are diagnosed when git exits on this replica.
     pub(super) failures: Failures,
@@ -45,26 +47,38 @@ impl ResponseStream {
     ///
     /// # Errors
     /// Fails if git fails, the connection to the agent breaks, or no data arrives for 90 seconds.
-    /// The kind is [`io::ErrorKind::ResourceBusy`] if the agent shed the read.
+    /// The kind is [`io::ErrorKind::ResourceBusy`] if the agent shed the read, and
+    /// [`io::ErrorKind::InvalidInput`] if no replica could serve it.
     pub async fn next_block(&mut self) -> io::Result<Option<Bytes>> {
         let Ok(Some(frame)) = tokio::time::timeout(IDLE_TIMEOUT, self.frames.next()).await else {
+            self.suspects.insert(self.id, self.replica.fileserver);
             let fileserver = &self.replica.endpoint.name;
             return Err(io::Error::other(format!("{fileserver} stopped sending data")));
         };
+        let read = ReplicaRead { repository: self.id, kind: self.kind, replica: &self.replica };
         match frame {
             Ok(Frame::Data(block)) => Ok(Some(block)),
             Ok(Frame::Exit(Ok(()))) => {
-                self.suspects.diagnose(self.id, &self.failures, Served::Elsewhere);
+                self.suspects.record_served(read, &self.failures);
                 Ok(None)
             }
             // A shed read says nothing about the replica, so it is not added to the failures.
             Ok(Frame::Exit(Err(failure))) if failure.kind == FailureKind::Overloaded => {
-                self.suspects.diagnose(self.id, &self.failures, Served::Nowhere);
+                self.suspects.record_unserved(self.id, &self.failures);
                 Err(io::Error::new(io::ErrorKind::ResourceBusy, failure.reason))
             }
+            Ok(Frame::Exit(Err(failure))) if failure.kind == FailureKind::InvalidRequest => {
+                self.suspects.record_unserved(self.id, &self.failures);
+                Err(io::Error::new(io::ErrorKind::InvalidInput, failure.reason))
+            }
             Ok(Frame::Exit(Err(failure))) => {
+                if failure.kind == FailureKind::Hung {
+                    self.suspects.record_hang(read);
+                }
+                // Only the client can retry now, and it must reach another replica.
+                self.suspects.insert(self.id, self.replica.fileserver);
                 self.failures.push(&self.replica, failure.clone());
-                self.suspects.diagnose(self.id, &self.failures, Served::Nowhere);
+                self.suspects.record_unserved(self.id, &self.failures);
                 Err(io::Error::other(failure.reason))
             }
             Err(error) => {

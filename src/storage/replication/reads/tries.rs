@@ -13,10 +13,11 @@ use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, Frame, GitFailure};
 use trued_rpc::{CallError, Frames};
 
-use super::buffer::{Buffered, buffer_response, skip_keepalives};
+use super::buffer::{Buffered, Patience, buffer_response, skip_keepalives};
+use super::faults::ReplicaFault;
 use super::{PendingRead, ReadRouter, ResponseStream, Round, SMALL_REQUEST_BYTES};
 use crate::debug_rules::DebugEffect;
-use crate::diagnosis::Failures;
+use crate::diagnosis::{Failures, ReplicaRead};
 use crate::failure_detector::RequestOutcome;
 use crate::health_tracker::RequestGuard;
 use crate::hedge::Race;
@@ -27,6 +28,8 @@ pub(super) enum TryOutcome {
     Served(Vec<Bytes>),
     Streaming(Vec<Bytes>, Box<ResponseStream>),
     GitFailed(Vec<Bytes>, GitFailure),
+    /// The agent responded, but git had no output in time.
+    NoOutput,
     /// A timeout or transport error that the request may have caused.
     Inconclusive,
     CallFailed(CallError),
@@ -40,6 +43,7 @@ impl TryOutcome {
             Self::Served(head) => format!("served {} bytes", size(head)),
             Self::Streaming(head, _) => format!("streaming after {} bytes", size(head)),
             Self::GitFailed(_, failure) => format!("git failed: {}", failure.reason),
+            Self::NoOutput => "no output".to_owned(),
             Self::Inconclusive => "no response".to_owned(),
             Self::CallFailed(error) => error.to_string(),
         }
@@ -64,7 +68,9 @@ struct AgentCall {
     delayed: bool,
     timeout: Duration,
     until: Instant,
-    /// All frames, including the first.
+    /// How long the agent sent keepalives.
+    alive_for: Duration,
+    /// All frames after the keepalives.
     response: Result<Frames, CallError>,
 }
 
@@ -95,7 +101,7 @@ impl ReadRouter {
             let read = &mut *read;
             let start_backup = move || {
                 let body = read.replay.as_mut().and_then(ReplayableBody::body);
-                self.open(id, next, read, body, self.try_deadline(read.deadline, is_last))
+                self.open(id, next, read, body, is_last)
             };
             hedger.race(opening, start_backup, |opened| opened.latency.is_some()).await
         } else {
@@ -129,14 +135,25 @@ impl ReadRouter {
             hedger.record_latency(latency);
         }
 
-        let outcome = if let Some(mut call) = call {
-            if read.kind == ReadKind::Content
-                && let Ok(frames) = &mut call.response
-            {
-                // The time that a live replica worked does not count against the other replicas.
-                read.deadline += skip_keepalives(frames, &mut call.until).await;
+        let outcome = if let Some(call) = call {
+            // The time that a live replica worked does not count against the other replicas.
+            read.deadline += call.alive_for;
+            let was_alive = !call.alive_for.is_zero();
+            let had_time = !call.delayed && call.timeout >= self.settings.per_try_timeout / 2;
+            let is_fair = had_time && call.small_request;
+            let outcome = self.finish_call(id, read.kind, &replica, call).await;
+            if matches!(outcome, TryOutcome::NoOutput) {
+                round.failures.timeouts.extend(is_fair.then(|| replica.clone()));
+                if was_alive && read.patience == Patience::Limited {
+                    // The request may be as slow on every replica.
+                    read.patience = Patience::WhileAlive;
+                    round.has_slow_replica = true;
+                }
+            } else if latency.is_some_and(|latency| latency > self.settings.per_try_timeout / 2) {
+                // This replica was slow too, so the request explains the timeouts.
+                round.failures.timeouts.clear();
             }
-            self.finish_call(id, &replica, call).await
+            outcome
         } else {
             self.metrics.count_read_attempt("injected");
             TryOutcome::Inconclusive
@@ -167,8 +184,11 @@ impl ReadRouter {
         replica: &ReadReplica,
         read: &PendingRead<'a>,
         body: Option<reqwest::Body>,
-        until: Instant,
+        is_last: bool,
     ) -> BoxFuture<'a, OpenedTry> {
+        self.suspects.record_start(ReplicaRead { repository: id, kind: read.kind, replica });
+        let until = self.try_deadline(read.deadline, is_last);
+        let patience = if is_last { Patience::WhileAlive } else { read.patience };
         let replica = replica.clone();
         let request = read.request;
         let refs = read.refs;
@@ -194,19 +214,31 @@ impl ReadRouter {
             });
             let timeout = until.saturating_duration_since(sent);
             let mut latency = None;
+            let mut alive_for = Duration::ZERO;
             let response = async {
                 let mut frames = self
                     .agents
                     .read_git(&replica.endpoint, id, request, refs, body, timeout)
                     .await?;
-                let first = tokio::time::timeout_at(until, frames.next()).await.ok().flatten();
-                latency = is_output(first.as_ref()).then(|| sent.elapsed());
-                Ok::<Frames, CallError>(futures::stream::iter(first).chain(frames).boxed())
+                let first = skip_keepalives(&mut frames, until, patience).await;
+                alive_for = first.alive_for;
+                latency = is_output(first.frame.as_ref()).then(|| sent.elapsed());
+                Ok::<Frames, CallError>(match first.frame {
+                    Some(frame) => futures::stream::iter([frame]).chain(frames).boxed(),
+                    None => futures::stream::empty().boxed(),
+                })
             }
             .await;
 
-            let call =
-                AgentCall { request_guard, small_request, delayed, timeout, until, response };
+            let call = AgentCall {
+                request_guard,
+                small_request,
+                delayed,
+                timeout,
+                until,
+                alive_for,
+                response,
+            };
             OpenedTry { replica, effect, latency, call: Some(call) }
         }
         .boxed()
@@ -216,11 +248,13 @@ impl ReadRouter {
     async fn finish_call(
         &self,
         id: RepositoryId,
+        kind: ReadKind,
         replica: &ReadReplica,
         call: AgentCall,
     ) -> TryOutcome {
-        let AgentCall { mut request_guard, small_request, delayed, timeout, until, response } =
-            call;
+        let AgentCall {
+            mut request_guard, small_request, delayed, timeout, until, response, ..
+        } = call;
         let buffered = match response {
             Ok(frames) => buffer_response(frames, until).await,
             Err(error) => Err(error),
@@ -242,6 +276,7 @@ impl ReadRouter {
                     request_guard,
                     small_request,
                     id,
+                    kind,
                     replica,
                     failures,
                     suspects,
@@ -249,13 +284,16 @@ impl ReadRouter {
                 TryOutcome::Streaming(head, Box::new(stream))
             }
             Ok(Buffered::Exited(head, Err(failure))) => {
+                if failure.kind == FailureKind::Hung {
+                    self.suspects.record_hang(ReplicaRead { repository: id, kind, replica });
+                }
                 let is_shed = failure.kind == FailureKind::Overloaded;
                 self.metrics.count_read_attempt(if is_shed { "overloaded" } else { "git-failed" });
                 TryOutcome::GitFailed(head, failure)
             }
             Ok(Buffered::NoOutput) => {
                 self.metrics.count_read_attempt("git-timed-out");
-                TryOutcome::Inconclusive
+                TryOutcome::NoOutput
             }
             Err(error) => {
                 self.metrics.count_read_attempt(error.metric_label());
@@ -274,6 +312,10 @@ impl ReadRouter {
                         return TryOutcome::Inconclusive;
                     }
                     request_guard.end(RequestOutcome::Failure);
+                }
+                // A request that is too large to send twice cannot fail over, but its retry can.
+                if !small_request && ReplicaFault::from(&error) == ReplicaFault::Invalid {
+                    self.suspects.insert(id, replica.fileserver);
                 }
                 if error.is_busy() {
                     self.health_tracker.mark_busy(replica.fileserver, Instant::now());

@@ -152,7 +152,8 @@ impl CredentialCache {
             .lock()
             .get_mut(id)
             .is_some_and(|entry| std::mem::take(&mut entry.usage_outdated));
-        if usage_outdated {
+        // An abandoned write keeps its connection until the slow commit ends.
+        if usage_outdated && !self.db.backpressure().has_slow_commits {
             let record = async {
                 match id {
                     CredentialId::Token(hash) => git_tokens::record_use(&self.db, hash).await,

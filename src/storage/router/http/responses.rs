@@ -81,7 +81,7 @@ pub fn push_error(error: &PushError) -> Response {
         PushError::Interrupted | PushError::Malformed(_) => StatusCode::BAD_REQUEST,
         PushError::TooSlow(_) => StatusCode::REQUEST_TIMEOUT,
         PushError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-        PushError::Unavailable(_) => {
+        PushError::Overloaded(_) | PushError::Unavailable(_) => {
             response.headers_mut().insert(header::RETRY_AFTER, RETRY_SECONDS);
             StatusCode::SERVICE_UNAVAILABLE
         }

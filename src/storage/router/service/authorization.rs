@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use tower::ServiceExt as _;
 use trued_db::routing::Route;
 use trued_model::client::Client;
+use trued_runtime::fair_share::LimitReached;
 
 use super::recheck::{AccessClaim, Proof};
 use super::{
@@ -22,6 +23,8 @@ pub(super) struct AuthorizedRequest {
     /// The result of the lookup. `None` if the repository does not exist.
     pub(super) route: Result<Option<Arc<Route>>, DatabaseDown>,
     pub(super) call: GitCall,
+    /// Set for a push that must be refused. Git shows the reason only in a status report.
+    pub(super) shed: Option<LimitReached>,
 }
 
 /// The client of an authorized request, and its parameters.
@@ -124,7 +127,7 @@ impl Authorization {
                 let call = guard_body(call, &claim, auth_target);
                 connection.assign(&client)?;
                 let context = RequestContext { target, client, claim, protocol, route_override };
-                Ok(AuthorizedRequest { context, route, call })
+                Ok(AuthorizedRequest { context, route, call, shed: None })
             }
             AuthDecision::Hidden => Err(Rejection::refused(GitError::NotFound)),
             AuthDecision::Unauthenticated => Err(challenge),

@@ -21,7 +21,6 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 use trued_db::routing::Route;
 use trued_model::id::RepositoryId;
 use trued_model::wire::content::{Answer, ContentQuery, Missing};
@@ -156,8 +155,7 @@ impl ContentSession {
             &*self.dispatcher;
         let RequestContext { client, target, route_override, .. } = &self.context;
         recent_reads.add(route.id);
-        let requested_at = Instant::now();
-        let mut guard = ReadGuard::new(Arc::clone(metrics));
+        let mut guard = ReadGuard::new(Arc::clone(metrics), route.id);
         let result = match reads.context(&route, client, route_override.as_deref()).await {
             Ok(context) => {
                 let resolve = || route_cache.resolve(target);
@@ -169,7 +167,7 @@ impl ContentSession {
 
         match result.map_err(ContentError::from) {
             Ok(mut reply) => {
-                metrics.observe_first_byte(requested_at.elapsed());
+                guard.record_first_byte();
                 reply.data = count_data(reply.data, guard);
                 Ok(reply)
             }
@@ -219,10 +217,7 @@ fn count_data(data: ByteStream, mut guard: ReadGuard) -> ByteStream {
     guard.default_outcome = "served";
     let count = move |block: &io::Result<Bytes>| match block {
         Ok(block) => guard.metrics.count_bytes_sent(block.len()),
-        Err(error) => {
-            tracing::warn!(%error, "read failed after the response started");
-            guard.record("broken");
-        }
+        Err(error) => guard.record_error(error),
     };
     data.inspect(count).boxed()
 }

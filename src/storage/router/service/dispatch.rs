@@ -37,7 +37,12 @@ impl Dispatcher {
         self: Arc<Self>,
         request: AuthorizedRequest,
     ) -> Result<GitResponse, Rejection> {
-        let AuthorizedRequest { context, route, call } = request;
+        let AuthorizedRequest { context, route, call, shed } = request;
+        if let Some(limit) = shed
+            && let GitCall::Push(body) = call
+        {
+            return self.reject_push(&context, &limit.to_string(), body).await;
+        }
         match (route, call) {
             (Ok(route), GitCall::Lfs(request)) => {
                 let served = Box::pin(self.serve_lfs(&context, route, request)).await;

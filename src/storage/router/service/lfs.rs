@@ -16,7 +16,7 @@ use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_object_store::StoreError;
 use trued_object_store::lfs::LfsObject;
-use trued_replication::push::CreationFailure;
+use trued_replication::push::{AccessCheck as _, CreationFailure};
 use trued_runtime::body::ByteStream;
 use trued_runtime::memory::hold;
 use trued_runtime::telemetry::LogLimit;
@@ -80,7 +80,14 @@ impl Dispatcher {
         }
 
         let access = call.access();
-        let route = self.lfs_repository(context, route, access).await?;
+        if context.claim.ref_limit().is_some_and(<[String]>::is_empty) {
+            let message = "a token that may write no ref cannot upload LFS objects";
+            return Err(GitError::Forbidden(message.to_owned()));
+        }
+        if route.is_none() && self.creator.enabled && call.access() == Access::Write {
+            require_first_upload(lfs, &call)?;
+        }
+        let route = self.lfs_repository(context, route, call.access()).await?;
         log_transfer(&context.client, &route, &call);
 
         let now = lfs.clock.now();
@@ -156,6 +163,19 @@ impl Dispatcher {
             }
             (None, _) => Err(GitError::NotFound),
         }
+    }
+}
+
+/// Fails unless the call can start the uploads of a first push that will succeed.
+fn require_first_upload(lfs: &LfsContext, call: &LfsCall) -> Result<(), GitError> {
+    match call {
+        // The token that an SSH client gets names the repository's ID.
+        LfsCall::Authenticate(_) => Ok(()),
+        LfsCall::Batch(_, objects) if !objects.is_empty() => {
+            let too_large = objects.iter().find_map(|object| size_violation(lfs, object));
+            too_large.map_or(Ok(()), |message| Err(GitError::InvalidRequest(message)))
+        }
+        LfsCall::Batch(..) | LfsCall::Download(..) | LfsCall::Upload(..) => Err(GitError::NotFound),
     }
 }
 

@@ -3,12 +3,14 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream};
 use tokio::time::Instant;
 use trued_db::routing::Route;
 use trued_git::pktline;
+use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, ReadService};
 use trued_replication::reads::{ReadError, Remainder, ResponseStream, StartedRead};
 use trued_replication::replay::{MAX_REPLAY_BYTES, ReplayableBody};
@@ -18,6 +20,9 @@ use trued_runtime::body::{BodyDeadline, ByteStream};
 use super::authorization::RequestContext;
 use super::{Dispatcher, GitError, GitResponse, Rejection};
 use crate::metrics::RouterMetrics;
+
+/// A client that leaves after waiting this long for its first byte has been failed.
+const CLIENT_PATIENCE: Duration = Duration::from_secs(8);
 
 impl Dispatcher {
     pub(super) async fn advertise_fetch(
@@ -75,8 +80,7 @@ impl Dispatcher {
     ) -> Result<GitResponse, Rejection> {
         // Even a read that fails shows that someone needs the repository.
         self.recent_reads.add(route.id);
-        let requested_at = Instant::now();
-        let mut guard = ReadGuard::new(Arc::clone(&self.metrics));
+        let mut guard = ReadGuard::new(Arc::clone(&self.metrics), route.id);
         let is_advertisement = replay.is_none();
         let begin = async {
             let route_override = context.route_override.as_deref();
@@ -87,7 +91,7 @@ impl Dispatcher {
 
         match Box::pin(begin).await {
             Ok(started) => {
-                self.metrics.observe_first_byte(requested_at.elapsed());
+                guard.record_first_byte();
                 if started.tries > 1 && !matches!(started.rest, Remainder::Failed(_)) {
                     self.metrics.count_failover();
                 }
@@ -121,25 +125,47 @@ pub(super) struct ReadGuard {
     pub(super) metrics: Arc<RouterMetrics>,
     /// The outcome if none is recorded. At first, that means that the client disconnected.
     pub(super) default_outcome: &'static str,
+    repository: RepositoryId,
+    /// The time of the request, until its response starts.
+    waiting_since: Option<Instant>,
     ended: bool,
 }
 
 impl ReadGuard {
-    pub(super) fn new(metrics: Arc<RouterMetrics>) -> Self {
+    pub(super) fn new(metrics: Arc<RouterMetrics>, repository: RepositoryId) -> Self {
         metrics.adjust_running_reads(1);
-        Self { metrics, default_outcome: "abandoned", ended: false }
+        let waiting_since = Some(Instant::now());
+        Self { metrics, default_outcome: "abandoned", repository, waiting_since, ended: false }
+    }
+
+    pub(super) fn record_first_byte(&mut self) {
+        if let Some(since) = self.waiting_since.take() {
+            self.metrics.observe_first_byte(since.elapsed());
+        }
+    }
+
+    /// Records an error of [`ResponseStream::next_block`].
+    pub(super) fn record_error(&mut self, error: &io::Error) {
+        tracing::warn!(%error, "read failed after the response started");
+        self.record(if error.kind() == io::ErrorKind::InvalidInput { "refused" } else { "broken" });
     }
 
     pub(super) fn record(&mut self, outcome: &'static str) {
         if !self.ended {
             self.ended = true;
             self.metrics.count_read(outcome);
+            self.metrics.tally.attribute(self.repository, outcome);
         }
     }
 }
 
 impl Drop for ReadGuard {
     fn drop(&mut self) {
+        let gave_up = self.waiting_since.is_some_and(|since| since.elapsed() >= CLIENT_PATIENCE);
+        // A client can cause this, so it stays out of the metrics that page.
+        if gave_up && !self.ended {
+            self.metrics.tally.record_failure(self.repository);
+        }
         self.record(self.default_outcome);
         self.metrics.adjust_running_reads(-1);
     }
@@ -152,7 +178,7 @@ fn response(started: StartedRead, mut guard: ReadGuard) -> GitResponse {
     let outcome = match rest {
         Remainder::Complete => "served",
         Remainder::Failed(failure) => match failure.kind {
-            FailureKind::Transfer | FailureKind::Interrupted => "broken",
+            FailureKind::Transfer | FailureKind::Interrupted | FailureKind::Hung => "broken",
             FailureKind::Overloaded => "overloaded",
             _ => "refused",
         },
@@ -199,8 +225,7 @@ impl StreamingBody {
                 None
             }
             Err(error) => {
-                tracing::warn!(%error, "read failed after the response started");
-                self.guard.record("broken");
+                self.guard.record_error(&error);
                 Some((Err(error), self))
             }
         }

@@ -68,6 +68,16 @@ impl GitCall {
         }
     }
 
+    /// Returns whether backpressure limits the operation. An LFS upload would hold its slot for
+    /// minutes to write one row.
+    pub(super) const fn is_write(&self) -> bool {
+        match self {
+            Self::AdvertiseFetch | Self::Read { .. } | Self::AdvertisePush | Self::Lfs(_) => false,
+            Self::Push(_) => true,
+            Self::Content(call) => call.is_write,
+        }
+    }
+
     /// Returns the operation without its body.
     pub(super) const fn endpoint(&self) -> GitEndpoint {
         match self {

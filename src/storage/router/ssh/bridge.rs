@@ -259,7 +259,11 @@ impl Bridge<'_> {
     async fn relay(&mut self, response: GitResponse) -> Result<(), SessionError> {
         let GitResponse { mut body, failed, .. } = response;
         while let Some(block) = body.next().await {
-            self.send(&block.map_err(|_| SessionError::Incomplete)?).await?;
+            let block = block.map_err(|error| match error.kind() {
+                std::io::ErrorKind::InvalidInput => SessionError::InvalidRequest(error.to_string()),
+                _ => SessionError::Incomplete,
+            })?;
+            self.send(&block).await?;
         }
         if failed { Err(SessionError::Reported) } else { Ok(()) }
     }

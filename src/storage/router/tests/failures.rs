@@ -47,6 +47,30 @@ async fn expensive_requests_do_not_mark_a_fileserver_offline() {
 }
 
 #[tokio::test]
+async fn a_replica_whose_fetches_hang_is_avoided_although_its_listings_work() {
+    let fixture = patient_router(&[AgentBehaviour::Serve; 2]).await;
+    for _ in 0..6 {
+        *fixture.agents[0].behaviour.lock().unwrap() = AgentBehaviour::Serve;
+        assert_eq!(fixture.get(REFS).await.1, "served by fs-0");
+        *fixture.agents[0].behaviour.lock().unwrap() = AgentBehaviour::GitHangs;
+        assert_eq!(status_and_body(fixture.fetch(vec![1]).await).await.1, "served by fs-1");
+    }
+    assert_eq!(fixture.requests(0).iter().filter(|line| line.starts_with("POST")).count(), 3);
+    assert_nothing_blamed(&fixture);
+    fixture.close().await;
+}
+
+#[tokio::test]
+async fn a_slow_listing_is_served_whether_the_other_replicas_are_slow_or_dead() {
+    let slow = AgentBehaviour::Queue(Ok(()));
+    for other in [slow, AgentBehaviour::Status(500)] {
+        let fixture = Fixture::open(&[slow, other, other]).await;
+        assert_eq!(fixture.get(REFS).await, (StatusCode::OK, "dequeued".to_owned()));
+        fixture.close().await;
+    }
+}
+
+#[tokio::test]
 async fn a_replica_that_fails_where_another_succeeds_is_reported() {
     let fixture =
         patient_router(&[AgentBehaviour::GitFails(FailureKind::Other, 10), AgentBehaviour::Serve])
@@ -61,13 +85,22 @@ async fn a_replica_that_fails_where_another_succeeds_is_reported() {
 
 #[tokio::test]
 async fn after_a_mid_stream_git_failure_the_next_request_uses_another_replica() {
-    let fixture = patient_router(&[
-        AgentBehaviour::GitFails(FailureKind::Transfer, 300 << 10),
-        AgentBehaviour::Serve,
-    ])
-    .await;
+    for kind in [FailureKind::Transfer, FailureKind::Rejected, FailureKind::Hung] {
+        let failing = AgentBehaviour::GitFails(kind, 300 << 10);
+        let fixture = patient_router(&[failing, AgentBehaviour::Serve]).await;
+        assert!(fixture.fetch(vec![1]).await.bytes().await.is_err());
+        assert_eq!(status_and_body(fixture.fetch(vec![1]).await).await.1, "served by fs-1");
+        fixture.close().await;
+    }
+}
+
+#[tokio::test]
+async fn content_that_git_refuses_mid_stream_is_no_failure_of_the_fleet() {
+    let refusing = AgentBehaviour::GitFails(FailureKind::InvalidRequest, 300 << 10);
+    let fixture = patient_router(&[refusing]).await;
     assert!(fixture.fetch(vec![1]).await.bytes().await.is_err());
-    assert_eq!(status_and_body(fixture.fetch(vec![1]).await).await.1, "served by fs-1");
+    let metrics = fixture.metrics.text();
+    assert!(metrics.contains(r#"outcome="refused"} 1"#), "{metrics}");
     fixture.close().await;
 }
 

@@ -21,3 +21,16 @@ async fn isolated_router_misses_no_acknowledged_push() {
     assert!(text.contains("too few replicas of this repository agree"), "{text}");
     fixture.close().await;
 }
+
+#[tokio::test]
+async fn outage_serves_a_name_with_and_without_the_git_suffix() {
+    let bare = REFS.replace(".git", "");
+    for (cached, requested) in [(REFS, bare.as_str()), (bare.as_str(), REFS)] {
+        let fixture = patient_router(&[AgentBehaviour::Serve]).await;
+        *fixture.agents[0].version.lock().unwrap() = Some(1);
+        assert_eq!(fixture.get(cached).await.1, "served by fs-0");
+        fixture.scratch.database().close().await;
+        assert_eq!(fixture.get(requested).await.1, "served by fs-0");
+        fixture.close().await;
+    }
+}

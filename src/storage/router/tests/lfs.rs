@@ -497,3 +497,39 @@ async fn token_limited_to_refs_creates_a_repository_only_as_admin() {
     }
     lfs.router.close().await;
 }
+
+#[tokio::test]
+async fn token_that_may_write_no_ref_uploads_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let issuer = Issuer::new(directory.path());
+    let lfs = LfsFixture::trusting(&issuer, settings()).await;
+    let wanted = object(CONTENT);
+
+    for (refs, status) in [(json!([]), 403), (json!(["refs/heads/a"]), 200)] {
+        let secret = issuer.sign("ann", json!({ "admin": ["team/*"], "refs": refs }));
+        assert_eq!(send(lfs.batch("team/it", &secret, "download", wanted)).await.0, 200);
+        assert_eq!(send(lfs.batch("team/it", &secret, "upload", wanted)).await.0, status);
+        let upload = lfs.request(Method::PUT, &object_path("team/it", wanted), &secret);
+        assert_eq!(send(upload.body(CONTENT)).await.0, status);
+        assert_eq!(lfs.store.size(IT, &wanted.oid).await.unwrap().is_some(), status == 200);
+    }
+    lfs.router.close().await;
+}
+
+#[tokio::test]
+async fn empty_or_refused_request_creates_no_repository() {
+    let lfs = LfsFixture::start(None, RouterSettings { auto_create: true, ..settings() }).await;
+    let empty = lfs
+        .request(Method::POST, "/team/new/info/lfs/objects/batch", &lfs.writer)
+        .json(&json!({ "operation": "upload", "objects": [] }));
+    let upload = lfs.request(Method::PUT, &object_path("team/new", object(CONTENT)), &lfs.writer);
+    let batch = |content: &str| lfs.batch("team/new", &lfs.writer, "upload", object(content));
+
+    // A creation fails with 503, for lack of fileservers.
+    assert_eq!(send(batch(CONTENT)).await.0, 503);
+    assert_eq!(send(empty).await.0, 404);
+    assert_eq!(send(upload.body("9876543210")).await.0, 404);
+    let (_, refusal) = send(batch(&"x".repeat(101))).await;
+    assert!(refusal.contains("lfs.max_object_size"), "{refusal}");
+    lfs.router.close().await;
+}

@@ -1,4 +1,4 @@
-//! Reads that an agent queues or sheds, and cache affinity.
+//! Reads that an agent queues or sheds, writes that a router sheds, and cache affinity.
 
 use super::failures::{assert_nothing_blamed, patient_router};
 use super::*;
@@ -61,6 +61,39 @@ async fn sequential_reads_of_a_repository_use_one_replica() {
     let first = fixture.get(REFS).await;
     for _ in 0..10 {
         assert_eq!(status_and_body(fixture.fetch(vec![1]).await).await, first);
+    }
+    fixture.close().await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn slow_database_sheds_pushes_with_a_reason_but_no_reads() {
+    let anyone = Authorizer::new(Some(Access::Write), None);
+    let patient = RouterSettings { per_try_timeout: Duration::from_secs(3), ..settings() };
+    let fixture = Fixture::start(&[AgentBehaviour::Serve], anyone, patient).await;
+    // Leaves one slot.
+    trued_db::testing::throttle(fixture.scratch.database(), 0, 0);
+    let push = |body: reqwest::Body| {
+        trued_testkit::http::http_client()
+            .post(format!("{}/team/it.git/git-receive-pack", fixture.url))
+            .header("content-type", "application/x-git-receive-pack-request")
+            .body(body)
+            .send()
+    };
+    let endless = futures::stream::pending::<std::io::Result<Bytes>>();
+    let command = format!("{} {} refs/heads/a..b\0report-status", "a".repeat(40), "0".repeat(40));
+    let is_shed = async || {
+        let response = push(format!("{:04x}{command}0000", command.len() + 4).into()).await;
+        let report = response.unwrap().text().await.unwrap();
+        report.contains("ng refs/") && report.contains("slow database is reached; try again later")
+    };
+    let others = async {
+        trued_testkit::wait_until_async("a push is shed", Duration::from_mins(1), is_shed).await;
+        assert_eq!(fixture.get(REFS).await.1, "served by fs-0");
+    };
+    tokio::select! {
+        _ = push(reqwest::Body::wrap_stream(endless)) => panic!("the first push must keep its slot"),
+        () = others => {}
     }
     fixture.close().await;
 }

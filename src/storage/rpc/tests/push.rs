@@ -62,6 +62,7 @@ fn progress_lines(pack: Body) -> impl futures::Stream<Item = std::io::Result<Byt
                     objects: 1,
                     rejected: Vec::new(),
                     ancestry: Vec::new(),
+                    sizes: trued_model::wire::push::IngestSizes::default(),
                 }))),
                 None,
             )),

@@ -110,24 +110,7 @@ pub async fn repositories_ahead_of_database(db: &Database) -> Result<Vec<String>
 
 /// Returns whether a replica of the repository is ahead of the database.
 pub async fn is_database_behind(db: &Database, repository: RepositoryId) -> Result<bool> {
-    db.read(
-        r"/* pushes::is_database_behind */
-          SELECT EXISTS (SELECT 1
-                           FROM replicas_ahead l
-                           JOIN replicas r
-                             ON r.repository_id = l.repository_id
-                            AND r.fileserver_id = l.fileserver_id
-                          WHERE l.repository_id = $1)
-                 OR EXISTS (SELECT 1
-                              FROM pushes
-                             WHERE repository_id = $1
-                               AND state = 'open'
-                               AND undecided LIKE 'DATABASE_BEHIND%')",
-    )
-    .bind(repository)
-    .scalar()
-    .await
-    .sql_context("checking whether the database is behind a replica")
+    Ok(super::blockers(db, repository).await?.is_database_behind)
 }
 
 /// Raises the push epoch to a value reported by an agent, so that the next push, recovery or fence

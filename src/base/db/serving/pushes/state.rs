@@ -23,6 +23,11 @@ const STATE: &str = r"/* pushes::state */
            COALESCE(p.write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms,
            COALESCE(p.next_router_until - (SELECT now FROM clock), 0) AS turn_ms,
            (SELECT url FROM mirrors WHERE repository_id = $1) AS upstream,
+           EXISTS (SELECT 1
+                     FROM replicas_ahead l
+                     JOIN replicas a ON a.repository_id = $1 AND a.fileserver_id = l.fileserver_id
+                    WHERE l.repository_id = $1 AND l.version > p.version)
+             OR COALESCE(u.undecided, '') LIKE 'DATABASE_BEHIND%' AS is_database_behind,
            EXISTS (SELECT 1 FROM route_leases) AS has_route_leases,
            (SELECT version FROM branch_rules WHERE id = 1) AS rules_version,
            u.id AS push_id, u.epoch, u.undecided,
@@ -63,6 +68,9 @@ pub struct PushBlockers {
     pub next_router: Option<String>,
     /// The upstream URL if the repository is a mirror, which only the server may update.
     pub upstream: Option<String>,
+    /// Whether a replica has pushes that the database lacks. The replicas that match the database
+    /// are then stale, and must not be read.
+    pub is_database_behind: bool,
 }
 
 /// An active write lock, which rejects pushes.
@@ -149,6 +157,7 @@ fn blockers_from_row(row: &impl EngineRow) -> sqlx::Result<PushBlockers> {
         open_push: open_push_from_row(row)?,
         next_router: row.read::<Option<String>>("next_router")?.filter(|_| is_reserved),
         upstream: row.read("upstream")?,
+        is_database_behind: row.read("is_database_behind")?,
     })
 }
 

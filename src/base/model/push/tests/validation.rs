@@ -71,6 +71,12 @@ fn rejects_invalid_ref_names() {
 }
 
 #[test]
+fn imported_ref_that_no_file_can_hold_is_deletable() {
+    let long = "x".repeat(300);
+    assert_eq!(statuses(&[&format!("{long} 1")], &[&format!("{long} 1 -")], CLIENT), ["ok"]);
+}
+
+#[test]
 fn rejects_deleting_current_branch() {
     let existing = ["main 1", "same ref:main"];
     assert_eq!(

@@ -13,7 +13,7 @@ use trued_model::humanize::{
 };
 use trued_model::report::RepositoryGroup;
 
-/// Minimum number of aborted pushes for `PUSHES_FAILING`. They must also be at least one in
+/// Minimum number of aborted pushes for `REQUESTS_FAILING`. They must also be at least one in
 /// [`ABORTED_PUSH_RATIO`] of the finished pushes.
 const MIN_ABORTED_PUSHES: i64 = 5;
 const ABORTED_PUSH_RATIO: i64 = 50;
@@ -213,21 +213,24 @@ pub(super) fn database_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     Some(Problem::new(message, hint))
 }
 
-/// Reports a high rate of aborted pushes.
+/// Reports what keeps failing according to the routers, and a high rate of aborted pushes.
 ///
 /// Each client only sees its own retry message, so widespread failures must be reported here.
-pub(super) fn pushes_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
+pub(super) fn requests_failing(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let RecentPushCounts { closed, aborted } = inputs.recent_pushes;
-    let message = format!(
-        "{aborted} of the last {closed} pushes were aborted: too few replicas voted or committed"
-    );
+    let mut messages = inputs.failures.to_vec();
+    if aborted >= MIN_ABORTED_PUSHES && aborted * ABORTED_PUSH_RATIO >= closed {
+        messages.push(format!(
+            "{aborted} of the last {closed} pushes were aborted: too few replicas voted or \
+             committed"
+        ));
+    }
     let hint = "run trued fileserver list, then check the router logs for replicas that fail to \
-         vote or commit";
-    (aborted >= MIN_ABORTED_PUSHES && aborted * ABORTED_PUSH_RATIO >= closed)
-        .then(|| Problem::new(message, hint))
+         read, vote or commit";
+    (!messages.is_empty()).then(|| Problem::new(format_list_with(&messages, MAX_NAMES, "; "), hint))
 }
 
-/// Reports routers and agents that recently rejected Git clients, grouped by limit.
+/// Reports a slow database, and the components that recently rejected Git clients, by limit.
 pub(super) fn saturated(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let mut by_limit: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (component, limit) in inputs.saturated {
@@ -237,8 +240,8 @@ pub(super) fn saturated(inputs: &HealthInputs<'_>) -> Option<Problem> {
         .iter()
         .map(|(limit, components)| format!("{}: {limit}", format_list(components, MAX_NAMES)))
         .collect();
-    let hint = "Git requests were rejected: stop the client if its load is unexpected, or raise \
-         the limit";
+    let hint = "stop the client if its load is unexpected, or raise the limit; for the database, \
+         check its disk and standbys";
     (!messages.is_empty()).then(|| Problem::new(format_list_with(&messages, MAX_NAMES, "; "), hint))
 }
 

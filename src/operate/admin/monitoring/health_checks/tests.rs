@@ -59,6 +59,7 @@ pub(crate) fn facts<'a>(
         lost_lfs: &[],
         confining_rules: &[],
         recent_pushes: RecentPushCounts::default(),
+        failures: &[],
         saturated: &[],
         stalled: &[],
         overdue_goals: &[],
@@ -267,7 +268,7 @@ fn failing_pushes_are_reported_above_threshold() {
     };
     let failing = health(5, 250);
     assert_eq!(failing.level, HealthLevel::Warning);
-    assert_eq!(failing.codes, ["PUSHES_FAILING"]);
+    assert_eq!(failing.codes, ["REQUESTS_FAILING"]);
     let message = "5 of the last 250 pushes were aborted: too few replicas voted or committed";
     assert_eq!(failing.details[0].message, message);
     for (aborted, ended) in [(0, 0), (4, 4), (5, 251)] {

@@ -2,7 +2,8 @@
 
 use crate::monitoring::forecasts::{self, Outlook};
 use crate::monitoring::health_checks::{
-    KEY_ERROR_WINDOW, PUSH_FAILURE_WINDOW, SATURATION_WINDOW, StalledRepair, gather,
+    FAILURE_REPORT_WINDOW, KEY_ERROR_WINDOW, PUSH_FAILURE_WINDOW, SATURATION_WINDOW, StalledRepair,
+    gather,
 };
 use crate::monitoring::liveness;
 use crate::reconciliation::overrides;
@@ -61,6 +62,10 @@ pub(super) struct ControlFacts {
 impl ControlFacts {
     pub(super) async fn read(admin: &Admin, now: Timestamp) -> Result<Self> {
         let db = &admin.db;
+        let mut saturated = components::saturated(db, now - SATURATION_WINDOW).await?;
+        if let Some(warning) = db.backpressure().warning() {
+            saturated.push(("database".to_owned(), warning.to_owned()));
+        }
         Ok(Self {
             breakers: circuit_breakers::all(db).await?,
             held: circuit_breakers::held_counts(db).await?.into_iter().collect(),
@@ -68,7 +73,7 @@ impl ControlFacts {
             pauses: pauses::all(db).await?,
             components: liveness::components(admin, now).await?,
             key_errors: components::key_errors(db, now - KEY_ERROR_WINDOW).await?,
-            saturated: components::saturated(db, now - SATURATION_WINDOW).await?,
+            saturated,
         })
     }
 }
@@ -80,6 +85,7 @@ pub(super) struct RepositoryFacts {
     /// Repositories with a replica that is ahead of the database.
     pub(super) ahead: Vec<String>,
     pub(super) recent_pushes: RecentPushCounts,
+    pub(super) failures: Vec<String>,
     pub(super) stalled: Vec<StalledRepair>,
 }
 
@@ -95,6 +101,7 @@ impl RepositoryFacts {
             unknown: inventory::count_unknown(db).await?,
             ahead: pushes::repositories_ahead_of_database(db).await?,
             recent_pushes: pushes::recent_counts(db, now - PUSH_FAILURE_WINDOW).await?,
+            failures: components::failures(db, now - FAILURE_REPORT_WINDOW).await?,
             stalled: gather::stalled(db, backlog, now).await?,
         })
     }

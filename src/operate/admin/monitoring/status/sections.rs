@@ -4,7 +4,6 @@ use crate::fleet::drains::progress::{Progress, progress};
 use crate::monitoring::forecasts::Outlook;
 use crate::state::Admin;
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use trued_api_types::{
     BacklogSummary, BackpressureStatus, CapacitySummary, CircuitBreakerStatus, DrainSummary,
@@ -58,12 +57,13 @@ pub(super) async fn recent_traffic(db: &Database) -> trued_db::Result<TrafficSum
 
 /// Returns the `sql` backpressure status while the controller is throttled.
 pub(super) fn backpressure(admin: &Admin) -> Option<BackpressureStatus> {
-    let rate_percent = admin.rate_percent.load(Ordering::Relaxed);
+    let backpressure = admin.db.backpressure();
+    let rate_percent = backpressure.repair_rate();
     let db_health = admin.db.health();
     (rate_percent < 100).then(|| BackpressureStatus {
         name: "sql".to_owned(),
         rate_percent,
-        round_trip_ms: db_health.round_trip.map(Millis::from),
+        round_trip_ms: backpressure.latency.map(Millis::from),
         lag_ms: db_health.replication_lag.into(),
     })
 }

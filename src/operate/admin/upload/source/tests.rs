@@ -123,3 +123,30 @@ fn only_git_judges_other_formats() {
         assert!(!has_original_format(&config), "{config}");
     }
 }
+
+#[tokio::test]
+async fn remote_url_does_not_make_a_clone_partial() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    init_with_commits(path);
+    git(path, &["remote", "add", "origin", "https://example.org/promisor/partialclone"]);
+    ImportSource::open(&SourceGit::new().unwrap(), path).await.unwrap();
+}
+
+#[tokio::test]
+async fn packs_the_real_history_of_a_grafted_clone() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path();
+    init_with_commits(path);
+    let objects = git(path, &["rev-list", "--objects", "--count", "HEAD"]);
+    let tip = git(path, &["rev-parse", "HEAD"]) + "\n";
+    fs::create_dir_all(path.join(".git/info")).unwrap();
+    fs::write(path.join(".git/info/grafts"), &tip).unwrap();
+
+    let runner = SourceGit::new().unwrap();
+    let packing = ImportSource::open(&runner, path).await.unwrap().pack().unwrap();
+    let cancel = CancellationToken::new();
+    let pack = packing.communicate(tip.as_bytes(), 1 << 20, GIT_TIMEOUT, &cancel).await.unwrap();
+    let header = trued_git::pack::PackHeader::parse(&pack.stdout).unwrap();
+    assert_eq!(header.objects.to_string(), objects);
+}

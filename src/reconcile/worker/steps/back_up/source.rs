@@ -35,6 +35,10 @@ pub(super) async fn read(
     repository: &Repository,
     haves: &[String],
 ) -> Result<Content, StepOutcome> {
+    if pushes::blockers(&worker.database, repository.id).await?.is_database_behind {
+        let reason = "the repository is ahead of the database (DATABASE_BEHIND)";
+        return Err(StepOutcome::Unavailable(reason.into()));
+    }
     let mut replicas = pushes::replicas(&worker.database, repository.id).await?;
     replicas.retain(pushes::PushReplica::accepts_pushes);
     // Spreads the load, and makes a retry start at another replica.

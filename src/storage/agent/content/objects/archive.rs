@@ -4,6 +4,7 @@ use std::path::Path;
 use std::{fs, io};
 
 use futures::StreamExt as _;
+use trued_git::unusable_content;
 use trued_model::wire::content::{Answer, ArchiveFormat};
 use trued_model::wire::read::FailureKind;
 
@@ -44,6 +45,9 @@ pub(super) async fn archive(
     };
     let repository = scratch.as_ref().map_or(context.repository, Scratch::path);
     let command = QueryContext { repository, ..context }.command(options, arguments);
+    // Git can complain about every file and attribute before the error that stops it.
+    let command =
+        command.with_noise(|line| !line.starts_with("fatal: ") && unusable_content(line).is_none());
     let data = Process::start(context, command)?.into_data().await?;
     // The directory lives as long as the stream.
     let data = data.inspect(move |_| {

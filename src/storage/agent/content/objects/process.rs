@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use futures::future::OptionFuture;
 use futures::stream::{self, BoxStream};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::ChildStdout;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use trued_git::{GitCommand, GitOutput, RunningGit};
+use trued_git::{GitCommand, GitOutput, RunningGit, unusable_content};
 use trued_model::humanize::error_chain;
 use trued_model::wire::read::{FailureKind, Frame};
 
@@ -174,14 +175,15 @@ impl Process {
     }
 
     pub(super) fn failure(&self, exit: &GitOutput) -> QueryError {
+        if let Some(reason) = unusable_content(&exit.stderr) {
+            let reason = format!("git cannot process this content: {reason}");
+            return QueryError::new(FailureKind::InvalidRequest, reason);
+        }
         match &self.memory_limit {
             Some(limit) if exit.failed_to_allocate() => QueryError::new(
                 FailureKind::InvalidRequest,
                 format!("the request needs more memory than its share of {limit}"),
             ),
-            _ if exit.stderr.contains("exceeded maximum allowed tree depth") => {
-                QueryError::new(FailureKind::InvalidRequest, "the tree is nested too deeply")
-            }
             _ if exit.ran_out_of_resources()
                 || exit.hit_disk_full()
                 || exit.hit_read_only_disk() =>
@@ -208,6 +210,15 @@ impl Process {
     }
 
     async fn available(&mut self) -> Result<&[u8], QueryError> {
+        let hung = OptionFuture::from(self.git.as_ref().map(RunningGit::hung));
+        tokio::select! {
+            biased;
+            output = self.wait_for_output() => output,
+            Some(()) = hung => Err(QueryError::new(FailureKind::Hung, "git hung")),
+        }
+    }
+
+    async fn wait_for_output(&mut self) -> Result<&[u8], QueryError> {
         while self.stdout.buffer().is_empty() {
             if Instant::now() >= self.next_sample {
                 self.next_sample = Instant::now() + SAMPLE_INTERVAL;

@@ -22,6 +22,8 @@ const MAX_PARSED_BYTES: usize = 256 << 20;
 const MAX_HEADER_BYTES: usize = 128 << 10;
 /// Commands that are sent before reading. Their answers fit in the smallest pipe, of one page.
 const PIPELINE_DEPTH: usize = 32;
+/// Git accepts a file mode of any length, and uses only this many digits at its end.
+const MODE_DIGITS: usize = 6;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -285,7 +287,7 @@ fn parse_object(line: &str) -> Option<Object> {
 /// Parses `MODE NAME`, the NUL at `end`, and a binary ID.
 fn parse_entry(entry: &[u8], end: usize) -> Option<RawEntry<'_>> {
     let space = entry[..end].iter().position(|byte| *byte == b' ')?;
-    let mode = FileMode::parse(&entry[..space])?;
+    let mode = FileMode::parse(&entry[space.saturating_sub(MODE_DIGITS)..space])?;
     Some(RawEntry { mode, name: &entry[space + 1..end], hash: &entry[end + 1..] })
 }
 

@@ -3,6 +3,7 @@
 mod bounds;
 mod damage;
 mod stock;
+mod unusable;
 
 use std::path::PathBuf;
 

@@ -151,3 +151,21 @@ async fn archives_apply_attributes_without_naming_hidden_refs() {
     assert!(zip.contains("one\r\ntwo\r\n") && !zip.contains("left out"), "{zip:?}");
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn a_corrupt_commit_graph_fails_a_walk_instead_of_misleading_it() {
+    let (root, agent) = start_with_repository().await;
+    let repository = RootLayout::new(root.path()).repository(ID);
+    local_git(&repository, &["commit-graph", "write", "--reachable"]);
+    let refs = ref_state(&repository);
+    ask(&agent, &file_at("main~1"), refs).await.unwrap();
+
+    // The byte before the trailer is part of a commit's generation, which git cannot check.
+    let graph = repository.join("objects/info/commit-graph");
+    let mut content = std::fs::read(&graph).unwrap();
+    *content.iter_mut().nth_back(20).unwrap() ^= 1;
+    std::fs::remove_file(&graph).unwrap();
+    std::fs::write(&graph, content).unwrap();
+    assert_eq!(ask(&agent, &file_at("main~2"), refs).await, Err(FailureKind::Transfer));
+    agent.stop().await;
+}

@@ -77,7 +77,6 @@ impl Fixture {
         let mut options = options(root.path());
         // A second scan would detect the changes of the test and empty the cache.
         options.settings.scan_interval = Duration::from_hours(1);
-        options.settings.pack_verify_rate = ByteSize::ZERO;
         configure(&mut options);
         let agent = start(options).await;
         wait_until_async("the inventory is complete", secs(20), async || {

@@ -76,7 +76,7 @@ impl Salvaged<'_> {
             permit: None,
             base: None,
         };
-        let linked = forker.add_base(spec).await?;
+        let linked = forker.add_base(id, spec).await?;
         let shared = SharedFiles::new(id, fork.path(), format, linked);
         shared.check_now(self.store, Reuse::Never, self.work).await?;
 

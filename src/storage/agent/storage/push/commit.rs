@@ -1,8 +1,8 @@
 //! Commits a prepared push and recovers from crashes during the commit.
 //!
 //! A push is committed once its refs, their directories and the version in the identity file are
-//! on disk. An interrupted commit is always rolled forward, because it only starts after a quorum
-//! has agreed.
+//! on disk. An interrupted commit is rolled forward, because it only starts after a quorum has
+//! agreed. If that fails it is reverted, which is safe because this replica has not confirmed it.
 //!
 //! Refs that pushes left loose are packed here too, because loose refs are held in memory and are
 //! read again whenever the ref cache has expired.
@@ -62,7 +62,7 @@ impl PreparedPush {
             }
         };
 
-        let Self { target, refs, transaction, record, identity, is_measured } = self;
+        let Self { target, refs, transaction, record, identity, is_measured, ref_space } = self;
         let before = RefState { version: record.base_version, checksum: record.before };
         let progress = store.ref_checks.begin_commit(id, before, record.after);
         failpoint("push.committing");
@@ -74,13 +74,14 @@ impl PreparedPush {
                     reason = error.message,
                     "push commit was interrupted"
                 );
-                if roll_forward(store, &target, &record)? != record.after {
+                if settle(store, &target, &record)? != record.after {
                     RecoveryRecord::remove(&store.layout, id)?;
                     return Err(error);
                 }
                 target.directories(&record.commands)
             }
         };
+        drop(ref_space);
         progress.refs_updated();
         failpoint("push.committed");
 
@@ -118,8 +119,8 @@ fn finalize(
     Ok(())
 }
 
-/// Recovers a replica that had a prepared push when the agent crashed. The caller has exclusive
-/// access to the refs, and no git process is running.
+/// Recovers a replica that had a prepared push when the agent crashed or its disk failed. The
+/// caller has exclusive access to the refs, and no git process is writing them.
 pub async fn recover_push(store: &Arc<ReplicaStore>, id: RepositoryId) -> Result<(), RpcError> {
     let store = Arc::clone(store);
     disk::blocking(move || {
@@ -138,6 +139,7 @@ fn recover_blocking(store: &ReplicaStore, id: RepositoryId) -> Result<(), RpcErr
     let target = RefUpdateTarget::new(store, id, &replica);
     // The lock files may belong to a later push that had not yet replaced the record.
     target.clear_locks()?;
+    disk::remove_empty_ref_directories(&target.repository);
     // A torn record belongs to a push that wrote only its lock files.
     let Some(record) = record else { return Ok(()) };
     // The push had completed and only its record remained.
@@ -146,7 +148,7 @@ fn recover_blocking(store: &ReplicaStore, id: RepositoryId) -> Result<(), RpcErr
         return Ok(());
     };
 
-    if roll_forward(store, &target, &record)? == record.after {
+    if settle(store, &target, &record)? == record.after {
         tracing::info!(
             repository.id = id.0,
             push.epoch = record.epoch,
@@ -157,19 +159,43 @@ fn recover_blocking(store: &ReplicaStore, id: RepositoryId) -> Result<(), RpcErr
     Ok(())
 }
 
-/// Finishes a partially applied update, without syncing the directories. Returns the resulting
-/// checksum. Blocks.
-fn roll_forward(
+/// Finishes a partially applied update, or else reverts it. Returns the resulting checksum. If the
+/// update is finished, the caller must [`finalize`] it. Blocks.
+fn settle(
     store: &ReplicaStore,
     target: &RefUpdateTarget,
     record: &RecoveryRecord,
 ) -> Result<Checksum, RpcError> {
     let _uncached = store.cache.begin_write(target.id, Scope::Tags);
+    let found = apply_rest(store, target, &record.before, &record.commands).or_else(|error| {
+        tracing::warn!(repository.id = target.id.0, %error, "cannot finish push; reverting it");
+        let invert = |RefCommand { name, old, new }| RefCommand { name, old: new, new: old };
+        let inverse: Vec<_> = record.commands.iter().cloned().map(invert).collect();
+        apply_rest(store, target, &record.after, &inverse)
+    })?;
+    if found == record.before {
+        // The record is removed next, so a power failure must not bring the mixture back.
+        transaction::sync_directories(&target.directories(&record.commands))?;
+    }
+    Ok(found)
+}
+
+/// Applies the remaining `commands`, if some but not all of them were applied to the refs with the
+/// checksum `start`. Returns the resulting checksum. Blocks.
+fn apply_rest(
+    store: &ReplicaStore,
+    target: &RefUpdateTarget,
+    start: &Checksum,
+    commands: &[RefCommand],
+) -> Result<Checksum, RpcError> {
     let refs = RefSnapshot::read(&target.repository, target.format)?;
     let found = refs.checksum(&store.key, target.format);
-    let Some(remaining) = remaining_commands(store, &refs, &found, record) else {
+    let is_applied = |command: &RefCommand| refs.get(&command.name.0) == command.new.as_ref();
+    let (applied, remaining): (Vec<_>, Vec<_>) = commands.iter().cloned().partition(is_applied);
+    let is_related = push::checksum_after(&store.key, start, &applied) == Some(found);
+    if found == *start || remaining.is_empty() || !is_related {
         return Ok(found);
-    };
+    }
 
     // The interrupted commit may have replaced `packed-refs` without syncing the directory.
     disk::sync_directory(&target.repository)?;
@@ -178,24 +204,6 @@ fn roll_forward(
     transaction.commit()?;
     let refs = RefSnapshot::read(&target.repository, target.format)?;
     Ok(refs.checksum(&store.key, target.format))
-}
-
-/// Returns the commands still to be applied, or `None` if none or all were applied or the refs are
-/// in an unrelated state.
-fn remaining_commands(
-    store: &ReplicaStore,
-    current: &RefSnapshot,
-    found: &Checksum,
-    record: &RecoveryRecord,
-) -> Option<Vec<RefCommand>> {
-    if *found == record.before || *found == record.after {
-        return None;
-    }
-    let value = |command: &RefCommand| current.get(&command.name.0);
-    let (applied, remaining): (Vec<RefCommand>, Vec<RefCommand>) =
-        record.commands.iter().cloned().partition(|command| value(command) == command.new.as_ref());
-    (push::checksum_after(&store.key, &record.before, &applied).as_ref() == Some(found))
-        .then_some(remaining)
 }
 
 /// Packs a replica's refs. The caller must have exclusive access to them.

@@ -76,10 +76,8 @@ impl PackStart {
 
 /// Returns the size up to which a pack is small and exceeds no limit.
 fn max_pack_bytes(request: &IngestRequest) -> ByteSize {
-    let IngestLimits { max_repository_size, repository_size, .. } = request.limits;
-    let room = max_repository_size.nonzero().map(|max| max.saturating_sub(repository_size));
-    let limits = room.into_iter().chain(request.max_bytes.nonzero());
-    limits.fold(ByteSize::from_usize(MAX_PUSH_BYTES), Ord::min)
+    let small = ByteSize::from_usize(MAX_PUSH_BYTES);
+    request.max_bytes.nonzero().map_or(small, |max| max.min(small))
 }
 
 /// What a blocking thread needs to stage one push.

@@ -17,15 +17,17 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use trued_git::pack::PackHeader;
 use trued_git::{GitCommand, GitOutput, RunningGit};
 use trued_model::ByteSize;
 use trued_model::fleet::ObjectFormat;
-use trued_model::humanize::format_size;
 use trued_model::id::RepositoryId;
-use trued_model::wire::push::{IngestLimits, IngestRequest, IngestResult};
+use trued_model::wire::push::{
+    IngestLimits, IngestRequest, IngestResult, IngestSizes, repository_full_message,
+};
 use trued_model::wire::{RpcError, RpcErrorCode};
 
 use super::fast_path::{FastPath, PackStart, StagedPack};
@@ -52,9 +54,11 @@ pub struct StagedObjects {
     pub(super) checked: CheckedValues,
     pub(super) format: ObjectFormat,
     limits: IngestLimits,
-    /// Whether the objects come from an import or were checked by other replicas, so that the
-    /// memory limit for clients does not apply.
-    is_trusted: bool,
+    /// See [`IngestSizes::replica`].
+    replica_size: ByteSize,
+    /// Whether the push comes from the server or was checked by other replicas, so that the limits
+    /// for clients do not apply.
+    pub(super) is_trusted: bool,
     reservation: Reservation,
     /// `None` if the pin was released, so that objects that the push depends on may have been
     /// deleted.
@@ -95,7 +99,9 @@ pub async fn ingest(
         staged.bytes = ByteSize::from_usize(start.bytes.len());
         let objects = PackHeader::parse(&start.bytes).map_or(0, |header| header.objects.into());
         let ancestry = ancestry::check(store, &staged, &request.moves, &ancestors, work).await;
-        let result = IngestResult { bytes: staged.bytes, objects, rejected: Vec::new(), ancestry };
+        let sizes = staged.measure().await?;
+        let result =
+            IngestResult { bytes: staged.bytes, objects, rejected: Vec::new(), ancestry, sizes };
         return Ok((staged, result));
     }
 
@@ -115,7 +121,9 @@ pub async fn ingest(
         staged.discard().await?;
     }
     let ancestry = ancestry::check(store, &staged, &request.moves, &[], work).await;
-    let result = IngestResult { bytes: staged.bytes, objects: object_count, rejected, ancestry };
+    let sizes = staged.measure().await?;
+    let result =
+        IngestResult { bytes: staged.bytes, objects: object_count, rejected, ancestry, sizes };
     Ok((staged, result))
 }
 
@@ -143,6 +151,7 @@ async fn begin(
     let deletes_only = request.commands.iter().all(|command| command.new.is_none());
     let deleted_refs = deletes_only.then_some(request.commands.len());
     let limits = request.limits;
+    let replica_size = store.inventory.bytes(id);
     let is_trusted = request.skip_fsck;
     let layout = store.layout.clone();
     let key = store.key.clone();
@@ -171,6 +180,7 @@ async fn begin(
             checked: CheckedValues::default(),
             format: source.format,
             limits,
+            replica_size,
             is_trusted,
             reservation: pack.reservation,
             pin: Some(pin),
@@ -228,17 +238,23 @@ impl StagedObjects {
 
     /// Rejects the push if the bytes received so far make the repository too large.
     fn check_repository_size(&self) -> Result<(), RpcError> {
-        let IngestLimits { max_repository_size, repository_size, .. } = self.limits;
-        if max_repository_size == ByteSize::ZERO
-            || repository_size + self.bytes <= max_repository_size
-        {
-            return Ok(());
+        match self.limits.max_repository_size.nonzero() {
+            Some(limit) if self.replica_size + self.bytes > limit => {
+                Err(rejected(repository_full_message(self.replica_size, limit)))
+            }
+            _ => Ok(()),
         }
-        Err(limit_exceeded(&format!(
-            "the push would grow the repository from {} to more than push.max_repository_size ({})",
-            format_size(repository_size),
-            format_size(max_repository_size)
-        )))
+    }
+
+    async fn measure(&self) -> Result<IngestSizes, RpcError> {
+        if self.limits.max_repository_size == ByteSize::ZERO {
+            return Ok(IngestSizes::default());
+        }
+        let staged = match self.objects.clone() {
+            Some(objects) => disk::blocking(move || Ok(disk::usage(&objects))).await?,
+            None => ByteSize::ZERO,
+        };
+        Ok(IngestSizes { replica: self.replica_size, staged })
     }
 
     /// Streams the pack into git, which stages it in `directory`. Returns its object count.
@@ -294,9 +310,21 @@ impl StagedObjects {
         self.check_memory(store, &output)?;
         if output.ok() {
             Ok(i64::from(header.objects))
+        } else if Box::pin(self.fails_without_pack(store, work)).await {
+            Err(exit_error(RpcErrorCode::Failed, &output))
         } else {
             Err(with_setting_hint(exit_error(RpcErrorCode::Rejected, &output)))
         }
+    }
+
+    /// Returns `true` if `index-pack` cannot even print its usage, so that the client is not at
+    /// fault. `false` means unknown.
+    async fn fails_without_pack(&self, store: &ReplicaStore, work: &OperationContext) -> bool {
+        const USAGE_EXIT_CODE: i32 = 129;
+        const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
+        let Ok(git) = self.git(store, &["index-pack", "-h"]).spawn() else { return false };
+        let exit = git.finish(USAGE_TIMEOUT, &work.cancel).await;
+        exit.is_ok_and(|exit| !exit.ok() && exit.code != Some(USAGE_EXIT_CODE))
     }
 
     /// Copies the pack to git, and enforces the size limits before git receives each block.
@@ -333,7 +361,12 @@ impl StagedObjects {
             }
             self.reservation.reserve_and_record(received)?;
 
-            if stdin.write_all(&buffer[..count]).await.is_err() {
+            let written = tokio::select! {
+                biased;
+                written = stdin.write_all(&buffer[..count]) => written,
+                () = git.hung() => return Err(RpcError::new(RpcErrorCode::Failed, "git hung")),
+            };
+            if written.is_err() {
                 // Git has exited. Its exit status carries the reason.
                 return Ok(());
             }

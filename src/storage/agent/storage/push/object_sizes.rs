@@ -21,10 +21,12 @@ use trued_model::wire::push::IngestLimits;
 const SCRATCH_SIZE: usize = 32 * 1024;
 
 /// Checks the size of every object in a pack and their total, in constant memory.
-pub(super) struct ObjectSizeCheck {
+pub(crate) struct ObjectSizeCheck {
     limits: IngestLimits,
     /// Inflated bytes that git must process for the entries so far.
     total: ByteSize,
+    /// Bytes that this check has inflated.
+    inflated: u64,
     headers: EntryHeaderParser,
     /// Entries that have not ended yet.
     remaining: u32,
@@ -38,10 +40,11 @@ pub(super) struct ObjectSizeCheck {
 
 impl ObjectSizeCheck {
     /// Starts after the header of a pack with `objects` entries.
-    pub(super) fn new(limits: IngestLimits, format: ObjectFormat, objects: u32) -> Self {
+    pub(crate) fn new(limits: IngestLimits, format: ObjectFormat, objects: u32) -> Self {
         Self {
             limits,
             total: ByteSize::ZERO,
+            inflated: 0,
             headers: EntryHeaderParser::new(format.hex_len() / 2),
             remaining: objects,
             entry: None,
@@ -51,11 +54,15 @@ impl ObjectSizeCheck {
         }
     }
 
+    pub(crate) const fn inflated(&self) -> u64 {
+        self.inflated
+    }
+
     /// Checks the next bytes of the pack. Inflates up to 1,032 times as many, so it may block.
     ///
     /// # Errors
     /// Returns `Rejected` if a limit is exceeded or an entry is malformed.
-    pub(super) fn update(&mut self, mut input: &[u8]) -> Result<(), RpcError> {
+    pub(crate) fn update(&mut self, mut input: &[u8]) -> Result<(), RpcError> {
         while self.remaining > 0 {
             if let Some(entry) = self.entry.take() {
                 if !self.inflate(entry.size, &mut input)? {
@@ -104,6 +111,7 @@ impl ObjectSizeCheck {
             let read = length(self.inflater.total_in() - read_before)?;
             let written = length(self.inflater.total_out() - written_before)?;
             *input = &input[read..];
+            self.inflated += written as u64;
             if self.inflater.total_out() > declared_size {
                 return Err(malformed());
             }
@@ -112,7 +120,8 @@ impl ObjectSizeCheck {
             let wanted = written.min(2 * MAX_NUMBER_LEN - self.prefix.len());
             self.prefix.extend_from_slice(&self.scratch[..wanted]);
             if status == Status::StreamEnd {
-                return Ok(true);
+                let is_whole = self.inflater.total_out() == declared_size;
+                return if is_whole { Ok(true) } else { Err(malformed()) };
             }
             if read == 0 && written == 0 {
                 return if input.is_empty() { Ok(false) } else { Err(malformed()) };

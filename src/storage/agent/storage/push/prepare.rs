@@ -16,7 +16,7 @@ use trued_model::checksum::{Checksum, RefTarget};
 use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::push::{self, HEAD};
-use trued_model::refname;
+use trued_model::refname::{self, LooseCost};
 use trued_model::wire::push::{FinishResponse, PrepareRequest, RefCommand, RefSelection, Vote};
 use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use trued_runtime::shutdown::failpoint;
@@ -28,7 +28,7 @@ use crate::layout::RootLayout;
 use crate::ref_cache::LockedRefs;
 use crate::storage::replica_dir::{self, OpenReplica};
 use crate::storage::{disk, errors};
-use crate::store::ReplicaStore;
+use crate::store::{ReplicaStore, Reservation};
 
 /// A commit reports the pack statistics if its base version is a multiple of this number, or if its
 /// packs have [`LARGE_PUSH`] bytes. Recording them rewrites every index entry of a replica's row.
@@ -46,6 +46,8 @@ pub struct PreparedPush {
     pub(super) identity: ReplicaIdentity,
     /// Whether the commit reports the pack statistics.
     pub(super) is_measured: bool,
+    /// Held until the commit ends, because some refs cannot be written earlier.
+    pub(super) ref_space: Option<Reservation>,
 }
 
 /// A push whose lock files and record are written but not synced, with the record's open file.
@@ -79,6 +81,7 @@ pub async fn prepare(
         epoch,
         request: request.clone(),
         is_measured: request.base_version % MEASURE_EVERY == 0 || pushed_bytes >= LARGE_PUSH,
+        may_use_margin: staging.is_empty() && staged.iter().all(|objects| objects.is_trusted),
         cancel: cancel.clone(),
     };
     let result = disk::blocking(move || preparation.run(&staging)).await?;
@@ -99,6 +102,8 @@ struct Preparation {
     epoch: i64,
     request: PrepareRequest,
     is_measured: bool,
+    /// Whether the refs need no reservation, so that an undo works on a full disk.
+    may_use_margin: bool,
     cancel: CancellationToken,
 }
 
@@ -110,10 +115,11 @@ impl Preparation {
         let store = &self.store;
         let replica = replica_dir::open_blocking(&store.layout, self.id)?;
         let identity = checked_identity(&replica, self.id, self.request.base_version)?;
+        let ref_space = self.reserve_refs()?;
         install::move_packs(store, self.id, staging)?;
         failpoint("push.objects-installed");
 
-        let written = self.write(&replica, identity);
+        let written = self.write(&replica, identity, ref_space);
         // Even if this push fails, a later one may depend on its objects.
         let installed = install::finish(store, self.id, staging);
         let result = match written {
@@ -132,11 +138,21 @@ impl Preparation {
         installed.map(|()| result)
     }
 
+    fn reserve_refs(&self) -> Result<Option<Reservation>, RpcError> {
+        let written = self.request.commands.iter().filter(|command| command.new.is_some());
+        let cost = LooseCost::of(written.map(|command| &command.name.0[..]));
+        if self.may_use_margin || cost.inodes == 0 {
+            return Ok(None);
+        }
+        self.store.space.reserve_refs(cost).map(Some)
+    }
+
     /// Compares the old values and, if they match, writes the lock files and the record.
     fn write(
         &self,
         replica: &OpenReplica,
         identity: ReplicaIdentity,
+        ref_space: Option<Reservation>,
     ) -> Result<(Option<UnsyncedPush>, Vote), RpcError> {
         let store = &self.store;
         let id = self.id;
@@ -172,7 +188,8 @@ impl Preparation {
         };
         let file = record.create(&store.layout, id).inspect_err(|_| self.discard_record())?;
         let is_measured = self.is_measured;
-        let prepared = PreparedPush { target, refs, transaction, record, identity, is_measured };
+        let prepared =
+            PreparedPush { target, refs, transaction, record, identity, is_measured, ref_space };
         Ok((Some((prepared, file)), Vote { before, after, journal_version }))
     }
 

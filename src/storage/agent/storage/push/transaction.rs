@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use rustix::io::Errno;
 use trued_git::io_error::write_error_code;
 use trued_git::refs::{RefSnapshot, is_any_packed};
 use trued_model::checksum::RefTarget;
@@ -35,8 +36,8 @@ use crate::store::ReplicaStore;
 /// disk, 10,000 files took half a minute and one `syncfs` took under a second. Smaller pushes avoid
 /// `syncfs`, because it also waits for every unrelated write to the file system.
 const SYNCFS_THRESHOLD: usize = 64;
-/// Like git, keep this many levels of directories, such as `refs/heads`, even if they are empty.
-const KEPT_LEVELS: usize = 2;
+/// The limit of Linux on a path, including its final NUL.
+const PATH_MAX: usize = 4_096;
 const PACKED_REFS: &[u8] = b"packed-refs";
 
 /// The replica that a ref update applies to.
@@ -75,6 +76,13 @@ impl RefUpdateTarget {
         self.repository.join(OsStr::from_bytes(name))
     }
 
+    /// Whether the file system accepts the name of a ref's lock file.
+    fn can_name_lock(&self, name: &[u8]) -> bool {
+        let mut components = name.split(|byte| *byte == b'/');
+        self.lock_path(name).as_os_str().len() < PATH_MAX
+            && components.all(|part| part.len() <= refname::MAX_COMPONENT_BYTES)
+    }
+
     fn lock_path(&self, name: &[u8]) -> PathBuf {
         self.path(&[name, b".lock"].concat())
     }
@@ -95,8 +103,7 @@ pub(super) fn check_conflicts(
     for command in commands.iter().filter(|command| command.new.is_none()) {
         names.remove(command.name.0.as_slice());
     }
-    for command in commands.iter().filter(|command| command.old.is_none() && command.new.is_some())
-    {
+    for command in commands.iter().filter(|command| command.is_creation()) {
         let name = command.name.0.as_slice();
         let prefix = [name, b"/"].concat();
         let from_prefix = (Bound::Included(prefix.as_slice()), Bound::Unbounded);
@@ -155,6 +162,10 @@ impl RefTransaction {
 
     fn try_lock(target: &RefUpdateTarget, commands: &[RefCommand]) -> Result<Self, RpcError> {
         let RefTransactions { mut first, second } = push::split_transactions(commands);
+        // These are locked after the vote, when it is too late to reject them.
+        if let Some(command) = second.iter().find(|it| !target.can_name_lock(&it.name.0)) {
+            return Err(lock_error(&command.name.0, &Errno::NAMETOOLONG.into()));
+        }
         // A symbolic ref must not appear before the ref that it points to.
         first.sort_by_key(|command| matches!(command.new, Some(RefTarget::Symbolic(_))));
         let written = first.iter().filter(|command| command.new.is_some()).count();
@@ -262,8 +273,7 @@ impl RefTransaction {
         let repository = &self.target.repository;
         let failed = |error: io::Error| disk::io_error("cannot sync refs in", repository, &error);
         if self.needs_syncfs {
-            let directory = File::open(repository).map_err(failed)?;
-            rustix::fs::syncfs(directory).map_err(|errno| failed(errno.into()))?;
+            sync_file_system(repository)?;
         }
         self.unsynced.drain(..).try_for_each(|file| file.sync_all()).map_err(failed)
     }
@@ -319,8 +329,20 @@ impl Drop for RefTransaction {
     }
 }
 
+fn sync_file_system(directory: &Path) -> Result<(), RpcError> {
+    File::open(directory)
+        .and_then(|opened| Ok(rustix::fs::syncfs(opened)?))
+        .map_err(|error| disk::io_error("cannot sync refs in", directory, &error))
+}
+
 /// Syncs those of the directories that still exist, deepest first.
 pub(super) fn sync_directories(directories: &BTreeSet<PathBuf>) -> Result<(), RpcError> {
+    // The client chooses their number, and must not be able to make a commit time out.
+    if directories.len() > SYNCFS_THRESHOLD
+        && let Some(existing) = directories.iter().find(|path| path.is_dir())
+    {
+        return sync_file_system(existing);
+    }
     for path in directories.iter().rev() {
         if let Err(error) = File::open(path).and_then(|directory| directory.sync_all())
             && !is_absent(&error)
@@ -340,7 +362,8 @@ fn delete_loose(target: &RefUpdateTarget, name: &[u8]) -> Result<(), RpcError> {
     {
         return Err(disk::io_error("cannot remove", &path, &error));
     }
-    let removable = refname::ancestors(name).count().saturating_sub(KEPT_LEVELS);
+    let removable =
+        refname::ancestors(name).filter(|it| !refname::STANDARD_DIRECTORIES.contains(it)).count();
     // This stops at the first directory that is not empty.
     let _ = path.ancestors().skip(1).take(removable).try_for_each(fs::remove_dir);
     Ok(())

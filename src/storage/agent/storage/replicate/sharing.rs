@@ -9,7 +9,7 @@
 
 use super::super::base::{self, LinkedBase};
 use super::super::objects::{GitContext, lines};
-use super::super::shared_files::{Reuse, SharedFiles};
+use super::super::shared_files::link_intact_base;
 use super::super::staging::StagingDir;
 use super::super::{derived, disk, errors};
 use super::{ReplicaTransfer, Transfers, is_resumable};
@@ -108,22 +108,9 @@ impl Transfers<'_> {
         id: BaseId,
         staging: &Path,
     ) -> Result<Option<LinkedBase>, RpcError> {
-        let bases = Arc::clone(&self.store.bases);
-        let path = staging.to_owned();
-        let Some(linked) = disk::blocking(move || bases.link(id, &path)).await? else {
-            return Ok(None);
-        };
-        let identity = self.identity;
-        let shared = SharedFiles::new(identity.repository, staging, identity.object_format, linked);
-        match shared.check_now(self.store, Reuse::Recent, self.work).await {
-            Err(error) if error.code == RpcErrorCode::Corrupt => {
-                let links: Vec<_> =
-                    shared.base.files.iter().map(|file| staging.join(file)).collect();
-                disk::blocking(move || disk::remove_files(&links)).await?;
-                Ok(None)
-            }
-            result => result.map(|()| Some(shared.base)),
-        }
+        let repository = self.identity.repository;
+        let format = self.identity.object_format;
+        link_intact_base(self.store, id, repository, format, staging, self.work).await
     }
 
     /// Downloads a base into the cache. Returns whether it is what the source claims.

@@ -330,6 +330,20 @@ async fn changed_evicted_and_corrupt_files_are_not_linked_again() {
 }
 
 #[tokio::test]
+async fn a_new_fork_does_not_link_a_base_that_has_rotted_since_the_last_one() {
+    let family = Family::new(ObjectFormat::Sha1).await;
+    let fork = |number| family.fork(family.request(number, &family.main, true));
+    fork(1).await;
+    fork(2).await;
+    flip_bit(&family.base_pack(1));
+    fork(3).await;
+    git(&family.path(3), &["fsck", "--full"], b"");
+    let inventory = &family.server.store.inventory;
+    let corrupt = [1, 2, 3].map(|number| inventory.is_known_corrupt(RepositoryId(number)));
+    assert_eq!(corrupt, [true, true, false]);
+}
+
+#[tokio::test]
 async fn only_entries_that_no_replica_links_are_removed() {
     let family = Family::new(ObjectFormat::Sha1).await;
     let cache = &family.server.store.bases;

@@ -17,6 +17,7 @@ use super::{BLOCK_SIZE, KEEPALIVE_INTERVAL, OUTPUT_TIMEOUT, Producer, interrupte
 use crate::content::objects::{self, Answered, QueryContext, QueryError, Resolved, Start};
 use crate::content::refs::VisibleRefs;
 use crate::pins::PackPin;
+use crate::storage::pack_verifier::check_commit_graph;
 use crate::upload_pack::query::{Plan, PlannedQuery, has_name};
 use crate::upload_pack::ref_check_failure;
 
@@ -141,6 +142,12 @@ async fn compute(
 ) -> Result<Answered, QueryError> {
     let answer = match plan {
         Plan::Objects(query) => {
+            if is_expensive(&query) {
+                let source = &refs.source;
+                let check =
+                    check_commit_graph(&refs.store, source.id, &source.repository, source.format);
+                Box::pin(check).await.map_err(|error| QueryError::damaged(error.message))?;
+            }
             let context = QueryContext {
                 git: &refs.store.client_git,
                 repository: &refs.source.repository,

@@ -7,7 +7,6 @@ use crate::push::{PreReceiveHook, PushSettings};
 use axum::Json;
 use axum::routing::{post, put};
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use std::future::ready;
 use std::os::unix::fs::PermissionsExt as _;
 use tokio::task::JoinSet;
@@ -68,17 +67,13 @@ fn routes(refusal: Option<RpcErrorCode>) -> axum::Router {
         .route("/v1/repositories/{id}/lfs-pointers", post(pointers))
 }
 
-/// A Git client that never loses its access.
+/// A Git client, with the result of its last check.
 #[derive(Debug)]
-struct GitClient;
+struct GitClient(Result<(), AccessError>);
 
-impl AccessCheck for GitClient {
-    fn verify<'a>(&'a self, _: RepositoryId, _: &'a str) -> BoxFuture<'a, Result<(), AccessError>> {
-        Box::pin(ready(Ok(())))
-    }
-
-    fn ref_limit(&self) -> Option<&[String]> {
-        None
+impl ForkAccessCheck for GitClient {
+    fn verify(&self) -> BoxFuture<'_, Result<(), AccessError>> {
+        Box::pin(ready(self.0))
     }
 }
 
@@ -127,7 +122,7 @@ impl Fixture {
 
     async fn fork_as_client(&self, user: &str, branch: Option<&str>) -> Result<(), ForkError> {
         let branch = branch.map(str::as_bytes);
-        let access_check: Option<Arc<dyn AccessCheck>> = Some(Arc::new(GitClient));
+        let access_check: Option<Arc<dyn ForkAccessCheck>> = Some(Arc::new(GitClient(Ok(()))));
         let options = ForkOptions { branch, user, access_check, ..self.options() };
         self.creator.fork(&self.coordinator, options).await.map(drop)
     }
@@ -242,6 +237,26 @@ async fn a_client_cannot_fork_refs_that_the_rules_would_not_let_it_push() {
 }
 
 #[tokio::test]
+async fn forks_that_fail_their_last_check_count_towards_the_creation_limit() {
+    for (is_charged, last_check, expected) in [
+        (true, AccessError::Revoked, 2),
+        (false, AccessError::Revoked, 2),
+        (false, AccessError::Unavailable, 4),
+    ] {
+        let mut fixture = Fixture::new(3, None).await;
+        fixture.creator.quota = CreationQuota::new(2);
+        for _ in 0..4 {
+            let client = Arc::new(GitClient(Err(last_check)));
+            let options =
+                ForkOptions { is_charged, access_check: Some(client), ..fixture.options() };
+            fixture.creator.fork(&fixture.coordinator, options).await.unwrap_err();
+        }
+        assert_eq!(fixture.count("SELECT count(*) FROM tombstones").await, expected);
+        fixture.fork_as_client("bob", None).await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn rules_do_not_restrict_an_operator() {
     let fixture = Fixture::new(3, None).await;
     fixture.reserve_branch("main").await;
@@ -293,4 +308,15 @@ async fn the_hook_checks_the_refs_of_a_client_as_one_push() {
     });
     let input = std::fs::read(path.with_extension("input")).unwrap();
     assert_eq!(serde_json::from_slice::<serde_json::Value>(&input).unwrap(), expected);
+}
+
+#[tokio::test]
+async fn stale_refs_are_neither_forked_nor_advertised_while_the_database_is_behind() {
+    let fixture = Fixture::new(3, None).await;
+    let ahead = "INSERT INTO replicas_ahead SELECT id, 1, version + 1, 0 FROM repositories";
+    trued_db::testing::query(&fixture.creator.database, ahead).execute().await.unwrap();
+    assert!(fixture.fork(None).await.unwrap_err().to_string().contains("DATABASE_BEHIND"));
+    let client = Client::default();
+    let advertised = crate::push::advertise(&fixture.coordinator, fixture.source, &client, 0).await;
+    assert!(advertised.unwrap_err().to_string().contains("DATABASE_BEHIND"));
 }

@@ -97,6 +97,7 @@ async fn push(
     let started = Instant::now();
     let refuse = |refusal: Refusal| {
         refusal.record(coordinator, started);
+        coordinator.metrics.tally.attribute(context.repository, refusal.outcome());
         SubmitError::from(refusal)
     };
     let snapshot = match PushSnapshot::read(coordinator, context.repository).await {

@@ -301,3 +301,22 @@ async fn two_routers_cannot_create_a_protected_branch_and_the_tag_that_shadows_i
     report.sort();
     assert!(report[0].contains("ambiguous name") && report[1].starts_with("ok "), "{report:?}");
 }
+
+#[tokio::test]
+async fn pushes_that_together_exceed_the_size_limit_share_no_batch() {
+    let mut fleet = start_fleet(ScratchDatabase::sqlite().await.unwrap()).await;
+    let settings = &mut Arc::get_mut(&mut fleet.coordinator).unwrap().settings;
+    settings.max_repository_size = trued_model::ByteSize::kib(100);
+    let held = hold(&fleet).await;
+    let mut waiting = Vec::new();
+    for branch in ["refs/heads/a", "refs/heads/b", "refs/heads/c"] {
+        let body = request(CAPABILITIES, &[create(branch)], &vec![7; 40_000]);
+        waiting.push(enqueue(&fleet, "ann", body).await);
+    }
+    release(&fleet, held).await;
+    for started in waiting {
+        results(started).await;
+    }
+    // The fake replicas never grow, so the last push fits afterwards.
+    assert_eq!(batch_sizes(&fleet), [1, 2, 1]);
+}

@@ -15,8 +15,8 @@ use trued_model::id::RepositoryId;
 use trued_model::labels::Labels;
 use trued_model::permissions::matches_glob;
 use trued_model::wire::content::{GitBytes, Page, Paged};
-use trued_replication::creation::fork::ForkOptions;
-use trued_replication::push::{AccessCheck, AccessError};
+use trued_replication::creation::fork::{ForkAccessCheck, ForkOptions};
+use trued_replication::push::{AccessCheck as _, AccessError};
 
 use super::listing::{FORGE_BATCH, MATCHED_BATCH, MAX_FORGE_QUESTIONS, MAX_MATCHED_NAMES};
 use super::{ContentError, ContentSession, NewRepository, RepositoryInfo};
@@ -54,24 +54,17 @@ struct ForkAccess {
     source_id: RepositoryId,
     source_name: String,
     creating: Arc<AccessClaim>,
+    new_name: String,
 }
 
-impl AccessCheck for ForkAccess {
-    fn verify<'a>(
-        &'a self,
-        _: RepositoryId,
-        name: &'a str,
-    ) -> BoxFuture<'a, Result<(), AccessError>> {
+impl ForkAccessCheck for ForkAccess {
+    fn verify(&self) -> BoxFuture<'_, Result<(), AccessError>> {
         Box::pin(async move {
             let source = AuthTarget { name: &self.source_name, id: Some(self.source_id) };
             self.reading.recheck(source).await?;
             // An external authorizer cannot know the fork's ID yet.
-            self.creating.recheck(AuthTarget { name, id: None }).await
+            self.creating.recheck(AuthTarget { name: &self.new_name, id: None }).await
         })
-    }
-
-    fn ref_limit(&self) -> Option<&[String]> {
-        self.creating.ref_limit()
     }
 }
 
@@ -103,6 +96,7 @@ impl ContentSession {
             source_id: source,
             source_name: self.name.clone(),
             creating: Arc::clone(&destination.context.claim),
+            new_name: destination.name.clone(),
         });
         let memory = destination.account.reserve(FORK_MEMORY)?;
         let dispatcher = Arc::clone(&self.dispatcher);

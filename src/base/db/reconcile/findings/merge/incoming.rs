@@ -108,7 +108,7 @@ pub(super) async fn add(
 ) -> Result<u64> {
     let rows: Vec<_> = rows.iter().map(|row| IncomingRow::new(row, last_replicas)).collect();
     let added = match tx {
-        Tx::Postgres(transaction, handle) => {
+        Tx::Postgres(transaction, handle, _) => {
             handle.run(add_as_arrays(transaction, &rows, existing_in_goal)).await
         }
         _ => add_as_json(tx, &rows, existing_in_goal).await,
@@ -236,7 +236,7 @@ pub(super) async fn index(tx: &mut Tx, row_count: i64) -> Result<()> {
     }
     indexed.sql_context("indexing an evaluation's rows")?;
 
-    let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
+    let Tx::Postgres(transaction, ..) = tx else { return Ok(()) };
     if row_count < ANALYZE_THRESHOLD {
         return Ok(());
     }
@@ -251,7 +251,7 @@ pub(super) async fn index(tx: &mut Tx, row_count: i64) -> Result<()> {
 /// Disables nested loops, because joins with this table always involve whole sets. PostgreSQL's
 /// estimate of a goal's findings lags, and once caused three lookups for each of 380,000 rows.
 pub(super) async fn configure_planner(tx: &mut Tx) -> Result<()> {
-    let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
+    let Tx::Postgres(transaction, ..) = tx else { return Ok(()) };
     sqlx::query(
         r"/* findings::configure_planner, postgres */
           SELECT set_config('enable_nestloop', 'off', true),

@@ -1,5 +1,7 @@
 //! A damaged replica fails a query. It never answers that something does not exist.
 
+use trued_model::wire::content::ArchiveFormat;
+
 use super::*;
 
 async fn assert_damaged(replica: &Replica, query: ObjectQuery<Resolved>) {
@@ -27,6 +29,9 @@ async fn only_an_id_from_the_client_may_be_absent() {
         assert_damaged(&replica, replica.path_query(&id, b"x")).await;
         assert_damaged(&replica, ObjectQuery::Tree { tree: name(), recursive: true }).await;
         assert_damaged(&replica, ObjectQuery::Commit { commit: name(), files: Some(ALL) }).await;
+        let format = ArchiveFormat::Zip;
+        let archive = ObjectQuery::Archive { commit: name(), format, stem: "a".into() };
+        assert_damaged(&replica, archive).await;
     }
 }
 

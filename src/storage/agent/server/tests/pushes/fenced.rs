@@ -62,6 +62,51 @@ async fn fence_aborts_prepared_push() {
     fixture.agent.stop().await;
 }
 
+/// Commits a push that deletes `a/b` and cannot create `a`, because of files in these directories
+/// that are not refs.
+async fn stop_halfway(fixture: &PushFixture, obstacles: &[&str]) -> Vote {
+    let tip = fixture.tip();
+    fixture.push(1, &[change("refs/heads/a/b", None, Some(&tip))], Vec::new()).await;
+    let commands =
+        [change("refs/heads/a/b", Some(&tip), None), change("refs/heads/a", None, Some(&tip))];
+    let (ingest, _) = fixture.ready(&commands, Vec::new()).await;
+    let vote = fixture.prepare(&ingest, 2, &commands).await.unwrap();
+    for obstacle in obstacles {
+        let directory = fixture.replica_path().join(obstacle);
+        std::fs::create_dir_all(&directory).unwrap();
+        std::fs::write(directory.join(".obstacle"), "").unwrap();
+    }
+    fixture.finish(&ingest, 2, true).await.unwrap_err();
+    vote
+}
+
+#[tokio::test]
+async fn commit_that_cannot_finish_is_reverted() {
+    let fixture = PushFixture::new().await;
+    let vote = stop_halfway(&fixture, &["refs/heads/a"]).await;
+    assert_eq!(fixture.checksum().await.checksum, vote.before);
+    fixture.assert_no_leftovers();
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
+async fn fence_finishes_or_reverts_a_commit_that_stopped_halfway() {
+    let obstacles = ["refs/heads/a", "refs/heads/a/b.lock"];
+    for (cleared, is_finished) in obstacles.into_iter().zip([true, false]) {
+        let fixture = PushFixture::new().await;
+        let vote = stop_halfway(&fixture, &obstacles).await;
+        let mixture = fixture.fence(3, 2).await.unwrap().checksum;
+        assert!(mixture != vote.before && mixture != vote.after);
+
+        std::fs::remove_dir_all(fixture.replica_path().join(cleared)).unwrap();
+        let fenced = fixture.fence(4, 3).await.unwrap();
+        let expected = if is_finished { (vote.after, 3) } else { (vote.before, 2) };
+        assert_eq!((fenced.checksum, fenced.journal_version), expected);
+        fixture.assert_no_leftovers();
+        fixture.agent.stop().await;
+    }
+}
+
 #[tokio::test]
 async fn fence_reports_committed_state() {
     let fixture = PushFixture::new().await;

@@ -130,25 +130,63 @@ async fn object_and_memory_limits_each_reject_a_delta_bomb() {
 async fn repository_limit_rejects_only_new_objects() {
     let fixture = PushFixture::new().await;
     let first = fixture.tip();
+    let mut noise = vec![0; trued_pack::MAX_PUSH_BYTES];
+    blake3::Hasher::new().finalize_xof().fill(&mut noise);
+    std::fs::write(fixture.work.path().join("noise"), noise).unwrap();
     let second = fixture.commit("second");
     let pack = fixture.pack(&second, &first, &[]);
     let update = [change("refs/heads/main", Some(&first), Some(&second))];
-    let limits = |repository_size| IngestLimits {
-        max_repository_size: ByteSize::mib(1),
-        repository_size: ByteSize::from_i64(repository_size),
-        ..IngestLimits::default()
-    };
-    let fits = (1 << 20) - i64::try_from(pack.len()).unwrap();
-    let error = upload(&fixture, limits(fits + 1), &update, pack.clone()).await.unwrap_err();
+    let limits =
+        |max| IngestLimits { max_repository_size: ByteSize::new(max), ..IngestLimits::default() };
+    let size = fixture.agent.inventory().await.entries[0].bytes;
+    let fits = size.as_u64() + pack.len() as u64;
+    let error = upload(&fixture, limits(fits - 1), &update, pack.clone()).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::Rejected, "{error}");
-    assert!(error.message.contains("push.max_repository_size (1 MiB)"), "{error}");
+    assert!(error.message.contains("push.max_repository_size (1"), "{error}");
     fixture.assert_no_leftovers();
-    for (size, command, pack) in [
-        (fits, update[0].clone(), pack),
-        (2 << 20, change("refs/heads/main", Some(&first), None), Vec::new()),
-        (2 << 20, change("refs/heads/a", None, Some(&first)), fixture.pack(&first, &first, &[])),
+
+    let result = upload(&fixture, limits(fits), &update, pack).await.unwrap();
+    assert_eq!(result.sizes.replica, size);
+    assert!(result.sizes.staged > result.bytes, "the index counts too");
+    for (command, pack) in [
+        (change("refs/heads/main", Some(&first), None), Vec::new()),
+        (change("refs/heads/a", None, Some(&first)), fixture.pack(&first, &first, &[])),
     ] {
-        assert_eq!(upload(&fixture, limits(size), &[command], pack).await.unwrap().rejected, []);
+        let result = upload(&fixture, limits(1), &[command], pack).await.unwrap();
+        assert_eq!(result.rejected, []);
+        assert_eq!(result.sizes.staged, ByteSize::ZERO);
     }
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
+async fn loose_refs_count_with_their_directories_until_they_are_packed() {
+    let settings = AgentSettings {
+        max_loose_refs: 0,
+        pack_refs_delay: Duration::ZERO,
+        ..AgentSettings::default()
+    };
+    let fixture = PushFixture::with(ObjectFormat::Sha1, settings).await;
+    let size = async || fixture.agent.inventory().await.entries[0].bytes;
+    let before = size().await;
+    let commands = [change("refs/own/a/b", None, Some(&fixture.tip()))];
+    assert_eq!(fixture.push(1, &commands, Vec::new()).await.bytes, before + ByteSize::kib(12));
+    let is_packed = async || size().await < before + ByteSize::kib(1);
+    wait_until_async("the ref is packed", secs(20), is_packed).await;
+    assert!(!fixture.replica_path().join("refs/own").exists());
+    fixture.agent.stop().await;
+}
+
+#[tokio::test]
+async fn refs_that_the_disk_cannot_hold_get_no_vote() {
+    let settings = AgentSettings { capacity: ByteSize::mib(8), ..AgentSettings::default() };
+    let fixture = PushFixture::with(ObjectFormat::Sha1, settings).await;
+    let tip = fixture.tip();
+    let deep = |number| change(&format!("refs/{number}/{}x", "d/".repeat(28)), None, Some(&tip));
+    let commands: Vec<_> = (0..100).map(deep).collect();
+    let (ingest, _) = fixture.ready(&commands, Vec::new()).await;
+    let error = fixture.prepare(&ingest, 1, &commands).await.unwrap_err();
+    assert_eq!(error.code, RpcErrorCode::DiskFull, "{error}");
+    assert!(!fixture.replica_path().join("refs/0").exists());
     fixture.agent.stop().await;
 }

@@ -291,3 +291,37 @@ fn name_that_is_too_long_for_its_lock_file_is_rejected() {
         assert_eq!(fixture.target.path(b"refs/heads/long").exists(), is_accepted);
     }
 }
+
+#[test]
+fn name_that_a_deletion_frees_is_rejected_before_the_vote_or_commits() {
+    let fixture = Fixture::new(ObjectFormat::Sha1);
+    let parent = format!("refs/tags/v/{}", format!("{}/", "d".repeat(99)).repeat(38));
+    let room = PATH_MAX - fixture.target.lock_path(parent.as_bytes()).as_os_str().len();
+    let with_length =
+        |length: usize| format!("{parent}{}/{}", "d".repeat(49), "x".repeat(length - 50));
+    for (name, is_accepted) in [
+        (format!("refs/tags/v/{}", "x".repeat(251)), false),
+        (with_length(room), false),
+        (with_length(room - 1), true),
+    ] {
+        let commands = [fixture.command("refs/tags/v", None), fixture.command(&name, Some(0))];
+        let result = fixture.prepare(&commands).map(|prepared| prepared.commit().unwrap());
+        assert_eq!(result.is_ok(), is_accepted, "{}", name.len());
+    }
+}
+
+#[test]
+fn deleting_the_last_ref_of_a_namespace_removes_its_directory() {
+    let fixture = Fixture::new(ObjectFormat::Sha1);
+    for new in [Some(0), None] {
+        fixture.commit(&[fixture.command("refs/own/x", new)]);
+        assert_eq!(fixture.target.path(b"refs/own").exists(), new.is_some());
+    }
+}
+
+#[test]
+fn branch_named_like_a_temporary_file_is_not_a_stale_lock() {
+    let fixture = Fixture::new(ObjectFormat::Sha1);
+    fixture.commit(&[fixture.command("refs/heads/packed-refs.new", Some(0))]);
+    assert!(!fixture.target.clear_locks().unwrap());
+}

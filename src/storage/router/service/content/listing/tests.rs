@@ -26,7 +26,7 @@ async fn lister(db: &Database, names: &[&str]) -> RepositoryLister {
     RepositoryLister::new(
         db.clone(),
         Arc::new(Authorizer::new(None, None).with_tokens(new_cache(db))),
-        Arc::new(ConcurrencyLimits::new(&crate::tests::settings())),
+        Arc::new(ConcurrencyLimits::new(&crate::tests::settings(), db.clone())),
         Arc::new(RejectionCounter { reads: Arc::default(), pushes }),
     )
 }

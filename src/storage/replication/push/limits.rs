@@ -1,0 +1,70 @@
+//! Limits what a client's push may store on the replicas.
+//!
+//! A repository's size is checked when a push joins a batch. Batches are serialized across routers,
+//! so every push is compared with all that precede it, however their uploads overlapped.
+
+use super::PushSettings;
+use super::outcome::Refusal;
+use super::upload::StagedReplicas;
+use trued_model::ByteSize;
+use trued_model::fleet::Repository;
+use trued_model::refname::{LooseCost, MAX_REF_NAME_BYTES};
+use trued_model::wire::push::{LIMIT_EXCEEDED, RefCommand, repository_full_message};
+
+/// Inodes for each of `push.max_ref_updates`, enough for names like `refs/changes/34/1234/1`.
+const INODES_PER_COMMAND: usize = 4;
+
+/// Refuses commands that need too many files and directories.
+pub(super) fn check_inodes(
+    settings: &PushSettings,
+    commands: &[RefCommand],
+) -> Result<(), Refusal> {
+    let written = commands.iter().filter(|command| command.new.is_some());
+    let needed = LooseCost::of(written.map(|command| &command.name.0[..])).inodes;
+    // Any single ref must fit.
+    let limit = (settings.max_ref_updates * INODES_PER_COMMAND).max(MAX_REF_NAME_BYTES);
+    if needed <= limit as u64 {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!(
+        "{LIMIT_EXCEEDED}the refs need {needed} files and directories, and a push may write \
+         {limit}; push fewer refs at a time"
+    )))
+}
+
+/// What one push adds to a repository.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Growth {
+    /// The repository's size without the push and its batch.
+    from: ByteSize,
+    /// Zero for a push that only deletes refs or moves them to stored objects.
+    pub(super) added: ByteSize,
+}
+
+impl Growth {
+    pub(super) fn new(
+        repository: &Repository,
+        staged: &StagedReplicas,
+        commands: &[RefCommand],
+    ) -> Self {
+        // The database learns the size at each commit, but not when a replica packs its refs.
+        let from = match staged.sizes.replica.nonzero() {
+            Some(measured) if staged.version == repository.version => measured,
+            _ => staged.sizes.replica.max(repository.bytes),
+        };
+        let created = commands.iter().filter(|command| command.is_creation());
+        let refs = LooseCost::of(created.map(|command| &command.name.0[..]));
+        Self { from, added: staged.sizes.staged + refs.bytes() }
+    }
+
+    /// Refuses the push if it does not fit after other pushes have added `ahead`.
+    pub(super) fn check(self, settings: &PushSettings, ahead: ByteSize) -> Result<(), Refusal> {
+        let from = self.from + ahead;
+        match settings.max_repository_size.nonzero() {
+            Some(limit) if self.added > ByteSize::ZERO && from + self.added > limit => {
+                Err(Refusal::invalid(repository_full_message(from, limit)))
+            }
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Changes refs with Git, the content API and undo, and records each outcome in the model.
+
+use super::lfs;
+use super::reads::{PRIVATE_REFS, checked_refs, private_ref, register};
+use crate::clients::Client;
+use crate::disks::{self, QUORUM};
+use crate::ledger::{ChainUpdate, PushOutcome, RefValue};
+use crate::model::{Repository, SHARED_REF};
+use crate::transport::{Access, Response, Role, TIMEOUT, bearer, http};
+use serde_json::json;
+use std::time::Instant;
+use trued_testkit::git::git_with_input;
+
+/// HEAD follows the first branch of an empty repository, which then cannot be deleted.
+const CURRENT_BRANCH: &str = "deletion of the current branch";
+/// Why an update is refused if the ref does not have the expected value.
+const MOVED: &[&str] = &["stale info", "incorrect old value", "error: 409", "refs have moved"];
+
+/// A compare-and-swap of one ref.
+struct Update {
+    reference: String,
+    old: RefValue,
+    new: RefValue,
+    /// The reasons for which it may be refused.
+    refusals: Vec<&'static str>,
+    started: Instant,
+}
+
+impl Update {
+    fn new(reference: String, old: RefValue, is_contended: bool) -> Self {
+        let mut refusals = vec![CURRENT_BRANCH];
+        if is_contended {
+            refusals.extend(MOVED);
+        }
+        Self { reference, old, new: None, refusals, started: Instant::now() }
+    }
+
+    /// Selects a private ref. The update deletes it, unless the caller sets a new value.
+    fn of_private_ref(client: &mut Client, repository: &Repository) -> Option<Self> {
+        let index = client.rng.index(PRIVATE_REFS);
+        let reference = private_ref(client, index);
+        let mut allowed = register(client, repository, &reference).allowed_values();
+        let is_in_doubt = allowed.len() > 1;
+        let old = if is_in_doubt {
+            checked_refs(client, repository)?.remove(&reference)
+        } else {
+            allowed.pop_first().flatten()
+        };
+        Some(Self::new(reference, old, is_in_doubt))
+    }
+
+    /// Records the outcome for a private ref. Returns the update if it was acknowledged, after
+    /// checking directly on disk that a quorum of replicas has it.
+    fn record(
+        self,
+        client: &mut Client,
+        repository: &Repository,
+        outcome: PushOutcome,
+    ) -> Option<Self> {
+        let model = client.model;
+        model.count(&format!("updates {outcome:?}").to_lowercase());
+        let register = register(client, repository, &self.reference);
+        register.record(outcome, (self.old.clone(), self.new.clone()));
+        if outcome != PushOutcome::Acknowledged {
+            return None;
+        }
+        let allowed = register.allowed_values();
+        let below_quorum = || {
+            let values = disks::ref_values(&model.roots, repository.id, &self.reference);
+            let have = values.iter().filter(|value| allowed.contains(*value)).count();
+            (have < QUORUM).then_some(values)
+        };
+        // Check twice, because replicas can be added or removed during the scan.
+        let values = below_quorum().and_then(|_| below_quorum());
+        if let Some(values) = values.filter(|_| repository.intact.held_since(self.started)) {
+            let message = format!("disks have {values:?} for {}, not {allowed:?}", self.reference);
+            client.report_loss(repository, &message);
+        }
+        Some(self)
+    }
+}
+
+struct Commit {
+    id: String,
+    message: String,
+}
+
+/// Creates a unique commit whose only file has this content. Its date is fixed, so that the content
+/// API creates the same commit, and the model knows its ID even if the response is lost.
+fn commit(client: &Client, parent: Option<&str>, content: &str) -> Commit {
+    let message = client.model.unique("commit ") + "\n";
+    let from = parent.map(|parent| format!("from {parent}\n")).unwrap_or_default();
+    let script = format!(
+        "commit refs/heads/last\nmark :1\ncommitter User <user@example.org> 1700000000 +0000\n\
+         data {}\n{message}{from}M 100644 inline file\ndata {}\n{content}\n\nget-mark :1\n",
+        message.len(),
+        content.len()
+    );
+    let import = ["fast-import", "--quiet", "--force"];
+    let id = git_with_input(&client.store, &import, script.as_bytes());
+    let id = String::from_utf8_lossy(&id).trim().to_owned();
+    let mut pointers = client.model.lfs_pointers.lock().unwrap();
+    if let Some(inherited) = parent.and_then(|parent| pointers.get(parent)).cloned() {
+        pointers.insert(id.clone(), inherited);
+    }
+    Commit { id, message }
+}
+
+pub fn noise(client: &mut Client) -> String {
+    let length = 32 + client.rng.below(4_000);
+    (0..length).map(|_| char::from(b'!' + u8::try_from(client.rng.below(90)).unwrap())).collect()
+}
+
+/// Parses the result for one ref from the push report. The exit status alone is not sufficient.
+fn parse_outcome(response: &Response, reference: &str) -> PushOutcome {
+    match response.body.lines().find(|line| line.contains(&format!(":{reference}\t"))) {
+        Some(line) if !line.starts_with('!') && response.is_served() => PushOutcome::Acknowledged,
+        Some(line) if line.contains("rejected]") && !line.contains("push outcome unknown") => {
+            PushOutcome::Rejected
+        }
+        _ => PushOutcome::Unknown,
+    }
+}
+
+/// Returns the outcome, and the router that gave it.
+fn send_push(
+    client: &mut Client,
+    repository: &Repository,
+    update: &Update,
+) -> (PushOutcome, usize) {
+    let Update { reference, old, new, refusals, .. } = update;
+    let remote = client.remote(repository, Access::Write);
+    let lease = format!("--force-with-lease={reference}:{}", old.as_deref().unwrap_or_default());
+    let refspec = format!("{}:{reference}", new.as_deref().unwrap_or_default());
+    let store = client.store.clone();
+    let mut outcome = PushOutcome::Rejected;
+    let mut send = |timeout: &str| {
+        let push = ["push", "--porcelain", &lease, &remote.url, &refspec];
+        let response = remote.git(&store, timeout, &push);
+        match parse_outcome(&response, reference) {
+            // A rejected repetition says nothing about an earlier try.
+            PushOutcome::Rejected => {}
+            other => outcome = other,
+        }
+        response.refusable(refusals)
+    };
+    if client.rng.below(100) < 2 {
+        // This client disconnects in the middle of its push.
+        send("0.2");
+    } else {
+        client.request("push", Some(repository), || send(TIMEOUT));
+    }
+    if outcome == PushOutcome::Acknowledged && remote.url.starts_with("ssh:") {
+        client.model.count("pushes over SSH");
+    }
+    (outcome, remote.router)
+}
+
+/// Creates, advances, rewrites or deletes a private ref.
+fn pushed(client: &mut Client, repository: &Repository) -> Option<Update> {
+    let mut update = Update::of_private_ref(client, repository)?;
+    let content = if client.rng.below(4) == 0 { noise(client) } else { "common".to_owned() };
+    update.new = match (&update.old, client.rng.below(100)) {
+        (Some(_), 0..=14) => None,
+        (Some(_), 15..=34) | (None, _) => Some(commit(client, None, &content).id),
+        (Some(tip), _) => Some(commit(client, Some(tip), &content).id),
+    };
+    let (outcome, _) = send_push(client, repository, &update);
+    update.record(client, repository, outcome)
+}
+
+pub fn push(client: &mut Client, repository: &Repository) -> Option<()> {
+    pushed(client, repository).map(drop)
+}
+
+pub fn push_with_lfs(client: &mut Client, repository: &Repository) -> Option<()> {
+    let mut update = Update::of_private_ref(client, repository)?;
+    let object = lfs::upload(client, repository)?;
+    let id = commit(client, update.old.as_deref(), &lfs::pointer(&object)).id;
+    client.model.lfs_pointers.lock().unwrap().entry(id.clone()).or_default().push(object);
+    update.new = Some(id);
+    let (outcome, _) = send_push(client, repository, &update);
+    update.record(client, repository, outcome).map(drop)
+}
+
+pub fn push_shared(client: &mut Client, repository: &Repository) -> Option<()> {
+    let old = checked_refs(client, repository)?.remove(SHARED_REF);
+    let new = commit(client, None, "common").id;
+    let update = Update { new: Some(new.clone()), ..Update::new(SHARED_REF.to_owned(), old, true) };
+    let (outcome, router) = send_push(client, repository, &update);
+    client.model.count(&format!("updates {outcome:?}").to_lowercase());
+    let Update { old, started, .. } = update;
+    let link = ChainUpdate { old, new, started, finished: Instant::now(), outcome, router };
+    repository.shared_updates.lock().unwrap().push(link);
+    (outcome == PushOutcome::Acknowledged).then_some(())
+}
+
+/// Commits to a private ref, or deletes it.
+fn written_through_api(client: &mut Client, repository: &Repository) -> Option<Update> {
+    let mut update = Update::of_private_ref(client, repository)?;
+    let old = update.old.clone()?;
+    let branch = update.reference.trim_start_matches("refs/heads/");
+    let (method, route, body) = if client.rng.below(5) == 0 {
+        ("DELETE", format!("git/refs/heads/{branch}"), json!({ "expected_head": old }))
+    } else {
+        let content = noise(client);
+        let Commit { id, message } = commit(client, Some(&old), &content);
+        update.new = Some(id);
+        let date = "2023-11-14T22:13:20Z";
+        let body = json!({
+            "branch": branch,
+            "expected_head": old,
+            "message": message,
+            "committer": { "name": "User", "email": "user@example.org", "date": date },
+            "files": [{ "path": "file", "content": content }],
+        });
+        ("POST", "commits".to_owned(), body)
+    };
+    let url = client.content_url(repository, &route);
+    let headers = [bearer(&repository.owner.write_token)];
+    let send = || http(method, &url, &headers, Some(&body.to_string())).refusable(&update.refusals);
+    let response = client.request("API write", Some(repository), send);
+    // Of the errors that the API sends, only 502 leaves the outcome open.
+    let is_rejected = ["error: 4", "error: 503"].iter().any(|code| response.text.contains(code));
+    let outcome = if is_rejected { PushOutcome::Rejected } else { response.outcome() };
+    update.record(client, repository, outcome)
+}
+
+pub fn write_through_api(client: &mut Client, repository: &Repository) -> Option<()> {
+    written_through_api(client, repository).map(drop)
+}
+
+/// Writes to a private ref, finds that write in the push log and reverts it.
+pub fn write_and_undo(client: &mut Client, repository: &Repository) -> Option<()> {
+    let write = [pushed, written_through_api][client.rng.index(2)];
+    let written = write(client, repository)?;
+    let id = repository.id.to_string();
+    let log = ["repo", "log", &id, "--ref", &written.reference];
+    let log = client.command(Role::Viewer, Some(repository), &log).json()?;
+    let entry = log["pushes"].as_array().expect("pushes").iter().find(|push| {
+        let change = &push["refs"][0];
+        push["state"] == "committed"
+            && change["old"] == json!(written.old)
+            && change["new"] == json!(written.new)
+    });
+    let Some(entry) = entry else {
+        client.report_loss(repository, &format!("the log lacks {:?}: {log}", written.new));
+        return None;
+    };
+    let undo = ["repo", "undo", &id, &entry["id"].to_string(), "--yes"];
+    let response =
+        client.refusable_command(Role::Operator, Some(repository), &undo, &written.refusals);
+    let reverted = Update { old: written.new, new: written.old, ..written };
+    reverted.record(client, repository, response.outcome()).map(drop)
+}

@@ -1,0 +1,70 @@
+//! Breaks each promise on a real fleet, behind the model's back, to show that its check notices.
+
+use super::clients::Client;
+use super::components::{CONTROLLERS, ChaosFleet, WORKERS};
+use super::convergence::{RECOVERY_TIMEOUT, check_recovery};
+use super::operations::{creation, reads, writes};
+use super::promises::Promise;
+use super::{network, new_model, rounds};
+use trued_testkit::{secs, wait_until};
+
+#[test]
+fn each_check_notices_its_broken_promise() {
+    let _machine = super::MACHINE.lock();
+    if network::rerun_in_namespace("sabotage::each_check_notices_its_broken_promise") {
+        return;
+    }
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(mut fleet) = ChaosFleet::start(directory.path(), None, false) else {
+        return trued_testkit::skip("PostgreSQL or Redis is not installed");
+    };
+    let model = new_model(&fleet, secs(1));
+    let mut client = Client::new(&model, 0, directory.path(), 1);
+    let mut reported = 0;
+    let mut newly_broken = || {
+        let violations = model.judge.violations().split_off(reported);
+        reported += violations.len();
+        let mut promises: Vec<Promise> = violations.iter().map(|(promise, _)| *promise).collect();
+        promises.dedup();
+        promises
+    };
+
+    creation::import(&mut client).expect("import");
+    let repository = &model.repositories()[0];
+    let id = repository.id.to_string();
+    check_recovery(&mut fleet, &model, RECOVERY_TIMEOUT);
+    client.insist(|client| writes::push(client, repository)).expect("push");
+    rounds::audit(&model, std::slice::from_mut(&mut client));
+    assert_eq!(newly_broken(), []);
+
+    // The fleet forgets an acknowledged push.
+    fleet.run_ok(&["repo", "undo", &id, "--yes"]);
+    rounds::audit(&model, std::slice::from_mut(&mut client));
+    assert_eq!(newly_broken(), [Promise::NothingLost]);
+
+    // The documented access stops being enough, because the tokens do not cover this name.
+    fleet.run_ok(&["repo", "rename", &id, "elsewhere"]);
+    reads::clone(&mut client, repository);
+    assert_eq!(newly_broken(), [Promise::RequestsWork]);
+
+    // An active fault excuses those failures, but not that status is silent about them.
+    model.calm.end();
+    rounds::with_viewer(&model, || {
+        wait_until("the failures contradict the status", RECOVERY_TIMEOUT, || {
+            reads::clone(&mut client, repository);
+            match newly_broken()[..] {
+                [] => Err(format!("{:?}", model.counts())),
+                [Promise::HealthIsTrue] => Ok(()),
+                ref other => panic!("{other:?}"),
+            }
+        });
+    });
+
+    // Nothing repairs a lost replica.
+    for worker in CONTROLLERS..CONTROLLERS + WORKERS {
+        fleet.process(worker).signal("STOP");
+    }
+    std::fs::remove_dir_all(&fleet.replicas(&id)[0].path).expect("remove a replica");
+    check_recovery(&mut fleet, &model, secs(1));
+    assert_eq!(newly_broken(), [Promise::Converges]);
+}

@@ -1,0 +1,130 @@
+//! A git that is slow, hangs or fails: clients are served if possible, and the status tells.
+
+use crate::router::{clone_url, read_order};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+use trued_testkit::git::{git, git_client, git_client_ok};
+use trued_testkit::source::small;
+use trued_testkit::up::LocalFleet;
+use trued_testkit::{secs, wait_until};
+
+/// A fleet with one repository, whose git first runs a script of the test.
+struct Fixture {
+    up: LocalFleet,
+    url: String,
+}
+
+impl Fixture {
+    fn start(settings: &[(&'static str, &str)]) -> Self {
+        let mut up = LocalFleet::idle(&["--schedule", "0 0 0 1 1 *"]);
+        let bin = up.directory.path().join("bin");
+        let path = std::env::var("PATH").unwrap();
+        fs::create_dir(&bin).unwrap();
+        fs::write(bin.join("fault"), "").unwrap();
+        let wrapper =
+            format!("#!/bin/sh\nPATH='{path}'\n. '{}/fault'\nexec git \"$@\"\n", bin.display());
+        fs::write(bin.join("git"), wrapper).unwrap();
+        fs::set_permissions(bin.join("git"), Permissions::from_mode(0o755)).unwrap();
+        up.environment.push(("PATH", format!("{}:{path}", bin.display())));
+        up.environment.push(("TRUED_FETCH_CACHE__MAX_SIZE", "0".to_owned()));
+        up.environment.extend(settings.iter().map(|(key, value)| (*key, (*value).to_owned())));
+        up.launch();
+        up.run_ok(&["repo", "import", small(&up.sources(), "thing", 2).to_str().unwrap()]);
+        let url = clone_url(&up, "thing");
+        Self { up, url }
+    }
+
+    /// Runs `script` before a git command on the fileservers that match a shell pattern.
+    fn inject(&self, fileservers: &str, command: &str, script: &str) {
+        let fault = format!("case \"$PWD $*\" in */{fileservers}/*{command}*) {script};; esac");
+        fs::write(self.up.directory.path().join("bin/fault"), fault).unwrap();
+    }
+
+    fn first_fileserver(&self) -> String {
+        read_order(&self.up.json(&["repo", "show", "thing"])).remove(0).fileserver
+    }
+
+    fn clones(&self) -> bool {
+        let directory = tempfile::tempdir().unwrap();
+        git_client(directory.path(), &["clone", "--bare", &self.url]).status.success()
+    }
+
+    fn wait_for_report(&self, message: &str, request: impl Fn()) {
+        wait_until(message, secs(90), || {
+            request();
+            let status = self.up.json(&["status"]).to_string();
+            let is_reported = status.contains("REQUESTS_FAILING") && status.contains(message);
+            if is_reported { Ok(()) } else { Err(status) }
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_fileserver_whose_upload_pack_hangs_fails_no_clone_and_is_reported() {
+    let fixture = Fixture::start(&[]);
+    let first = fixture.first_fileserver();
+    fixture.inject(&first, "upload-pack", "exec sleep 600");
+    fixture
+        .wait_for_report(&format!("git hangs or fails on {first}"), || assert!(fixture.clones()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_git_that_hangs_after_its_first_output_fails_one_clone_and_is_reported() {
+    let fixture = Fixture::start(&[]);
+    let first = fixture.first_fileserver();
+    let keepalives = r"printf '000dpackfile\n'; while sleep 5; do printf '0005\001'; done";
+    fixture.inject(&first, "upload-pack", keepalives);
+    assert!(!fixture.clones());
+    fixture
+        .wait_for_report(&format!("git hangs or fails on {first}"), || assert!(fixture.clones()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_repository_whose_git_fails_on_every_replica_is_reported() {
+    let fixture = Fixture::start(&[]);
+    fixture.inject("*", "upload-pack", "exit 128");
+    fixture.wait_for_report("reads of thing keep failing", || assert!(!fixture.clones()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_repository_whose_pushes_hang_or_fail_on_every_replica_is_reported() {
+    let fixture = Fixture::start(&[]);
+    let source = trued_testkit::source::heavy(&fixture.up.sources(), "heavy", 2 << 20);
+    git(&source, &["branch", "heavy"]);
+    let push = || assert!(!git_client(&source, &["push", &fixture.url, "heavy"]).status.success());
+    fixture.inject("*", "index-pack", "exec sleep 600");
+    push();
+    fixture.inject("*", "index-pack", "exit 128");
+    fixture.wait_for_report("pushes to thing keep failing", push);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_push_that_stalls_on_every_replica_is_reported_and_still_commits() {
+    let fixture = Fixture::start(&[]);
+    let source = trued_testkit::source::heavy(&fixture.up.sources(), "heavy", 2 << 20);
+    git(&source, &["branch", "heavy"]);
+    let stall = tempfile::NamedTempFile::new().unwrap();
+    let path = stall.path().display();
+    let script = format!("git \"$@\"; while [ -e '{path}' ]; do sleep 1; done; exit");
+    fixture.inject("*", "index-pack", &script);
+    std::thread::scope(|scope| {
+        scope.spawn(|| git_client_ok(&source, &["push", &fixture.url, "heavy"]));
+        fixture.wait_for_report("pushes to thing keep failing", || ());
+        drop(stall);
+    });
+}
+
+#[test]
+fn a_read_that_outlasts_the_deadline_on_every_replica_is_served() {
+    let fixture = Fixture::start(&[
+        ("TRUED_ROUTER__PER_TRY_TIMEOUT", "2s"),
+        ("TRUED_ROUTER__DEADLINE", "4s"),
+    ]);
+    fixture.inject("*", "upload-pack", "sleep 5");
+    git_client_ok(fixture.up.directory.path(), &["clone", "--bare", &fixture.url]);
+}
