@@ -4,6 +4,7 @@ use crate::router::{clone_url, read_order};
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 use trued_testkit::git::{git, git_client, git_client_ok};
+use trued_testkit::http::http_get;
 use trued_testkit::source::small;
 use trued_testkit::up::LocalFleet;
 use trued_testkit::{secs, wait_until};
@@ -79,6 +80,23 @@ fn a_git_that_hangs_after_its_first_output_fails_one_clone_and_is_reported() {
     assert!(!fixture.clones());
     fixture
         .wait_for_report(&format!("git hangs or fails on {first}"), || assert!(fixture.clones()));
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_fileserver_that_fails_api_archives_is_reported_although_it_serves_other_queries() {
+    let fixture = Fixture::start(&[]);
+    let first = fixture.first_fileserver();
+    fixture.inject(&first, "archive", "exit 128");
+    let router = fixture.url.strip_suffix("/thing.git").unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    fixture.wait_for_report(&format!("git hangs or fails on {first}"), || {
+        for route in ["commits", "tarball"] {
+            let url = format!("{router}/api/v3/repos/@/thing/{route}");
+            let download = async { http_get(url).await?.error_for_status()?.bytes().await };
+            runtime.block_on(download).unwrap();
+        }
+    });
 }
 
 #[test]

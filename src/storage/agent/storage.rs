@@ -5,6 +5,7 @@
 //! are quarantined, never deleted.
 
 pub(crate) mod base;
+pub(super) mod check_budget;
 mod derived;
 pub(super) mod disk;
 pub(super) mod errors;

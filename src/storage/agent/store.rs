@@ -13,6 +13,7 @@ use super::ref_cache::RefCache;
 use super::shared_syncs::SharedSyncs;
 use super::space::SpaceTracker;
 use super::storage::base::BaseCache;
+use super::storage::check_budget::CheckBudget;
 use super::storage::file_checksums::FileChecksums;
 use super::storage::pack_verifier::CheckQueue;
 use super::storage::ref_check::RefChecks;
@@ -65,6 +66,7 @@ pub struct ReplicaStore {
     pub(super) pins: Arc<PackPins>,
     /// Replicas that served reads and need their pack checksums verified.
     pub(super) pack_checks: CheckQueue,
+    pub(super) check_budget: CheckBudget,
     pub(super) checksums: FileChecksums,
     /// When the files that forks share were last verified.
     pub(super) shared_reads: SharedReads,
@@ -123,6 +125,7 @@ impl ReplicaStore {
             syncs: Arc::default(),
             pins: Arc::default(),
             pack_checks: CheckQueue::default(),
+            check_budget: CheckBudget::default(),
             checksums: FileChecksums::default(),
             shared_reads: SharedReads::default(),
             pack_checker: Arc::new(PackChecker::new(PackCheckerMode::Threads, None)),

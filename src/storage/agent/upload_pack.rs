@@ -50,6 +50,7 @@ use crate::operation_log::{OperationLog, PendingOperation};
 use crate::pins::PackPin;
 use crate::ref_cache::RefSource;
 use crate::server::memory_error;
+use crate::storage::check_budget::GIT_COST;
 use crate::store::ReplicaStore;
 use body::RequestBody;
 use producer::{Producer, Progress};
@@ -231,8 +232,8 @@ impl ReadServer {
     }
 
     /// Queues a background test of whether git can read the replica.
-    pub(super) fn schedule_read_test(&self, id: RepositoryId) {
-        self.tests.schedule(&self.store, &self.tasks, id);
+    pub(super) fn schedule_read_test(&self, id: RepositoryId, client: &Client) {
+        self.tests.schedule(&self.store, &self.tasks, id, client);
     }
 
     /// Returns the response body for a read. `permit` is awaited only on a cache miss. Git stops
@@ -387,6 +388,7 @@ impl ReadServer {
         }
 
         let permit = permit.await?;
+        self.store.check_budget.repay(&read.options.client, GIT_COST);
         // No await may separate the new entry from its producer: cancelling this request would fail
         // the requests that have joined it.
         let pin = self.store.pins.read(read.id).await;

@@ -3,7 +3,7 @@
 
 mod streaks;
 
-pub use streaks::ReplicaRead;
+pub use streaks::{ReplicaRead, Workload};
 
 use self::streaks::Streaks;
 use crate::failure_detector::FAILURE_THRESHOLD;
@@ -75,7 +75,10 @@ pub struct SuspectReplicas {
     agents: AgentClient,
     tasks: Shutdown,
     reports: Arc<Semaphore>,
+    /// Replicas whose data may be damaged. One failure suffices, it applies to every workload, and
+    /// a success does not clear it, because that read may have used other objects.
     expiries: Mutex<HashMap<(RepositoryId, FileserverId), Instant>>,
+    /// Where git keeps failing, until a probe succeeds.
     streaks: Mutex<Streaks>,
 }
 
@@ -119,9 +122,13 @@ impl SuspectReplicas {
         for replica in &failures.timeouts {
             log_failure(read.repository, replica, "git produced no output in time");
         }
-        // Healthy replicas can disagree on which objects exist.
-        let exits = failures.exits.iter().filter(|(_, failure)| {
-            !matches!(failure.kind, FailureKind::Rejected | FailureKind::UnknownObject)
+        let exits = failures.exits.iter().filter(|(_, failure)| match failure.kind {
+            // Healthy replicas can disagree on which objects exist.
+            FailureKind::UnknownObject => false,
+            // In a content query, git failed on an object that the client named by its ID. That is
+            // too little evidence to flag the replica, but enough to prefer another.
+            FailureKind::Rejected => matches!(read.workload, Workload::Objects(_)),
+            _ => true,
         });
         let mut streaks = self.streaks.lock();
         for replica in exits.map(|(replica, _)| replica).chain(&failures.timeouts) {

@@ -43,7 +43,7 @@ use trued_rpc::{AgentClient, CallError, ErrorClass, GitReadOptions};
 
 use crate::balancer::{self, ReadPreference};
 use crate::debug_rules::SelectedRules;
-use crate::diagnosis::{Failures, ReplicaRead, SuspectReplicas};
+use crate::diagnosis::{Failures, ReplicaRead, SuspectReplicas, Workload};
 use crate::health_tracker::HealthTracker;
 use crate::hedge::Hedger;
 use crate::metrics::ReplicaMetrics;
@@ -190,6 +190,7 @@ struct PendingRead<'a> {
     replay: Option<ReplayableBody>,
     deadline: Instant,
     kind: ReadKind,
+    workload: Workload,
     patience: Patience,
     debug_rules: SelectedRules,
     /// The request's packets, if a debug rule selected the read.
@@ -265,6 +266,7 @@ impl ReadRouter {
             if kind == ReadKind::Content { Patience::WhileAlive } else { Patience::Limited };
         let mut read = PendingRead {
             kind,
+            workload: inspect::workload(kind, replay.as_ref()),
             patience,
             debug_rules,
             packets,
@@ -321,7 +323,7 @@ impl ReadRouter {
         route: &Route,
         read: &mut PendingRead<'a>,
     ) -> Result<Option<Response>, ReadError> {
-        let replicas = self.order(route, read.context, read.kind)?;
+        let replicas = self.order(route, read.context, read.workload)?;
         read.refs = route.refs;
 
         let mut retryable = replicas.is_empty();
@@ -365,8 +367,11 @@ impl ReadRouter {
                 self.run_try(route.id, replica, opening, read, &mut round).await;
             match outcome {
                 TryOutcome::Served(head) => {
-                    let served =
-                        ReplicaRead { repository: route.id, kind: read.kind, replica: &replica };
+                    let served = ReplicaRead {
+                        repository: route.id,
+                        workload: read.workload,
+                        replica: &replica,
+                    };
                     self.suspects.record_served(served, &round.failures);
                     return Ok(Some(Response { head, rest: Remainder::Complete }));
                 }
@@ -450,7 +455,7 @@ impl ReadRouter {
         &self,
         route: &Route,
         context: &ReadContext,
-        kind: ReadKind,
+        workload: Workload,
     ) -> Result<Vec<ReadReplica>, ReadError> {
         let tiers = if let Some(pinned) = &context.route_override {
             let is_pinned = |replica: &ReadReplica| replica.endpoint.name == pinned.fileserver;
@@ -476,7 +481,7 @@ impl ReadRouter {
         // The sort is stable, so it only moves the suspects to the end.
         order.preferred.sort_by_cached_key(|index| {
             let replica = route.replicas.get(*index)?;
-            Some(self.suspects.rank(ReplicaRead { repository: route.id, kind, replica }, now))
+            Some(self.suspects.rank(ReplicaRead { repository: route.id, workload, replica }, now))
         });
         let indexes = order.preferred.iter().chain(&order.last_resort);
         Ok(indexes.filter_map(|index| route.replicas.get(*index).cloned()).collect())

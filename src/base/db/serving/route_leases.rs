@@ -24,7 +24,8 @@ const MAX_WAIT: Duration = LEASE.saturating_add(CLOCK_MARGIN);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Leases the readable replicas of the repository `name`, or else `fallback`, and returns them.
-/// Only a route that is read afterwards and lists no other replica may be cached.
+/// Only a route that is read afterwards and lists no other replica may be cached. Leases nothing
+/// while the database is behind the repository, because `in_sync` then means nothing.
 pub async fn record(
     db: &Database,
     name: &str,
@@ -41,6 +42,10 @@ pub async fn record(
                                             (SELECT id FROM repositories WHERE name = $2))
              AND p.in_sync
              AND p.state IN ('live', 'leaving')
+             AND NOT EXISTS (SELECT 1
+                               FROM replicas_ahead a
+                               JOIN repositories r ON r.id = a.repository_id
+                              WHERE a.repository_id = p.repository_id AND a.version > r.version)
            ORDER BY p.fileserver_id
               ON CONFLICT (repository_id, name, fileserver_id) DO UPDATE
              SET expires_at = CASE
@@ -59,7 +64,8 @@ pub async fn record(
 }
 
 /// Returns the time until no router can use an outdated route to the repository or for its name. A
-/// lease is outdated if its replica is unreadable or its name no longer means its repository.
+/// lease is outdated if its replica is unreadable, the database is behind, or its name no longer
+/// means its repository.
 pub async fn outdated_for(db: &Database, repository: RepositoryId) -> Result<Duration> {
     read_alone(db, &LeaseRead(repository)).await
 }
@@ -91,6 +97,10 @@ async fn all_outdated_for(db: &Database, batch: &[LeaseRead]) -> Result<Vec<Dura
                              AND p.fileserver_id = l.fileserver_id
                              AND p.in_sync
                              AND p.state IN ('live', 'leaving')
+                             AND NOT EXISTS (SELECT 1
+                                               FROM replicas_ahead a
+                                              WHERE a.repository_id = r.id
+                                                AND a.version > r.version)
                              AND (r.name = l.name
                                   OR (r.name || '.git' = l.name
                                       AND (SELECT x.id
@@ -112,6 +122,10 @@ async fn all_outdated_for(db: &Database, batch: &[LeaseRead]) -> Result<Vec<Dura
                              AND p.fileserver_id = l.fileserver_id
                              AND p.in_sync
                              AND p.state IN ('live', 'leaving')
+                             AND NOT EXISTS (SELECT 1
+                                               FROM replicas_ahead a
+                                              WHERE a.repository_id = r.id
+                                                AND a.version > r.version)
                              AND (r.name = l.name
                                   OR (r.name || '.git' = l.name
                                       AND (SELECT x.id

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures::future::join_all;
 use sqlx::types::Json;
 use trued_model::Millis;
 use trued_model::id::{FileserverId, RepositoryId};
@@ -10,7 +11,7 @@ use trued_model::id::{FileserverId, RepositoryId};
 use crate::engine::transaction::{Tx, retry_conflicts};
 use crate::engine::values::Ids;
 use crate::repositories::lock_all;
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result, SqlContext, route_leases};
 
 /// Repositories per transaction. A fileserver that lost all its data must not lock the whole fleet.
 const BATCH_SIZE: usize = 1_000;
@@ -375,6 +376,7 @@ async fn flag_untracked(
         .sql_context("flagging untracked replicas")
 }
 
+/// Returns once the routing map has no route that predates the new rows.
 async fn record_replicas_ahead(
     db: &Database,
     fileserver: FileserverId,
@@ -397,12 +399,16 @@ async fn record_replicas_ahead(
              SET version = excluded.version
            WHERE replicas_ahead.version <> excluded.version",
     );
-    db.write(sql)
+    let rows = db
+        .write(sql)
         .bind(fileserver)
         .bind(Json(version_rows(chunk)))
         .execute()
         .await
-        .sql_context("flagging replicas ahead of the database")
+        .sql_context("flagging replicas ahead of the database")?;
+    let waits = chunk.iter().map(|&(id, _)| route_leases::wait_for_outdated_batched(db, id));
+    join_all(waits).await;
+    Ok(rows)
 }
 
 /// Deletes the `replicas_ahead` rows of these replicas if the database has caught up or the

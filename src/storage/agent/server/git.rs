@@ -102,7 +102,9 @@ pub(super) async fn read_failure(
             );
             agent.store.inventory.flag(id);
         }
-        FailureReport::Inconclusive => agent.reads.schedule_read_test(id),
+        FailureReport::Inconclusive => {
+            agent.reads.schedule_read_test(id, &named_client(&call.parts.headers))
+        }
     }
     Ok(NoContent)
 }

@@ -66,12 +66,20 @@ impl FileChecksums {
         }
 
         // Only the hash condemns a file, because a new file may have the identity of a deleted one.
-        let reader = reader.read_all(Some(D::new()), budget).await?;
-        let matches = reader.hasher.is_some_and(|hasher| hasher.finalize()[..] == reader.trailer);
+        let mut reader = reader.read_all(Some(D::new()), budget).await?;
+        let matches = reader.finish_hash();
         if matches {
             self.0.lock().insert(reader.identity, reader.crc.sum());
         }
         Ok(matches)
+    }
+}
+
+/// Like [`FileChecksums::is_intact`], for a file that is read once. Blocks.
+pub(super) fn matches_hash(path: &Path, format: ObjectFormat) -> io::Result<bool> {
+    match format {
+        ObjectFormat::Sha1 => FileReader::<sha1::Sha1>::open(path)?.hash_all(),
+        ObjectFormat::Sha256 => FileReader::<sha2::Sha256>::open(path)?.hash_all(),
     }
 }
 
@@ -119,6 +127,18 @@ impl<D: Digest + Send + 'static> FileReader<D> {
         }
         self.crc.update(&self.trailer);
         Ok(self)
+    }
+
+    /// Blocks.
+    fn hash_all(&mut self) -> io::Result<bool> {
+        self.hasher = Some(D::new());
+        self.read(0, self.length)?;
+        Ok(self.finish_hash())
+    }
+
+    /// Returns whether the hash of what was read equals the trailer.
+    fn finish_hash(&mut self) -> bool {
+        self.hasher.take().is_some_and(|hasher| hasher.finalize()[..] == self.trailer)
     }
 
     /// Blocks.

@@ -25,7 +25,7 @@ use trued_runtime::shutdown::failpoint;
 use self::source::ForkSource;
 use super::base::{self, BaseCache, LinkedBase, TopUp};
 use super::errors::{bad_request, cancelled};
-use super::shared_files::link_intact_base;
+use super::shared_files::{Reuse, link_intact_base};
 use super::staging::StagingDir;
 use super::{disk, import, packs, ref_writer, replica_dir};
 use crate::store::{OperationContext, ReplicaStore, Reservation};
@@ -222,7 +222,8 @@ impl Forker<'_> {
         let format = self.format;
         let id = spec.id(format);
         self.base = Some(id);
-        let cached = link_intact_base(self.store, id, fork, format, self.staged, self.work);
+        let cached =
+            link_intact_base(self.store, id, fork, format, self.staged, Reuse::Any, self.work);
         if let Some(base) = cached.await? {
             return Ok(base);
         }

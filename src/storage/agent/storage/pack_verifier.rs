@@ -6,8 +6,10 @@
 //! that does not, such as a shallow or abandoned clone, the response to its retry is inspected.
 //!
 //! Corruption flags the replica, which empties its fetch cache and sends its fetches to other
-//! replicas. The deep check that follows decides whether to rebuild it.
+//! replicas. The deep check that follows decides whether to rebuild it. A corrupt derived file is
+//! deleted instead, and the replica goes on serving.
 
+use super::check_budget::{Check, CheckBudget, GIT_COST};
 use super::shared_files::{Reuse, SharedFiles};
 use super::{derived, disk, packs, replica_dir};
 use crate::store::{BandwidthLimiter, ReplicaStore};
@@ -26,7 +28,7 @@ use trued_model::fleet::ObjectFormat;
 use trued_model::id::RepositoryId;
 use trued_model::wire::{RpcError, RpcErrorCode};
 
-/// Maximum number of credits, of expected retries and of queued checks.
+/// Maximum number of expected retries and of queued checks.
 const MAX_TRACKED: usize = 50_000;
 /// Checks that run at a time, so that one large replica does not block the queue.
 const CONCURRENCY: usize = 4;
@@ -51,8 +53,6 @@ pub(crate) struct PackResponse {
 /// The checks that responses have earned.
 #[derive(Debug)]
 pub(crate) struct CheckQueue {
-    /// Has the replicas that git has read since their last check.
-    credits: Mutex<LruCache<RepositoryId, ByteSize>>,
     /// The requests whose next response is inspected. `None` stands for any request.
     retries: Mutex<LruCache<(RepositoryId, Option<RequestHash>), ()>>,
     due: Mutex<LinkedHashSet<RepositoryId>>,
@@ -62,7 +62,6 @@ pub(crate) struct CheckQueue {
 impl Default for CheckQueue {
     fn default() -> Self {
         Self {
-            credits: Mutex::new(LruCache::new(MAX_TRACKED)),
             retries: Mutex::new(LruCache::new(MAX_TRACKED)),
             due: Mutex::default(),
             queued: Notify::new(),
@@ -73,21 +72,27 @@ impl Default for CheckQueue {
 impl CheckQueue {
     /// Credits a response to its replica, whose `size` is zero if it is unknown. Returns whether
     /// that has queued a check.
-    pub(crate) fn credit(&self, response: &PackResponse, size: ByteSize) -> bool {
-        let id = response.repository;
-        let mut credits = self.credits.lock();
-        let credit = match credits.remove(&id) {
-            credit if response.is_from_disk => credit.unwrap_or(ByteSize::ZERO) + START_CREDIT,
-            Some(credit) => credit,
-            // The last check came after git had produced this response.
-            None => return false,
-        };
-        let credit = credit + response.bytes;
+    pub(crate) fn credit(
+        &self,
+        budget: &CheckBudget,
+        response: &PackResponse,
+        size: ByteSize,
+    ) -> bool {
+        let check = Check::Files(response.repository);
+        // Without credit, the last check came after git had produced the cached response.
+        if size == ByteSize::ZERO || !(response.is_from_disk || budget.has_credit(check)) {
+            return false;
+        }
+        let start = if response.is_from_disk { START_CREDIT } else { ByteSize::ZERO };
         // The last response counts twice, because a clone lacks the indexes and hidden refs.
-        let is_paid = size > ByteSize::ZERO && credit + response.bytes >= size;
+        let price = size.saturating_sub(response.bytes);
+        budget.pay(check, start + response.bytes, price) && self.enqueue(response.repository)
+    }
+
+    /// Returns `false` if the queue is full.
+    fn enqueue(&self, id: RepositoryId) -> bool {
         let mut due = self.due.lock();
-        if !is_paid || due.len() >= MAX_TRACKED {
-            credits.insert(id, credit);
+        if due.len() >= MAX_TRACKED {
             return false;
         }
         // Unlike `insert`, this keeps the replica's place in the queue.
@@ -171,15 +176,24 @@ async fn find_corrupt_file(
             continue;
         }
         let path = replica.path.join(&name);
-        if is_corrupt(store, &path, replica.format).await {
+        if !is_corrupt(store, &path, replica.format).await {
+            continue;
+        }
+        let root = replica.path.clone();
+        let format = replica.format;
+        // If that fails, the file is still there and condemns the replica.
+        let _ = disk::blocking(move || derived::remove_corrupt(&root, format)).await;
+        if !matches!(tokio::fs::try_exists(&path).await, Ok(false)) {
             return Ok(Some(name));
         }
+        store.inventory.flag(id);
     }
     Ok(None)
 }
 
-/// Fails and flags the replica if its commit-graph is corrupt. Git would trust the graph and
-/// silently walk the wrong history. Reads about 60 bytes for each commit.
+/// Credits a query that walks history, and verifies the commit-graph if that pays for it, as each
+/// query does up to about 70,000 commits. Fails if the graph is corrupt, because git would trust it
+/// and silently walk the wrong history.
 pub(crate) async fn check_commit_graph(
     store: &ReplicaStore,
     id: RepositoryId,
@@ -187,10 +201,15 @@ pub(crate) async fn check_commit_graph(
     format: ObjectFormat,
 ) -> Result<(), RpcError> {
     let root = replica.to_owned();
-    let indexes = disk::blocking(move || Ok(derived::list_indexes(&root))).await?;
-    for file in indexes.iter().filter(|file| file.path.ends_with("graph")) {
+    let mut graphs = disk::blocking(move || Ok(derived::list_indexes(&root))).await?;
+    graphs.retain(|file| file.path.ends_with("graph"));
+    let price = graphs.iter().map(|file| file.bytes).sum();
+    if !store.check_budget.pay(Check::CommitGraph(id), GIT_COST, price) {
+        return Ok(());
+    }
+    for file in &graphs {
         if is_corrupt(store, &replica.join(&file.path), format).await {
-            store.inventory.flag_corrupt(id);
+            store.pack_checks.enqueue(id);
             return Err(RpcError::new(RpcErrorCode::Corrupt, format!("{} is corrupt", file.path)));
         }
     }
@@ -232,8 +251,12 @@ mod tests {
     #[test]
     fn every_clone_from_the_disk_is_checked_and_none_from_the_cache() {
         let queue = CheckQueue::default();
+        let budget = CheckBudget::default();
         for is_from_disk in [true, true, false, false, true] {
-            assert_eq!(queue.credit(&PackResponse { is_from_disk, ..CLONE }, SIZE), is_from_disk);
+            assert_eq!(
+                queue.credit(&budget, &PackResponse { is_from_disk, ..CLONE }, SIZE),
+                is_from_disk
+            );
         }
     }
 
@@ -255,12 +278,13 @@ mod tests {
             responses in prop::collection::vec((0..30_u32, any::<bool>()), 0..300)
         ) {
             let queue = CheckQueue::default();
+            let budget = CheckBudget::default();
             let mut earned = ByteSize::ZERO;
             let mut spent = ByteSize::ZERO;
             for (exponent, is_from_disk) in responses {
                 let bytes = ByteSize::new(1 << exponent);
                 earned += bytes + bytes + START_CREDIT;
-                if queue.credit(&PackResponse { bytes, is_from_disk, ..CLONE }, SIZE) {
+                if queue.credit(&budget, &PackResponse { bytes, is_from_disk, ..CLONE }, SIZE) {
                     spent += SIZE;
                 }
                 prop_assert!(spent <= earned);

@@ -6,7 +6,7 @@
 
 use super::base::{self, LinkedBase};
 use super::errors::corrupt_error;
-use super::{derived, disk, pack_moves};
+use super::{derived, disk, file_checksums, pack_moves};
 use std::collections::{BTreeSet, HashSet};
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -31,7 +31,6 @@ const LAST_FANOUT_OFFSET: u64 = 255 * 4;
 const OBJECT_IDS_OFFSET: usize = 8 + 256 * 4;
 /// A top-up with an index of up to this size, some 30,000 objects, is cheap to walk.
 const SMALL_INDEX_BYTES: ByteSize = ByteSize::new(1 << 20);
-const HASH_BUFFER_SIZE: usize = 256 * 1024;
 
 /// The object files of a repository.
 #[derive(Debug, Default)]
@@ -437,9 +436,10 @@ fn read_pack(path: &Path, hash_len: usize) -> std::io::Result<PackEnds> {
 
 /// Verifies the trailing checksum of a pack or related file.
 pub(super) fn verify_checksum(path: &Path, format: ObjectFormat) -> Result<(), RpcError> {
-    match format {
-        ObjectFormat::Sha1 => verify_checksum_with::<sha1::Sha1>(path),
-        ObjectFormat::Sha256 => verify_checksum_with::<sha2::Sha256>(path),
+    match file_checksums::matches_hash(path, format) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(corrupt_error("does not match its checksum".to_owned())),
+        Err(error) => Err(read_error("cannot be read", &error)),
     }
 }
 
@@ -448,36 +448,6 @@ pub(super) fn has_valid_checksum(path: &Path, format: ObjectFormat) -> Result<bo
     match verify_checksum(path, format) {
         Err(error) if error.code == RpcErrorCode::Corrupt => Ok(false),
         result => result.map(|()| true),
-    }
-}
-
-fn verify_checksum_with<D: sha1::Digest>(path: &Path) -> Result<(), RpcError> {
-    let unreadable = |error: std::io::Error| read_error("cannot be read", &error);
-    let mut file = File::open(path).map_err(unreadable)?;
-    let hash_len = <D as sha1::Digest>::output_size();
-    let size = file.metadata().map_err(unreadable)?.len();
-    let mut remaining = size
-        .checked_sub(hash_len as u64)
-        .ok_or_else(|| corrupt_error("is truncated".to_owned()))?;
-
-    let mut hasher = D::new();
-    let mut buffer = vec![0; HASH_BUFFER_SIZE];
-    while remaining > 0 {
-        let chunk_size = usize::try_from(remaining).unwrap_or(usize::MAX).min(buffer.len());
-        let count = file.read(&mut buffer[..chunk_size]).map_err(unreadable)?;
-        if count == 0 {
-            return Err(corrupt_error("shrank while being read".to_owned()));
-        }
-        hasher.update(&buffer[..count]);
-        remaining -= count as u64;
-    }
-
-    let mut trailer = vec![0; hash_len];
-    file.read_exact(&mut trailer).map_err(unreadable)?;
-    if hasher.finalize()[..] == trailer[..] {
-        Ok(())
-    } else {
-        Err(corrupt_error("does not match its checksum".to_owned()))
     }
 }
 

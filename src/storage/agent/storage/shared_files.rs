@@ -6,6 +6,7 @@
 //! bitmap and commit-graph, which a fork cannot regenerate without ending the sharing.
 
 use super::base::{self, LinkedBase};
+use super::check_budget::Check;
 use super::{disk, errors, manifest, packs, replica_dir};
 use crate::inventory::FileIdentity;
 use crate::store::{BandwidthLimiter, OperationContext, ReplicaStore};
@@ -29,8 +30,8 @@ use trued_model::wire::{RpcError, RpcErrorCode};
 const MAX_REMEMBERED: usize = 100_000;
 /// A read is recent for this long, or for as long as it took if that is longer.
 const RECENT: Duration = Duration::from_mins(1);
-/// A larger base takes too long to read for every new link, so a recent read suffices.
-const MAX_REREAD: ByteSize = ByteSize::mib(64);
+/// What a new replica costs apart from its base, in the units of the check budget.
+const LINK_COST: ByteSize = ByteSize::mib(32);
 
 /// Which earlier read of a file makes another unnecessary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +41,8 @@ pub(super) enum Reuse {
     Untouched,
     /// A recent one. New links, which alter the change time, do not matter.
     Recent,
+    /// Any one.
+    Any,
     /// One that began within this time.
     Period(Duration),
     /// One that began after this instant. Those who wait for their turn share the next read.
@@ -90,6 +93,7 @@ impl CleanRead {
             Reuse::Never => false,
             Reuse::Untouched => is_recent && self.reader != reader && self.changed == changed,
             Reuse::Recent => is_recent,
+            Reuse::Any => true,
             Reuse::Period(period) => self.started.elapsed() < period,
             Reuse::Since(instant) => self.started > instant,
         }
@@ -234,7 +238,7 @@ impl SharedFiles {
         let reads = store.shared_reads.of(file.identity);
         let _turn = match reuse {
             Reuse::Period(_) => reads.throttled.lock().await,
-            Reuse::Never | Reuse::Untouched | Reuse::Recent | Reuse::Since(_) => {
+            Reuse::Never | Reuse::Untouched | Reuse::Recent | Reuse::Any | Reuse::Since(_) => {
                 reads.urgent.lock().await
             }
         };
@@ -303,13 +307,15 @@ struct SharedFile<'a> {
 }
 
 /// Links a cached base into the staged replica of repository `id`, unless the base is absent or
-/// turns out to be corrupt.
+/// turns out to be corrupt. The base is read once its links have paid for that, and otherwise as
+/// `unpaid` requires.
 pub(super) async fn link_intact_base(
     store: &ReplicaStore,
     base: BaseId,
     id: RepositoryId,
     format: ObjectFormat,
     staged: &Path,
+    unpaid: Reuse,
     work: &OperationContext,
 ) -> Result<Option<LinkedBase>, RpcError> {
     let bases = Arc::clone(&store.bases);
@@ -317,8 +323,8 @@ pub(super) async fn link_intact_base(
     let Some(linked) = disk::blocking(move || bases.link(base, &path)).await? else {
         return Ok(None);
     };
-    let reuse =
-        if linked.bytes > MAX_REREAD { Reuse::Recent } else { Reuse::Since(Instant::now()) };
+    let is_paid = store.check_budget.pay(Check::Base(base), LINK_COST, linked.bytes);
+    let reuse = if is_paid { Reuse::Since(Instant::now()) } else { unpaid };
     let shared = SharedFiles::new(id, staged, format, linked);
     match shared.check_now(store, reuse, work).await {
         Err(error) if error.code == RpcErrorCode::Corrupt => {

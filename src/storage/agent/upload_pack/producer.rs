@@ -544,7 +544,7 @@ impl Producer {
                 );
                 self.server.store.inventory.flag(self.id);
             }
-            FailureKind::Transfer => self.server.schedule_read_test(self.id),
+            FailureKind::Transfer => self.server.schedule_read_test(self.id, &self.options.client),
             _ => tracing::debug!(repository.id = self.id.0, reason = failure.reason, "read failed"),
         }
     }

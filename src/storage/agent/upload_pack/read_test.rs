@@ -6,13 +6,16 @@
 
 use super::EXIT_TIMEOUT;
 use crate::storage;
+use crate::storage::check_budget::{Check, GIT_COST};
 use crate::store::ReplicaStore;
 use parking_lot::Mutex;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use trued_model::ByteSize;
+use trued_model::client::Client;
 use trued_model::id::RepositoryId;
 use trued_runtime::shutdown::Shutdown;
 
@@ -22,11 +25,8 @@ const TIMEOUT: Duration = Duration::from_mins(30);
 /// Idle time after a test that found no fault, as a multiple of its duration. Limits the load that
 /// clients can cause.
 const IDLE_FACTOR: u32 = 4;
-/// The least that a failed read costs. After a test that found no fault, a replica's failed reads
-/// must add up to the duration of that test before they cause another.
-const FAILED_READ_COST: Duration = Duration::from_millis(10);
-/// Time after which one failed read causes a test again.
-const DEBT_TTL: Duration = Duration::from_hours(1);
+/// A test takes about this many times as long as checksumming the replica.
+const COST_FACTOR: u64 = 32;
 /// The first command walks the history. The second inflates every reachable object, because git
 /// does not check the bytes that it reuses from a pack. Neither depends on a particular pack, so a
 /// repack need not wait for them.
@@ -41,36 +41,25 @@ const COMMANDS: [&str; 2] = [
 pub(crate) struct ReadTests {
     queued: Mutex<HashSet<RepositoryId>>,
     running: tokio::sync::Mutex<()>,
-    debts: Mutex<HashMap<RepositoryId, Debt>>,
-}
-
-/// The part of a needless test that failed reads have not yet paid for.
-#[derive(Debug)]
-struct Debt {
-    remaining: Duration,
-    since: Instant,
-}
-
-impl Debt {
-    fn is_open(&self) -> bool {
-        !self.remaining.is_zero() && self.since.elapsed() < DEBT_TTL
-    }
 }
 
 impl ReadTests {
-    /// Queues a test unless the replica is in debt or already queued, or the queue is full.
+    /// Queues a test after a failed read of `client`, unless the replica is already queued or the
+    /// queue is full. The test runs if the check budget allows it.
     pub(crate) fn schedule(
         self: &Arc<Self>,
         store: &Arc<ReplicaStore>,
         tasks: &Shutdown,
         id: RepositoryId,
+        client: &Client,
     ) {
-        if let Some(debt) = self.debts.lock().get_mut(&id) {
-            debt.remaining = debt.remaining.saturating_sub(FAILED_READ_COST);
-            if debt.is_open() {
-                return;
-            }
+        let size = store.inventory.bytes(id).as_u64();
+        let price = GIT_COST + ByteSize::new(size.saturating_mul(COST_FACTOR));
+        let is_paid = store.check_budget.pay(Check::ReadTest(id), GIT_COST, price);
+        if !is_paid && store.check_budget.is_in_debt(client) {
+            return;
         }
+        let debtor = (!is_paid).then(|| client.clone());
         let mut queued = self.queued.lock();
         if queued.len() >= MAX_QUEUED || !queued.insert(id) {
             return;
@@ -79,12 +68,24 @@ impl ReadTests {
         let store = Arc::clone(store);
         let cancel = tasks.token();
         tasks.spawn_once(async move {
-            cancel.run_until_cancelled(tests.run(&store, id, &cancel)).await;
+            cancel.run_until_cancelled(tests.run(&store, id, debtor, &cancel)).await;
         });
     }
 
-    async fn run(&self, store: &ReplicaStore, id: RepositoryId, cancel: &CancellationToken) {
+    /// `debtor` has the test in advance.
+    async fn run(
+        &self,
+        store: &ReplicaStore,
+        id: RepositoryId,
+        debtor: Option<Client>,
+        cancel: &CancellationToken,
+    ) {
         let _running = self.running.lock().await;
+        // The client may have queued several tests before the first put it in debt.
+        if debtor.as_ref().is_some_and(|client| store.check_budget.is_in_debt(client)) {
+            self.queued.lock().remove(&id);
+            return;
+        }
         let started = Instant::now();
         let result = tokio::time::timeout(TIMEOUT, find_fault(store, id, cancel)).await;
         self.queued.lock().remove(&id);
@@ -102,16 +103,10 @@ impl ReadTests {
             }
             Err(_) => tracing::warn!(repository.id = id.0, "read test timed out"),
         }
-        self.record_debt(id, started.elapsed());
-        tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
-    }
-
-    fn record_debt(&self, id: RepositoryId, remaining: Duration) {
-        let mut debts = self.debts.lock();
-        debts.retain(|_, debt| debt.is_open());
-        if debts.len() < MAX_QUEUED {
-            debts.insert(id, Debt { remaining, since: Instant::now() });
+        if let Some(client) = debtor {
+            store.check_budget.charge(client, started.elapsed());
         }
+        tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
     }
 }
 

@@ -92,7 +92,8 @@ impl Drop for SentPack {
         let response = &self.response;
         let size = self.store.inventory.bytes(response.repository);
         // The check outruns the client's retries only if they are about as large as the replica.
-        let is_covered = checks.credit(response, size) && response.bytes + response.bytes >= size;
+        let is_covered = checks.credit(&self.store.check_budget, response, size)
+            && response.bytes + response.bytes >= size;
         if !response.has_ended || (response.is_from_disk && !self.is_retry && !is_covered) {
             checks.expect_retry(response);
         }

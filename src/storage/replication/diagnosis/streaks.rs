@@ -1,15 +1,17 @@
 //! Counts the consecutive git failures of replicas and fileservers. It has no clock and no I/O.
 //!
-//! Each kind of read is counted separately, because they run different commands and most listings
+//! Each [`Workload`] is counted separately, because they run different commands and most listings
 //! run none. A fileserver is blamed only for failures in several repositories.
 
 use std::collections::{BTreeSet, HashMap};
+use std::mem::Discriminant;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use trued_db::routing::ReadReplica;
 use trued_model::debug_rule::ReadKind;
 use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::content::{ObjectName, ObjectQuery};
 
 use super::{MAX_SUSPECTS, SUSPECT_TTL};
 use crate::failure_detector::FAILURE_THRESHOLD;
@@ -19,26 +21,34 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// How long a streak is reported after its last failure. Covers the next probe.
 const REPORTED_FOR: Duration = Duration::from_secs(50);
 
+/// Reads that run the same git commands. Their success says nothing about other workloads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Workload {
+    /// One variant of the content queries that read objects.
+    Objects(Discriminant<ObjectQuery<ObjectName>>),
+    Other(ReadKind),
+}
+
 /// A read of one replica.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaRead<'a> {
     pub repository: RepositoryId,
-    pub kind: ReadKind,
+    pub workload: Workload,
     pub replica: &'a ReadReplica,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Subject {
-    Replica(FileserverId, RepositoryId, ReadKind),
-    Fileserver(FileserverId, ReadKind),
+    Replica(FileserverId, RepositoryId, Workload),
+    Fileserver(FileserverId, Workload),
 }
 
 impl ReplicaRead<'_> {
     const fn subjects(self) -> [Subject; 2] {
         let fileserver = self.replica.fileserver;
         [
-            Subject::Replica(fileserver, self.repository, self.kind),
-            Subject::Fileserver(fileserver, self.kind),
+            Subject::Replica(fileserver, self.repository, self.workload),
+            Subject::Fileserver(fileserver, self.workload),
         ]
     }
 }
@@ -121,7 +131,8 @@ mod tests {
     use crate::balancer::tests::test_replica;
 
     fn fetch(replica: &ReadReplica, repository: i64) -> ReplicaRead<'_> {
-        ReplicaRead { repository: RepositoryId(repository), kind: ReadKind::Fetch, replica }
+        let workload = Workload::Other(ReadKind::Fetch);
+        ReplicaRead { repository: RepositoryId(repository), workload, replica }
     }
 
     #[test]
@@ -139,11 +150,12 @@ mod tests {
     fn a_fileserver_is_avoided_despite_its_listings_until_a_single_probe_succeeds() {
         let replica = &test_replica(1, "r1");
         let other = fetch(replica, 9);
+        let listing = ReplicaRead { workload: Workload::Other(ReadKind::List), ..other };
         let now = Instant::now();
         let mut streaks = Streaks::default();
         for repository in 1..=3 {
             assert!(!streaks.is_avoided(other, now));
-            streaks.record_success(ReplicaRead { kind: ReadKind::List, ..other });
+            streaks.record_success(listing);
             streaks.record_failures(fetch(replica, repository), 1, now);
         }
         assert!(streaks.is_avoided(other, now));

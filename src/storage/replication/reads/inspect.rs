@@ -1,13 +1,16 @@
-//! Inspects the start of a read request, for hedging and debug rules. Agents validate requests.
+//! Inspects the start of a read request, for hedging, diagnosis and debug rules. Agents validate
+//! requests.
 
 use std::io::Read as _;
 
 use trued_git::pktline;
 use trued_model::debug_rule::ReadKind;
+use trued_model::wire::content::ContentQuery;
 use trued_model::wire::read::ReadService;
 use trued_rpc::GitReadOptions;
 
 use super::SMALL_REQUEST_BYTES;
+use crate::diagnosis::Workload;
 use crate::replay::ReplayableBody;
 
 /// Decoded bytes needed to find the command, which precedes all arguments.
@@ -31,6 +34,16 @@ pub(super) fn kind(request: &GitReadOptions, body: Option<&ReplayableBody>) -> R
             .find_map(|packet| packet.strip_prefix(b"command="))
             .is_some_and(|command| command == b"ls-refs");
     if is_listing { ReadKind::List } else { ReadKind::Fetch }
+}
+
+pub(super) fn workload(kind: ReadKind, body: Option<&ReplayableBody>) -> Workload {
+    if kind == ReadKind::Content
+        && let Some(json) = body.and_then(|body| body.buffered().first())
+        && let Ok(ContentQuery::Objects(query)) = serde_json::from_slice(json)
+    {
+        return Workload::Objects(std::mem::discriminant(&query));
+    }
+    Workload::Other(kind)
 }
 
 /// Returns the start of a request's packets as text. Server options may contain credentials, so

@@ -7,12 +7,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use trued_db::routing::ReadReplica;
-use trued_model::debug_rule::ReadKind;
 use trued_model::id::RepositoryId;
 use trued_model::wire::read::{FailureKind, Frame};
 use trued_rpc::Frames;
 
-use crate::diagnosis::{Failures, ReplicaRead, SuspectReplicas};
+use crate::diagnosis::{Failures, ReplicaRead, SuspectReplicas, Workload};
 use crate::health_tracker::RequestGuard;
 
 /// Maximum pause in an agent's response. Git sends a keepalive every five seconds while it prepares
@@ -26,7 +25,7 @@ pub struct ResponseStream {
     /// Whether a broken connection counts against the fileserver.
     pub(super) small_request: bool,
     pub(super) id: RepositoryId,
-    pub(super) kind: ReadKind,
+    pub(super) workload: Workload,
     pub(super) replica: ReadReplica,
     /// Failures on the replicas tried earlier. They are diagnosed when git exits on this replica.
     pub(super) failures: Failures,
@@ -55,7 +54,8 @@ impl ResponseStream {
             let fileserver = &self.replica.endpoint.name;
             return Err(io::Error::other(format!("{fileserver} stopped sending data")));
         };
-        let read = ReplicaRead { repository: self.id, kind: self.kind, replica: &self.replica };
+        let read =
+            ReplicaRead { repository: self.id, workload: self.workload, replica: &self.replica };
         match frame {
             Ok(Frame::Data(block)) => Ok(Some(block)),
             Ok(Frame::Exit(Ok(()))) => {

@@ -17,7 +17,7 @@ use super::buffer::{Buffered, Patience, buffer_response, skip_keepalives};
 use super::faults::ReplicaFault;
 use super::{PendingRead, ReadRouter, ResponseStream, Round, SMALL_REQUEST_BYTES};
 use crate::debug_rules::DebugEffect;
-use crate::diagnosis::{Failures, ReplicaRead};
+use crate::diagnosis::{Failures, ReplicaRead, Workload};
 use crate::failure_detector::RequestOutcome;
 use crate::health_tracker::RequestGuard;
 use crate::hedge::Race;
@@ -141,7 +141,7 @@ impl ReadRouter {
             let was_alive = !call.alive_for.is_zero();
             let had_time = !call.delayed && call.timeout >= self.settings.per_try_timeout / 2;
             let is_fair = had_time && call.small_request;
-            let outcome = self.finish_call(id, read.kind, &replica, call).await;
+            let outcome = self.finish_call(id, read.workload, &replica, call).await;
             if matches!(outcome, TryOutcome::NoOutput) {
                 round.failures.timeouts.extend(is_fair.then(|| replica.clone()));
                 if was_alive && read.patience == Patience::Limited {
@@ -186,7 +186,11 @@ impl ReadRouter {
         body: Option<reqwest::Body>,
         is_last: bool,
     ) -> BoxFuture<'a, OpenedTry> {
-        self.suspects.record_start(ReplicaRead { repository: id, kind: read.kind, replica });
+        self.suspects.record_start(ReplicaRead {
+            repository: id,
+            workload: read.workload,
+            replica,
+        });
         let until = self.try_deadline(read.deadline, is_last);
         let patience = if is_last { Patience::WhileAlive } else { read.patience };
         let replica = replica.clone();
@@ -248,7 +252,7 @@ impl ReadRouter {
     async fn finish_call(
         &self,
         id: RepositoryId,
-        kind: ReadKind,
+        workload: Workload,
         replica: &ReadReplica,
         call: AgentCall,
     ) -> TryOutcome {
@@ -276,7 +280,7 @@ impl ReadRouter {
                     request_guard,
                     small_request,
                     id,
-                    kind,
+                    workload,
                     replica,
                     failures,
                     suspects,
@@ -285,7 +289,7 @@ impl ReadRouter {
             }
             Ok(Buffered::Exited(head, Err(failure))) => {
                 if failure.kind == FailureKind::Hung {
-                    self.suspects.record_hang(ReplicaRead { repository: id, kind, replica });
+                    self.suspects.record_hang(ReplicaRead { repository: id, workload, replica });
                 }
                 let is_shed = failure.kind == FailureKind::Overloaded;
                 self.metrics.count_read_attempt(if is_shed { "overloaded" } else { "git-failed" });

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use trued_db::inventory::{self, InventoryDiff};
 use trued_db::routing::Route;
 use trued_db::scratch::ScratchDatabase;
 use trued_db::ssh_keys::{self, NewSshKey};
@@ -184,6 +185,22 @@ on_each_engine! {
         redis.0.send_ok("CLIENT PAUSE 600000 ALL");
         let frozen = assert_second_replica_unused(&fleet, &routers);
         tokio::time::timeout(TIMEOUT, frozen).await.unwrap();
+    }
+
+    #[ignore = "needs Redis"]
+    async fn no_route_outlives_the_recording_of_a_replica_that_is_ahead(scratch) {
+        let Some(redis) = Redis::start() else { return };
+        let fleet = fleet(scratch, 3).await;
+        let db = fleet.db();
+        let (routers, _) = share(db, &redis, "a/b").await;
+        let found = InventoryDiff { ahead: vec![(fleet.repository.id, 9)], ..Default::default() };
+        inventory::record(db, fleet.ids[0], &found).await.unwrap();
+        for router in &routers {
+            let route = router.read("a/b").await.unwrap();
+            let read: Vec<_> = route.replicas.iter().map(|replica| replica.fileserver).collect();
+            assert_eq!(read, [fleet.ids[0]]);
+        }
+        assert!(route_leases::record(db, "a/b", "a/b").await.unwrap().is_empty());
     }
 
     async fn leases_are_outdated_only_by_changes_to_their_route(scratch) {

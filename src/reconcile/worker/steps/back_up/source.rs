@@ -112,3 +112,31 @@ async fn version_of(
     }
     Ok(None)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{fast_settings, fleet};
+    use trued_db::attempts;
+    use trued_db::inventory::{self, InventoryDiff};
+    use trued_db::scratch::ScratchDatabase;
+    use trued_model::finding::Subject;
+    use trued_model::step::Step;
+
+    #[tokio::test]
+    async fn a_repository_that_is_ahead_of_the_database_is_not_backed_up() {
+        let fleet = fleet(ScratchDatabase::sqlite().await.unwrap(), 3, 3).await;
+        let repository = &fleet.repository;
+        let plan = fleet.plan(Step::BackUp, None, 1);
+        fleet.enqueue_plan("backup", Subject::Repository(repository.id), plan).await;
+        let attempt = attempts::live(fleet.db()).await.unwrap().remove(0);
+        let ahead = vec![(repository.id, repository.version + 1)];
+        let found = InventoryDiff { ahead, ..InventoryDiff::default() };
+        inventory::record(fleet.db(), fleet.ids[0], &found).await.unwrap();
+
+        let worker = fleet.worker(fast_settings());
+        let outcome = read(&worker, &attempt, repository, &[]).await.err();
+        let Some(StepOutcome::Unavailable(reason)) = outcome else { panic!("{outcome:?}") };
+        assert!(reason.contains("DATABASE_BEHIND"), "{reason}");
+    }
+}

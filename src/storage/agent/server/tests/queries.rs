@@ -167,5 +167,14 @@ async fn a_corrupt_commit_graph_fails_a_walk_instead_of_misleading_it() {
     std::fs::remove_file(&graph).unwrap();
     std::fs::write(&graph, content).unwrap();
     assert_eq!(ask(&agent, &file_at("main~2"), refs).await, Err(FailureKind::Transfer));
+
+    // The objects are intact, so the replica goes on serving without the graph.
+    let deleted = async {
+        while graph.exists() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_mins(1), deleted).await.unwrap();
+    ask(&agent, &file_at("main~2"), refs).await.unwrap();
     agent.stop().await;
 }

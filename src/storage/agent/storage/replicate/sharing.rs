@@ -9,7 +9,7 @@
 
 use super::super::base::{self, LinkedBase};
 use super::super::objects::{GitContext, lines};
-use super::super::shared_files::link_intact_base;
+use super::super::shared_files::{Reuse, link_intact_base};
 use super::super::staging::StagingDir;
 use super::super::{derived, disk, errors};
 use super::{ReplicaTransfer, Transfers, is_resumable};
@@ -110,7 +110,8 @@ impl Transfers<'_> {
     ) -> Result<Option<LinkedBase>, RpcError> {
         let repository = self.identity.repository;
         let format = self.identity.object_format;
-        link_intact_base(self.store, id, repository, format, staging, self.work).await
+        link_intact_base(self.store, id, repository, format, staging, Reuse::Recent, self.work)
+            .await
     }
 
     /// Downloads a base into the cache. Returns whether it is what the source claims.
