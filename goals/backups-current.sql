@@ -3,13 +3,13 @@
 -- subject:    repository
 -- repair:     back-up
 -- triggers:   backup-requested, repair-finished
--- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
+-- population: SELECT repository_count + 1 FROM features WHERE name = 'backups'
 -- breaker:    none
 -- batch:      20000 order by due_since
 -- health:     routine
 -- param:      delay = 5m
 --
--- Returns nothing unless backup.url is set. Changes within :delay share one backup point. A busy
+-- The goal is off unless backup.url is set. Changes within :delay share one backup point. A busy
 -- repository is due again at once, so `progress` shows that its last backup was effective.
 SELECT d.repository_id, d.bytes, d.due_since,
        CASE WHEN d.due_since < 0 THEN 100 ELSE 40 END AS priority,

@@ -3,7 +3,7 @@
 -- subject:    repository
 -- repair:     expire-backups
 -- triggers:   repair-finished
--- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
+-- population: SELECT repository_count + 1 FROM features WHERE name = 'backups'
 -- breaker:    100, 5%
 -- health:     routine
 -- param:      retention = 30d

@@ -3,7 +3,7 @@
 -- subject:    repository
 -- repair:     verify-backup
 -- triggers:   repair-finished
--- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
+-- population: SELECT repository_count + 1 FROM features WHERE name = 'backups'
 -- breaker:    none
 -- batch:      20000 order by verified_at
 -- health:     routine

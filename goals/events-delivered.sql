@@ -1,8 +1,9 @@
--- goal:    events-delivered
--- summary: Every push event and notification is delivered within :after.
--- subject: key
--- reason:  an event of {repository} is undelivered: {error}
--- param:   after = 5m
+-- goal:       events-delivered
+-- summary:    Every push event and notification is delivered within :after.
+-- subject:    key
+-- population: SELECT repository_count + 1 FROM features WHERE name = 'webhooks'
+-- reason:     an event of {repository} is undelivered: {error}
+-- param:      after = 5m
 --
 -- Returns one row per webhook, with its oldest event. Only the first push to each repository has a
 -- due_at; the others wait for it.

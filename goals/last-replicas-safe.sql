@@ -6,7 +6,6 @@
 -- class:      last-replicas
 -- timeout:    60s
 -- severity:   high
--- health:     LAST_REPLICA
 -- population: repositories
 -- scope:      candidates
 -- reason:     one healthy replica (replication factor {replication_factor})

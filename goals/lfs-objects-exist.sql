@@ -1,10 +1,11 @@
--- goal:     lfs-objects-exist
--- summary:  Every LFS object has an intact copy, in the LFS store or in a backup.
--- subject:  repository
--- triggers: lfs-changed
--- severity: high
--- health:   LFS_LOST
--- reason:   lost LFS objects: {objects}, such as {first_oid}
+-- goal:       lfs-objects-exist
+-- summary:    Every LFS object has an intact copy, in the LFS store or in a backup.
+-- subject:    repository
+-- triggers:   lfs-changed
+-- population: SELECT repository_count + 1 FROM features WHERE name = 'lfs'
+-- severity:   high
+-- health:     LFS_LOST
+-- reason:     lost LFS objects: {objects}, such as {first_oid}
 --
 -- An object is lost once a repair has found no intact copy. Only a clone or a mirror's upstream can
 -- supply it, so this goal has no repair.

@@ -3,7 +3,7 @@
 -- subject:    repository
 -- repair:     reconcile-lfs
 -- triggers:   lfs-changed, repair-finished
--- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
+-- population: SELECT repository_count + 1 FROM features WHERE name = 'lfs'
 -- breaker:    none
 -- batch:      20000 order by found_at
 -- reason:     LFS objects: {missing} missing, {corrupt} corrupt, {purging} to purge

@@ -3,7 +3,7 @@
 -- subject:    repository
 -- repair:     reconcile-lfs
 -- triggers:   lfs-changed, scrub-requested, repair-finished
--- population: SELECT value + 1 FROM counters WHERE name = 'repositories'
+-- population: SELECT repository_count + 1 FROM features WHERE name = 'lfs'
 -- breaker:    none
 -- batch:      20000 order by lfs_verified_at
 -- health:     routine

@@ -3,7 +3,7 @@
 -- subject:    repository
 -- repair:     pull
 -- triggers:   pull-requested, repair-finished
--- population: repositories
+-- population: SELECT repository_count FROM features WHERE name = 'mirrors'
 -- breaker:    none
 -- health:     routine
 --

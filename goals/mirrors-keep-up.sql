@@ -1,6 +1,7 @@
 -- goal:       mirrors-keep-up
 -- summary:    No mirror's pull is overdue by more than :overdue.
 -- subject:    repository
+-- population: SELECT repository_count FROM features WHERE name = 'mirrors'
 -- param:      overdue = 30m
 --
 -- The lag is the time since the last successful pull began. The mirror has every change that its

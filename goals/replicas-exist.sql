@@ -4,7 +4,6 @@
 -- triggers:   fileserver-changed, replica-stale, repository-changed, repair-finished
 -- timeout:    60s
 -- severity:   high
--- health:     NO_REPLICA
 -- population: repositories
 -- scope:      candidates
 -- reason:     no healthy replica (replication factor {replication_factor})

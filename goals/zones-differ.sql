@@ -4,7 +4,7 @@
 -- repair:     spread
 -- triggers:   repair-finished
 -- timeout:    60s
--- population: repositories
+-- population: SELECT repository_count FROM features WHERE name = 'zones'
 -- scope:      candidates
 -- reason:     {crowded} of {countable} replicas are in one zone
 -- param:      resync_timeout = 1h

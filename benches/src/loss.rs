@@ -183,7 +183,7 @@ async fn start_components(
     let trigger = ReconcileTrigger::new();
     let repairs = if scenario.unlimited { unlimited_repairs()? } else { library::shipped()? };
     let runs = |goal: &str| scenario.maintenance || !MAINTENANCE_GOALS.contains(&goal);
-    let definitions = super::definitions(db, runs, repairs)?;
+    let mut definitions = super::definitions(db, runs, repairs)?;
     // A slot runs 16 batched attempts. More than twice that would only wait in the queue, where
     // every dispatch round reads them.
     let max_in_flight =
@@ -194,7 +194,9 @@ async fn start_components(
         settings.goals.schedule.clone_from(&scenario.schedule);
     }
     if scenario.unlimited {
-        settings.dispatch.in_flight = max_in_flight;
+        let mut limited = Arc::unwrap_or_clone(definitions.current());
+        limited.policy.limits.in_flight = max_in_flight;
+        definitions = trued_revisions::ActiveDefinitions::fixed(limited);
     }
     let controller = super::controller(db, definitions.clone(), settings, &notifier, &trigger)?;
     let worker = Worker {

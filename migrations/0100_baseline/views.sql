@@ -30,6 +30,15 @@ CREATE VIEW forbidden_placements AS
     JOIN restriction_verdicts v ON v.restriction_id = p.restriction_id
    WHERE NOT v.allowed;
 
+-- The optional features that are in use. A goal whose population has no row here is off.
+CREATE VIEW features AS
+  SELECT f.name, (SELECT c.value FROM counters c WHERE c.name = 'repositories') AS repository_count
+    FROM (SELECT 'backups' AS name FROM fleet_settings WHERE backup_store IS NOT NULL
+          UNION ALL SELECT 'lfs' FROM fleet_settings WHERE lfs_store IS NOT NULL
+          UNION ALL SELECT 'mirrors' WHERE EXISTS (SELECT 1 FROM mirrors)
+          UNION ALL SELECT 'webhooks' WHERE EXISTS (SELECT 1 FROM webhook_subscriptions)
+          UNION ALL SELECT 'zones' WHERE EXISTS (SELECT 1 FROM racks WHERE zone IS NOT NULL)) AS f;
+
 -- The largest unit that can fail with each fileserver: its zone, or its rack if there is only one zone.
 CREATE VIEW failure_domains AS
   SELECT f.id AS fileserver_id, CASE WHEN z.zones > 1 THEN 'zone' ELSE 'rack' END AS level,
@@ -513,10 +522,12 @@ CREATE VIEW labelled_fileservers AS
     FROM fileserver_labels l
     JOIN fileservers f ON f.id = l.fileserver_id;
 
+-- The result of an earlier version of a goal says nothing about the version in force.
 CREATE VIEW goal_status AS
-  SELECT g.goal, g.state, g.findings, g.is_lower_bound, g.evaluated_at, g.finished_at, g.duration_ms,
+  SELECT g.goal, CASE WHEN g.completed_digest <> g.digest THEN 'unknown' ELSE g.state END AS state,
+         g.findings, g.is_lower_bound, g.evaluated_at, g.finished_at, g.duration_ms,
          g.failures, g.error,
-         EXISTS (SELECT 1 FROM pauses p WHERE p.name = 'goal:' || g.goal
+         EXISTS (SELECT 1 FROM exceptions p WHERE p.kind = 'pause' AND p.target = g.goal
                     AND (p.until IS NULL OR p.until > (SELECT now FROM clock))) AS paused,
          EXISTS (SELECT 1 FROM circuit_breakers b WHERE b.name = 'goal:' || g.goal AND b.tripped) AS breaker_tripped
     FROM goal_states g;
@@ -572,11 +583,33 @@ CREATE VIEW repository_health AS
 -- replica and the fault is an offline or empty fileserver or an out-of-sync replica.
 -- Repositories with a replica ahead of the database, an undecided push or a factor below the
 -- minimum need not be candidates, and are always read.
+--
+-- risk defines the health codes for redundancy, which must not depend on goals that can be edited.
+-- A new repository has five minutes to get its second replica. A replica is not missed while its
+-- fileserver is within the grace period, or during the 30 seconds that it has to catch up.
 CREATE VIEW impaired_repositories AS
   SELECT a.repository_id,
          (SELECT p.name FROM repositories p WHERE p.id = a.repository_id) AS repository,
-         a.availability
-    FROM (SELECT c.repository_id,
+         a.availability,
+         CASE WHEN a.faulty_fileserver_id IN (SELECT id FROM fileservers WHERE NOT counts_for_replication)
+              THEN 'under-replicated'
+              WHEN a.faulty_fileserver_id IN (SELECT id FROM fileservers WHERE health = 'offline')
+              THEN NULL
+              ELSE (SELECT CASE WHEN p.intact_count = 0 AND p.initialized THEN 'no-replica'
+                                WHEN p.healthy_count = 1 AND p.replication_factor > 1
+                                 AND (p.complete_count > 1 OR p.created_at <= (SELECT now FROM clock) - 300000)
+                                THEN 'last-replica'
+                                WHEN p.replication_factor < (SELECT min_replication_factor FROM fleet_settings)
+                                  OR p.replication_factor - p.healthy_count
+                                     > (SELECT count(*) FROM replicas r
+                                         WHERE r.repository_id = p.repository_id AND r.state IN ('live', 'leaving')
+                                           AND (SELECT CASE WHEN f.health = 'offline' THEN f.counts_for_replication
+                                                            ELSE r.out_of_sync_since > (SELECT now FROM clock) - 30000 END
+                                                  FROM fileservers f WHERE f.id = r.fileserver_id))
+                                THEN 'under-replicated' END
+                      FROM repository_redundancy p
+                     WHERE p.repository_id = a.repository_id) END AS risk
+    FROM (SELECT c.repository_id, c.faulty_fileserver_id,
                  CASE WHEN NOT c.single_fault
                       THEN (SELECT h.availability FROM repository_health h
                              WHERE h.repository_id = c.repository_id)
@@ -594,8 +627,9 @@ CREATE VIEW impaired_repositories AS
                   OR (SELECT p.replication_factor FROM repositories p WHERE p.id = c.repository_id)
                      >= (SELECT min_replication_factor FROM fleet_settings))
           UNION ALL
-          SELECT d.repository_id, (SELECT h.availability FROM repository_health h
-                                    WHERE h.repository_id = d.repository_id)
+          SELECT d.repository_id, CAST(NULL AS BIGINT),
+                 (SELECT h.availability FROM repository_health h
+                   WHERE h.repository_id = d.repository_id)
             FROM (SELECT repository_id FROM replicas_ahead
                   UNION
                   SELECT repository_id FROM pushes WHERE state = 'open' AND undecided IS NOT NULL

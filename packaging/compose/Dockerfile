@@ -23,6 +23,6 @@ WORKDIR /var/lib/trued
 VOLUME /var/lib/trued
 
 # Checks only the API and its database. Findings and health codes must not trigger a restart.
-HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["trued", "limits", "--output", "json"]
+HEALTHCHECK --interval=30s --timeout=10s --start-period=60s CMD ["trued", "policy", "show", "replication", "--output", "json"]
 ENTRYPOINT ["trued"]
 CMD ["up"]

@@ -314,21 +314,57 @@ tests:
       - eval_time: 35m
         alertname: TruedGoalUnknown
         exp_alerts: []
-  - name: TruedGoalsUnconfirmed
+  - name: TruedDegraded
     interval: 1m
     input_series:
-      - series: 'trued_health_code{code="GOALS_UNCONFIRMED",instance="ctl-1"}'
+      - series: 'trued_health_code{code="REPOSITORY_DEGRADED"}'
         values: '0 1x29 0x10'
+      - series: 'trued_repositories{availability="healthy"}'
+        values: '5x40'
     alert_rule_test:
       - eval_time: 20m
-        alertname: TruedGoalsUnconfirmed
+        alertname: TruedDegraded
         exp_alerts:
           - exp_labels: { severity: ticket }
             exp_annotations:
-              summary: "A rebuilt database holds repairs until goals are applied"
-              runbook: docs/runbook/GOALS_UNCONFIRMED.md
+              summary: "Repositories have too few healthy replicas, or cannot be counted"
+              runbook: docs/runbook/REPOSITORY_DEGRADED.md
       - eval_time: 35m
-        alertname: TruedGoalsUnconfirmed
+        alertname: TruedDegraded
+        exp_alerts: []
+  - name: TruedDegraded, without a count
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="REPOSITORY_DEGRADED"}'
+        values: '0x40'
+      - series: 'trued_repositories{availability="healthy"}'
+        values: '_x30 5x10'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: TruedDegraded
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "Repositories have too few healthy replicas, or cannot be counted"
+              runbook: docs/runbook/REPOSITORY_DEGRADED.md
+      - eval_time: 35m
+        alertname: TruedDegraded
+        exp_alerts: []
+  - name: TruedBreakerOpen, after a rebuild
+    interval: 1m
+    input_series:
+      - series: 'trued_health_code{code="GOALS_UNCONFIRMED"}'
+        values: '0 1x29 0x10'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: TruedBreakerOpen
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: "A circuit breaker is blocking repairs and awaits review"
+              runbook: docs/runbook/BREAKER_OPEN.md
+      - eval_time: 35m
+        alertname: TruedBreakerOpen
         exp_alerts: []
   - name: TruedGoalInvalid
     interval: 1m

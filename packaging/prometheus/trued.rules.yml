@@ -1,7 +1,7 @@
 # Alerting rules for trued. Keep to at most twenty alerts, each requiring operator action.
 # The `runbook` annotation names the page with instructions. All controllers export the same
 # values, so expressions aggregate with max().
-# `trued health mute CODE` silences the alerts that use that code. Alerts on counts also test the
+# `trued exception mute CODE` silences the alerts that use that code. Alerts on counts also test the
 # health code so that they can be muted.
 # Test with `promtool test rules trued.rules.test.yml`.
 groups:
@@ -113,7 +113,7 @@ groups:
           runbook: docs/runbook/REQUESTS_FAILING.md
 
       - alert: TruedBacklogStalled
-        expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING|BACKUP_STORE_DOWN"}) == 1
+        expr: max(trued_health_code{code=~"BACKLOG_STALLED|REPAIR_FAILING|BACKUP_STORE_DOWN|HEALING_PAUSED"}) == 1
         for: 5m
         labels: { severity: ticket }
         annotations:
@@ -128,13 +128,16 @@ groups:
           summary: "The state of goal {{ $labels.goal }} is unknown"
           runbook: docs/runbook/GOAL_STALE.md
 
-      - alert: TruedGoalsUnconfirmed
-        expr: max(trued_health_code{code="GOALS_UNCONFIRMED"}) == 1
+      # Without a count of repositories, none of the codes for redundancy can be raised.
+      - alert: TruedDegraded
+        expr: |
+          max(trued_health_code{code="REPOSITORY_DEGRADED"}) == 1
+            or (max(trued_health_code) unless max(trued_repositories))
         for: 15m
         labels: { severity: ticket }
         annotations:
-          summary: "A rebuilt database holds repairs until goals are applied"
-          runbook: docs/runbook/GOALS_UNCONFIRMED.md
+          summary: "Repositories have too few healthy replicas, or cannot be counted"
+          runbook: docs/runbook/REPOSITORY_DEGRADED.md
 
       - alert: TruedGoalInvalid
         expr: max(trued_health_code{code=~"GOAL_INVALID|GOALS_PENDING"}) == 1
@@ -145,7 +148,7 @@ groups:
           runbook: docs/runbook/GOAL_INVALID.md
 
       - alert: TruedBreakerOpen
-        expr: max(trued_health_code{code=~"BREAKER_OPEN|CONTROLLER_PARTITIONED"}) == 1
+        expr: max(trued_health_code{code=~"BREAKER_OPEN|CONTROLLER_PARTITIONED|GOALS_UNCONFIRMED"}) == 1
         for: 15m
         labels: { severity: ticket }
         annotations:

@@ -5,7 +5,7 @@ use sqlx::{Connection as _, PgConnection};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use trued_db::limits;
+use trued_db::exceptions;
 use trued_db::scratch::ScratchDatabase;
 use trued_goals::library;
 use trued_goals::session::GoalEvaluator;
@@ -36,9 +36,10 @@ async fn cancelled_write_leaves_no_open_transaction() {
         SELECT count(*)
           FROM pg_stat_activity
          WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
+    let effect = trued_model::exception::Effect::Pause { goal: "any".to_owned() };
     for polls in (0..2_000).step_by(20) {
         let mut change =
-            Box::pin(limits::set(scratch.database(), "any", Some(polls), "somebody", "a test"));
+            Box::pin(exceptions::put(scratch.database(), &effect, "somebody", "a test", None));
         for _ in 0..polls {
             if change.as_mut().now_or_never().is_some() {
                 break;

@@ -6,6 +6,7 @@ mod balance;
 mod databases;
 mod dry_runs;
 mod fuzz;
+mod gate;
 mod goal_sandbox;
 mod goals;
 mod new_repository_rules;

@@ -194,7 +194,7 @@ async fn replication_factor_follows_load_and_converges() {
 
 const COOKBOOK: &str = include_str!("../../docs/how-to/set-a-policy.md");
 
-fn policies() -> impl Iterator<Item = &'static str> {
+pub(crate) fn policies() -> impl Iterator<Item = &'static str> {
     COOKBOOK.split("```sql\n").skip(1).map(|rest| rest.split_once("```").unwrap().0)
 }
 

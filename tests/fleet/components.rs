@@ -2,6 +2,7 @@
 
 use super::git_wrapper::GitWrappers;
 use super::network::Network;
+use super::residency;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -10,6 +11,7 @@ use std::process::{Command, Output};
 use trued_db::Database;
 use trued_model::Timestamp;
 use trued_model::revision::DefinitionFiles;
+use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_testkit::postgres::PostgresServer;
 use trued_testkit::process::{Process, expect_success, program, run_on_database};
 use trued_testkit::proxy::DelayProxy;
@@ -79,7 +81,7 @@ fn settings(directory: &Path, redis: &str, cached_routes: bool) -> String {
 }
 
 /// Returns the built-in repairs with short retry delays.
-pub fn quick_repairs() -> DefinitionFiles {
+fn quick_repairs() -> DefinitionFiles {
     let mut files = trued_revisions::builtin_files();
     files.retain(|path, _| path.starts_with("repairs/"));
     for file in files.values_mut() {
@@ -119,7 +121,8 @@ impl ChaosFleet {
             faketime,
         };
         fleet.on_database(&["migrate"]);
-        assert!(fleet.install_goals(DefinitionFiles::new()));
+        assert!(fleet.install(|_| quick_repairs()));
+        assert!(fleet.install_file(residency::PATH, residency::RULE));
         for (role, prefix, count) in [
             ("controller", "ctl", CONTROLLERS),
             ("worker", "wrk", WORKERS),
@@ -339,15 +342,23 @@ impl ChaosFleet {
         }
     }
 
-    /// Puts these goal files and the quick repairs in force, bypassing the review that would catch
-    /// a bad edit. Returns false if the database is unavailable.
-    pub fn install_goals(&self, goals: DefinitionFiles) -> bool {
+    /// Adds or replaces one file, like [`Self::install`].
+    pub fn install_file(&self, path: &str, text: &str) -> bool {
+        self.install(|current| {
+            let mut files = current.files.operator.clone();
+            files.insert(path.to_owned(), text.to_owned());
+            files
+        })
+    }
+
+    /// Puts the files that `edit` returns in force, bypassing the review that would catch a bad
+    /// edit. Returns false if the database is unavailable or another revision came first.
+    pub fn install(&self, edit: impl FnOnce(&Definitions) -> DefinitionFiles) -> bool {
         let url = self.database_url();
-        let mut files = quick_repairs();
-        files.extend(goals);
         let install = async move {
             let db = Database::open(&url).await.expect("open database");
-            trued_revisions::testing::install(&db, files).await;
+            let active = ActiveDefinitions::load(&db).await.expect("load the definitions");
+            trued_revisions::testing::install(&db, edit(&active.current())).await;
             db.close().await;
         };
         let run = move || tokio::runtime::Runtime::new().expect("build runtime").block_on(install);

@@ -177,6 +177,6 @@ pub fn fill_disk(file: &Path) {
     while file.write_all(&noise).is_ok() {}
 }
 
-fn list_dir(directory: &Path) -> Vec<PathBuf> {
+pub fn list_dir(directory: &Path) -> Vec<PathBuf> {
     std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }

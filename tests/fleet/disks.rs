@@ -1,7 +1,7 @@
 //! Inspects agents' disks directly, to see which replicas have a push and which files remain after
 //! a run.
 
-use super::corruption::REPLICATION_FACTOR;
+use super::corruption::{REPLICATION_FACTOR, list_dir};
 use super::ledger::RefValue;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,6 +25,17 @@ fn value(replica: &Path, reference: &str) -> RefValue {
     let packed = std::fs::read_to_string(replica.join("packed-refs")).unwrap_or_default();
     let found = packed.lines().find_map(|line| line.strip_suffix(reference)?.strip_suffix(' '));
     found.map(ToOwned::to_owned)
+}
+
+/// Lists the installed, unfinished and quarantined copies under a root, with their repository IDs.
+pub fn copies(root: &Path) -> Vec<(i64, PathBuf)> {
+    let mut parents = vec![root.join("staging"), root.join("quarantine")];
+    parents.extend(list_dir(&root.join("repositories")).iter().flat_map(|shard| list_dir(shard)));
+    let with_id = |path: PathBuf| {
+        let name = path.file_name()?.to_str()?.strip_suffix(".git")?;
+        Some((name.split('-').next()?.parse().ok()?, path))
+    };
+    parents.iter().flat_map(|parent| list_dir(parent)).filter_map(with_id).collect()
 }
 
 /// Lists unexpected files under the roots after all agents have exited. `faults` is the number of
@@ -96,6 +107,7 @@ fn detects_leftover_files() {
     write("repositories/00/07/7.lock", "");
     write(&format!("{replica}/HEAD.lock"), "");
     assert_eq!(find_leftovers(&roots, 0), [""; 0], "these files are allowed to remain");
+    assert_eq!(copies(&roots[0]).iter().map(|(id, _)| *id).collect::<Vec<_>>(), [7; 3]);
 
     make("staging/7-1-push");
     make("quarantine/7-2.git");

@@ -69,6 +69,13 @@ const ALL_KINDS: [FaultKind; 22] = [
     FaultKind::GoalBroken,
 ];
 
+pub const BREAKABLE_GOALS: [&str; 4] = [
+    "goals/replicas-match.sql",
+    "goals/replicas-suffice.sql",
+    "goals/replicas-verified.sql",
+    "goals/pushes-finish.sql",
+];
+
 /// A fault sequence that depends only on the seed, not on how the fleet behaves.
 pub struct FaultSchedule {
     rng: TestRng,
@@ -435,10 +442,8 @@ fn inject_on_shared(fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<Undo
 
 /// Puts a goal in force that returns every row. Edits that are invalid never reach a fleet.
 fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
-    let name = ["replicas-match", "replicas-suffice", "replicas-verified", "pushes-finish"]
-        [index(target, 4)];
-    let path = format!("goals/{name}.sql");
-    let original = trued_testkit::goals::builtin(&path);
+    let path = BREAKABLE_GOALS[index(target, BREAKABLE_GOALS.len())];
+    let original = trued_testkit::goals::builtin(path);
     let header = original.lines().take_while(|line| line.starts_with("--"));
     let header: Vec<&str> = header.filter(|line| !line.starts_with("-- recheck")).collect();
     let all = if original.contains("-- subject:    replica\n") {
@@ -450,11 +455,11 @@ fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
             FROM repositories
            WHERE id > 0;"
     };
-    let broken = [(path, format!("{}\n{all}\n", header.join("\n")))];
-    if !fleet.api_available() || !fleet.install_goals(broken.into()) {
+    let broken = format!("{}\n{all}\n", header.join("\n"));
+    if !fleet.api_available() || !fleet.install_file(path, &broken) {
         return None;
     }
-    Some(Box::new(|fleet| fleet.api_available() && fleet.install_goals([].into())))
+    Some(Box::new(move |fleet| fleet.api_available() && fleet.install_file(path, &original)))
 }
 
 /// Whether this machine supports a fault kind.

@@ -22,6 +22,7 @@ mod model;
 mod network;
 mod operations;
 mod promises;
+mod residency;
 mod rounds;
 mod sabotage;
 mod transport;
@@ -30,7 +31,7 @@ use clients::Client;
 use components::{AGENTS, ChaosFleet};
 use faults::{FaultInjector, FaultSchedule};
 use model::Model;
-use operations::{Agenda, creation};
+use operations::{Agenda, creation, policy};
 use promises::{Judge, MAX_UNREPORTED, Promise};
 use rounds::SILENT_FAULTS;
 use std::sync::Mutex;
@@ -45,20 +46,20 @@ const LONG_RUN: Duration = secs(20 * 60);
 /// Default number of clients; override with `TRUED_TEST_CLIENTS`.
 const DEFAULT_CLIENTS: u64 = 6;
 
-/// Goal name, parameter name, default value and test value.
-type ParamOverride = (&'static str, &'static str, &'static str, &'static str);
+/// Keys of the policy, and values that shorten intervals to seconds.
+type Tuning = &'static [(&'static str, &'static str)];
 /// Finds the flipped bits that no client reads. Reverted after each recovery.
-const SCRUB_OVERRIDE: ParamOverride = ("replicas-scrubbed", "age", "30d", "30s");
+const QUICK_SCRUBS: Tuning = &[("goals.replicas-scrubbed.param.age", "30s")];
 /// Makes repacks and excess replica removal frequent enough to overlap with faults.
 /// Reverted afterwards so that the fleet can become idle.
-const MAINTENANCE_OVERRIDES: [ParamOverride; 3] = [
-    ("replicas-packed", "interval", "10m", "90s"),
-    ("replicas-packed", "packs", "50", "2"),
-    ("replicas-not-excess", "grace", "1h", "30s"),
+const QUICK_MAINTENANCE: Tuning = &[
+    ("goals.replicas-packed.param.interval", "90s"),
+    ("goals.replicas-packed.param.packs", "2"),
+    ("goals.replicas-not-excess.param.grace", "30s"),
 ];
 /// Cleans up, within the run, partial replicas that became unnecessary when an older replica
 /// returned.
-const UNFINISHED_OVERRIDE: ParamOverride = ("changes-finish", "after", "1h", "30s");
+const QUICK_CLEANUP: Tuning = &[("goals.changes-finish.param.after", "30s")];
 
 /// Held by a test that runs a fleet, which has fixed ports. nextest runs these tests alone anyway.
 static MACHINE: Mutex<()> = Mutex::new(());
@@ -95,7 +96,9 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let model = new_model(&fleet, MAX_UNREPORTED);
     let mut faults = FaultInjector::default();
     let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        run(&mut fleet, &model, &mut faults, &mut schedule, seed, duration);
+        residency::watch(&model, || {
+            run(&mut fleet, &model, &mut faults, &mut schedule, seed, duration);
+        });
     }));
     if let Some(log_dir) = std::env::var_os("TRUED_TEST_LOGS") {
         fleet.write_logs(std::path::Path::new(&log_dir));
@@ -134,7 +137,7 @@ fn run(
         .map(|n| Client::new(model, n, &fleet.directory, seed))
         .collect();
     create_repositories(&mut clients[0]).expect("create repositories");
-    override_params(fleet, &[UNFINISHED_OVERRIDE], true);
+    tune(fleet, model, QUICK_CLEANUP, true);
     // Until all replicas are healthy, not all of them vote on pushes.
     convergence::check_recovery(fleet, model, convergence::RECOVERY_TIMEOUT);
 
@@ -146,17 +149,17 @@ fn run(
         // The seed's lowest bit selects the route cache.
         let silent = SILENT_FAULTS[faults::index(seed / 2 + round, SILENT_FAULTS.len())];
         rounds::silent_fault(fleet, &mut clients[0], silent);
-        override_params(fleet, &MAINTENANCE_OVERRIDES, true);
-        override_params(fleet, &[SCRUB_OVERRIDE], true);
+        tune(fleet, model, QUICK_MAINTENANCE, true);
+        tune(fleet, model, QUICK_SCRUBS, true);
         let agenda = Agenda::new(storm);
         rounds::with_users(model, &mut clients, &agenda, || {
             rounds::storm(fleet, model, faults, schedule, storm);
-            override_params(fleet, &[SCRUB_OVERRIDE], false);
+            tune(fleet, model, QUICK_SCRUBS, false);
             if model.calm.holds() {
                 rounds::calm(model, &agenda, storm / 4);
             }
         });
-        override_params(fleet, &MAINTENANCE_OVERRIDES, false);
+        tune(fleet, model, QUICK_MAINTENANCE, false);
         if model.calm.holds() {
             convergence::check_idle(fleet, model);
         }
@@ -170,6 +173,7 @@ fn run(
 
 /// Creates an imported repository, a fork that shares its objects, and two empty repositories.
 fn create_repositories(client: &mut Client) -> Option<()> {
+    policy::pause_strict_rule(client)?;
     creation::import(client)?;
     let imported = &client.model.repositories()[0];
     creation::fork_as_admin(client, imported)?;
@@ -192,12 +196,12 @@ fn report_summary(model: &Model, faults: &FaultInjector, seed: u64) {
     assert!(violations.is_empty(), "{violations:#?}");
 }
 
-/// Shortens the goals' intervals to seconds, or restores the defaults.
-fn override_params(fleet: &ChaosFleet, goals: &[ParamOverride], is_on: bool) {
-    for (goal, parameter, default, shortened) in goals {
-        let param = format!("{parameter}={}", if is_on { shortened } else { default });
-        trued_testkit::goals::set_goal(goal, &["--param", &param], |arguments| {
-            fleet.run(arguments)
-        });
-    }
+/// Sets the values, or restores the defaults.
+fn tune(fleet: &ChaosFleet, model: &Model, tuning: Tuning, is_on: bool) {
+    // A user's rollback would undo the change.
+    let _revisions = model.revisions.lock();
+    let values =
+        tuning.iter().map(|&(key, value)| (key.to_owned(), is_on.then(|| value.to_owned())));
+    let values = values.collect();
+    assert!(fleet.install(|current| trued_revisions::set_values(current, &values).expect("set")));
 }

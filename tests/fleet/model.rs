@@ -131,11 +131,13 @@ pub struct Model {
     /// Storage roots of all agents.
     pub roots: Vec<PathBuf>,
     pub repositories: Mutex<Vec<Arc<Repository>>>,
+    /// The IDs of the repositories that the strict rule selects, including removed ones.
+    pub confined: Mutex<BTreeSet<i64>>,
     /// Locked for reading while a user creates a repository that is not listed yet.
     pub creations: RwLock<()>,
     /// The LFS objects that the history of each commit points to.
     pub lfs_pointers: Mutex<BTreeMap<String, Vec<LfsObject>>>,
-    /// A text that each acknowledged revision of the goals contains. Locked during an apply.
+    /// A text that each acknowledged revision contains. Locked during a change of the policy.
     pub revisions: Mutex<BTreeMap<i64, String>>,
     /// All components run and reach each other, so no fault still holds back a request.
     pub connected: Period,
@@ -153,6 +155,7 @@ impl Model {
             judge,
             roots,
             repositories: Mutex::default(),
+            confined: Mutex::default(),
             creations: RwLock::default(),
             lfs_pointers: Mutex::default(),
             revisions: Mutex::default(),

@@ -4,9 +4,9 @@
 //! a function that reads it back in [`AUDITS`]. [`Client::request`] judges its failures.
 
 pub mod creation;
-pub mod goals;
 pub mod lfs;
 pub mod lifecycle;
+pub mod policy;
 pub mod reads;
 pub mod writes;
 
@@ -43,7 +43,10 @@ impl Operation {
 
 static OPERATIONS: &[Operation] = &[
     Operation::new("back up and restore", 1, creation::back_up_and_restore).per_minute(1),
-    Operation::new("apply goals", 1, goals::apply).per_minute(1),
+    Operation::new("apply a rule", 1, policy::apply).per_minute(1),
+    Operation::new("set and roll back", 1, policy::set_and_roll_back).per_minute(1),
+    Operation::new("invert the strict rule", 1, policy::invert_strict_rule).per_minute(1),
+    Operation::new("pause", 1, |client, _| policy::pause_strict_rule(client)).per_minute(2),
     Operation::new("fork as a reader", 1, creation::fork_as_reader).per_minute(2),
     Operation::new("fork as an admin", 1, creation::fork_as_admin).per_minute(1),
     Operation::new("remove as an operator", 1, lifecycle::remove_as_operator).per_minute(2),
@@ -78,7 +81,7 @@ pub const AUDITS: &[Audit] = &[
     Audit::Shared(reads::audit_shared_ref),
     Audit::Shared(lifecycle::audit_name),
     Audit::Shared(lfs::download_all),
-    Audit::Fleet(goals::audit_revisions),
+    Audit::Fleet(policy::audit_revisions),
 ];
 
 /// Deals out the operations of one round.

@@ -25,6 +25,8 @@ pub enum Promise {
     HealthIsTrue,
     /// After the faults stop, the fleet converges unaided.
     Converges,
+    /// No replica is created where a strict rule forbids it, and no operator can change that.
+    StrictRulesHold,
     /// Reads soon avoid the only replica that fails them.
     GoodReplicaServes,
 }

@@ -5,7 +5,7 @@ use super::components::{CONTROLLERS, ChaosFleet, WORKERS};
 use super::convergence::{RECOVERY_TIMEOUT, check_recovery};
 use super::operations::{creation, reads, writes};
 use super::promises::Promise;
-use super::{network, new_model, rounds};
+use super::{network, new_model, residency, rounds};
 use trued_testkit::{secs, wait_until};
 
 #[test]
@@ -41,6 +41,20 @@ fn each_check_notices_its_broken_promise() {
     fleet.run_ok(&["repo", "undo", &id, "--yes"]);
     rounds::audit(&model, std::slice::from_mut(&mut client));
     assert_eq!(newly_broken(), [Promise::NothingLost]);
+
+    // The fleet forbids the other fileserver of the rack instead, and moves a replica.
+    assert!(fleet.install_file(residency::PATH, &residency::RULE.replace("fs-2", "fs-5")));
+    residency::watch(&model, || {
+        wait_until(
+            "the forbidden copy is noticed",
+            RECOVERY_TIMEOUT,
+            || match newly_broken()[..] {
+                [Promise::StrictRulesHold] => Ok(()),
+                ref other => Err(format!("{other:?}; {:?}", fleet.replicas(&id))),
+            },
+        );
+    });
+    check_recovery(&mut fleet, &model, RECOVERY_TIMEOUT);
 
     // The documented access stops being enough, because the tokens do not cover this name.
     fleet.run_ok(&["repo", "rename", &id, "elsewhere"]);

@@ -19,6 +19,7 @@ const COMMAND_TIMEOUT: &str = "200";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     Viewer,
+    Planner,
     Operator,
     Admin,
 }
@@ -133,7 +134,7 @@ pub struct Endpoints {
 impl Endpoints {
     /// Registers a token for each role and an SSH key for each kind of access.
     pub fn register(fleet: &ChaosFleet) -> Self {
-        let api_tokens = [Role::Viewer, Role::Operator, Role::Admin].map(|role| {
+        let api_tokens = [Role::Viewer, Role::Planner, Role::Operator, Role::Admin].map(|role| {
             let name = format!("{role:?}").to_lowercase();
             (role, fleet.run_ok(&["token", "create", &name, "--role", &name]).trim().to_owned())
         });

@@ -35,7 +35,7 @@ fn wait_for_backup(up: &LocalFleet, what: &str, condition: impl Fn(&Value) -> bo
 }
 
 fn set(up: &LocalFleet, goal: &str, parameter: &str) {
-    up.set_goal(goal, &["--param", parameter]);
+    up.set_goal(goal, &[&format!("param.{parameter}")]);
 }
 
 fn wait_for_files(store: &Path, suffix: &str, count: usize) {

@@ -132,7 +132,7 @@ fn create_history(old: &LocalFleet, lfs_content: &[u8]) {
     back_up(old, "reused");
     old.run_ok(&["repo", "remove", "reused", "--yes", "--reason", "test"]);
     old.run_ok(&["repo", "create", "reused"]);
-    old.run_ok(&["goal", "set", "backups-current", "--param", "delay=1s", "--reason", "test"]);
+    old.set_goal("backups-current", &["param.delay=1s"]);
     for name in NAMES {
         back_up(old, name);
     }
@@ -220,7 +220,7 @@ fn start(environment: &Environment) -> LocalFleet {
     up.environment.clone_from(environment);
     up.environment.push(("TRUED_ROUTER__HIDE_REFS", "refs/pull".to_owned()));
     up.launch();
-    up.run_ok(&["goal", "set", "backups-current", "--schedule", "* * * * * *", "--reason", "test"]);
+    up.set_goal("backups-current", &["schedule=* * * * * *"]);
     up
 }
 

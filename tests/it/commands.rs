@@ -61,8 +61,8 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("mirror list", "", 0),
     ("mirror show", "upstream-copy", 0),
     ("mirror remove", "upstream-copy", 0),
-    ("repo default-replicas", "", 0),
-    ("repo default-replicas", "2", 0),
+    ("policy show", "", 0),
+    ("policy set", "replication.default=2 --confirm 0", 0),
     ("repo label", "demo other tier=prod", 0),
     ("repo remove", "other --yes --reason x", 0),
     ("repo undelete", "other --reason x", 0),
@@ -122,22 +122,21 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("goal new", "small", 0),
     ("plan", "GOAL", 0),
     ("plan", "", 2),
-    ("goal revisions", "", 0),
-    ("goal export", "DIRECTORY", 0),
-    ("goal apply", "DIRECTORY --dry-run", 0),
+    ("policy revisions", "", 0),
+    ("policy export", "DIRECTORY", 0),
+    ("apply", "DIRECTORY --dry-run", 0),
     // Without a terminal, a change needs --yes.
-    ("goal apply", "--builtin", 2),
-    ("goal rollback", "1 --dry-run", 0),
-    ("goal undo", "1 --dry-run", 0),
+    ("apply", "--builtin", 2),
+    ("policy rollback", "1 --dry-run", 0),
+    ("goal undo", "always --dry-run", 0),
     ("goal explain", "always", 0),
     ("goal evaluate", "always", 3),
     ("goal run", "always", 3),
     ("goal history", "always", 0),
     ("goal test", "racks-differ", 0),
     ("goal approve", "always --reason x --dry-run", 2),
-    ("goal pause", "always --for 1h --reason x --dry-run", 0),
-    ("goal resume", "always --dry-run", 0),
-    ("goal set", "always --schedule 0_0_*_*_*_* --reason x --dry-run", 0),
+    ("exception pause", "always --for 1h --reason x --dry-run", 0),
+    ("exception end", "always --dry-run", 0),
     ("repair list", "", 0),
     ("repair show", "resync", 0),
     ("repair check", "REPAIR", 0),
@@ -151,31 +150,30 @@ const COMMANDS: &[(&str, &str, i32)] = &[
     ("goal approve", "flood --reason x", 0),
     ("attempts cancel", "ATTEMPT --reason x", 0),
     ("attempts cancel", "999999 --reason x", 2),
-    ("limits", "", 0),
-    ("limits show", "", 0),
-    ("limits set", "resync.in_flight 300 --reason x --dry-run", 0),
-    ("limits unset", "resync.in_flight --reason x --dry-run", 0),
-    ("quota set", "repository demo 5 --for 1h --reason x", 0),
-    ("quota set", "user ci 5 --for 31d --reason x", 2),
-    ("quota list", "", 0),
-    ("quota unset", "repository demo", 0),
-    ("route set", "/dev/null --reason x", 0),
-    ("route set", "GOAL --reason x", 2),
-    ("route show", "", 0),
+    ("exception quota", "repository demo 5 --for 1h --reason x", 0),
+    ("exception quota", "user ci 5 --for 31d --reason x", 2),
+    ("exception list", "", 0),
+    ("exception end", "repository:demo", 0),
+    ("exception limit", "resync.in_flight 300 --for 1h --reason x --dry-run", 0),
+    ("policy set", "--file routing.rules=/dev/null", 0),
+    ("policy set", "routing.rules=nonsense", 2),
+    ("policy set", "routing.rules= --unset routing.rules", 2),
+    ("policy set", "--unset routing.rules --dry-run", 0),
+    ("policy show", "routing.rules", 0),
     ("route explain", "demo --user ci", 0),
     ("route override", "demo HOLDER --for 1h --reason x", 0),
-    ("debug-rule add", "delay 5 --delay 1s --user nobody --kind list --for 1h --reason x", 0),
-    ("debug-rule add", "log 5 --for 2h --reason x", 2),
-    ("debug-rule list", "", 0),
-    ("debug-rule remove", "1", 0),
+    ("exception debug", "delay 5 --delay 1s --user nobody --kind list --for 1h --reason x", 0),
+    ("exception debug", "log 5 --for 2h --reason x", 2),
+    ("exception list", "", 0),
+    ("exception end", "2", 0),
     ("why", "demo", 0),
     ("status", "", 3),
     ("top", "", 0),
     ("top", "--by operation --sort bytes --since 1h --fileserver fs-1 --limit 3", 0),
     ("top", "--since 2d", 2),
-    ("health mute", "REDIS_DOWN --for 1h --reason x --dry-run", 0),
-    ("health mute", "GOAL_UNMET:always --for 1h --reason x --dry-run", 0),
-    ("health unmute", "REDIS_DOWN --dry-run", 0),
+    ("exception mute", "REDIS_DOWN --for 1h --reason x --dry-run", 0),
+    ("exception mute", "GOAL_UNMET:always --for 1h --reason x --dry-run", 0),
+    ("exception end", "REDIS_DOWN --dry-run", 0),
     ("config check", "", 0),
     ("config show", "", 0),
 ];
@@ -312,7 +310,7 @@ fn every_command_has_documented_json_and_exit_code() {
             "ID" => id(),
             "ATTEMPT" => slow_attempt(&up),
             "HOLDER" => up.replicas("demo")[0].fileserver.clone(),
-            other => other.replace('_', if *path == "goal set" { " " } else { "_" }),
+            other => other.to_owned(),
         };
         let mut args: Vec<String> = path.split(' ').map(str::to_owned).collect();
         args.extend(["-o".to_owned(), "json".to_owned()]);
@@ -372,7 +370,7 @@ fn up_passes_its_log_settings_to_agents() {
     assert!(!logs.contains("TRUED_LOG_LEVEL"), "the variable is not unknown: {logs}");
 }
 
-/// Checks the results of the `fork`, `label`, `weight` and `default-replicas` entries in
+/// Checks the results of the `fork`, `label`, `weight` and `policy set` entries in
 /// [`COMMANDS`].
 fn assert_policy_commands_took_effect(up: &LocalFleet) {
     for (args, expected) in [
@@ -481,7 +479,15 @@ fn assert_other_formats_and_exit_codes(up: &LocalFleet) {
     let holder = up.replicas("demo").remove(0).fileserver;
     let drain = ["fileserver", "evacuate", &holder, "--watch", "--timeout", "1ms", "--reason", "x"];
     assert_eq!(code(&drain), Some(6));
-    let limit = up.run(&["limits", "set", "resync.in_flight", "100000000", "--reason", "x"]);
+    let limit = up.run(&[
+        "exception",
+        "limit",
+        "resync.in_flight",
+        "100000000",
+        "--for=1h",
+        "--reason",
+        "x",
+    ]);
     assert_eq!(limit.status.code(), Some(2), "{}", output_text(&limit));
     assert!(
         output_text(&limit).contains("100000000 is not within 1 to 100000; keeping "),

@@ -1,7 +1,8 @@
 //! Destructive goals saved under `trued up`: they wait for approval, and can be rolled back and
 //! undone.
 
-use crate::goal_edits::wait_for_pending;
+use crate::goal_edits::wait_for_refusal;
+use std::process::Output;
 use trued_testkit::goals::{active_revision, run_confirmed, write_file};
 use trued_testkit::plans::{self, LiveReplicas};
 use trued_testkit::up::LocalFleet;
@@ -22,8 +23,16 @@ pub const LOWER_GOAL: &str = "-- goal: two-suffice\n-- summary: No factor is abo
      SELECT id AS repository_id, 2 AS desired_replicas FROM repositories \
      WHERE replication_factor > 2 AND removed_at IS NULL;\n";
 
+/// Runs the command that `status` suggests.
+fn apply_saved(up: &LocalFleet, flags: &[&str]) -> Output {
+    let status = up.json(&["status"]).to_string();
+    let (_, arguments) = status.split_once("or run trued apply ").expect(&status);
+    up.run(&[&["apply", arguments.split(' ').next().unwrap()], flags].concat())
+}
+
 fn approve(up: &LocalFleet, number: &str) {
-    up.run_ok(&["goal", "approve", "--confirm", number, "--reason", "a test"]);
+    let applied = apply_saved(up, &["--confirm", number]);
+    assert!(applied.status.success(), "{applied:?}");
 }
 
 fn wait_for_replicas(up: &LocalFleet, count: usize) {
@@ -60,28 +69,28 @@ fn destructive_goals_wait_for_approval_and_can_be_undone() {
 fn assert_inverted_condition_waits(up: &LocalFleet) {
     write_file(&up.data(), "repairs/remove.toml", REMOVE_REPAIR);
     write_file(&up.data(), "goals/tmp-expires.sql", EXPIRE_GOAL);
-    wait_for_pending(up, |pending| pending["confirmation"] == 0);
+    wait_for_refusal(up, |refusal| refusal.contains("--confirm 0"));
     approve(up, "0");
     let approved = active_revision(&up.url());
 
     write_file(&up.data(), "goals/tmp-expires.sql", &EXPIRE_GOAL.replace("LIKE", "NOT LIKE"));
-    wait_for_pending(up, |pending| pending["confirmation"] == 3);
+    wait_for_refusal(up, |refusal| refusal.contains("--confirm 3"));
     let health = up.json(&["status"])["health"].clone();
     assert!(health["codes"].as_array().unwrap().contains(&"GOALS_PENDING".into()), "{health}");
     for flags in [["--yes"].as_slice(), &["--confirm", "0"], &["--confirm", "1000"]] {
-        let refused = up.run(&[&["goal", "approve", "--reason", "a test"], flags].concat());
+        let refused = apply_saved(up, flags);
         assert!(!refused.status.success(), "{flags:?} confirmed the change");
     }
     up.run_ok(&["goal", "run", "tmp-expires"]);
     assert_eq!(active_revision(&up.url()), approved);
 
     write_file(&up.data(), "goals/tmp-expires.sql", EXPIRE_GOAL);
-    wait_for_pending(up, serde_json::Value::is_null);
+    wait_for_refusal(up, str::is_empty);
 }
 
 fn assert_lowered_factors_are_restored(up: &LocalFleet) {
     let live = || LiveReplicas::read(|arguments| up.json(arguments));
-    up.set_goal("replicas-not-excess", &["--param", "grace=1s"]);
+    up.set_goal("replicas-not-excess", &["param.grace=1s"]);
     let before = live();
     let draft = up.directory.path().join("two-suffice.sql");
     std::fs::write(&draft, LOWER_GOAL).unwrap();
@@ -92,20 +101,19 @@ fn assert_lowered_factors_are_restored(up: &LocalFleet) {
     assert_eq!(plans::subjects(&plan, "deleted"), 3, "{plan:#}");
 
     write_file(&up.data(), "goals/two-suffice.sql", LOWER_GOAL);
-    wait_for_pending(up, |pending| pending["confirmation"] == 3);
+    wait_for_refusal(up, |refusal| refusal.contains("--confirm 3"));
     approve(up, "3");
     let lowering = active_revision(&up.url());
     wait_for_replicas(up, 2);
     plans::assert_predicted(&plan, &before, &live());
 
-    let revision = lowering.to_string();
-    let undo = ["goal", "undo", &revision, "--reason", "a test"];
+    let undo = ["goal", "undo", "two-suffice", "--reason", "a test"];
     assert!(!up.run(&undo).status.success(), "the goal would lower the factors again");
-    let rollback = ["goal", "rollback", "--yes", "--reason", "a test"];
+    let rollback = ["policy", "rollback", "--yes", "--reason", "a test"];
     run_confirmed(&rollback, |arguments| up.run(arguments));
     up.run_ok(&undo);
     wait_for_replicas(up, 3);
-    // The file is still in the directory, but only a new save would apply it again.
+    // The file is still in the directory, but is not applied again.
     assert_eq!(active_revision(&up.url()), lowering + 1);
     assert!(!up.run(&["goal", "show", "two-suffice"]).status.success());
 }

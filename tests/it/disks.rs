@@ -260,7 +260,7 @@ fn start_scrubbing_fleet() -> LocalFleet {
 
 /// Makes the scrub goal check every replica continuously.
 fn scrub_always(up: &LocalFleet) {
-    up.set_goal("replicas-scrubbed", &["--param", "age=1s"]);
+    up.set_goal("replicas-scrubbed", &["param.age=1s"]);
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn scrub_finds_empty_object_and_replica_is_rebuilt() {
 fn corrupt_sole_replica_is_reported_and_kept() {
     let up = start_scrubbing_fleet();
     let source = small(&up.sources(), "alone", 6);
-    up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
+    up.set_policy(&["replication.minimum=1"]);
     up.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
     up.wait_until_goals_met(secs(60));
     let replica = up.replicas("alone").remove(0);

@@ -103,7 +103,15 @@ fn repack(family: &Family) {
     family.fleet.schedule_goals(&["repacked-once"], 3);
     let pending = "SELECT count(*) FROM replicas WHERE repacked_at IS NULL";
     family.wait_for_none("every replica is repacked", pending);
-    family.fleet.run_ok(&["goal", "pause", "repacked-once", "--for", "1h", "--reason", "a test"]);
+    family.fleet.run_ok(&[
+        "exception",
+        "pause",
+        "repacked-once",
+        "--for",
+        "1h",
+        "--reason",
+        "a test",
+    ]);
 }
 
 fn scrub(family: &Family) {
@@ -159,8 +167,8 @@ fn purge_the_parent(family: &Family) {
     let preview = fleet.run_ok(&["repo", "remove", PARENT, "--reason", "a test", "--dry-run"]);
     assert!(preview.contains("fork-0"), "{preview}");
     fleet.run_ok(&["repo", "remove", PARENT, "--reason", "a test", "--yes"]);
-    fleet.set_goal("removals-finish", &["--param", "retention=1s"]);
-    fleet.set_goal("quarantine-purged", &["--param", "age=1s"]);
+    fleet.set_goal("removals-finish", &["param.retention=1s"]);
+    fleet.set_goal("quarantine-purged", &["param.age=1s"]);
     let left = r"
         SELECT (SELECT count(*) FROM replicas WHERE state = 'removing')
                + (SELECT count(*) FROM quarantine)";
@@ -190,7 +198,7 @@ fn lose_and_evacuate_fileservers(family: &mut Family) {
 
 fn restore_without_the_parent(family: &mut Family) {
     let fleet = &family.fleet;
-    fleet.run_ok(&["goal", "resume", "backups-current"]);
+    fleet.run_ok(&["exception", "end", "backups-current"]);
     fleet.run_ok(&["backup", "now", "fork-1"]);
     family.wait_until("the fork is backed up", || {
         fleet.run(&["goal", "evaluate", "backups-current"]);

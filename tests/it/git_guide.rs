@@ -69,12 +69,12 @@ fn guide_exports_plans_applies_rolls_back_and_undoes() {
     // The guide's revision 8 is the destructive one. Without a terminal, a rollback needs `--yes`.
     let adapt = |commands: &str| {
         commands
-            .replace("goal rollback 7", "goal rollback 7 --yes")
+            .replace("policy rollback 7", "policy rollback 7 --yes")
             .replace(" 7", &format!(" {}", first + 1))
             .replace(" 8", &format!(" {}", first + 2))
     };
     assert!(run(&up, &checkout, &adapt(roll_back)).contains("two-suffice"));
     assert_eq!(factor(), 2, "a rollback restores files, not data");
-    run(&up, &checkout, &adapt(undo));
+    run(&up, &checkout, &undo.replace("tmp-expires", "two-suffice"));
     assert_eq!(factor(), 3);
 }

@@ -127,23 +127,22 @@ fn low_severity_goal_can_be_run_paused_and_overridden() {
     let plan = up.json(&["plan", edit.to_str().expect("text")]);
     assert_eq!(plan["review"]["changes"][0]["path"], "goals/probe.sql", "{plan}");
     assert_eq!(plan["review"]["goals"][0]["rows"], 2, "{plan}");
-    assert_eq!(up.run(&["goal", "pause", "probe", "--reason", "night"]).status.code(), Some(2));
-    let paused = up.run(&["goal", "pause", "probe", "--for", "2h", "--reason", "night"]);
+    assert_eq!(up.run(&["exception", "pause", "probe"]).status.code(), Some(2));
+    let paused = up.run(&["exception", "pause", "probe", "--for", "2h", "--reason", "night"]);
     let printed = String::from_utf8_lossy(&paused.stderr);
     assert!(
-        paused.status.success() && printed.contains(" goal resume probe` ends the pause early\n"),
+        paused.status.success() && printed.contains(" exception end probe` ends the pause\n"),
         "{printed}"
     );
     let shown = up.json(&["goal", "show", "probe"]);
     assert_eq!(shown["paused"]["reason"], "night");
-    assert!(up.run(&["goal", "resume", "probe"]).status.success());
-    let set = up.run(&["goal", "set", "probe", "--schedule", "*/2 * * * * *", "--reason", "soon"]);
+    assert!(up.run(&["exception", "end", "probe"]).status.success());
+    let set = up.run(&["policy", "set", "goals.probe.schedule=*/2 * * * * *", "--reason", "soon"]);
     assert!(set.status.success(), "{}", String::from_utf8_lossy(&set.stderr));
     let shown = up.json(&["goal", "show", "probe"]);
-    assert!(shown["settings"][0]["origin"].as_str().expect("text").contains("soon"), "{shown}");
+    assert_eq!(shown["schedule"], "*/2 * * * * *", "{shown}");
     let evaluated = up.run(&["goal", "evaluate", "probe"]);
     let printed = String::from_utf8_lossy(&evaluated.stderr);
-    assert!(printed.contains("probe: override: schedule = */2 * * * * * (set by "), "{printed}");
     assert!(printed.contains(" goal run probe` shows its findings\n"), "{printed}");
     assert!(up.run(&["goal", "explain", "probe"]).status.success());
 }

@@ -1,7 +1,7 @@
 //! Valid and invalid edits to the goal files that `trued up` watches.
 
 use serde_json::Value;
-use trued_testkit::goals::active_revision;
+use trued_testkit::goals::{active_revision, write_file};
 use trued_testkit::up::LocalFleet;
 use trued_testkit::{scaled_timeout, secs, wait_until};
 
@@ -88,10 +88,7 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
         let is_reported = |printed: &str| printed.contains(location) && printed.contains(&code);
         std::fs::write(&file, text).expect("written");
         let edited = std::time::Instant::now();
-        wait_for_pending(&up, |pending| {
-            pending["files"]["goals/probe.sql"] == text
-                && is_reported(&pending["errors"].to_string())
-        });
+        wait_for_refusal(&up, is_reported);
         assert!(
             edited.elapsed() < scaled_timeout(secs(30)),
             "{name}: reported after {:?}",
@@ -108,7 +105,7 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
     }
     std::fs::write(&file, ENDLESS_GOAL).expect("written");
     let timeout = "probe.sql:6:1: timed out after 2s (57014); ";
-    wait_for_pending(&up, |pending| pending["errors"].to_string().contains(timeout));
+    wait_for_refusal(&up, |refusal| refusal.contains(timeout));
     let status = String::from_utf8(up.run(&["status"]).stdout).expect("text");
     assert!(status.contains("GOAL_INVALID") && status.contains("probe.sql:6:1"), "{status}");
     assert_eq!(up.run(&["goal", "evaluate", "probe"]).status.code(), Some(7));
@@ -116,7 +113,55 @@ fn invalid_edit_keeps_previous_version_and_reports_location() {
     assert_eq!(active_revision(&up.url()), revision);
 
     std::fs::write(&file, VALID_GOAL).expect("written");
-    wait_for_pending(&up, Value::is_null);
+    wait_for_refusal(&up, str::is_empty);
+
+    std::fs::rename(&file, up.data().join("repairs/probe.sql")).expect("renamed");
+    wait_for_refusal(&up, |refusal| refusal.contains("repairs/probe.sql:1:1: misplaced"));
+    assert_eq!(active_revision(&up.url()), revision);
+}
+
+#[test]
+fn saved_files_never_revert_a_command() {
+    let mut up = LocalFleet::quiet(&["--fileservers", "1"]);
+    let save_limit = |up: &LocalFleet, limit: u32| {
+        write_file(&up.data(), "policy.toml", &format!("[limits.fleet]\nin_flight = {limit}\n"));
+    };
+    let limit = |up: &LocalFleet| {
+        up.json(&["policy", "show"])["values"]["limits.fleet.in_flight"]["value"].clone()
+    };
+    let is_conflict = |refusal: &str| refusal.contains("a command has also changed policy.toml");
+    std::fs::write(up.data().join("dump.sql"), [0xff_u8]).expect("written");
+    save_limit(&up, 501);
+    wait_until("the limit is applied", secs(60), || {
+        if limit(&up) == "501" { Ok(()) } else { Err(up.logs()) }
+    });
+
+    up.set_policy(&["limits.fleet.in_flight=502"]);
+    write_file(&up.data(), "goals/probe.sql", VALID_GOAL);
+    wait_for_probe(&up, |_| true);
+    save_limit(&up, 503);
+    wait_for_refusal(&up, is_conflict);
+    up.process().signal("TERM");
+    up.process().wait_for_exit(secs(60));
+    up.launch();
+    wait_for_refusal(&up, is_conflict);
+    assert!(is_conflict(&up.logs()), "{}", up.logs());
+    assert_eq!(limit(&up), "502");
+
+    up.run_ok(&["apply", up.data().to_str().expect("text"), "--yes"]);
+    assert_eq!(limit(&up), "503");
+    up.run_ok(&["policy", "rollback", "--emergency"]);
+    wait_for_refusal(&up, str::is_empty);
+    assert_eq!(limit(&up), "502");
+
+    // The record of what was applied does not hold for another database.
+    let mut other = LocalFleet::idle(&["--fileservers", "1"]);
+    for path in ["applied.json", "policy.toml", "goals/probe.sql"] {
+        write_file(&other.data(), path, &std::fs::read_to_string(up.data().join(path)).unwrap());
+    }
+    drop(up);
+    other.launch();
+    assert_eq!(limit(&other), "503");
 }
 
 #[test]
@@ -126,8 +171,7 @@ fn saving_a_file_applies_it_and_saving_by_rename_deletes_nothing() {
     let file = goals.join("probe.sql");
     std::fs::write(&file, VALID_GOAL).expect("written");
     up.run_ok(&["goal", "evaluate", "probe"]);
-    // Removing the goal, even briefly, would remove its pause.
-    up.run_ok(&["goal", "pause", "probe", "--for", "1h", "--reason", "night"]);
+    up.run_ok(&["exception", "pause", "probe", "--for", "1h", "--reason", "night"]);
     for name in [".probe.sql.swp", "#probe.sql#", ".#probe.sql", "probe.sql.bak", "4913"] {
         std::fs::write(goals.join(name), "not SQL").expect("written");
     }
@@ -186,11 +230,15 @@ fn goal_that_times_out_does_not_delay_others() {
     });
 }
 
-/// Waits until the change that `trued up` has not applied, or null, satisfies the predicate.
-pub fn wait_for_pending(up: &LocalFleet, predicate: impl Fn(&Value) -> bool) {
-    wait_until("the pending change reaches the expected state", secs(45), || {
-        let pending = &up.json(&["goal", "revisions"])["pending"];
-        if predicate(pending) { Ok(()) } else { Err(format!("{pending}\n{}", up.logs())) }
+/// Waits until what `status` says about unapplied files, or an empty text, satisfies the predicate.
+pub fn wait_for_refusal(up: &LocalFleet, predicate: impl Fn(&str) -> bool) {
+    wait_until("the saved files reach the expected state", secs(90), || {
+        let status = up.json(&["status"]);
+        let refusal: String = (status["health"]["details"].as_array().into_iter().flatten())
+            .filter(|raised| raised["code"] == "GOAL_INVALID" || raised["code"] == "GOALS_PENDING")
+            .map(Value::to_string)
+            .collect();
+        if predicate(&refusal) { Ok(()) } else { Err(format!("{refusal}\n{}", up.logs())) }
     });
 }
 

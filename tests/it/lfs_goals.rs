@@ -27,7 +27,7 @@ impl Fixture {
             up.environment.push((key, directory.display().to_string()));
         }
         up.launch();
-        up.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
+        up.set_policy(&["replication.minimum=1"]);
         let source = init(&up.sources());
         commit(&source, "a.bin", b"first");
         commit(&source, "b.bin", b"second");
@@ -99,7 +99,7 @@ fn a_destroyed_lfs_store_is_restored_although_the_old_chain_expires() {
     fs::create_dir(&fleet.live).unwrap();
 
     fleet.back_up("site", " --full");
-    fleet.up.set_goal("backups-expire", &["--param", "retention=1ms"]);
+    fleet.up.set_goal("backups-expire", &["param.retention=1ms"]);
     fleet.wait("the old chain expires", || {
         fleet.up.run(&["goal", "evaluate", "backups-verified", "backups-expire"]);
         // A trial restore that another repair preempted would otherwise wait for a minute.
@@ -124,7 +124,7 @@ fn a_lost_lfs_object_is_reported_until_it_is_pushed_again_and_a_purge_is_final()
         return;
     }
     let fleet = Fixture::start();
-    fleet.run("goal pause backups-current --for 1h --reason test");
+    fleet.run("exception pause backups-current --for 1h --reason test");
     fleet.push("site");
     let url = clone_url(&fleet.up, "site");
     let oid = fleet.oid("a.bin");
@@ -136,7 +136,7 @@ fn a_lost_lfs_object_is_reported_until_it_is_pushed_again_and_a_purge_is_final()
     fleet.run("goal evaluate lfs-objects-exist");
     assert!(!fleet.health().contains("LFS_LOST"));
 
-    fleet.run("goal resume backups-current");
+    fleet.run("exception end backups-current");
     fleet.back_up("site", "");
     let unconfirmed = fleet.up.run(&["repo", "purge-lfs", "site", &oid, "--reason", "leak"]);
     assert!(output_text(&unconfirmed).contains("--yes"), "{unconfirmed:?}");
@@ -166,7 +166,7 @@ fn purge_covers_a_removed_repository_and_a_restore_before_the_repair() {
     fleet.wait("the object is backed up", || files(&fleet.backups, &oid).len() == 1);
     let id = fleet.up.json(&["repo", "show", "site"])["id"].as_i64().unwrap();
     for goal in ["lfs-objects-intact", "lfs-objects-verified", "backups-current"] {
-        fleet.run(&format!("goal pause {goal} --for 1h --reason test"));
+        fleet.run(&format!("exception pause {goal} --for 1h --reason test"));
     }
     fleet.run("repo remove site --reason leak --yes");
     fleet.run(&format!("repo purge-lfs {id} {oid} --reason leak --yes"));
@@ -176,7 +176,7 @@ fn purge_covers_a_removed_repository_and_a_restore_before_the_repair() {
     assert_eq!(files(&fleet.live, &fleet.oid("b.bin")).len(), 2);
     assert!(files(&fleet.live, &oid).is_empty());
 
-    fleet.run("goal resume lfs-objects-intact");
+    fleet.run("exception end lfs-objects-intact");
     fleet.wait("the backup's copy is deleted", || files(&fleet.backups, &oid).is_empty());
 }
 
@@ -186,11 +186,11 @@ fn git_data_is_backed_up_while_the_lfs_store_is_unreachable() {
         return;
     }
     let fleet = Fixture::start();
-    fleet.run("goal pause backups-current --for 1h --reason test");
+    fleet.run("exception pause backups-current --for 1h --reason test");
     fleet.push("site");
     let away = fleet.live.with_file_name("away");
     fs::rename(&fleet.live, &away).unwrap();
-    fleet.run("goal resume backups-current");
+    fleet.run("exception end backups-current");
     fleet.back_up("site", "");
     assert_eq!(fleet.backup("site")["due"], true);
     fleet.run("goal evaluate lfs-objects-intact");

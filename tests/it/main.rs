@@ -8,6 +8,7 @@
 )]
 
 mod api;
+mod apply;
 mod backup_goals;
 mod backup_restore;
 mod balance;

@@ -220,7 +220,7 @@ impl PolicyFleet {
             let mut pending = self.query(
                 r"SELECT goal
                     FROM goal_states
-                   WHERE state <> 'met'
+                   WHERE state NOT IN ('met', 'off')
                    UNION
                   SELECT 'fileservers-evacuate'
                     FROM replicas

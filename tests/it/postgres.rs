@@ -119,7 +119,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     });
     standby.stop();
 
-    fleet.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
+    fleet.set_policy(&["replication.minimum=1"]);
     fleet.run_ok(&["repo", "create", "first", "--replicas", "1"]);
     let first = fleet.json(&["repo", "show", "first"])["id"].as_i64();
     let source = init(&dir);
@@ -139,7 +139,7 @@ fn repository_that_a_failover_forgot_keeps_its_id_and_is_recovered() {
     };
     retry(&["fileserver", "serve", "fs-2", "--reason", "a test"]);
     retry(&["fileserver", "weight", "fs-1", "0", "--reason", "a test"]);
-    retry(&["repo", "default-replicas", "3", "--minimum", "1"]);
+    retry(&["policy", "set", "replication.minimum=1", "--confirm", "0"]);
     retry(&["repo", "create", "second", "--replicas", "1"]);
     fleet.agents[0].signal("CONT");
     assert!(fleet.json(&["repo", "show", "second"])["id"].as_i64() > first);

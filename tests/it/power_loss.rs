@@ -79,7 +79,7 @@ fn power_cuts_lose_nothing_acknowledged() {
 
 /// Evacuates `fs-1` to `fs-4`, but leaves the removals to the next workload.
 fn small_copies(site: &mut Site) {
-    site.fleet.run_ok(&["goal", "pause", REMOVAL_GOAL, "--for", "1h", "--reason", "a test"]);
+    site.fleet.run_ok(&["exception", "pause", REMOVAL_GOAL, "--for", "1h", "--reason", "a test"]);
     hold_small_copies(site, 1, 4);
     site.survive_power_cut();
     site.wait_for_replicas("fs-4 has every repository", |rows| {
@@ -102,7 +102,7 @@ fn hold_small_copies(site: &mut Site, evacuated: usize, destination: usize) {
 fn removals(site: &mut Site) {
     site.start_pushes();
     kill_idle_worker(&mut site.fleet);
-    site.fleet.run_ok(&["goal", "resume", REMOVAL_GOAL]);
+    site.fleet.run_ok(&["exception", "end", REMOVAL_GOAL]);
     wait_until_queued(&site.fleet, "remove");
     site.arm("quarantine.renamed");
     site.fleet.start_worker();
@@ -120,7 +120,7 @@ fn large_copy(site: &mut Site) {
     let bytes = usize::try_from(8 * SMALL_REPOSITORY.as_u64()).expect("size");
     let source = heavy(&site.fleet.directory.join("sources"), "large", bytes);
     site.fleet.wait_until_countable();
-    site.fleet.run_ok(&["repo", "default-replicas", "3", "--minimum", "2"]);
+    site.fleet.set_policy(&["replication.minimum=2"]);
     site.fleet.run_ok(&["repo", "import", "--replicas", "2", source.to_str().expect("text")]);
     site.expected.insert("large".to_owned(), Expected::Refs(references(&source)));
     site.start_pushes();

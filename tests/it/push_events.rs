@@ -143,7 +143,7 @@ fn no_push_event_is_lost_whatever_fails() {
     let database = TestDatabase::sqlite(dir);
     let mut fleet = TestFleet::start(dir, &database.url, 3, &format!("{SETTINGS}{ci}{dead}"));
     fleet.schedule_goals(&["pushes-finish"], 5);
-    fleet.set_goal("events-delivered", &["--param", "after=1s"]);
+    fleet.set_goal("events-delivered", &["param.after=1s"]);
     fleet.start_worker();
     for name in ["thing", "poison"] {
         let source = small(&dir.join("sources"), name, 2);

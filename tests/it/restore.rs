@@ -17,9 +17,10 @@ const DATABASE_FILES: [&str; 3] = ["trued.db", "trued.db-wal", "trued.db-shm"];
 /// Starts three fileservers. Only the goals that handle a rollback are evaluated frequently.
 fn start_fleet() -> LocalFleet {
     let up = LocalFleet::quiet(&["--fileservers", "3"]);
-    for goal in ["inventory-matches", "pushes-finish", "replicas-exist", "replicas-match"] {
-        up.set_goal(goal, &["--schedule", "*/5 * * * * *"]);
-    }
+    up.schedule_goals(
+        &["inventory-matches", "pushes-finish", "replicas-exist", "replicas-match"],
+        5,
+    );
     up
 }
 
@@ -233,7 +234,14 @@ fn one_command_recovers_an_old_or_lost_database() {
 fn assert_rebuild_holds_placement_until_goals_are_applied(up: &LocalFleet) {
     let codes = || up.json(&["status"])["health"]["codes"].to_string();
     assert!(codes().contains("GOALS_UNCONFIRMED"), "{}", codes());
-    up.set_goal("replicas-not-excess", &["--param", "grace=1s"]);
+    // An operator's revision would end the hold.
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let url = format!("sqlite:{}", up.data().join("trued.db").display());
+        let db = trued_db::Database::open(&url).await.unwrap();
+        let values = [("goals.replicas-not-excess.param.grace", "1s")];
+        trued_revisions::testing::set(&db, &values).await;
+        db.close().await;
+    });
     up.run_ok(&["repo", "set-replicas", "pushed", "2"]);
     wait_until("the surplus replica is held", secs(60), || {
         up.json(&["goal", "evaluate", "replicas-not-excess"]);
@@ -246,7 +254,8 @@ fn assert_rebuild_holds_placement_until_goals_are_applied(up: &LocalFleet) {
     // The rest of the test needs all three replicas.
     up.run_ok(&["repo", "set-replicas", "pushed", "3"]);
 
-    up.run_ok(&["goal", "apply", "--builtin", "--yes", "--reason", "rebuilt"]);
+    let apply = ["apply", "--builtin", "--yes", "--reason", "rebuilt"];
+    trued_testkit::goals::run_confirmed(&apply, |arguments| up.run(arguments));
     wait_until("the hold ends", secs(60), || {
         let codes = codes();
         if codes.contains("GOALS_UNCONFIRMED") { Err(codes) } else { Ok(()) }

@@ -41,7 +41,7 @@ fn json_at(url: &str, arguments: &[&str]) -> Value {
 fn wait_for_controllers(urls: &[String]) {
     for url in urls {
         wait_until("the controller responds", secs(60), || {
-            let output = trued().args(["--url", url, "goal", "revisions"]).output().unwrap();
+            let output = trued().args(["--url", url, "policy", "revisions"]).output().unwrap();
             if output.status.success() { Ok(()) } else { Err(format!("{output:?}")) }
         });
     }
@@ -78,9 +78,9 @@ fn interrupt_apply(
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut connection = runtime.block_on(PgConnection::connect(database_url)).unwrap();
     let mut holder = runtime.block_on(connection.begin()).unwrap();
-    // An apply clears this table after it has stored the files and goals. No other writer exists
+    // An apply updates this table after it has stored the files and goals. No other writer exists
     // in this fleet, and the lock does not block readers.
-    let lock = sqlx::query("LOCK TABLE pending_change IN SHARE MODE");
+    let lock = sqlx::query("LOCK TABLE fleet_settings IN SHARE MODE");
     runtime.block_on(lock.execute(&mut *holder)).unwrap();
 
     std::thread::scope(|scope| {
@@ -91,7 +91,7 @@ fn interrupt_apply(
                     FROM pg_locks
                    WHERE NOT granted
                      AND mode = 'RowExclusiveLock'
-                     AND relation = to_regclass('pending_change')
+                     AND relation = to_regclass('fleet_settings')
                      AND database = (SELECT oid
                                        FROM pg_database
                                       WHERE datname = current_database())",
@@ -152,7 +152,7 @@ fn one_revision_is_in_force_despite_crashes_races_and_invalid_files() {
     write_file(&drafts, "goals/right.sql", &probe("right", 9).replace("i > 0", "j > 0"));
     write_file(&drafts, "repairs/trim.toml", "half");
     let drafts = drafts.to_str().unwrap();
-    let refused = fleet.run(&["goal", "apply", drafts, "--yes", "--reason", "a test"]);
+    let refused = fleet.run(&["apply", drafts, "--yes", "--reason", "a test"]);
     let printed = trued_testkit::git::output_text(&refused);
     assert_eq!(refused.status.code(), Some(1), "{printed}");
     assert!(printed.contains("right.sql:7:") && printed.contains("trim.toml:1"), "{printed}");

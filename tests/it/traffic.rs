@@ -36,7 +36,7 @@ impl Fixture {
         let source = small(directory.path(), "thing", 2);
         let path = source.to_str().unwrap();
         let replicas = replicas.to_string();
-        fleet.run_ok(&["repo", "default-replicas", "3", "--minimum", "1"]);
+        fleet.set_policy(&["replication.minimum=1"]);
         fleet.run_ok(&["repo", "import", path, "--replicas", &replicas]);
         let metrics_address = fleet.add_router("rt-1", &[]).metrics;
         let url = url_with_token(&fleet, "ann", "thing");
@@ -206,7 +206,7 @@ fn uncached_listings_start_no_process() {
 fn overload_follows_quota_overrides_and_marks_no_fileserver_offline() {
     let settings = "[fetch_cache]\nmax_size = \"0\"\n[admission]\ncpus = 1\nmax_queued = 1\n";
     let Fixture { fleet, url, metrics_address, directory, .. } = &Fixture::start(1, settings);
-    fleet.run_ok(&["quota", "set", "user", "ann", "0", "--for", "1h", "--reason", "a test"]);
+    fleet.run_ok(&["exception", "quota", "user", "ann", "0", "--for", "1h", "--reason", "a test"]);
     // `pack-objects` reads the attributes, so it keeps its slot until this FIFO is closed.
     let fifo = fleet.replicas("thing")[0].path.join("info/attributes");
     std::fs::create_dir_all(fifo.parent().unwrap()).unwrap();

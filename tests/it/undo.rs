@@ -52,9 +52,7 @@ fn drop_unreachable(replica: &Path) {
 #[test]
 fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica() {
     let up = LocalFleet::quiet(&["--fileservers", "6"]);
-    for goal in ["fileservers-evacuate", "replicas-match", "replicas-packed"] {
-        up.set_goal(goal, &["--schedule", "*/5 * * * * *"]);
-    }
+    up.schedule_goals(&["fileservers-evacuate", "replicas-match", "replicas-packed"], 5);
     let (source, url) = create_site(&up);
     let branches: Vec<_> = (0..40).map(|n| format!("topic/{n}")).collect();
     let mut delete = vec!["branch", "-qD"];
@@ -71,16 +69,13 @@ fn a_mirror_push_is_undone_after_a_repack_and_the_replacement_of_every_replica()
     let table = up.run_ok(&["repo", "log", "site", "--limit", "1"]);
     assert!(table.contains("deleted") && table.contains("and 20 more"), "{table}");
 
-    let set_goal = |arguments: &[&str]| {
-        up.run_ok(&[&["goal", "set", "replicas-packed", "--reason", "test"], arguments].concat());
-    };
-    set_goal(&["--param", "size=1KiB"]);
+    up.set_goal("replicas-packed", &["param.size=1KiB"]);
     let old = up.replicas("site");
     wait_until("every replica is repacked", secs(120), || {
         let is_done = old.iter().all(|replica| has_cruft_pack(&replica.path));
         if is_done { Ok(()) } else { Err(up.run_ok(&["why", "site"])) }
     });
-    set_goal(&["--unset", "param.size"]);
+    up.set_policy(&["--unset", "goals.replicas-packed.param.size"]);
     let drained: Vec<_> = old.iter().map(|replica| replica.fileserver.as_str()).collect();
     up.run_ok(
         &[&["fileserver", "evacuate", "--watch", "--timeout", "120s"], &drained[..]].concat(),

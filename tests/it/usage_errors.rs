@@ -233,7 +233,7 @@ fn agent_with_port_in_use_creates_nothing() {
 fn invalid_goal_override_is_refused() {
     let up = LocalFleet::quiet(&["--fileservers", "1"]);
     let set = |goal: &str, param: &str| {
-        up.run(&["goal", "set", goal, "--param", param, "--reason", "a test"])
+        up.run(&["policy", "set", &format!("goals.{goal}.param.{param}")])
     };
     for (goal, param, expected) in [
         ("replicas-suffice", "nonesuch=1", "resync_timeout"),
@@ -244,7 +244,7 @@ fn invalid_goal_override_is_refused() {
         let printed = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && printed.contains(expected), "{printed}");
     }
-    up.set_goal("replicas-suffice", &["--param", "resync_timeout=7m"]);
+    up.set_goal("replicas-suffice", &["param.resync_timeout=7m"]);
 }
 
 #[test]

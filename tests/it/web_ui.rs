@@ -83,10 +83,7 @@ fn unhealthy_fleet() -> LocalFleet {
         if all_open { Ok(()) } else { Err(format!("{goals:?}")) }
     });
     std::fs::write(up.data().join("goals/broken.sql"), HOSTILE_NAME).expect("written");
-    wait_until("the invalid change is pending", secs(60), || {
-        let list = up.json(&["goal", "revisions"]);
-        if list["pending"].is_null() { Err(list.to_string()) } else { Ok(()) }
-    });
+    crate::goal_edits::wait_for_refusal(&up, |refusal| refusal.contains("broken.sql"));
     up
 }
 
@@ -102,7 +99,7 @@ fn texts(browser: &Browser, selector: &str) -> Vec<String> {
 /// Plans an edit and an invalid file, and checks that neither is applied. Returns the problems
 /// found on the plan's page.
 fn check_editor(browser: &Browser, up: &LocalFleet) -> Vec<String> {
-    let revisions = || up.json(&["goal", "revisions"])["revisions"].clone();
+    let revisions = || up.json(&["policy", "revisions"])["revisions"].clone();
     let before = revisions();
     let submit = |text: &str, heading: &str| {
         browser.open(&format!("{}/editor?goal=markup", url(up)));
@@ -204,7 +201,7 @@ fn assert_checks_detect_problems(browser: &Browser, base: &str) {
 
 /// Searches from the layout, then sorts a table across a live refresh.
 fn assert_search_and_sorting_work(browser: &Browser, base: &str) {
-    browser.open(&format!("{base}/limits"));
+    browser.open(&format!("{base}/policy"));
     browser.run(
         "const box = document.querySelector('[name=q]'); box.value = 'fir'; box.form.submit();",
     );
@@ -275,7 +272,7 @@ fn every_page_passes_browser_checks() {
         ("repository-markup", "/repositories/%3Cimg%20src%3Dx%20onerror%3Dalert(1)%3E"),
         ("search", "/search?q=f"),
         ("attempts", "/attempts"),
-        ("limits", "/limits"),
+        ("policy", "/policy"),
         ("audit", "/audit"),
         ("help", "/help"),
         ("runbook", "/help/runbook/GOAL_STALE"),
@@ -364,7 +361,7 @@ fn assert_goal_can_be_paused_and_resumed(browser: &Browser, up: &LocalFleet) {
     browser.open(&page);
     let text = browser.run("return document.querySelector('.notice').innerText");
     assert!(text.as_str().is_some_and(|text| text.ends_with(": <b>a rack</b> moves")), "{text}");
-    browser.run("document.querySelector('form[action$=resume] button').click();");
+    browser.run("document.querySelector('form[action$=end] button').click();");
     browser.wait_for("document.querySelector('h1').innerText === 'Done'");
     assert!(up.json(&["goal", "show", "replicas-match"])["paused"].is_null());
 }

@@ -397,18 +397,24 @@ impl TestFleet {
         expect_success(arguments, self.run(arguments), || self.logs())
     }
 
-    /// Overrides a goal's settings with the flags of `trued goal set`.
+    /// Runs `trued policy set`, confirming whatever the change requires.
     #[track_caller]
-    pub fn set_goal(&self, goal: &str, flags: &[&str]) {
-        goals::set_goal(goal, flags, |arguments| self.run(arguments));
+    pub fn set_policy(&self, arguments: &[&str]) {
+        goals::set_policy(arguments, |arguments| self.run(arguments));
+    }
+
+    /// Sets values of one goal, such as `mode=observe`.
+    #[track_caller]
+    pub fn set_goal(&self, goal: &str, values: &[&str]) {
+        goals::set_goal(goal, values, |arguments| self.run(arguments));
     }
 
     /// Evaluates the named goals every `seconds`.
     #[track_caller]
     pub fn schedule_goals(&self, names: &[&str], seconds: u32) {
-        for name in names {
-            self.set_goal(name, &["--schedule", &format!("*/{seconds} * * * * *")]);
-        }
+        let schedule = |name| format!("goals.{name}.schedule=*/{seconds} * * * * *");
+        let values: Vec<_> = names.iter().map(schedule).collect();
+        self.set_policy(&values.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
     /// Puts goal and repair files, given as path and text, in force.
@@ -419,7 +425,7 @@ impl TestFleet {
 
     /// Overrides a limit.
     pub fn set_limit(&self, name: &str, value: &str) {
-        self.run_ok(&["limits", "set", name, value, "--reason", "a test"]);
+        self.run_ok(&["exception", "limit", name, value, "--for", "1h", "--reason", "a test"]);
     }
 
     fn on_database(&self, arguments: &[&str]) -> String {

@@ -8,6 +8,7 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 use std::process::Output;
+use trued_model::revision::RiskKind;
 
 /// Returns the text of a built-in file, such as `repairs/trim.toml`.
 pub fn builtin(path: &str) -> String {
@@ -29,23 +30,39 @@ fn requested_confirmation(refusal: &str) -> Option<u64> {
     })
 }
 
-/// Runs a command that must succeed, repeating it with `--confirm` if it asks for a number.
+/// Runs a command that must succeed, repeating it with the flags that a refusal asks for.
 #[track_caller]
 pub fn run_confirmed(arguments: &[&str], run: impl Fn(&[&str]) -> Output) -> String {
     let mut output = run(arguments);
     // The number can change between two runs while the fleet is working.
     for _ in 0..5 {
-        let requested = requested_confirmation(&String::from_utf8_lossy(&output.stderr));
-        let Some(number) = requested.filter(|_| !output.status.success()) else { break };
-        output = run(&[arguments, &["--confirm", &number.to_string()]].concat());
+        let refusal = String::from_utf8_lossy(&output.stderr);
+        let number = requested_confirmation(&refusal).map(|number| number.to_string());
+        let mut flags: Vec<_> = number.iter().flat_map(|number| ["--confirm", number]).collect();
+        for kind in RiskKind::ALL {
+            if refusal.contains(&format!("--accept {kind}")) {
+                flags.extend(["--accept", kind.as_str()]);
+            }
+        }
+        if output.status.success() || flags.is_empty() {
+            break;
+        }
+        output = run(&[arguments, &flags].concat());
     }
     expect_success(arguments, output, String::new)
 }
 
-/// Runs `trued goal set GOAL FLAGS`, confirming the change if the goal is destructive.
+/// Runs `trued policy set ARGUMENTS`, confirming whatever the change requires.
 #[track_caller]
-pub fn set_goal(goal: &str, flags: &[&str], run: impl Fn(&[&str]) -> Output) {
-    run_confirmed(&[&["goal", "set", goal, "--reason", "a test"], flags].concat(), run);
+pub fn set_policy(arguments: &[&str], run: impl Fn(&[&str]) -> Output) {
+    run_confirmed(&[&["policy", "set"], arguments].concat(), run);
+}
+
+/// Sets values of one goal, such as `mode=observe`.
+#[track_caller]
+pub fn set_goal(goal: &str, values: &[&str], run: impl Fn(&[&str]) -> Output) {
+    let values: Vec<_> = values.iter().map(|value| format!("goals.{goal}.{value}")).collect();
+    set_policy(&values.iter().map(String::as_str).collect::<Vec<_>>(), run);
 }
 
 /// The status code and body of an API response.
@@ -62,8 +79,8 @@ pub fn active_revision(url: &str) -> i64 {
     listed.body["revisions"][0]["number"].as_i64().expect("no revision")
 }
 
-/// Asks the API to apply `files`, given as path and text, on top of revision `base`. Unlike
-/// `trued goal apply`, this simulates nothing. Returns `None` if no complete response arrives.
+/// Asks the API to apply `files`, given as path and text, on top of revision `base`, accepting
+/// every risk. Returns `None` if no complete response arrives.
 pub fn request_edit(
     url: &str,
     base: i64,
@@ -75,23 +92,20 @@ pub fn request_edit(
         "source": { "edit": files },
         "base": base,
         "confirm": confirm,
+        "accept": RiskKind::ALL,
         "reason": "a test",
         "dry_run": false,
     });
     call(url, "POST", "/revisions", &request.to_string())
 }
 
-/// Puts `files` in force on top of the active revision. Plans only a change that is refused
-/// without a confirmation.
+/// Puts `files` in force on top of the active revision, with the confirmation that it needs.
 #[track_caller]
 pub fn apply(url: &str, files: &[(&str, &str)]) {
     let base = active_revision(url);
     let mut response = request_edit(url, base, files, None).expect("no response");
     if response.status >= 300 {
-        let edit: BTreeMap<_, _> = files.iter().copied().collect();
-        let request = json!({ "source": { "edit": edit } }).to_string();
-        let plan = call(url, "POST", "/plan", &request).expect("no response");
-        let confirm = plan.body["review"]["confirmation"].as_u64();
+        let confirm = requested_confirmation(&response.body.to_string());
         response = request_edit(url, base, files, confirm).expect("no response");
     }
     assert!(response.status < 300, "{response:#?}");

@@ -131,18 +131,24 @@ impl LocalFleet {
         json_output(arguments, |arguments| self.run(arguments))
     }
 
-    /// Overrides a goal's settings with the flags of `trued goal set`.
+    /// Runs `trued policy set`, confirming whatever the change requires.
     #[track_caller]
-    pub fn set_goal(&self, goal: &str, flags: &[&str]) {
-        goals::set_goal(goal, flags, |arguments| self.run(arguments));
+    pub fn set_policy(&self, arguments: &[&str]) {
+        goals::set_policy(arguments, |arguments| self.run(arguments));
+    }
+
+    /// Sets values of one goal, such as `mode=observe`.
+    #[track_caller]
+    pub fn set_goal(&self, goal: &str, values: &[&str]) {
+        goals::set_goal(goal, values, |arguments| self.run(arguments));
     }
 
     /// Evaluates the named goals every `seconds`.
     #[track_caller]
     pub fn schedule_goals(&self, names: &[&str], seconds: u32) {
-        for name in names {
-            self.set_goal(name, &["--schedule", &format!("*/{seconds} * * * * *")]);
-        }
+        let schedule = |name| format!("goals.{name}.schedule=*/{seconds} * * * * *");
+        let values: Vec<_> = names.iter().map(schedule).collect();
+        self.set_policy(&values.iter().map(String::as_str).collect::<Vec<_>>());
     }
 
     /// Puts goal and repair files, given as path and text, in force.
@@ -214,7 +220,7 @@ pub fn goals_met_since(status: &Value, since: Timestamp) -> Result<(), String> {
     let goals = status["goals"].as_array().expect("goals");
     assert!(!goals.is_empty(), "no goal is listed");
     let met = |goal: &Value| {
-        goal["state"] == "met"
+        (goal["state"] == "met" || goal["state"] == "off")
             && goal["evaluated_at"].as_i64().is_some_and(|at| at > since.as_millis())
     };
     if goals.iter().all(met) { Ok(()) } else { Err(format!("{status:#}")) }

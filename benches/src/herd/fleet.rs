@@ -80,7 +80,7 @@ impl LocalFleet {
             stdout_of(Command::new("git").arg("-C").arg(repository).args(["rev-parse", "HEAD"]))?;
         let mut fleet = Self::start_empty(program, fileservers, settings).await?;
         fleet.head = head;
-        fleet.cli(["repo", "default-replicas", "3", "--minimum", "1"])?;
+        fleet.cli(["policy", "set", "replication.minimum=1", "--confirm", "0"])?;
         let count = fileservers.to_string();
         let import = ["repo", "import", "--name", NAME, "--replicas", &count].map(OsStr::new);
         fleet.cli(import.into_iter().chain([repository.canonicalize()?.as_os_str()]))?;

@@ -38,10 +38,7 @@ pub use access::{
 };
 pub use engine::{address, backpressure, health, query};
 pub use health::DatabaseHealth;
-pub use policy::{
-    branch_rules, debug_rules, fleet_settings, goal_overrides, limits, pauses, quota_overrides,
-    restrictions, routing_rules,
-};
+pub use policy::{branch_rules, exceptions, fleet_settings, restrictions, routing_rules};
 pub use reconcile::{
     attempts, budgets, candidates, change_probes, circuit_breakers, events, findings, goals,
     history, leases, programs, revisions,

@@ -4,6 +4,7 @@
 pub mod activity;
 pub mod availability;
 pub mod backlog;
+pub mod convergence;
 pub mod keyed;
 pub mod lag;
 pub mod replicas;

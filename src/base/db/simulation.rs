@@ -19,8 +19,10 @@ use crate::engine::write_times::WriteTimes;
 use crate::query::Query;
 use crate::{Database, MAX_CONCURRENT_MERGES, Pools, Result, SqlContext as _, goals};
 
+pub use drill::Casualty;
 pub use snapshot::{Snapshot, spread_repositories};
 
+mod drill;
 mod snapshot;
 
 const CONTEXT: &str = "updating a plan's database";
@@ -277,6 +279,23 @@ impl SimulationDatabase {
                WHERE goal = $1",
         );
         run(query.bind(goal).bind(subjects)).await
+    }
+
+    /// Ends pauses and approves circuit breakers. Returns whether there were any.
+    pub async fn lift_holds(&self) -> Result<bool> {
+        let mut lifted = 0;
+        for sql in [
+            r"/* simulation::end_pauses, simulation */
+              DELETE FROM exceptions
+               WHERE kind = 'pause'",
+            r"/* simulation::approve_breakers, simulation */
+              UPDATE circuit_breakers
+                 SET tripped = FALSE, approved_at = (SELECT now FROM clock)
+               WHERE tripped AND name NOT IN ('start', 'rebuilt')",
+        ] {
+            lifted += self.database.write(sql).execute().await.sql_context(CONTEXT)?;
+        }
+        Ok(lifted > 0)
     }
 
     /// Ends the hold after a rebuild, as an apply does.

@@ -13,6 +13,7 @@ use crate::scratch::ScratchDatabase;
 use crate::{Database, Engine, Pools, Result, SqlContext as _};
 
 pub mod backlog;
+pub mod exceptions;
 mod skips;
 pub mod statements;
 mod template;

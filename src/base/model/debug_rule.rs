@@ -1,6 +1,6 @@
 //! Debug rules: temporary rules that log, delay or fail a share of reads.
 
-use crate::{Millis, Timestamp, keyword_enum};
+use crate::{Millis, keyword_enum};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -71,19 +71,4 @@ impl std::fmt::Display for DebugRuleDefinition {
         }
         Ok(())
     }
-}
-
-/// A stored debug rule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct DebugRule {
-    /// The rule's ID, which routers log.
-    pub id: i64,
-    /// The conditions and action.
-    pub definition: DebugRuleDefinition,
-    /// When the rule stops applying.
-    pub expires_at: Timestamp,
-    /// The operator who added the rule.
-    pub set_by: String,
-    /// The operator's reason.
-    pub reason: String,
 }

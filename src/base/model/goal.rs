@@ -15,10 +15,19 @@ keyword_enum!(
         Met = "met",
         /// The query returned rows.
         Unmet = "unmet",
-        /// The evaluation did not finish or has never run.
+        /// The evaluation did not finish, or this version of the goal has not been evaluated.
         Unknown = "unknown",
+        /// The population query returned no row: the goal's feature is not configured.
+        Off = "off",
     }
 );
+
+impl GoalState {
+    /// Whether the goal is known to have no violations.
+    pub const fn is_settled(self) -> bool {
+        matches!(self, Self::Met | Self::Off)
+    }
+}
 
 keyword_enum!(
     /// The kind of subject that a goal returns.
@@ -99,10 +108,6 @@ keyword_enum!(
 keyword_enum!(
     /// A health code that is raised while a goal has findings.
     GoalHealthCode, "health code" {
-        /// The returned repositories have no healthy replica.
-        NoReplica = "NO_REPLICA",
-        /// The returned repositories have only one healthy replica.
-        LastReplica = "LAST_REPLICA",
         /// The data on the returned fileservers would not fit elsewhere if they failed.
         HeadroomLow = "HEADROOM_LOW",
         /// The returned repositories have LFS objects of which no intact copy is left.
@@ -117,7 +122,7 @@ impl GoalHealthCode {
     /// Returns the kind of subject that the code's message counts, if it has a message.
     pub const fn subject(self) -> Option<SubjectKind> {
         match self {
-            Self::NoReplica | Self::LastReplica | Self::LfsLost => Some(SubjectKind::Repository),
+            Self::LfsLost => Some(SubjectKind::Repository),
             Self::HeadroomLow => Some(SubjectKind::Fileserver),
             Self::Routine => None,
         }
@@ -152,7 +157,6 @@ pub struct GoalStatus {
 
 impl<R: EngineRow> FromRow<'_, R> for GoalStatus {
     fn from_row(row: &R) -> sqlx::Result<Self> {
-        let completed_digest: Option<String> = row.read("completed_digest")?;
         Ok(Self {
             goal: row.read("goal")?,
             state: row.read("state")?,
@@ -164,17 +168,9 @@ impl<R: EngineRow> FromRow<'_, R> for GoalStatus {
             error: row.read("error")?,
             failures: row.read("failures")?,
             digest: row.read("digest")?,
-            completed_digest: completed_digest.map(strip_override_digest),
+            completed_digest: row.read("completed_digest")?,
         })
     }
-}
-
-/// Reduces `DEFINITION+OVERRIDES` to the digest of the goal definition.
-fn strip_override_digest(mut digest: String) -> String {
-    if let Some(separator) = digest.find('+') {
-        digest.truncate(separator);
-    }
-    digest
 }
 
 impl GoalStatus {

@@ -160,6 +160,16 @@ pub fn format_list_with<T: AsRef<str>>(items: &[T], max_items: usize, separator:
     format!("{list}{last_separator}and {omitted} more")
 }
 
+/// Quotes `text` as a single shell word.
+pub fn shell_quote(text: &str) -> String {
+    let is_plain = |ch: char| ch.is_alphanumeric() || "/._-+,:@%=".contains(ch);
+    if text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

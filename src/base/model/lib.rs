@@ -14,6 +14,7 @@ pub mod contents;
 pub mod cron;
 pub mod debug_rule;
 pub mod event;
+pub mod exception;
 pub mod finding;
 pub mod fleet;
 pub mod forecast;

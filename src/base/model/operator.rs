@@ -7,6 +7,8 @@ keyword_enum!(
     OperatorRole, "role" {
         /// Read-only access to everything.
         Viewer = "viewer",
+        /// Check and plan goals, which runs their SQL. Changes nothing.
+        Planner = "planner",
         /// Manage goals, repairs, fileservers and repositories.
         Operator = "operator",
         /// Manage fleet membership and access.

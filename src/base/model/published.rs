@@ -4,7 +4,7 @@
 //! if a table is in none of them.
 
 /// Tables and views that goals may read.
-pub const PUBLISHED: [&str; 65] = [
+pub const PUBLISHED: [&str; 64] = [
     "adoptions",
     "attempt_history",
     "attempts",
@@ -19,8 +19,10 @@ pub const PUBLISHED: [&str; 65] = [
     "destructive_actions",
     "due_backups",
     "evaluations",
+    "exceptions",
     "expirable_backup_chains",
     "failure_domains",
+    "features",
     "fileserver_bases",
     "fileserver_flows",
     "fileserver_labels",
@@ -32,19 +34,16 @@ pub const PUBLISHED: [&str; 65] = [
     "forbidden_copies",
     "forbidden_placements",
     "goal_backlogs",
-    "goal_settings",
     "goal_states",
     "healthy_replicas",
     "imports",
     "inventory_drift",
     "leases",
     "lfs_objects",
-    "limits",
     "live_candidates",
     "maintenance_leases",
     "mirrors",
     "observations",
-    "pauses",
     "pending_prunes",
     "placements",
     "possible_placements",
@@ -73,12 +72,11 @@ pub const PUBLISHED: [&str; 65] = [
 ];
 
 /// Tables that goals may not read, such as keys, passwords and migration metadata.
-pub const PRIVATE: [&str; 26] = [
+pub const PRIVATE: [&str; 22] = [
     "_sqlx_migrations",
     "bases",
     "branch_rules",
     "components",
-    "debug_rules",
     "definition_texts",
     "fileserver_minutes",
     "fleet",
@@ -87,15 +85,12 @@ pub const PRIVATE: [&str; 26] = [
     "goals_role",
     "join_tokens",
     "mirror_credentials",
-    "pending_change",
     "programs",
-    "quota_overrides",
     "removal_markers",
     "request_minutes",
     "revision_files",
     "revisions",
     "route_leases",
-    "routing_rules",
     "secrets",
     "sessions",
     "ssh_keys",

@@ -278,6 +278,15 @@ pub struct RepositoryCounts {
     pub read_only: RepositoryGroup,
     /// Repositories without a healthy replica.
     pub unavailable: RepositoryGroup,
+    /// The degraded repositories that waiting for a fileserver or a resync does not explain.
+    #[serde(default)]
+    pub under_replicated: RepositoryGroup,
+    /// Replicated repositories of any availability that have one healthy replica.
+    #[serde(default)]
+    pub last_replica: RepositoryGroup,
+    /// The unavailable repositories that have no intact replica, even on an offline fileserver.
+    #[serde(default)]
+    pub no_replica: RepositoryGroup,
 }
 
 impl RepositoryCounts {
@@ -296,7 +305,7 @@ impl RepositoryCounts {
     }
 }
 
-/// The repositories of one availability.
+/// The repositories in one condition.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RepositoryGroup {
     /// Number of repositories.

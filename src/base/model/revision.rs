@@ -1,20 +1,54 @@
 //! Revisions: numbered, immutable sets of goal and repair files, and reviews of changes to them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use sqlx_macros::FromRow;
 use utoipa::ToSchema;
 
-use crate::Timestamp;
 use crate::finding::Violation;
+use crate::{Timestamp, keyword_enum};
 
 /// After this time, a diff is still correct but may not be minimal.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// File contents by path: `goals/NAME.sql`, `goals/NAME.ENGINE.sql` or `repairs/NAME.toml`.
+/// File contents by path: `goals/NAME.sql`, `goals/NAME.ENGINE.sql`, `repairs/NAME.toml` or
+/// [`POLICY_FILE`].
 pub type DefinitionFiles = BTreeMap<String, String>;
+
+/// The operator's file with the values of built-in goals and repairs, and those of the fleet.
+pub const POLICY_FILE: &str = "policy.toml";
+
+/// A value that is in force.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct PolicyValue {
+    /// The value, in the syntax of its file.
+    pub value: String,
+    /// The path of the operator's file that it comes from, `built-in` or `exception`.
+    pub source: String,
+}
+
+/// The fleet's replication factors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ReplicationPolicy {
+    /// The factor of new repositories that do not request one.
+    pub default: u32,
+    /// The lowest factor that a repository may be given.
+    pub minimum: u32,
+}
+
+impl ReplicationPolicy {
+    /// The highest factor that an operator can request.
+    pub const MAX_FACTOR: u32 = 16;
+    pub const MAX_MINIMUM: u32 = 3;
+}
+
+impl Default for ReplicationPolicy {
+    fn default() -> Self {
+        Self { default: 3, minimum: 2 }
+    }
+}
 
 /// The files of one revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -95,7 +129,40 @@ pub struct DestructiveEffect {
     pub daily_budget: Option<u64>,
 }
 
-/// The result of validating a change and running its goals once.
+keyword_enum!(
+    /// An outcome of a change that its author must accept by name.
+    RiskKind, "risk" {
+        /// A fault that is repaired now may no longer be.
+        StopsHealing = "stops-healing",
+        /// Backups may no longer be made or verified.
+        StopsBackups = "stops-backups",
+        /// The change adds findings that cannot be repaired.
+        Blocked = "blocked",
+        /// The change makes two goals undo or exclude each other.
+        Conflict = "conflict",
+        /// A changed goal fails its fixture.
+        Fixture = "fixture",
+        /// The effects are not fully known.
+        Incomplete = "incomplete",
+    }
+);
+
+impl RiskKind {
+    pub const fn needs_admin(self) -> bool {
+        matches!(self, Self::StopsHealing | Self::StopsBackups | Self::Incomplete)
+    }
+}
+
+/// One reason why a change needs an acceptance.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Risk {
+    /// The keyword that accepts it.
+    pub kind: RiskKind,
+    /// What would happen.
+    pub message: String,
+}
+
+/// What a change does, and what applying it needs.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ChangeReview {
     /// The revision that the change was compared with.
@@ -110,26 +177,53 @@ pub struct ChangeReview {
     pub warnings: Vec<String>,
     /// The added and changed goals.
     pub goals: Vec<GoalPreview>,
-    /// The number to confirm, if any goal is destructive: the sum of their subjects.
+    /// The number to confirm, if the change is destructive: the subjects that it affects now.
     pub confirmation: Option<u64>,
+    /// What the change destroys, and which guarded goals it edits. Each needs an admin.
+    pub admin_reasons: Vec<String>,
+    /// The outcomes that must be accepted.
+    pub risks: Vec<Risk>,
 }
 
-/// An edit of the watched files that is invalid or waits for confirmation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct PendingChange {
-    /// The revision that the edit was compared with.
-    pub base: i64,
-    /// When the edit was noticed.
-    pub at: Timestamp,
-    /// All of the operator's files after the edit, by path.
-    #[schema(value_type = BTreeMap<String, String>)]
-    pub files: DefinitionFiles,
-    /// Such as `adds x, changes y`.
-    pub summary: String,
-    /// Why the edit cannot be applied.
-    pub errors: Vec<String>,
-    /// The number to confirm, if the edit is destructive.
-    pub confirmation: Option<u64>,
+impl ChangeReview {
+    /// Requires an admin, who must confirm `subjects` more.
+    pub fn add_destructive(&mut self, subjects: u64, reason: String) {
+        *self.confirmation.get_or_insert(0) += subjects;
+        self.admin_reasons.push(reason);
+    }
+
+    pub fn add_risk(&mut self, kind: RiskKind, message: String) {
+        self.risks.push(Risk { kind, message });
+    }
+
+    pub fn needs_admin(&self) -> bool {
+        self.confirmation.is_some()
+            || !self.admin_reasons.is_empty()
+            || self.risks.iter().any(|risk| risk.kind.needs_admin())
+    }
+
+    /// Returns the flags that an apply needs, such as `--confirm 3`.
+    pub fn flags(&self) -> Vec<String> {
+        let confirm = self.confirmation.map(|count| format!("--confirm {count}"));
+        let kinds: BTreeSet<_> = self.risks.iter().map(|risk| risk.kind).collect();
+        confirm.into_iter().chain(kinds.iter().map(|kind| format!("--accept {kind}"))).collect()
+    }
+
+    /// Returns a line that says what an apply needs, and one for each reason. Returns none if any
+    /// operator may simply apply the change.
+    pub fn requirements(&self) -> Vec<String> {
+        let flags = self.flags().join(" ");
+        let needs = match (self.needs_admin(), flags.is_empty()) {
+            (false, true) => return Vec::new(),
+            (false, false) => flags,
+            (true, true) => "an admin".to_owned(),
+            (true, false) => format!("an admin and {flags}"),
+        };
+        let mut lines = vec![format!("this change needs {needs}")];
+        lines.extend(self.admin_reasons.iter().cloned());
+        lines.extend(self.risks.iter().map(|risk| format!("{}: {}", risk.kind, risk.message)));
+        lines
+    }
 }
 
 #[cfg(test)]

@@ -149,6 +149,11 @@ impl RuleSet {
             .any(|selector| matches!(selector.property, Property::Label(..) | Property::Version(_)))
     }
 
+    /// Returns whether the rules can refuse a read that a replica could serve.
+    pub fn can_fail(&self) -> bool {
+        self.0.iter().flat_map(Rule::targets).any(|target| matches!(target, Target::Fail))
+    }
+
     /// Returns the paths that select none of `fleet`, which are probably misspelled.
     pub fn unmatched(&self, fleet: &[ReadSource<'_>]) -> Vec<&str> {
         let selects_any = |selector: &Selector| fleet.iter().any(|source| selector.matches(source));

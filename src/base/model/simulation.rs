@@ -12,7 +12,7 @@ use crate::humanize::{
 };
 use crate::id::FileserverId;
 use crate::labels::Labels;
-use crate::{ByteSize, Millis};
+use crate::{ByteSize, Millis, keyword_enum};
 
 /// Most subjects that a group lists by name.
 pub const MAX_LISTED_SUBJECTS: usize = 1_000;
@@ -94,6 +94,8 @@ impl FromStr for NewFileserver {
 /// The difference that a change or a scenario makes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SimulationReport {
+    /// Standard faults that heal before the change, and not after it.
+    pub regressions: Vec<Regression>,
     /// Repositories whose last current copies are on the lost fileservers.
     pub lost: AffectedRepositories,
     /// Repositories that keep a current copy after the loss, but no write quorum until repaired.
@@ -101,6 +103,8 @@ pub struct SimulationReport {
     /// New replicas that are not moves.
     pub created: u64,
     pub moved: u64,
+    /// Where the created and moved replicas go, largest share first.
+    pub destinations: Vec<Destination>,
     /// Removed replicas, other than the old replicas of moves.
     pub removed: u64,
     /// The part of `removed` that first waits for a grace period.
@@ -123,11 +127,14 @@ pub struct SimulationReport {
     pub binding_limit: Option<String>,
     /// Disks whose use changes, largest change first.
     pub disks: Vec<DiskChange>,
-    /// Findings that cannot be repaired.
+    /// Findings that cannot be repaired, other than those of `blocked_anyway`.
     pub blocked: Vec<SubjectGroup>,
+    /// Findings that are also blocked without the change, or that wait for an outage to end.
+    pub blocked_anyway: u64,
     /// Removed repositories, purges, expired backups, surplus replicas, and programs that are not
     /// harmless.
     pub deleted: Vec<SubjectGroup>,
+    /// Only those that the change adds.
     pub conflicts: Vec<GoalConflict>,
     /// Circuit breakers that will trip. The figures assume that they are approved.
     pub approvals: Vec<String>,
@@ -140,6 +147,53 @@ pub struct SimulationReport {
     pub sample: Option<Sample>,
     /// Why something was not simulated.
     pub incomplete: Vec<String>,
+    /// Assumptions and approximations that do not make the plan incomplete.
+    pub notes: Vec<String>,
+}
+
+keyword_enum!(
+    /// A fault that every fleet must repair by itself.
+    Fault, "fault" {
+        StaleReplica = "stale-replica",
+        MissingReplica = "missing-replica",
+        LostFileserver = "lost-fileserver",
+        LastReplica = "last-replica",
+        ChangedOnDisk = "changed-on-disk",
+        InDoubtPush = "in-doubt-push",
+        MissingLfsObject = "missing-lfs-object",
+        OutdatedBackup = "outdated-backup",
+    }
+);
+
+/// A fault that a change keeps from healing.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Regression {
+    pub fault: Fault,
+    pub message: String,
+}
+
+impl From<Fault> for Regression {
+    fn from(fault: Fault) -> Self {
+        let loss = match fault {
+            Fault::StaleReplica => "a stale replica is no longer updated",
+            Fault::MissingReplica => "a missing replica is no longer created",
+            Fault::LostFileserver => "the replicas of a lost fileserver are no longer replaced",
+            Fault::LastReplica => "a last healthy replica is no longer copied",
+            Fault::ChangedOnDisk => "a replica that changed on disk is no longer verified",
+            Fault::InDoubtPush => "an in-doubt push is no longer recovered",
+            Fault::MissingLfsObject => "a missing LFS object is no longer restored",
+            Fault::OutdatedBackup => "a changed repository is no longer backed up",
+        };
+        let effect = if fault == Fault::OutdatedBackup { "backups stop" } else { "healing stops" };
+        Self { fault, message: format!("{effect}: {loss} within a day") }
+    }
+}
+
+/// A fileserver that receives replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Destination {
+    pub fileserver: String,
+    pub replicas: u64,
 }
 
 /// Repositories on which a loss of fileservers has the same effect.
@@ -200,8 +254,6 @@ pub enum SimulationError {
     /// The scenario is wrong, for example because it names an unknown fileserver.
     #[error("{0}")]
     Invalid(String),
-    #[error("too many plans are running; try again shortly")]
-    Busy,
     #[error("the simulation failed: {0}")]
     Failed(String),
 }
@@ -213,6 +265,9 @@ impl SimulationReport {
         let mut add = |label: &str, text: String| {
             lines.push(ReportLine { label: label.to_owned(), text });
         };
+        for regression in &self.regressions {
+            add("unhealed", regression.message.clone());
+        }
         for (label, group, effect) in [
             ("lost", &self.lost, "every current copy"),
             ("read-only", &self.read_only, "the write quorum until repaired"),
@@ -235,6 +290,11 @@ impl SimulationReport {
             if count > 0 {
                 add(label, format_count(count, noun));
             }
+        }
+        if !self.destinations.is_empty() {
+            let describe = |to: &Destination| format!("{} ({})", to.fileserver, to.replicas);
+            let destinations: Vec<_> = self.destinations.iter().map(describe).collect();
+            add("copy to", format_list(&destinations, 2 * EXAMPLES));
         }
         if self.repositories > 0 {
             add("total", self.describe_total());
@@ -266,10 +326,17 @@ impl SimulationReport {
             let attempts = format_count(self.pending_anyway, "attempt");
             add("pending", format!("{attempts} also without this change, not counted above"));
         }
+        if self.blocked_anyway > 0 {
+            let findings = format_count(self.blocked_anyway, "finding");
+            add("pending", format!("{findings} blocked by something other than this change"));
+        }
         if let Some(Sample { simulated, repositories }) = self.sample {
             let simulated = format_number(simulated.cast_signed());
             let all = format_count(repositories, "repository");
             add("sample", format!("estimated from {simulated} of {all}"));
+        }
+        for note in &self.notes {
+            add("note", note.clone());
         }
         for reason in &self.incomplete {
             add("incomplete", reason.clone());
@@ -295,7 +362,7 @@ impl SimulationReport {
     /// States what does not happen, which an incomplete simulation cannot know.
     fn reassurances(&self) -> Vec<&'static str> {
         // The claims are about repairs, but would be read as "the data is safe".
-        if self.lost.count > 0 || self.read_only.count > 0 {
+        if self.lost.count > 0 || self.read_only.count > 0 || !self.regressions.is_empty() {
             return Vec::new();
         }
         let claims = [

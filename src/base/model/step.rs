@@ -118,6 +118,26 @@ impl Step {
         }
     }
 
+    /// Whether the step restores data or availability after a fault, or records the fault for one
+    /// that does.
+    pub const fn heals(self) -> bool {
+        matches!(
+            self,
+            Self::Resync
+                | Self::Replicate
+                | Self::Verify
+                | Self::Resume
+                | Self::RecoverPush
+                | Self::ReconcileLfs
+        )
+    }
+
+    /// Whether the step deletes data, or can lead to that: by a lower factor or through a program.
+    pub const fn may_delete(self) -> bool {
+        let properties = self.properties();
+        properties.is_destructive || properties.runs_program || matches!(self, Self::SetReplication)
+    }
+
     /// Returns whether the step is optional work at this priority. Optional work gives way to all
     /// other work, which is *due*.
     pub const fn is_optional(self, priority: i32) -> bool {

@@ -171,7 +171,7 @@ impl Account {
 }
 
 /// Each kind of account's share of a fileserver's CPU, memory and bandwidth, in percent.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QuotaShares {
     /// One authenticated user.
     pub user: u8,

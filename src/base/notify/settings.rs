@@ -20,7 +20,7 @@ settings_section! {
         password_file: Option<PathBuf> = None,
 
         /// Maximum notifications stored in Redis. Older ones are dropped, and polling finds their
-        /// attempts. The default matches `dispatch.in_flight`.
+        /// attempts. The default matches `limits.fleet.in_flight`.
         #[format(count(1..=100_000))]
         max_notifications: usize = 2_000,
 

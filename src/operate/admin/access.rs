@@ -6,6 +6,7 @@ pub mod components;
 pub(crate) mod credentials;
 pub mod git_tokens;
 pub mod join;
+pub(crate) mod protected_refs;
 pub mod secret;
 pub mod ssh_keys;
 pub mod tokens;

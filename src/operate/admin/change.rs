@@ -71,17 +71,6 @@ impl Change {
         self.db.with_audit(&self.event(action, subject, detail))
     }
 
-    /// Adds another entry to a handle from [`Self::audited`].
-    pub(crate) fn also_audited(
-        &self,
-        db: &Database,
-        action: &str,
-        subject: &str,
-        detail: serde_json::Value,
-    ) -> Database {
-        db.with_audit(&self.event(action, subject, detail))
-    }
-
     /// Like [`Self::audited`], with one entry for each subject and its detail.
     pub(crate) fn audited_each<'a>(
         &self,

@@ -5,9 +5,9 @@
 //! The caller authenticates and authorizes the operator, and maps [`AdminError`] to a response.
 //!
 //! Operations are grouped by what they are about: [`access`], [`fleet`], [`content`],
-//! [`reconciliation`], [`traffic`] and [`monitoring`]. The other modules are shared by them.
+//! [`reconciliation`], [`exceptions`], [`traffic`] and [`monitoring`]. They share the others.
 //!
-//! [`inventory`] and [`upload`] are the exceptions. They run in the operator's process and call
+//! [`inventory`] and [`upload`] are different. They run in the operator's process and call
 //! agents directly.
 
 pub mod access;
@@ -15,6 +15,7 @@ pub mod audit_log;
 mod change;
 pub mod content;
 pub mod error;
+pub mod exceptions;
 mod expiry;
 pub mod fleet;
 pub mod inventory;
@@ -30,4 +31,4 @@ pub mod upload;
 pub mod validate;
 
 pub use error::{AdminError, ErrorKind};
-pub use state::{Admin, FileWatcher, Simulator};
+pub use state::{Admin, FileWatcher, Simulator, UnappliedEdit};

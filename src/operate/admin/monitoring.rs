@@ -4,7 +4,6 @@ pub mod forecasts;
 pub mod health_checks;
 pub(crate) mod liveness;
 pub mod metrics;
-pub mod mutes;
 pub mod sampler;
 pub mod snapshot;
 pub mod status;

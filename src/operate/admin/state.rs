@@ -1,6 +1,7 @@
 //! Dependencies shared by all admin operations.
 
 use crate::fleet::drain_history::DrainHistory;
+use crate::monitoring::health_checks::GracePeriods;
 use crate::monitoring::snapshot::StatusSnapshot;
 use crate::reconciliation::plans::ReviewSlots;
 use crate::storage::Storage;
@@ -34,9 +35,30 @@ pub trait Simulator: Send + Sync {
 
 /// Applies the files that are saved in the directories of `trued up`.
 pub trait FileWatcher: Send + Sync {
-    /// Waits until the files saved so far are applied or pending. Gives up after a few seconds, and
+    /// Waits until the files saved so far are applied or refused. Gives up after a few seconds, and
     /// returns at once if no file changed.
     fn sync(&self) -> BoxFuture<'_, ()>;
+
+    fn unapplied(&self) -> Option<UnappliedEdit>;
+}
+
+/// Saved files that `trued up` has not applied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct UnappliedEdit {
+    /// Such as `goals/NAME.sql`.
+    pub paths: Vec<String>,
+    pub reason: String,
+    /// The command that applies the files, unless they are invalid.
+    pub command: Option<String>,
+}
+
+impl std::fmt::Display for UnappliedEdit {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.command {
+            Some(command) => write!(formatter, "{}; review it with `{command}`", self.reason),
+            None => formatter.write_str(&self.reason),
+        }
+    }
 }
 
 /// Dependencies of the admin operations. Cheap to clone.
@@ -47,10 +69,9 @@ pub struct Admin {
     pub source: GoalEvaluator,
     /// The goals and repairs in force.
     pub definitions: ActiveDefinitions,
-    /// Configured maximum number of concurrent attempts in the fleet, without its override.
-    pub in_flight: u32,
     /// Schedule of the goals that define none, if known.
     pub default_schedule: Option<cron::Schedule>,
+    pub grace: GracePeriods,
     pub simulator: Arc<dyn Simulator>,
     /// Set only in `trued up`.
     pub file_watcher: Option<Arc<dyn FileWatcher>>,
@@ -86,6 +107,10 @@ pub struct Admin {
 }
 
 impl Admin {
+    pub(crate) fn unapplied_edit(&self) -> Option<UnappliedEdit> {
+        self.file_watcher.as_ref()?.unapplied()
+    }
+
     /// Returns the Redis error, if Redis is configured and unreachable.
     pub fn redis_error(&self) -> Option<String> {
         match self.outbox.as_ref()?.transport_status() {

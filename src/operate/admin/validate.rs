@@ -130,7 +130,7 @@ pub(crate) fn check_minimum_factor(
         "cannot configure {}: the fleet's minimum replication factor is {minimum}",
         format_count(replication_factor, "replica")
     ))
-    .hint("an admin can change it with trued repo default-replicas N --minimum M"))
+    .hint("an admin can change it with trued policy set replication.minimum=N"))
 }
 
 #[cfg(test)]

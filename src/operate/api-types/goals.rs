@@ -1,7 +1,7 @@
 //! API types for goals and their definitions.
 
+use crate::GoalSummary;
 use crate::operation::operations;
-use crate::{GoalSummary, OverrideDetails};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use trued_model::finding::Violation;
@@ -36,7 +36,7 @@ operations! {
         summary: "Check a goal file",
         method: Post,
         path: "/goals/check",
-        role: Viewer,
+        role: Planner,
         request: Json<CheckGoalRequest>,
         response: CheckGoalResponse,
     }
@@ -60,6 +60,52 @@ operations! {
         request: Query<GoalRunQuery>,
         response: GoalRun,
     }
+
+    /// Covers one page of the repairs, newest first. The goal need not exist any more.
+    UndoGoal(name: String) {
+        id: "goals_undo",
+        summary: "Reverse what can be reversed of a goal's destructive repairs",
+        method: Post,
+        path: "/goals/{name}/undo",
+        role: Admin,
+        request: Json<UndoGoalRequest>,
+        response: UndoGoalResponse,
+    }
+}
+
+/// Request to reverse the destructive repairs of a goal.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UndoGoalRequest {
+    /// Only repairs from this time on.
+    #[serde(default)]
+    pub since: Option<Timestamp>,
+    /// The `next` value of the previous response.
+    #[serde(default)]
+    pub before: Option<i64>,
+    /// Reason for the audit log.
+    #[serde(default)]
+    pub reason: Option<String>,
+    /// Report what would be reversed without changing anything.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// Result of undoing a goal's repairs, or the prediction of a dry run.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct UndoGoalResponse {
+    /// One line for each repair that is reversed or cannot be.
+    pub message: String,
+    /// Whether anything was changed.
+    pub changed: bool,
+    /// Number of repairs that are reversed.
+    pub reversed: u64,
+    /// Number of repairs that cannot be reversed.
+    pub unreversed: u64,
+    /// Number of repairs that stay in effect because they precede `since`.
+    pub earlier: u64,
+    /// Value of `before` for the next request; null if no repair is left.
+    pub next: Option<i64>,
 }
 
 /// All goals.
@@ -113,9 +159,9 @@ pub struct GoalDetails {
     /// Full contents of the file. Only in `show`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
-    /// Overrides of the file; later entries take precedence. Only in `show`.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub settings: Vec<OverrideDetails>,
+    /// The values that `policy.toml` gives the goal, by key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
 }
 
 /// Who wrote a goal's file.
@@ -155,6 +201,9 @@ pub struct EvaluateGoalsResponse {
     pub at: Timestamp,
     /// Names of the goals to be evaluated.
     pub goals: Vec<String>,
+    /// Why `trued up` has not applied a saved edit of these goals, if there is one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unapplied: Option<String>,
 }
 
 /// Request to check a goal file.
@@ -210,7 +259,7 @@ pub struct GoalRun {
     /// Lint warnings that suggest the query may return unintended rows.
     #[serde(default)]
     pub warnings: Vec<LintWarning>,
-    /// Overrides of the goal file.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub settings: Vec<OverrideDetails>,
+    /// The values that `policy.toml` gives the goal, by key.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
 }

@@ -1,34 +1,8 @@
 //! API types for health codes and mutes.
 
-use crate::operation::operations;
-use crate::{ChangeRequest, ChangeResponse};
 use serde::{Deserialize, Serialize};
-use trued_model::{Millis, Timestamp};
+use trued_model::Timestamp;
 use utoipa::ToSchema;
-
-operations! {
-    enum HealthOperation;
-
-    MuteHealthCode(name: String) {
-        id: "mutes_mute",
-        summary: "Mute a health code or unmet goal temporarily",
-        method: Post,
-        path: "/health/{name}/mute",
-        role: Operator,
-        request: Json<MuteRequest>,
-        response: ChangeResponse,
-    }
-
-    UnmuteHealthCode(name: String) {
-        id: "mutes_unmute",
-        summary: "Unmute a health code or unmet goal",
-        method: Post,
-        path: "/health/{name}/unmute",
-        role: Operator,
-        request: Json<ChangeRequest>,
-        response: ChangeResponse,
-    }
-}
 
 trued_model::keyword_enum!(
     /// Severity of the fleet's worst problem.
@@ -92,31 +66,4 @@ pub struct MutedCode {
     pub until: Timestamp,
     /// When the mute started.
     pub since: Timestamp,
-}
-
-impl MutedCode {
-    /// Returns the web UI path of the goal or runbook page.
-    pub fn page(&self) -> String {
-        match self.code.split_once(':') {
-            Some((_, goal)) => format!("/goals/{goal}"),
-            None => format!("/help/runbook/{}", self.code),
-        }
-    }
-}
-
-/// Request to mute a health code or an unmet-goal warning.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct MuteRequest {
-    /// When the mute expires.
-    #[serde(default)]
-    pub until: Option<Timestamp>,
-    /// Duration of the mute, as an alternative to `until`.
-    #[serde(default)]
-    pub for_ms: Option<Millis>,
-    /// Reason for the audit log.
-    pub reason: String,
-    /// Validate the request without changing anything.
-    #[serde(default)]
-    pub dry_run: bool,
 }

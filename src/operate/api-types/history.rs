@@ -256,7 +256,7 @@ pub struct AuditLogEntry {
     pub at: Timestamp,
     /// Token name, or `local` for a loopback request without a token.
     pub actor: String,
-    /// The action, such as `goal.pause`.
+    /// The action, such as `exception.add`.
     pub action: String,
     /// Name of the changed object.
     pub subject: String,
@@ -273,7 +273,7 @@ pub struct AuditQuery {
     /// Filter by user.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub actor: String,
-    /// Filter by action, such as `goal.pause`.
+    /// Filter by action, such as `exception.add`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub action: String,
     /// Filter by subject name.

@@ -1,10 +1,9 @@
 //! Names under which health codes and unmet-goal warnings are muted.
 
-use trued_model::goal::GoalHealthCode;
-
-/// Codes that cannot be muted: a repository has at most one healthy replica, or the database that
-/// stores the mutes is down.
-pub const UNMUTABLE_CODES: &[&str] = &["DATABASE_DOWN", "NO_REPLICA", "LAST_REPLICA"];
+/// Codes that cannot be muted: the database that stores the mutes is down, a repository has at most
+/// one healthy replica, or another exception holds back healing.
+pub const UNMUTABLE_CODES: &[&str] =
+    &["DATABASE_DOWN", "NO_REPLICA", "LAST_REPLICA", "HEALING_PAUSED"];
 
 /// Pseudo-code for muting an unmet goal's warning, written `GOAL_UNMET:<goal>`. It is never raised.
 pub const UNMET: &str = "GOAL_UNMET";
@@ -18,9 +17,4 @@ pub fn goal_mute_name(goal: &str) -> String {
 pub fn goal(name: &str) -> Option<&str> {
     let (code, goal) = name.split_once(':')?;
     code.eq_ignore_ascii_case(UNMET).then_some(goal)
-}
-
-/// Given a goal's health code, returns it if it prevents muting the goal's warning.
-pub fn unmutable_code(health: Option<GoalHealthCode>) -> Option<&'static str> {
-    health.map(GoalHealthCode::as_str).filter(|code| UNMUTABLE_CODES.contains(code))
 }

@@ -64,24 +64,6 @@ operations! {
         response: ChangeResponse,
     }
 
-    GetDefaultReplicationFactor {
-        id: "repositories_default_replication_factor",
-        summary: "Get the replication factor of new repositories",
-        method: Get,
-        path: "/default-replication-factor",
-        role: Viewer,
-        response: DefaultReplicationFactor,
-    }
-
-    SetDefaultReplicationFactor {
-        id: "repositories_set_default_replication_factor",
-        summary: "Set the replication factor of new repositories",
-        method: Put,
-        path: "/default-replication-factor",
-        role: Operator,
-        request: Json<SetDefaultReplicationFactorRequest>,
-        response: ChangeResponse,
-    }
 }
 
 /// Filter and pagination parameters of the repository list.
@@ -288,36 +270,7 @@ pub const fn replica_health(
 }
 
 /// Maximum replication factor.
-pub const MAX_REPLICATION_FACTOR: u32 = 16;
-
-/// Highest value of the fleet's minimum replication factor.
-pub const MAX_MINIMUM_FACTOR: u32 = 3;
-
-/// The replication factor of new repositories that do not request one.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct DefaultReplicationFactor {
-    /// Replication factor.
-    pub replication_factor: u32,
-    /// Lowest replication factor that any repository may be given.
-    pub minimum: u32,
-}
-
-/// Request to change the default replication factor.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SetDefaultReplicationFactorRequest {
-    /// The new default.
-    pub replication_factor: u32,
-    /// The new minimum, from 1 to 3. Requires the `admin` role.
-    #[serde(default)]
-    pub minimum: Option<u32>,
-    /// Reason for the audit log.
-    #[serde(default)]
-    pub reason: Option<String>,
-    /// Validate the request without changing anything.
-    #[serde(default)]
-    pub dry_run: bool,
-}
+pub const MAX_REPLICATION_FACTOR: u32 = trued_model::revision::ReplicationPolicy::MAX_FACTOR;
 
 /// Request to change a repository's replication factor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

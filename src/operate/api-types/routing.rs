@@ -1,6 +1,5 @@
 //! API types for routing rules and overrides.
 
-use crate::ChangeResponse;
 use crate::operation::operations;
 use serde::{Deserialize, Serialize};
 use trued_model::{Millis, Timestamp};
@@ -8,25 +7,6 @@ use utoipa::ToSchema;
 
 operations! {
     enum RoutingOperation;
-
-    GetRoutingRules {
-        id: "routing_show",
-        summary: "Get the routing rules",
-        method: Get,
-        path: "/routing/rules",
-        role: Viewer,
-        response: RoutingRules,
-    }
-
-    SetRoutingRules {
-        id: "routing_set",
-        summary: "Replace the routing rules",
-        method: Put,
-        path: "/routing/rules",
-        role: Operator,
-        request: Json<SetRoutingRulesRequest>,
-        response: ChangeResponse,
-    }
 
     ExplainRoute {
         id: "routing_explain",
@@ -47,32 +27,6 @@ operations! {
         request: Json<RouteOverrideRequest>,
         response: RouteOverrideResponse,
     }
-}
-
-/// The stored routing rules. The origin is null if none were ever set.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct RoutingRules {
-    /// The text of the rules.
-    pub rules: String,
-    /// When they were set.
-    pub set_at: Option<Timestamp>,
-    /// The operator who set them.
-    pub set_by: Option<String>,
-    /// The operator's reason.
-    pub reason: Option<String>,
-}
-
-/// Request to replace the routing rules.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SetRoutingRulesRequest {
-    /// The text of the rules. An empty text removes all rules.
-    pub rules: String,
-    /// Reason for the audit log.
-    pub reason: String,
-    /// Validate the request without changing anything.
-    #[serde(default)]
-    pub dry_run: bool,
 }
 
 /// How the routing rules apply to one user's reads of one repository.

@@ -6,6 +6,7 @@ use crate::{
     HealthReport, RoleCount, TrafficSummary,
 };
 use serde::{Deserialize, Serialize};
+use trued_model::exception::Exception;
 use trued_model::goal::{GoalHealthCode, GoalState};
 use trued_model::report::RepositoryCounts;
 use trued_model::{Millis, Timestamp};
@@ -72,6 +73,9 @@ pub struct FleetStatus {
     pub backpressure: Option<BackpressureStatus>,
     /// Health level and raised codes.
     pub health: HealthReport,
+    /// The exceptions in force.
+    #[serde(default)]
+    pub exceptions: Vec<Exception>,
     /// Warnings about the setup.
     #[serde(default)]
     pub notes: Vec<String>,
@@ -142,7 +146,7 @@ pub struct GoalSummary {
     /// Where lists show the goal.
     #[serde(default)]
     pub group: GoalGroup,
-    /// Whether the goal is met, unmet or unknown.
+    /// Whether the goal is met, unmet, unknown or off.
     pub state: GoalState,
     /// Whether the goal is met only because its population is 0. Only in the goal list.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -169,7 +173,7 @@ pub struct GoalSummary {
 impl GoalSummary {
     /// Whether the goal is unmet, unknown, invalid or paused.
     pub fn is_notable(&self) -> bool {
-        self.state != GoalState::Met || self.error.is_some() || self.is_paused()
+        !self.state.is_settled() || self.error.is_some() || self.is_paused()
     }
 
     /// Whether the goal's findings are routine work, which raises no warning.

@@ -107,25 +107,6 @@ operations! {
         response: RepairDetails,
     }
 
-    ListLimits {
-        id: "limits_list",
-        summary: "List limits with their values, sources and ranges",
-        method: Get,
-        path: "/limits",
-        role: Viewer,
-        response: LimitList,
-    }
-
-    SetLimit(name: String) {
-        id: "limits_set",
-        summary: "Set or remove a run-time override of a limit",
-        method: Put,
-        path: "/limits/{name}",
-        role: Operator,
-        request: Json<SetLimitRequest>,
-        response: ChangeResponse,
-    }
-
     ApproveBreakers {
         id: "circuit_breakers_approve",
         summary: "Release circuit breakers until their cause clears",
@@ -209,22 +190,15 @@ pub struct CancelAttemptRequest {
     pub dry_run: bool,
 }
 
-/// All limits.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct LimitList {
-    /// The fleet-wide limit, then the limits of each repair.
-    pub limits: Vec<LimitDetails>,
-}
-
 trued_model::keyword_enum!(
     /// Source of a limit's effective value.
     LimitSource, "limit source" {
         /// The repair file.
         File = "file",
-        /// The configuration.
-        Configuration = "configuration",
-        /// An override set by an operator.
-        RunTime = "run time",
+        /// `policy.toml`, or its default.
+        Policy = "policy",
+        /// A temporary exception.
+        Exception = "exception",
     }
 );
 
@@ -237,30 +211,10 @@ pub struct LimitDetails {
     pub value: i64,
     /// Source of the value.
     pub owner: LimitSource,
-    /// Value in the repair file or the configuration.
+    /// Value without an exception.
     pub configured: i64,
     /// Allowed range.
     pub allowed: String,
-    /// User who overrode it at run time.
-    pub actor: Option<String>,
-    /// When it was overridden.
-    pub at: Option<Timestamp>,
-    /// Reason for the override.
-    pub reason: Option<String>,
-}
-
-/// Request to override a limit.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct SetLimitRequest {
-    /// New value, in the syntax of the file; null removes the override.
-    #[serde(default)]
-    pub value: Option<String>,
-    /// Reason for the audit log.
-    pub reason: String,
-    /// Validate the request without changing anything.
-    #[serde(default)]
-    pub dry_run: bool,
 }
 
 /// All repairs.

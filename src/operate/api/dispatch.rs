@@ -7,13 +7,14 @@ use trued_admin::content::{
     adopt, backups, compare, forks, imports, lfs, mirrors, populate, purges, push_log, refs,
     removals, repositories,
 };
+use trued_admin::exceptions;
 use trued_admin::fleet::{drains, fileservers, labels, maintenance_leases};
-use trued_admin::monitoring::{mutes, status};
+use trued_admin::monitoring::status;
 use trued_admin::reconciliation::{
-    backlog, circuit_breakers, goal_tools, goals, limits, overrides, plans, revisions, undo, why,
+    backlog, circuit_breakers, convergence, goal_tools, goals, plans, policy, revisions, undo, why,
     work,
 };
-use trued_admin::traffic::{debug_rules, quotas, routing, top, webhooks};
+use trued_admin::traffic::{routing, top, webhooks};
 
 /// Expands to an exhaustive `match` on each area's enum, so the compiler reports an operation that
 /// is missing here.
@@ -49,10 +50,10 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             RevokeComponent => components::revoke,
             RotateKey => components::rotate,
         }
-        DebugRuleOperation {
-            ListDebugRules => debug_rules::list,
-            AddDebugRule => debug_rules::add,
-            RemoveDebugRule => debug_rules::remove,
+        ExceptionOperation {
+            ListExceptions => exceptions::list,
+            AddException => exceptions::add,
+            EndException => exceptions::end,
         }
         DrainOperation {
             ListDrains => drains::list,
@@ -86,10 +87,7 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             CheckGoal => goals::check,
             EvaluateGoals => goals::evaluate,
             RunGoal => goals::run,
-        }
-        HealthOperation {
-            MuteHealthCode => mutes::mute,
-            UnmuteHealthCode => mutes::unmute,
+            UndoGoal => undo::undo,
         }
         HistoryOperation {
             ListAuditLog => audit_log::list,
@@ -127,23 +125,14 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             SyncMirror => mirrors::sync,
             RemoveMirror => mirrors::remove,
         }
-        OverrideOperation {
+        GoalToolOperation {
             ExplainGoal => goal_tools::explain,
             ListEvaluations => goal_tools::history,
-            PauseGoal => overrides::pause,
-            ResumeGoal => overrides::resume,
-            SetOverrides => overrides::set,
-            UndoRevision => undo::undo,
         }
         PurgeOperation {
             PurgeUnreachable => purges::request,
             GetPurgeProgress => purges::progress,
             PurgeLfs => lfs::purge,
-        }
-        QuotaOperation {
-            ListQuotas => quotas::list,
-            SetQuota => quotas::set,
-            UnsetQuota => quotas::unset,
         }
         RefOperation {
             SetHead => refs::set_head,
@@ -161,18 +150,16 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             ListLaggingReplicas => repositories::lagging,
             ScrubRepository => repositories::scrub,
             SetReplicationFactor => repositories::set_replication_factor,
-            GetDefaultReplicationFactor => repositories::default_replication_factor,
-            SetDefaultReplicationFactor => repositories::set_default_replication_factor,
         }
         RevisionOperation {
             PlanChange => plans::plan,
             ApplyRevision => revisions::apply,
+            GetPolicy => policy::show,
             ListRevisions => revisions::list,
             GetRevision => revisions::show,
+            GetConvergence => convergence::show,
         }
         RoutingOperation {
-            GetRoutingRules => routing::show,
-            SetRoutingRules => routing::set,
             ExplainRoute => routing::explain,
             IssueRouteOverride => routing::issue_override,
         }
@@ -209,8 +196,6 @@ pub(crate) fn endpoints() -> Vec<Endpoint> {
             CancelAttempt => work::cancel_attempt,
             ListRepairs => work::repairs,
             GetRepair => work::repair,
-            ListLimits => limits::list,
-            SetLimit => limits::set,
             ApproveBreakers => circuit_breakers::approve,
         }
     }

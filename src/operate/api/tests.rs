@@ -13,6 +13,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use tower::ServiceExt as _;
 use trued_admin::Admin;
+use trued_admin::monitoring::health_checks::GracePeriods;
 use trued_api_types::{FinishImportRequest, ImportPlan};
 use trued_db::scratch::ScratchDatabase;
 use trued_db::{components, fileservers};
@@ -32,22 +33,22 @@ mod auth;
 mod branch_rules;
 mod budgets;
 mod connection_loss;
-mod debug_rules;
 mod doubles;
 mod dry_runs;
+mod exceptions;
+mod gate;
 mod hostile;
 mod imports;
 mod join;
 mod lfs;
-mod mutes;
-mod overrides;
 mod pages;
 mod policy;
-mod quotas;
+mod policy_values;
 mod replicas;
 mod reporting;
 mod revisions;
 mod routing;
+mod strict_rules;
 mod top;
 mod work;
 
@@ -72,7 +73,7 @@ fn fixture_on(scratch: ScratchDatabase) -> ApiFixture {
             db: scratch.database().clone(),
             source: GoalEvaluator::new(scratch.url()).unwrap(),
             definitions: fixed_goals(&[]),
-            in_flight: 2_000,
+            grace: GracePeriods::default(),
             default_schedule: None,
             simulator: Arc::new(IdleSimulator),
             file_watcher: None,
@@ -171,6 +172,18 @@ impl ApiFixture {
         let files = texts.iter().map(|text| (goal_path(text), (*text).to_owned())).collect();
         let admin = &mut self.api.admin;
         admin.definitions = trued_revisions::testing::install(&admin.db, files).await;
+    }
+
+    /// Applies a change on top of the revision in force.
+    async fn change_policy(&self, source: Value, confirm: Option<u64>) -> (StatusCode, Value) {
+        let base = trued_db::revisions::latest_number(&self.api.admin.db).await.unwrap();
+        let request = json!({ "source": source, "base": base, "confirm": confirm, "reason": "x" });
+        self.send("POST", "/api/v1/revisions", Some(request)).await
+    }
+
+    /// Sets values by key, and unsets those that are null.
+    async fn set_values(&self, values: Value) -> (StatusCode, Value) {
+        self.change_policy(json!({ "set": values }), None).await
     }
 
     /// Makes this the only goal, without a revision.
@@ -584,33 +597,11 @@ async fn adds_component_once_by_public_key() {
 }
 
 #[tokio::test]
-async fn pause_requires_goal_expiry_and_reason() {
+async fn empty_history_says_why() {
     let fixture = fixture().await;
     fixture.register("all-well", "d").await;
-    let path = "/api/v1/goals/all-well/pause";
-    let valid = json!({ "for_ms": 3_600_000, "reason": "a rack moves" });
-    for (path, payload, expected) in [
-        ("/api/v1/goals/all-wel/pause", valid.clone(), StatusCode::NOT_FOUND),
-        (path, json!({ "reason": "no expiry" }), StatusCode::BAD_REQUEST),
-        (path, json!({ "for_ms": 1, "until": 5, "reason": " " }), StatusCode::BAD_REQUEST),
-        (path, json!({ "until": 5, "reason": "in the past" }), StatusCode::BAD_REQUEST),
-    ] {
-        assert_eq!(fixture.send("POST", path, Some(payload)).await.0, expected);
-    }
-    let (_, changed) = fixture.send("POST", path, Some(valid)).await;
-    assert_eq!(changed["changed"], true, "{changed}");
-    let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
-    let goal = &status["goals"][0];
-    assert_eq!(goal["paused"]["reason"], json!("a rack moves"));
-    let (_, text) = fixture.send("GET", "/metrics", None).await;
-    assert!(text.as_str().unwrap().contains("trued_goals_paused 1"), "{text}");
     let (_, history) = fixture.send("GET", "/api/v1/goals/all-well/history", None).await;
     assert_eq!(history["evaluations"], json!([]));
     let note = "goal all-well has not been evaluated yet; run trued goal evaluate all-well";
     assert_eq!(history["note"], note);
-    let (_, changed) = fixture.send("POST", "/api/v1/goals/all-well/resume", Some(json!({}))).await;
-    assert_eq!(changed["changed"], true);
-    let (_, again) = fixture.send("POST", "/api/v1/goals/all-well/resume", Some(json!({}))).await;
-    assert_eq!(again["changed"], false);
-    fixture.scratch.close().await;
 }

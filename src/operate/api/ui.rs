@@ -12,6 +12,7 @@ mod bulk;
 mod chart;
 mod components;
 mod editor;
+mod exceptions;
 mod fileserver;
 mod filters;
 mod finding;
@@ -20,10 +21,10 @@ mod goal;
 mod help;
 mod highlight;
 mod layout;
-mod limits;
 mod login;
 mod outcome;
 mod overview;
+mod policy;
 mod repositories;
 mod revisions;
 mod search;
@@ -57,7 +58,7 @@ pub fn routes() -> Router<ApiState> {
         .route("/repositories/{name}", get(repositories::show))
         .route("/search", get(search::show))
         .route("/attempts", get(attempts::list))
-        .route("/limits", get(limits::list))
+        .route("/policy", get(policy::show))
         .route("/audit", get(audit::list))
         .route("/help", get(help::index))
         .route("/help/{*page}", get(help::show))
@@ -67,14 +68,15 @@ pub fn routes() -> Router<ApiState> {
         .route(security_headers::ICON, get(security_headers::icon));
     let action_routes = Router::new()
         .route("/fileservers/{name}/intent", post(fileserver::set_intent))
-        .route("/editor", post(editor::plan))
         .route("/goals/{name}/pause", post(goal::pause))
-        .route("/goals/{name}/resume", post(goal::resume))
+        .route("/exceptions/end", post(exceptions::end))
         .route("/goals/{name}/approve", post(goal::approve))
         .route("/goals/{name}/evaluate", post(goal::evaluate))
-        .route("/goals/{name}/settings", post(goal::set))
         .route("/backlog/bulk", post(bulk::submit))
-        .route("/limits", post(limits::set))
+        .route("/policy", post(policy::set))
         .route_layer(from_fn_with_state(OperatorRole::Operator, auth::require_role));
-    read_routes.merge(action_routes)
+    let plan_routes = Router::new()
+        .route("/editor", post(editor::plan))
+        .route_layer(from_fn_with_state(OperatorRole::Planner, auth::require_role));
+    read_routes.merge(plan_routes).merge(action_routes)
 }

@@ -10,7 +10,7 @@ use clap::{Args, Parser, ValueEnum};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
-use trued_api_types::{MAX_MINIMUM_FACTOR, MAX_REPLICATION_FACTOR};
+use trued_api_types::MAX_REPLICATION_FACTOR;
 use trued_model::Timestamp;
 use trued_model::settings::value;
 use trued_runtime::clock;
@@ -60,9 +60,9 @@ pub struct ChangeArgs {
     pub dry_run: bool,
 }
 
-/// When a pause or a mute ends. Exactly one of the flags is required.
+/// When an exception expires.
 #[derive(Debug, Clone, Copy, Args)]
-#[group(id = "end", required = true, multiple = false)]
+#[group(id = "end", multiple = false)]
 pub(crate) struct EndArgs {
     /// End time, such as 2026-03-01T08:00:00Z.
     #[arg(long, value_name = "TIME", value_parser = parse_timestamp)]
@@ -145,9 +145,4 @@ pub(crate) fn parse_past_time(text: &str) -> Result<Timestamp, &'static str> {
 /// Parses a replication factor and checks its range before any request is sent.
 pub(crate) fn parse_replication_factor(text: &str) -> Result<u32, String> {
     value::count(text, 1, MAX_REPLICATION_FACTOR)
-}
-
-/// Parses the fleet's minimum replication factor, which has a smaller range.
-pub(crate) fn parse_minimum_factor(text: &str) -> Result<u32, String> {
-    value::count(text, 1, MAX_MINIMUM_FACTOR)
 }

@@ -3,6 +3,7 @@
 use crate::args::{DEFAULT_DATA_DIRECTORY, GlobalArgs, URL_ENV_VAR};
 use reqwest::Url;
 use std::path::Path;
+pub(crate) use trued_model::humanize::shell_quote;
 
 /// Formats a `trued` command line with the flags that select the same fleet and token as `global`.
 pub fn command(global: &GlobalArgs, arguments: &str) -> String {
@@ -33,16 +34,6 @@ fn format_command(global: &GlobalArgs, inherited_url: Option<&str>, arguments: &
 fn http_origin(text: &str) -> Option<String> {
     let url = Url::parse(text).ok()?;
     matches!(url.scheme(), "http" | "https").then(|| url.origin().ascii_serialization())
-}
-
-/// Quotes `text` as a single shell word.
-pub(crate) fn shell_quote(text: &str) -> String {
-    let is_plain = |ch: char| ch.is_alphanumeric() || "/._-+,:@%=".contains(ch);
-    if text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
 }
 
 #[cfg(test)]

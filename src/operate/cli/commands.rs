@@ -1,6 +1,7 @@
 //! The top-level commands, their groups in `trued --help` and their dispatch. Each command's module
 //! has its arguments, subcommands, examples and implementation.
 
+mod apply;
 mod attempts;
 mod audit;
 mod backlog;
@@ -9,21 +10,19 @@ mod branch_rule;
 mod component;
 mod config;
 mod daemon;
-mod debug_rule;
+mod exception;
 mod fileserver;
 mod git_token;
 mod goal;
-mod health;
 mod init;
 mod inventory;
 mod join_token;
 mod label;
-mod limits;
 mod manual;
 mod migrate;
 mod mirror;
 mod plan;
-mod quota;
+mod policy;
 mod repair;
 mod repo;
 mod route;
@@ -47,12 +46,12 @@ use trued_runtime::telemetry;
 const GROUPS: &[(&str, &[&str])] = &[
     (
         "Everyday commands",
-        &["status", "why", "repo", "fileserver", "goal", "plan", "backlog", "up"],
+        &["status", "why", "repo", "fileserver", "goal", "plan", "apply", "backlog", "up"],
     ),
-    ("Monitor the fleet", &["top", "health", "audit"]),
-    ("Control repairs", &["repair", "attempts", "limits"]),
+    ("Monitor the fleet", &["top", "audit"]),
+    ("Control repairs", &["policy", "exception", "repair", "attempts"]),
     ("Copy and recover data", &["mirror", "backup", "inventory"]),
-    ("Manage Git traffic", &["quota", "route", "debug-rule", "webhook"]),
+    ("Manage Git traffic", &["route", "webhook"]),
     ("Manage access", &["token", "git-token", "ssh-key", "branch-rule"]),
     ("Set up a fleet", &["init", "migrate", "config", "join-token", "component"]),
     ("Run a component", &["serve", "worker", "router", "agent"]),
@@ -111,30 +110,32 @@ pub enum Command {
     Backup(backup::BackupCommand),
     /// Add, inspect, quiesce, evacuate and retire fileservers.
     Fileserver(fileserver::FileserverCommand),
-    /// Write, test, apply, inspect, pause and override goals.
+    /// Write, test, inspect and undo goals.
     ///
     /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml, and
-    /// applying the directory. To disable a built-in goal, override it with `mode: observe`.
+    /// applying the directory. To disable one, run `trued policy set goals.NAME.mode=observe`.
     Goal(goal::GoalCommand),
-    /// Show what a change of goals, or losing or adding fileservers, would do.
+    /// Show what a change of policy, or losing or adding fileservers, would do.
     ///
-    /// Changes nothing. Exit code 1: a file is invalid; else 4: it needs confirmation; else 3:
-    /// repairs are blocked or goals conflict; else 7: the plan is incomplete.
+    /// Changes nothing. Exit code 1: a file is invalid; else 4: it needs an admin; else 3: repairs
+    /// are blocked, goals conflict or a fixture fails; else 7: the plan is incomplete.
     Plan(plan::PlanArgs),
+    /// Show the plan of a change of policy, ask, and put it in force.
+    ///
+    /// Exit code 4: the change needs --confirm or --accept, and was not applied.
+    Apply(apply::ApplyCommand),
+    /// Show, set, export and roll back the policy in force.
+    Policy(policy::PolicyCommand),
     /// Inspect repairs and their effective limits.
     Repair(repair::RepairCommand),
     /// List and manage open findings that need a repair.
     Backlog(backlog::BacklogArgs),
     /// List or cancel queued and running attempts.
     Attempts(attempts::AttemptsArgs),
-    /// Show limits and their sources, or override them at run time.
-    Limits(limits::LimitsCommand),
-    /// Show or override the quotas of repositories, users and addresses.
-    Quota(quota::QuotaCommand),
     /// Show, set or explain the rules that choose a replica for each read.
     Route(route::RouteCommand),
-    /// Log, delay or fail a share of reads for a limited time.
-    DebugRule(debug_rule::DebugRuleCommand),
+    /// Pause a goal, mute a warning, or set a temporary quota, limit or debug rule.
+    Exception(exception::ExceptionCommand),
     /// Explain what is wrong with a repository, replica or fileserver.
     Why(why::WhyArgs),
     /// Show the health of the fleet.
@@ -147,8 +148,6 @@ pub enum Command {
     /// the requests that the fetch cache served, and WAIT the total time in the admission queue.
     /// A request counts when it ends, and a push counts once per replica.
     Top(top::TopArgs),
-    /// Mute or unmute health codes. `trued status` shows the active codes.
-    Health(health::HealthCommand),
     /// Check or show the configuration.
     Config(config::ConfigCommand),
     /// Print a shell completion script.
@@ -193,7 +192,7 @@ impl Command {
 
     /// Whether it writes only files that are meant for other users: definitions and manuals.
     const fn writes_public_files(&self) -> bool {
-        matches!(self, Self::Goal(_) | Self::Repair(_) | Self::Man(_))
+        matches!(self, Self::Goal(_) | Self::Policy(_) | Self::Repair(_) | Self::Man(_))
     }
 }
 
@@ -248,17 +247,16 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Fileserver(args) => fileserver::run(&global, args).await,
         Command::Goal(args) => goal::run(&global, args).await,
         Command::Plan(args) => plan::run(&global, args).await,
+        Command::Apply(args) => apply::run(&global, args).await,
+        Command::Policy(args) => policy::run(&global, args).await,
         Command::Repair(args) => repair::run(&global, args).await,
         Command::Backlog(args) => backlog::run(&global, args).await,
         Command::Attempts(args) => attempts::run(&global, args).await,
-        Command::Limits(args) => limits::run(&global, args).await,
-        Command::Quota(args) => quota::run(&global, args).await,
         Command::Route(args) => route::run(&global, args).await,
-        Command::DebugRule(args) => debug_rule::run(&global, args).await,
+        Command::Exception(args) => exception::run(&global, args).await,
         Command::Why(args) => why::run(&global, &args).await,
         Command::Status(args) => status::run(&global, &args).await,
         Command::Top(args) => top::run(&global, &args).await,
-        Command::Health(args) => health::run(&global, args).await,
         Command::Config(args) => config::run(&global, &args).await,
         Command::Completions(args) => Ok(manual::completions(args.shell)),
         Command::Man(args) => manual::run(&args.command, args.directory.as_deref()),
@@ -308,7 +306,7 @@ mod tests {
             "trued backlog --state asleep",
             "trued backlog retry --state asleep --reason x",
             "trued backlog bump 7 --priority 1000 --reason x",
-            "trued limits set re-replicate.in_flight",
+            "trued exception limit re-replicate.in_flight",
             "trued repo create x --object-format md5",
             "trued serve --worker --credentials x",
         ] {
@@ -333,8 +331,8 @@ mod tests {
     }
 
     #[test]
-    fn pause_error_lists_all_missing_flags() {
-        let error = parse("trued goal pause x").unwrap_err().to_string();
+    fn mute_error_lists_all_missing_flags() {
+        let error = parse("trued exception mute x").unwrap_err().to_string();
         assert!(
             ["--reason", "--for", "--until"].iter().all(|flag| error.contains(flag)),
             "{error}"
@@ -343,7 +341,7 @@ mod tests {
 
     #[test]
     fn durations_need_a_unit_and_timestamps_need_rfc_3339() {
-        let pause = |flag: &str| parse(&format!("trued goal pause x --reason y {flag}"));
+        let pause = |flag: &str| parse(&format!("trued exception pause x --reason y {flag}"));
         assert!(pause("--for 4h").is_ok() && pause("--until 2026-12-20T23:00:00+01:00").is_ok());
         for duration in ["4", "4H", "4hours"] {
             assert!(pause(&format!("--for {duration}")).is_err(), "{duration}");

@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// When to stop waiting, or never.
 #[derive(Debug, Clone, Copy)]
@@ -52,6 +53,19 @@ where
         }
         // A slow check must not keep the database busy all the time.
         tokio::time::sleep(started.elapsed().max(MIN_POLL_INTERVAL)).await;
+    }
+}
+
+/// Awaits a slow request, and says on stderr that it is still running.
+pub async fn with_progress<T>(activity: &str, request: impl Future<Output = T>) -> T {
+    let started = Instant::now();
+    let mut request = Box::pin(request);
+    eprintln!("{activity}...");
+    loop {
+        match tokio::time::timeout(PROGRESS_INTERVAL, &mut request).await {
+            Ok(response) => return response,
+            Err(_) => eprintln!("still {activity} after {}s...", started.elapsed().as_secs()),
+        }
     }
 }
 

@@ -101,7 +101,7 @@ mod tests {
             let output = parse(line.split(' ').map(OsString::from)).unwrap_err().to_string();
             output.split_whitespace().collect::<Vec<_>>().join(" ")
         };
-        let mute = help("trued health mute --help");
+        let mute = help("trued exception mute --help");
         assert!(
             mute.contains("docs/runbook/README.md lists all codes. `GOAL_UNMET:NAME` is the"),
             "{mute}"

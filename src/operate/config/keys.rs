@@ -61,9 +61,11 @@ fn strings(value: &DeValue<'_>) -> Option<Vec<String>> {
 fn replacement(key: &str) -> Option<&'static str> {
     match key.split_once('.')? {
         ("goals" | "repairs", "directory") => {
-            Some("store the files in the database with `trued goal apply DIR`")
+            Some("store the files in the database with `trued apply DIR`")
         }
-        ("goal", _) => Some("override a goal's settings with `trued goal set`"),
+        ("goal" | "limits" | "replication", _) | ("dispatch", "in_flight") => {
+            Some("set it in policy.toml, or with `trued policy set`")
+        }
         ("push", "protected") => Some("protect refs with `trued branch-rule set`"),
         ("worker", "exec") => Some("list a worker's programs in [programs.NAME] sections"),
         _ => None,

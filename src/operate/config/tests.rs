@@ -250,9 +250,9 @@ fn rejects_numeric_weekdays() {
 #[test]
 fn removed_key_names_its_replacement() {
     for (text, expected) in [
-        ("[goals]\ndirectory = \"/x\"\n", "trued goal apply"),
-        ("[repairs]\ndirectory = \"/x\"\n", "trued goal apply"),
-        ("[goal.x]\nmode = \"observe\"\n", "trued goal set"),
+        ("[goals]\ndirectory = \"/x\"\n", "trued apply"),
+        ("[repairs]\ndirectory = \"/x\"\n", "trued apply"),
+        ("[goal.x]\nmode = \"observe\"\n", "trued policy set"),
         ("[worker]\nexec = false\n", "[programs.NAME]"),
     ] {
         let error = load_error(text);

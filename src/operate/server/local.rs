@@ -171,19 +171,15 @@ async fn run_fleet(
     let context = progress.during("the database to provide the goals", load).await?;
     let publish = startup.retry(|| context.publish_programs(&members.worker));
     progress.during("the database to register the programs", publish).await?;
-    let watcher = Arc::new(DirectoryWatcher::open(
-        data.path(),
-        db.clone(),
-        context.evaluator.clone(),
-        context.definitions.clone(),
-    )?);
-    progress
-        .during("goals to be validated on the database", startup.retry(|| watcher.check()))
-        .await?;
     let children = AgentSupervisor::new(members.agents.clone(), &options, capacity, &layers)?;
     let load_lfs =
         startup.retry(|| context.publish_settings().and_then(|()| context.lfs_context()));
     let lfs = progress.during("the database to provide the LFS key", load_lfs).await?;
+    let mut admin = context.admin(shutdown, &members.controller)?;
+    let watcher = Arc::new(DirectoryWatcher::open(data.path(), admin.clone())?);
+    progress
+        .during("goals to be validated on the database", startup.retry(|| watcher.check()))
+        .await?;
 
     // Read before the agents start, so that earlier heartbeats do not count as theirs.
     let now = startup.retry(|| db.now().err_into());
@@ -194,7 +190,8 @@ async fn run_fleet(
 
     startup.finish().await;
     watcher.start(shutdown);
-    context.start_controller(shutdown, &members.controller, api_listener, Some(watcher))?;
+    admin.file_watcher = Some(watcher);
+    context.start_controller(shutdown, &members.controller, api_listener, admin)?;
     context.start_worker(shutdown, &members.worker)?;
     context.start_router(shutdown, &members.router, listeners, lfs)?;
     let pid = std::process::id();

@@ -56,7 +56,7 @@ impl RuledPlacement {
         repository: &NewRepository,
         fileservers: &[Fileserver],
     ) -> Result<Vec<RuleResult>, String> {
-        // A rule must hold as soon as `trued goal apply` has returned, in every process.
+        // A rule must hold as soon as `trued apply` has returned, in every process.
         let active = self.definitions.refresh().await.map_err(|error| error.to_string())?;
         let rules = active.placement_rules();
         let queries: Vec<_> =

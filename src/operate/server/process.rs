@@ -113,7 +113,8 @@ async fn controller(
 
     startup.finish().await;
     let url = api_listener.url.clone();
-    context.start_controller(shutdown, &controller, api_listener, None)?;
+    let admin = context.admin(shutdown, &controller)?;
+    context.start_controller(shutdown, &controller, api_listener, admin)?;
     if let Some(worker) = worker {
         context.start_worker(shutdown, &worker)?;
     }

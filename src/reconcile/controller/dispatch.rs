@@ -17,12 +17,12 @@ use trued_db::{Database, attempts, bases, fileservers, findings, repositories};
 use trued_model::attempt::{Attempt, Plan};
 use trued_model::base::BaseId;
 use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::exception::ExceptionKind;
 use trued_model::finding::Finding;
 use trued_model::fleet::Fileserver;
 use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
 use trued_model::per_id::PerId;
 use trued_model::{ByteSize, Timestamp};
-use trued_planner::limits::LimitOverrides;
 use trued_planner::scheduler::{Decision, SchedulerInput, schedule};
 use trued_planner::view::{FleetView, RepositoryView};
 use trued_runtime::periodic::Ticker;
@@ -207,22 +207,21 @@ async fn decide(
     running: &[Attempt],
 ) -> trued_db::Result<RoundStats> {
     let db = &shared.database;
-    let overrides: Vec<(String, i64)> =
-        trued_db::limits::all(db).await?.into_iter().map(|row| (row.name, row.value)).collect();
-    let definitions = shared.repairs();
-    let limits = LimitOverrides {
-        repairs: &definitions,
-        in_flight: shared.settings.dispatch.in_flight,
-        overrides: &overrides,
-    };
+    let exceptions = trued_db::exceptions::of_kind(db, ExceptionKind::Limit).await?;
+    let definitions = shared.definitions.current();
+    let overrides = definitions.temporary_limits(&exceptions);
+    let limits = definitions.limits(&overrides);
     // Backpressure scales down the fleet-wide attempt limit.
     let fleet_in_flight = backpressure::scaled_limit(limits.fleet_in_flight(), shared.rate());
 
     let at_attempt_limit = running.len() >= fleet_in_flight as usize;
     let classes = if at_attempt_limit { Classes::LastReplicaOnly } else { Classes::All };
     // Maintenance would compete with the statement that writes the flood.
-    let excluded =
-        if flood::in_progress(db).await? { definitions.preemptible_names() } else { Vec::new() };
+    let excluded = if flood::in_progress(db).await? {
+        definitions.repairs.preemptible_names()
+    } else {
+        Vec::new()
+    };
     let size = state.batch_size.findings();
     let mut selected =
         state.selector.select(db, size, classes, &excluded, shared.rng.next()).await?;

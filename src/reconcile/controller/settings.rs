@@ -35,7 +35,7 @@ settings_section! {
         #[format(schedule())]
         schedule: Option<cron::Schedule> = trued_goals::schedule::default(),
 
-        /// Interval between checks for a new revision or changed overrides. Controllers also check
+        /// Interval between checks for a new revision. Controllers also check
         /// before each evaluation and dispatch round, and workers before each attempt.
         #[format(positive_duration())]
         poll_interval: Duration = Duration::from_secs(5),
@@ -101,10 +101,6 @@ settings_section! {
         #[format(positive_duration())]
         interval: Duration = Duration::from_secs(1),
 
-        /// Maximum queued and running attempts in the fleet. Further findings stay in the backlog,
-        /// which shows why they wait.
-        #[format(count(1..=10_000))]
-        in_flight: u32 = 2_000,
     }
 }
 

@@ -1,18 +1,18 @@
 //! Plans: runs the real goals, dispatcher and completion functions on a copy of the database until
 //! they settle, once as things are and once with the change, and reports the difference.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Semaphore;
+use tokio::runtime::Handle;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tracing::instrument::WithSubscriber as _;
 use tracing::subscriber::NoSubscriber;
 use trued_db::error::format_chain;
 use trued_db::report::availability::{self, Loss};
 use trued_db::simulation::{SimulationDatabase, Snapshot};
-use trued_db::{Database, fileservers, programs};
+use trued_db::{Database, fileservers, fleet_settings, programs};
 use trued_goals::session::GoalEvaluator;
 use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
 use trued_revisions::Definitions;
@@ -23,6 +23,7 @@ use change::Change;
 use world::World;
 
 mod change;
+mod drill;
 mod ledger;
 mod report;
 mod sample;
@@ -32,13 +33,12 @@ mod world;
 #[cfg(test)]
 mod tests;
 
-const MAX_CONCURRENT_PLANS: usize = 2;
 /// Time after which a plan reports what it has found so far.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(100);
 /// Time after which a plan fails.
 const TIMEOUT: Duration = Duration::from_mins(2);
 
-/// Simulates changes. Clones share the bound on concurrent plans.
+/// Simulates changes. The caller bounds the number of concurrent runs.
 #[derive(Clone)]
 pub struct Simulator {
     database: Database,
@@ -46,9 +46,8 @@ pub struct Simulator {
     settings: ControllerSettings,
     /// Never called. A controller's context requires one.
     agents: AgentClient,
-    permits: Arc<Semaphore>,
     /// Number of repositories above which a sample is simulated.
-    max_repositories: u64,
+    pub max_repositories: u64,
 }
 
 impl Simulator {
@@ -60,8 +59,7 @@ impl Simulator {
     ) -> Self {
         // The scan finds only what the candidates miss by accident, and costs every evaluation.
         settings.background_scan.batch_size = 0;
-        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PLANS));
-        Self { database, evaluator, settings, agents, permits, max_repositories: 3_000 }
+        Self { database, evaluator, settings, agents, max_repositories: 3_000 }
     }
 
     /// Returns the difference that `proposed` and `scenario` make. Only reads the fleet's database.
@@ -72,20 +70,46 @@ impl Simulator {
         proposed: Option<Arc<Definitions>>,
         scenario: &Scenario,
     ) -> Result<SimulationReport, SimulationError> {
-        let _permit = self.permits.try_acquire().map_err(|_| SimulationError::Busy)?;
-        let plan = Box::pin(async {
-            let fileservers = fileservers::all(&self.database).await.map_err(failed)?;
-            let mut change = Change::new(current, proposed, scenario, &fileservers)?;
-            self.simulate(&mut change).await.map_err(failed)
-        });
+        let fileservers = fileservers::all(&self.database).await.map_err(failed)?;
+        let change = Change::new(current, proposed, scenario, &fileservers)?;
+        let simulator = self.clone();
+        let plan = Box::pin(async move { simulator.simulate(change).await.map_err(failed) });
+
+        let abandoned = CancellationToken::new();
+        let _guard = abandoned.clone().drop_guard();
         // Simulated events must not reach the logs, from where they would alert someone.
-        let silent = plan.with_subscriber(NoSubscriber::default());
-        let timed_out = |_| SimulationError::Failed("it took longer than two minutes".to_owned());
-        tokio::time::timeout(TIMEOUT, silent).await.map_err(timed_out)?
+        let plan = abandoned.run_until_cancelled_owned(plan).with_subscriber(NoSubscriber::new());
+        // On a thread of the runtime, the planner would delay requests, such as for a pause.
+        let thread = tokio::task::spawn_blocking(|| Handle::current().block_on(plan));
+        match tokio::time::timeout(TIMEOUT, thread).await {
+            Ok(Ok(Some(result))) => result,
+            Ok(_) => Err(SimulationError::Failed("it was interrupted".to_owned())),
+            Err(_) => Err(SimulationError::Failed("it took longer than two minutes".to_owned())),
+        }
     }
 
-    async fn simulate(&self, change: &mut Change) -> trued_db::Result<SimulationReport> {
+    async fn simulate(&self, mut change: Change) -> trued_db::Result<SimulationReport> {
         let deadline = Instant::now() + SETTLE_TIMEOUT;
+        let mut report = SimulationReport::default();
+        // The drill is short. It comes first so that a long comparison cannot use up its time.
+        Box::pin(drill::check(self, &change, deadline, &mut report)).await?;
+        if change.may_have_effects() || fleet_settings::awaits_goals(&self.database).await? {
+            Box::pin(self.compare(&mut change, deadline, &mut report)).await?;
+        } else {
+            report.windows = report::windows(&[], &change, self.database.now().await?);
+        }
+        report.incomplete.sort();
+        report.incomplete.dedup();
+        Ok(report)
+    }
+
+    /// Simulates the fleet with and without the change.
+    async fn compare(
+        &self,
+        change: &mut Change,
+        deadline: Instant,
+        report: &mut SimulationReport,
+    ) -> trued_db::Result<()> {
         change.harmless = programs::harmless(&self.database).await?;
         change.preview(&self.evaluator).await;
         let selection = sample::select(&self.database, change, self.max_repositories).await?;
@@ -94,16 +118,26 @@ impl Simulator {
         let ids = selection.as_ref().map(|selection| selection.ids.as_slice());
         let snapshot = Snapshot::read(&self.database, &changed, ids).await?;
         tokio::try_join!(unchanged.restore(&snapshot), changed.restore(&snapshot))?;
-        let names: BTreeMap<_, _> = changed.names().await?;
-
-        let mut before = World::new(self, unchanged, &change.current, change).await?;
-        let mut after = World::new(self, changed, &change.proposed, change).await?;
-        let mut incomplete: BTreeSet<String> = BTreeSet::new();
+        let names = changed.names().await?;
+        report.sample = selection.as_ref().map(sample::Selection::size);
         for table in &snapshot.cut {
-            incomplete.insert(format!("table {table} is too large and was copied only in part"));
+            report.incomplete.push(format!("table {table} is too large to be copied in full"));
         }
         drop(snapshot);
-        let subjects = change.prepare(&after, &names, selection.is_some(), &mut incomplete).await?;
+
+        // A policy outlasts an incident, which must neither hide its harm nor count against it.
+        if change.is_policy_only() && changed.lift_holds().await? {
+            unchanged.lift_holds().await?;
+            let note = "the figures assume that no pause or tripped circuit breaker holds repairs";
+            report.notes.push(note.to_owned());
+        }
+        let world = |scratch, definitions| {
+            let goals = change.simulated_goals(definitions);
+            World::new(self, scratch, definitions, goals)
+        };
+        let mut before = world(unchanged, &change.current).await?;
+        let mut after = world(changed, &change.proposed).await?;
+        let subjects = change.prepare(&after, &self.evaluator, &names, report).await?;
         if let Some(selection) = &selection {
             let weights = selection.weights(after.database(), change, subjects).await?;
             before.weights = weights.clone();
@@ -125,18 +159,14 @@ impl Simulator {
         )?;
         if counted.is_none() {
             let reason = "counting lost and read-only repositories timed out; there may be more";
-            incomplete.insert(reason.to_owned());
+            report.incomplete.push(reason.to_owned());
         }
-        let mut report = report::difference(&before, &after, loss, &names);
-        let now = self.database.now().await?;
-        report.windows = report::windows(&before, &after, change, now);
-        if selection.is_some() && report::rebalances(&before, &after, &change.proposed) {
-            incomplete.insert("a sample shows only roughly how disks are rebalanced".to_owned());
-        }
-        incomplete.extend(before.incomplete.into_iter().chain(after.incomplete));
-        report.incomplete = incomplete.into_iter().collect();
-        report.sample = selection.map(|selection| selection.size());
-        Ok(report)
+        loss.lost.names.sort();
+        loss.read_only.names.sort();
+        report.lost = loss.lost;
+        report.read_only = loss.read_only;
+        report::add_difference(report, &before, &after, change, &names, self.database.now().await?);
+        Ok(())
     }
 }
 

@@ -234,9 +234,7 @@ impl ControllerFixture {
         // No file describes repairs that a test changed in memory.
         if stored.repairs.by_name != self.repairs.by_name {
             let files = stored.files.clone();
-            let overrides = stored.overrides.clone();
-            let mut changed =
-                Definitions::parse(stored.revision, files, overrides, source.engine());
+            let mut changed = Definitions::parse(stored.revision, files, source.engine());
             changed.repairs = Arc::new(self.repairs.clone());
             definitions = ActiveDefinitions::fixed(changed);
         }

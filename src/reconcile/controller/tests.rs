@@ -6,7 +6,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
 use trued_db::scratch::ScratchDatabase;
-use trued_db::{attempts, fileservers, findings, goal_overrides, goals, pauses, repositories};
+use trued_db::testing::exceptions;
+use trued_db::{attempts, fileservers, findings, goals, repositories};
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::Health;
@@ -117,9 +118,7 @@ on_each_engine! {
         let mut fixture = setup(scratch, 4).await;
         fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
         fixture.repository("a/b", 3, 2).await;
-        pauses::put(fixture.db(), "goal:copies-suffice", "anna", "a rack moves", None)
-            .await
-            .unwrap();
+        exceptions::pause(fixture.db(), "copies-suffice").await;
         let stop = fixture.run(fast_settings()).await;
         let held = "SELECT count(*) FROM findings WHERE state = 'held'";
         fixture.wait_until("held", async |fixture| fixture.query_i64(held).await == 1).await;
@@ -138,7 +137,7 @@ on_each_engine! {
             .deferral
             .unwrap();
         assert_eq!(deferral.to_string(), "paused by anna: a rack moves");
-        assert!(pauses::end(fixture.db(), "goal:copies-suffice").await.unwrap());
+        exceptions::end(fixture.db(), "copies-suffice").await;
         fixture
             .wait_until("an attempt", async |fixture| {
                 !attempts::live(fixture.db()).await.unwrap().is_empty()
@@ -147,7 +146,7 @@ on_each_engine! {
         stop.cancel();
     }
 
-    async fn overrides_take_precedence_over_goal_file(scratch) {
+    async fn goal_repairs_once_its_mode_is_set(scratch) {
         let mut fixture = setup(scratch, 4).await;
         let observing = MISSING_REPLICAS_GOAL.replace("-- repair:", "-- mode: observe\n-- repair:");
         fixture.write_goal("copies-suffice", &observing);
@@ -160,16 +159,8 @@ on_each_engine! {
             })
             .await;
         assert!(attempts::live(fixture.db()).await.unwrap().is_empty());
-        goal_overrides::put(
-            fixture.db(),
-            "copies-suffice",
-            "mode",
-            "repair",
-            "anna",
-            "enough seen",
-        )
-        .await
-        .unwrap();
+        let values = [("goals.copies-suffice.mode", "repair")];
+        trued_revisions::testing::set(fixture.db(), &values).await;
         fixture
             .wait_until("an attempt", async |fixture| {
                 !attempts::live(fixture.db()).await.unwrap().is_empty()
@@ -532,6 +523,31 @@ on_each_engine! {
         assert_eq!(fixture.query_i64("SELECT max(id) FROM finding_history").await, 3);
         assert_eq!(fixture.query_i64("SELECT max(id) FROM attempt_history").await, 1);
         assert!(fixture.query_i64("SELECT count(*) FROM leases WHERE name = 'expiry'").await <= 1);
+        stop.cancel();
+    }
+
+    async fn goal_is_off_while_its_population_has_no_row(scratch) {
+        let mut fixture = setup(scratch, 1).await;
+        let header = "-- population: SELECT NULLIF(length(lfs_store), 0) FROM fleet_settings \
+                      WHERE lfs_store IS NOT NULL\n-- subject:";
+        let goal = ALWAYS_MET_GOAL.replace("-- subject:", header);
+        let violated = "FROM fleet_settings WHERE lfs_suspect_since = 7";
+        fixture.write_goal("nothing-is-wrong", &goal.replace("WHERE 1 = 0", violated));
+        let stop = fixture.run(fast_settings()).await;
+        for (change, expected) in [
+            ("UPDATE fleet_settings SET lfs_store = NULL", GoalState::Off),
+            ("UPDATE fleet_settings SET lfs_store = ''", GoalState::Unknown),
+            ("UPDATE fleet_settings SET lfs_store = 'a'", GoalState::Met),
+            ("UPDATE fleet_settings SET lfs_store = NULL", GoalState::Off),
+            ("UPDATE fleet_settings SET lfs_suspect_since = 7", GoalState::Unknown),
+        ] {
+            fixture.execute(change).await;
+            fixture
+                .wait_until(change, async |fixture| {
+                    goal_state(fixture, "nothing-is-wrong").await == Some(expected)
+                })
+                .await;
+        }
         stop.cancel();
     }
 

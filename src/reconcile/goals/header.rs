@@ -113,10 +113,46 @@ pub fn read(text: &str) -> Result<Header<'_>, Diagnostic> {
 
 /// Returns a parameter's value as written in the file.
 pub fn param<'a>(text: &'a str, name: &str) -> Option<&'a str> {
-    let lines = read(text).ok()?.lines.into_iter();
-    let mut values =
-        lines.filter(|line| line.key == "param").filter_map(|line| line.value.split_once('='));
-    values.find(|(param_name, _)| param_name.trim() == name).map(|(_, value)| value.trim())
+    value(text, &format!("param.{name}"))
+}
+
+/// Returns the value of a header key, or of `param.NAME`, as written in the file.
+pub fn value<'a>(text: &'a str, key: &str) -> Option<&'a str> {
+    value_range(&read(text).ok()?, key).map(|range| &text[range])
+}
+
+/// Returns the file with another value for a header key or `param.NAME`. `None` removes its line.
+/// The value must be a single line.
+pub fn with_value(text: &str, key: &str, value: Option<&str>) -> Result<String, Diagnostic> {
+    let header = read(text)?;
+    let mut edited = text.to_owned();
+    match (value_range(&header, key), value) {
+        (Some(range), Some(value)) => edited.replace_range(range, value),
+        (Some(range), None) => {
+            let start = text[..range.start].rfind('\n').map_or(0, |at| at + 1);
+            let end = text[range.end..].find('\n').map_or(text.len(), |at| range.end + at + 1);
+            edited.replace_range(start..end, "");
+        }
+        // Only the query can introduce a parameter.
+        (None, Some(value)) if is_known_key(key) => {
+            edited.insert_str(header.end, &format!("\n-- {key}: {value}"));
+        }
+        (None, _) => {}
+    }
+    Ok(edited)
+}
+
+fn value_range(header: &Header<'_>, key: &str) -> Option<Range<usize>> {
+    header.lines.iter().find_map(|line| {
+        let value = if line.key == "param" {
+            let (name, value) = line.value.split_once('=')?;
+            (key.strip_prefix("param.")? == name.trim()).then_some(value.trim_start())?
+        } else {
+            (line.key == key).then_some(line.value)?
+        };
+        let end = line.value_offset + line.value.len();
+        Some(end - value.len()..end)
+    })
 }
 
 /// Whether `name` is a valid parameter name.

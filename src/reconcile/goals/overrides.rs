@@ -1,9 +1,6 @@
-//! Overrides of a goal's file, which `trued goal set` stores in the database.
-//!
-//! An override changes a goal's mode, schedule, window, circuit breaker or parameter values. One
-//! that no longer matches the file is ignored and reported. This module does not store overrides.
+//! Replaces a goal's mode, schedule, window, circuit breaker or parameter values, as `policy.toml`
+//! does for a built-in goal.
 
-use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use trued_model::cron::{self, CronError};
@@ -11,25 +8,13 @@ use trued_model::goal::GoalMode;
 use trued_model::window::{Window, WindowError};
 
 use super::Goal;
-use super::diagnostic::{did_you_mean, nearest};
+use super::diagnostic::nearest;
 use super::file::BreakerSetting;
 use super::header;
-use super::value::{ParamValue, Unit, ValueError};
+use super::value::{DURATION_SYNTAX, ParamValue, Unit, ValueError};
 
 /// Keys that can be overridden, in addition to `param.<name>`.
-const OVERRIDABLE_KEYS: [&str; 4] = ["mode", "schedule", "window", "breaker"];
-
-/// An override of one value in a goal's file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GoalOverride {
-    pub goal: String,
-    /// `mode`, `schedule`, `window`, `breaker` or `param.<name>`.
-    pub name: String,
-    /// The unparsed value.
-    pub value: String,
-    /// Human-readable origin of the override.
-    pub origin: String,
-}
+pub const OVERRIDABLE_KEYS: [&str; 4] = ["mode", "schedule", "window", "breaker"];
 
 /// Why an override cannot be applied to a goal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -57,26 +42,6 @@ pub enum OverrideError {
     Mismatch(String),
 }
 
-/// A goal with its valid overrides applied.
-#[derive(Debug, Clone)]
-pub struct OverriddenGoal {
-    pub goal: Goal,
-    /// One message for each override that was ignored.
-    pub errors: Vec<String>,
-}
-
-/// Applies those of `overrides` that name the goal, in order, so that later ones win.
-pub fn apply_overrides(goal: &Goal, overrides: &[GoalOverride]) -> OverriddenGoal {
-    let mut overridden = goal.clone();
-    let mut errors = Vec::new();
-    for entry in overrides.iter().filter(|entry| entry.goal == goal.name) {
-        if let Err(reason) = apply_override(&mut overridden, &entry.name, &entry.value) {
-            errors.push(format!("{} ({}): {reason}", entry.name, entry.origin));
-        }
-    }
-    OverriddenGoal { goal: overridden, errors }
-}
-
 /// Identifies the evaluated version: the file's digest, followed by `+` and a digest of the
 /// overridden parameters if there are any.
 pub fn effective_digest(goal: &Goal) -> String {
@@ -91,41 +56,8 @@ pub fn effective_digest(goal: &Goal) -> String {
     format!("{}+{}", goal.digest, blake3::hash(changed.join("\n").as_bytes()).to_hex())
 }
 
-/// Returns one message for each unknown goal that has overrides, usually because of a typo.
-pub fn unknown_goal_errors(overrides: &[GoalOverride], goals: &[&str]) -> Vec<String> {
-    let mut seen = BTreeSet::new();
-    let mut errors = Vec::new();
-    for entry in overrides {
-        if goals.contains(&entry.goal.as_str()) || !seen.insert(entry.goal.as_str()) {
-            continue;
-        }
-        let near = did_you_mean(&entry.goal, goals.iter().copied());
-        let for_goal = overrides.iter().filter(|other| other.goal == entry.goal);
-        let keys: BTreeSet<_> = for_goal.map(|other| other.name.as_str()).collect();
-        let keys = keys.into_iter().collect::<Vec<_>>().join(", ");
-        errors.push(format!(
-            "{}: {keys} set for unknown goal \"{}\"{near}",
-            entry.origin, entry.goal
-        ));
-    }
-    errors
-}
-
-/// Returns one message for each override that is invalid for its goal.
-pub fn invalid_override_errors<'a>(
-    overrides: &[GoalOverride],
-    find_goal: impl Fn(&str) -> Option<&'a Goal>,
-) -> Vec<String> {
-    let check = |entry: &GoalOverride| {
-        let mut goal = find_goal(&entry.goal)?.clone();
-        let reason = apply_override(&mut goal, &entry.name, &entry.value).err()?;
-        Some(format!("{}: goal.{}.{}: {reason}", entry.origin, entry.goal, entry.name))
-    };
-    overrides.iter().filter_map(check).collect()
-}
-
 /// Returns the goal's overridable keys, as accepted by `set` and `unset`.
-fn overridable_keys(goal: &Goal) -> impl Iterator<Item = String> + '_ {
+pub fn overridable_keys(goal: &Goal) -> impl Iterator<Item = String> + '_ {
     let params = goal.params.keys().map(|name| format!("param.{name}"));
     OVERRIDABLE_KEYS.iter().map(|name| (*name).to_owned()).chain(params)
 }
@@ -202,6 +134,15 @@ fn override_param(goal: &mut Goal, name: &str, value: &str) -> Result<(), Overri
         )));
     }
 
+    let unit = written.and_then(Unit::of);
+    if unit.is_some() && value.starts_with('-') {
+        return Err(OverrideError::Mismatch(format!("\"{value}\" must not be negative")));
+    }
+    // A retention of 90 would be 90 milliseconds.
+    if unit == Some(Unit::Time) && Unit::of(value).is_none() && value != "0" {
+        return Err(OverrideError::Mismatch(format!("\"{value}\" is not {DURATION_SYNTAX}")));
+    }
+
     *old = new;
     goal.overridden_params.insert(param.to_owned(), value.to_owned());
     Ok(())
@@ -215,49 +156,30 @@ mod tests {
     use trued_model::Timestamp;
     use trued_model::goal::GoalHealthCode;
 
-    #[test]
-    fn unknown_goal_is_reported_once_with_suggestion() {
-        let of = |goal: &str, name: &str| GoalOverride { goal: goal.into(), ..setting(name, "x") };
-        let overrides = [
-            of("replicas-mach", "mode"),
-            of("replicas-mach", "breaker"),
-            of("replicas-match", "mode"),
-        ];
-        let message = unknown_goal_errors(&overrides, &["disks-balance", "replicas-match"]);
-        assert_eq!(message.len(), 1, "{message:?}");
-        let expected = "breaker, mode set for unknown goal \"replicas-mach\"; did you mean \
-             \"replicas-match\"?";
-        assert!(message[0].ends_with(expected), "{message:?}");
-    }
-
     fn goal() -> Goal {
         let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- repair: copy\n\
              -- param: age = 7d\n--\nSELECT 'a' AS key WHERE :age > 0\n";
         Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap()
     }
 
-    fn setting(name: &str, value: &str) -> GoalOverride {
-        GoalOverride {
-            goal: "x".into(),
-            name: name.into(),
-            value: value.into(),
-            origin: "trued.toml:3".into(),
-        }
+    fn with_value(goal: &Goal, name: &str, value: &str) -> Goal {
+        let mut goal = goal.clone();
+        apply_override(&mut goal, name, value).unwrap();
+        goal
     }
 
     #[test]
-    fn last_override_wins() {
+    fn overrides_replace_the_values_of_the_file() {
         let file = goal();
-        let overrides = [
-            setting("mode", "observe"),
-            setting("breaker", "5, 1%"),
-            setting("param.age", "1d"),
-            setting("param.age", "2d"),
-            setting("schedule", "0 0 3 * * *"),
-            GoalOverride { goal: "y".into(), ..setting("mode", "repair") },
-        ];
-        let OverriddenGoal { goal: overridden, errors } = apply_overrides(&file, &overrides);
-        assert_eq!(errors, Vec::<String>::new());
+        let mut overridden = file.clone();
+        for (name, value) in [
+            ("mode", "observe"),
+            ("breaker", "5, 1%"),
+            ("param.age", "2d"),
+            ("schedule", "0 0 3 * * *"),
+        ] {
+            apply_override(&mut overridden, name, value).unwrap();
+        }
         assert_eq!(overridden.mode, GoalMode::Observe);
         assert_eq!(overridden.params["age"].clone(), ParamValue::Integer(2 * 86_400_000));
         assert_eq!(
@@ -271,9 +193,7 @@ mod tests {
     #[test]
     fn effective_digest_covers_overridden_parameters() {
         let file = goal();
-        let with = |name: &str, value: &str| {
-            effective_digest(&apply_overrides(&file, &[setting(name, value)]).goal)
-        };
+        let with = |name: &str, value: &str| effective_digest(&with_value(&file, name, value));
         assert_eq!(effective_digest(&file), file.digest);
         for same in [with("param.age", "7d"), with("param.age", "168h"), with("mode", "observe")] {
             assert_eq!(same, file.digest);
@@ -295,33 +215,26 @@ mod tests {
         for (name, value) in
             [("window", "23:00-01:00 UTC"), ("window", "none"), ("mode", "observe")]
         {
-            let overridden = apply_overrides(&file, &[setting(name, value)]).goal;
+            let overridden = with_value(&file, name, value);
             assert_eq!(overridden.window_deferral(midnight), None, "{value}");
         }
     }
 
     #[test]
     fn findings_are_routine_until_the_window_has_been_open_for_a_while() {
-        let mut goal = apply_overrides(&goal(), &[setting("window", "01:00-05:00 UTC")]).goal;
+        let mut goal = with_value(&goal(), "window", "01:00-05:00 UTC");
         let minute = |minutes: i64| Timestamp::from_secs(minutes * 60);
         for waiting in [0, 60, 69, 300] {
             assert_eq!(goal.health_at(minute(waiting)), Some(GoalHealthCode::Routine));
         }
         assert_eq!(goal.health_at(minute(70)), None);
 
-        goal.health = Some(GoalHealthCode::LastReplica);
+        goal.health = Some(GoalHealthCode::LfsLost);
         assert_eq!(goal.health_at(minute(0)), goal.health, "a window hides no health code");
     }
 
     #[test]
-    fn rejects_numeric_weekdays() {
-        let OverriddenGoal { errors, .. } =
-            apply_overrides(&goal(), &[setting("schedule", "0 0 3 * * 2-6")]);
-        assert!(errors.len() == 1 && errors[0].contains("weekdays must be names"), "{errors:?}");
-    }
-
-    #[test]
-    fn invalid_override_is_ignored_and_reported() {
+    fn invalid_override_changes_nothing() {
         let invalid = [
             ("mode", "sleep", "not repair or observe"),
             ("schedule", "* * * * *", "the fields are second (0-59), minute"),
@@ -330,16 +243,16 @@ mod tests {
             ("param.aeg", "1d", "no key \"param.aeg\"; did you mean \"param.age\"?"),
             ("param.age", "soon", "does not match the type"),
             ("param.age", "5MiB", "is a size, and param age is a duration in the file: "),
+            ("param.age", "-1", "must not be negative"),
+            ("param.age", "90", "is not a duration"),
+            ("schedule", "0 0 3 * * 2-6", "weekdays must be names"),
             ("mod", "observe", "did you mean \"mode\"?"),
         ];
         for (name, value, message) in invalid {
-            let OverriddenGoal { goal: overridden, errors } =
-                apply_overrides(&goal(), &[setting(name, value)]);
+            let mut overridden = goal();
+            let error = apply_override(&mut overridden, name, value).unwrap_err().to_string();
             assert_eq!(overridden, goal(), "{name}");
-            assert!(
-                errors[0].contains(message) && errors[0].contains("trued.toml:3"),
-                "{errors:?}"
-            );
+            assert!(error.contains(message), "{error}");
         }
     }
 

@@ -26,7 +26,7 @@ use evaluator::GoalDatabase;
 use rows::{RowBatcher, RowSink};
 
 pub use evaluator::GoalEvaluator;
-pub use placement::ForbiddenPlacements;
+pub use placement::{Assumption, ForbiddenPlacements};
 pub use rechecks::RecheckBatcher;
 use statement::Snapshot;
 
@@ -77,7 +77,7 @@ pub struct EvaluationSummary {
     pub rows: u64,
     /// Whether the result had more rows than were sent.
     pub truncated: bool,
-    /// Number of subjects covered, if the goal defines a population.
+    /// Number of subjects covered, if the goal defines a population and that has a row.
     pub population: Option<i64>,
 }
 

@@ -1,4 +1,4 @@
-//! Run-time overrides of the limits in repair files and the configuration. No I/O.
+//! Overrides of the limits in repair files, by `policy.toml` or by exceptions. No I/O.
 //!
 //! A limit is named `REPAIR.KEY`, using the key from the repair file, or `fleet.in_flight`.
 //! Overrides have the same bounds as files. An out-of-range value is rejected when set, and ignored
@@ -12,7 +12,6 @@ use trued_model::ByteSize;
 
 /// Name of the fleet-wide limit on queued and running attempts.
 pub const FLEET_IN_FLIGHT: &str = "fleet.in_flight";
-/// The same bounds as in the configuration.
 const FLEET_BOUNDS: RangeInclusive<i64> = 1..=10_000;
 
 /// A limit that every repair has.
@@ -127,14 +126,13 @@ pub struct EffectiveLimit {
     /// `REPAIR.KEY`, or `fleet.in_flight`.
     pub name: String,
     pub value: i64,
-    /// The value from the repair file or the configuration.
+    /// The value without the override.
     pub configured: i64,
     /// Description of the allowed values.
     pub allowed: String,
-    pub overridden: bool,
 }
 
-/// Configured limits together with their run-time overrides.
+/// Configured limits together with their overrides.
 #[derive(Debug, Clone, Copy)]
 pub struct LimitOverrides<'a> {
     /// The repairs as defined by their files.
@@ -189,7 +187,6 @@ impl<'a> LimitOverrides<'a> {
             value: replacement.unwrap_or(configured),
             configured,
             allowed: limit.describe_range(),
-            overridden: replacement.is_some(),
         })
     }
 
@@ -274,7 +271,6 @@ mod tests {
         let entry = limits.effective("re-replicate.per_fileserver").unwrap();
         assert_eq!(entry.value, 9);
         assert_eq!(entry.configured, 4);
-        assert!(entry.overridden);
         assert_eq!(limits.all().len(), 1 + LIMIT_KEYS.len());
         assert_eq!(limits.fleet_in_flight(), 2_000);
     }
@@ -315,7 +311,8 @@ mod tests {
             let limits = LimitOverrides { repairs: &repairs, in_flight: 2_000, overrides: &set };
             assert_eq!(limits.repairs().by_name, repairs.by_name);
             assert_eq!(limits.fleet_in_flight(), 2_000);
-            assert!(!limits.effective(name).unwrap().overridden);
+            let limit = limits.effective(name).unwrap();
+            assert_eq!(limit.value, limit.configured);
         }
     }
 }

@@ -1,12 +1,11 @@
-//! Follows the revision in force and the overrides of its goals.
+//! Follows the revision in force.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
-use trued_db::{Database, Engine, Result, goal_overrides, revisions};
+use trued_db::{Database, Engine, Result, revisions};
 use trued_goals::SqlEngine;
-use trued_goals::overrides::GoalOverride;
 
 use crate::Definitions;
 
@@ -22,15 +21,14 @@ struct Shared {
     /// When this process read the revision in force.
     loaded_at: watch::Sender<Instant>,
     /// Held from reading a change until publishing it, so that a slow reader cannot publish an
-    /// older state. Comparing numbers would not do: overrides have none, and restoring the database
-    /// lowers the revision.
+    /// older state. Comparing numbers would not do: restoring the database lowers the revision.
     updating: Mutex<()>,
 }
 
 impl ActiveDefinitions {
     /// Reads the revision in force. A database without one gets the built-in definitions.
     pub async fn load(db: &Database) -> Result<Self> {
-        let definitions = read(db, Version::read(db).await?).await?;
+        let definitions = read(db, revisions::latest_number(db).await?).await?;
         Ok(Self::new(Some(db.clone()), definitions))
     }
 
@@ -49,18 +47,18 @@ impl ActiveDefinitions {
         Arc::clone(&self.0.current.borrow())
     }
 
-    /// Returns for how long this process has had the revision in force. Overrides do not count.
+    /// Returns for how long this process has had the revision in force.
     pub fn age(&self) -> Duration {
         self.0.loaded_at.borrow().elapsed()
     }
 
-    /// Returns definitions that are at least as new as the database was at the call. Costs two
-    /// small queries if nothing changed.
+    /// Returns definitions that are at least as new as the database was at the call. Costs one
+    /// small query if nothing changed.
     pub async fn refresh(&self) -> Result<Arc<Definitions>> {
         let Some(db) = &self.0.db else { return Ok(self.current()) };
-        let version = Version::read(db).await?;
+        let revision = revisions::latest_number(db).await?;
         let current = self.current();
-        if version.matches(&current) {
+        if revision == current.revision {
             return Ok(current);
         }
         // Boxed to keep the callers' futures small; this path is rare.
@@ -69,19 +67,13 @@ impl ActiveDefinitions {
 
     async fn update(&self, db: &Database) -> Result<Arc<Definitions>> {
         let _updating = self.0.updating.lock().await;
-        let version = Version::read(db).await?;
+        let revision = revisions::latest_number(db).await?;
         let current = self.current();
-        if version.matches(&current) {
+        if revision == current.revision {
             return Ok(current);
         }
-        let next = Arc::new(if version.revision == current.revision {
-            current.with_overrides(version.overrides)
-        } else {
-            read(db, version).await?
-        });
-        if next.revision != current.revision {
-            self.0.loaded_at.send_replace(Instant::now());
-        }
+        let next = Arc::new(read(db, revision).await?);
+        self.0.loaded_at.send_replace(Instant::now());
         self.0.current.send_replace(Arc::clone(&next));
         Ok(next)
     }
@@ -92,44 +84,12 @@ impl ActiveDefinitions {
     }
 }
 
-/// What identifies a set of definitions.
-struct Version {
-    revision: i64,
-    overrides: Vec<GoalOverride>,
-}
-
-impl Version {
-    async fn read(db: &Database) -> Result<Self> {
-        // Removing a goal deletes its overrides. In the other order, a goal that only observed
-        // could be seen one last time without the override that says so.
-        let overrides = stored_overrides(db).await?;
-        let revision = revisions::latest_number(db).await?;
-        Ok(Self { revision, overrides })
-    }
-
-    fn matches(&self, definitions: &Definitions) -> bool {
-        self.revision == definitions.revision && self.overrides == definitions.overrides
-    }
-}
-
-async fn read(db: &Database, version: Version) -> Result<Definitions> {
+async fn read(db: &Database, revision: i64) -> Result<Definitions> {
     let engine = sql_engine(db);
-    if version.revision == 0 {
-        return Ok(Definitions::builtin(engine).with_overrides(version.overrides));
+    if revision == 0 {
+        return Ok(Definitions::builtin(engine));
     }
-    let files = revisions::files(db, version.revision).await?;
-    Ok(Definitions::parse(version.revision, files, version.overrides, engine))
-}
-
-/// Returns the overrides from `trued goal set`.
-async fn stored_overrides(db: &Database) -> Result<Vec<GoalOverride>> {
-    let convert = |stored: goal_overrides::GoalOverride| GoalOverride {
-        origin: format!("set by {}: {}", stored.actor, stored.reason),
-        goal: stored.goal,
-        name: stored.name,
-        value: stored.value,
-    };
-    Ok(goal_overrides::all(db).await?.into_iter().map(convert).collect())
+    Ok(Definitions::parse(revision, revisions::files(db, revision).await?, engine))
 }
 
 /// Returns the engine for which the goals of this database are parsed.

@@ -6,7 +6,8 @@ use trued_db::goals::GoalRegistration;
 use trued_db::revisions::{self, NewRevision};
 use trued_db::{Database, DatabaseError, fleet_settings};
 use trued_goals::file::digest;
-use trued_model::revision::{DefinitionFiles, Revision, RevisionFiles};
+use trued_goals::overrides::effective_digest;
+use trued_model::revision::{DefinitionFiles, POLICY_FILE, Revision, RevisionFiles};
 use trued_model::version::is_newer;
 
 use crate::files::{builtin_files, by_name, effective_files, goal_files, summarize};
@@ -62,7 +63,7 @@ pub enum ApplyError {
     Invalid(Vec<String>),
     #[error(transparent)]
     Unconfirmed(#[from] ConfirmationError),
-    #[error("revision {base} or its overrides are no longer in force; review the change again")]
+    #[error("revision {base} is no longer in force; review the change again")]
     Superseded { base: i64 },
     #[error(transparent)]
     Database(#[from] DatabaseError),
@@ -98,7 +99,9 @@ pub async fn apply(
             new.allowances.insert(preview.goal.clone(), Some(subjects));
         }
     }
-    new.reviewed_overrides = Some(proposal.current.override_values());
+    if !review.risks.is_empty() {
+        new.summary = format!("{} (with {})", new.summary, review.flags().join(" "));
+    }
     new.by_operator = true;
     revisions::store(db, &new).await?.ok_or(ApplyError::Superseded { base })
 }
@@ -118,7 +121,10 @@ pub(crate) fn new_revision(
     for file in goal_files(&effective, sql_engine(db)) {
         goals.push(GoalRegistration {
             goal: file.name.to_owned(),
-            digest: digest(file.text),
+            digest: proposed
+                .goals
+                .get(file.name)
+                .map_or_else(|| digest(file.text), |goal| effective_digest(goal)),
             severity: proposed.goals.get(file.name).map(|goal| goal.severity),
         });
         if let Some(error) = proposed.errors.get(file.path)
@@ -129,17 +135,22 @@ pub(crate) fn new_revision(
     }
 
     let changed = proposed.changed_goals(current);
+    let deleting_goals = proposed.goals.keys().filter(|goal| proposed.pause_never_expires(goal));
+    // The defaults must not replace values that this version cannot read.
+    let policy = (!proposed.errors.contains_key(POLICY_FILE)).then_some(&proposed.policy);
     NewRevision {
         base: current.revision,
-        reviewed_overrides: None,
         builtin_version: None,
         actor: author.actor.to_owned(),
         reason: author.reason.to_owned(),
-        summary: summarize(&current.files, &proposed.files),
+        summary: summarize(current, proposed),
         files: proposed.files.clone(),
         goals,
         invalid_goals,
+        deleting_goals: deleting_goals.cloned().collect(),
         allowances: changed.iter().map(|goal| (goal.name.clone(), None)).collect(),
+        replication: policy.map(|policy| policy.replication),
+        routing_rules: policy.map(|policy| policy.routing.clone()),
         by_operator: false,
     }
 }
@@ -201,8 +212,8 @@ pub(crate) async fn replace_builtins(
 
         let files = RevisionFiles { builtin: builtin.clone(), operator: old.operator.clone() };
         let mut warnings = shadowed_updates(&old, &files);
-        let current = Definitions::parse(base, old, Vec::new(), engine);
-        let proposed = Definitions::parse(base + 1, files, Vec::new(), engine);
+        let current = Definitions::parse(base, old, engine);
+        let proposed = Definitions::parse(base + 1, files, engine);
         warnings.extend(proposed.errors.values().cloned());
         let mut new =
             new_revision(db, &current, &proposed, Author { actor: "trued", reason: &reason });

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use trued_goals::builtin::write_new;
 use trued_goals::diagnostic::utf8;
 use trued_goals::file::MAX_FILE_BYTES;
-use trued_model::revision::DefinitionFiles;
+use trued_model::revision::{DefinitionFiles, POLICY_FILE};
 
 use crate::files::{DefinitionName, MAX_FILES, MAX_TOTAL_BYTES, invalid_path_error};
 
@@ -28,19 +28,18 @@ pub enum DirectoryError {
     Invalid(String),
 }
 
-/// Reads `goals/*.sql`, `*.sql` (as if they were in `goals/`) and `repairs/*.toml`. Skips hidden
-/// files, editor backups, fixtures and unrelated files.
+/// Reads `policy.toml`, `goals/*.sql`, `*.sql` (as if they were in `goals/`) and `repairs/*.toml`.
+/// Skips hidden files, editor backups, fixtures and unrelated files.
 ///
 /// # Errors
-/// Fails if a goal or repair is where it would not be read, or if `dir` has neither a goal nor one
-/// of the two subdirectories.
+/// Fails if a goal or repair is where it would not be read, or if `dir` has none of these.
 pub fn read_directory(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
     let mut files = DefinitionFiles::new();
-    let mut has_subdirectory = false;
+    let mut has_known_entry = false;
     for path in visible_entries(dir)? {
         let name = file_name(&path);
-        if KINDS.iter().any(|(kind, _)| name == *kind) {
-            has_subdirectory = true;
+        if name == POLICY_FILE || KINDS.iter().any(|(kind, _)| name == *kind) {
+            has_known_entry = true;
         } else if path.is_dir() {
             // An unrelated directory may be huge or unreadable, so one level must do.
             for inner in visible_entries(&path).unwrap_or_default() {
@@ -52,10 +51,10 @@ pub fn read_directory(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
             reject_stray_definition(&path)?;
         }
     }
-    if files.is_empty() && !has_subdirectory {
+    if files.is_empty() && !has_known_entry {
         return Err(DirectoryError::Invalid(format!(
-            "{} has no goals/, repairs/ or NAME.sql; check the path. To remove all of your goals \
-             and repairs, keep an empty goals/ or run `trued goal apply --builtin`",
+            "{} has no policy.toml, goals/, repairs/ or NAME.sql; check the path. To remove all of \
+             your files, keep an empty goals/ or run `trued apply --builtin`",
             dir.display()
         )));
     }
@@ -63,8 +62,8 @@ pub fn read_directory(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
     Ok(files)
 }
 
-/// Like [`read_directory`], but looks only at `goals/` and `repairs/`, for a directory that has
-/// other uses too.
+/// Like [`read_directory`], but looks only at `policy.toml`, `goals/` and `repairs/`, for a
+/// directory that has other uses too.
 pub fn read_subdirectories(dir: &Path) -> Result<DefinitionFiles, DirectoryError> {
     let mut files = DefinitionFiles::new();
     add_subdirectories(&mut files, dir)?;
@@ -72,13 +71,17 @@ pub fn read_subdirectories(dir: &Path) -> Result<DefinitionFiles, DirectoryError
 }
 
 fn add_subdirectories(files: &mut DefinitionFiles, dir: &Path) -> Result<(), DirectoryError> {
+    // A dangling symlink is an error, not an absent file or an empty directory.
+    let is_absent = |path: &Path| {
+        path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    };
+    let policy = dir.join(POLICY_FILE);
+    if !is_absent(&policy) {
+        files.insert(POLICY_FILE.to_owned(), read_file(&policy)?);
+    }
     for (kind, extension) in KINDS {
         let subdirectory = dir.join(kind);
-        // A dangling symlink is an error, not an empty directory.
-        if subdirectory
-            .symlink_metadata()
-            .is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        {
+        if is_absent(&subdirectory) {
             continue;
         }
         for path in visible_entries(&subdirectory)? {
@@ -121,7 +124,8 @@ fn reject_stray_definition(path: &Path) -> Result<(), DirectoryError> {
     } else {
         has_extension(path, "toml") && read_file(path).is_ok_and(|text| has_repair_step(&text))
     };
-    if is_definition { Err(misplaced_error(path)) } else { Ok(()) }
+    let is_policy = file_name(path).eq_ignore_ascii_case(POLICY_FILE);
+    if is_definition || is_policy { Err(misplaced_error(path)) } else { Ok(()) }
 }
 
 fn has_goal_header(text: &str) -> bool {
@@ -139,8 +143,9 @@ fn has_repair_step(text: &str) -> bool {
 
 fn misplaced_error(path: &Path) -> DirectoryError {
     DirectoryError::Invalid(format!(
-        "{}:1:1: misplaced file; use goals/NAME.sql, goals/tests/NAME.toml or repairs/NAME.toml, \
-         in lower case, or start the name of the file or its directory with a dot to ignore it",
+        "{}:1:1: misplaced file; use policy.toml, goals/NAME.sql, goals/tests/NAME.toml or \
+         repairs/NAME.toml, in lower case, or start the name of the file or its directory with a \
+         dot to ignore it",
         path.display()
     ))
 }
@@ -225,6 +230,8 @@ pub fn write_directory(dir: &Path, files: &DefinitionFiles) -> io::Result<()> {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, message));
         }
     }
+    // Makes the directory valid even without files.
+    fs::create_dir_all(dir.join("goals"))?;
     for (path, text) in files {
         write_new(&dir.join(path), text)?;
     }
@@ -265,6 +272,8 @@ mod tests {
             ("repairs/team/a.toml", REPAIR),
             ("repairs/a.TOML", REPAIR),
             ("a.toml", REPAIR),
+            ("Policy.toml", ""),
+            ("goals/policy.toml", ""),
         ] {
             let dir = directory_with(&[("goals/kept.sql", GOAL), (path, text)]);
             let error = read_directory(dir.path()).unwrap_err().to_string();

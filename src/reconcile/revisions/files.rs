@@ -6,7 +6,10 @@ use std::path::Path;
 
 use trued_goals::SqlEngine;
 use trued_goals::file::{MAX_FILE_BYTES, is_valid_name, stem};
-use trued_model::revision::{DefinitionFiles, FileChange, RevisionFiles};
+use trued_model::revision::{DefinitionFiles, FileChange, POLICY_FILE, RevisionFiles};
+
+use crate::Definitions;
+use crate::policy::{changed_values, tuned_paths};
 
 /// Limits on the operator's files. A typical fleet has dozens, of a kilobyte each.
 pub(crate) const MAX_FILES: usize = 1_000;
@@ -15,16 +18,20 @@ pub(crate) const MAX_TOTAL_BYTES: usize = 4 << 20;
 /// Number of names that a summary lists after each verb.
 const MAX_SUMMARY_NAMES: usize = 5;
 
-/// The goal or repair that a file defines. A goal can have a file for each engine.
+/// What a file defines. A goal can have a file for each engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DefinitionName<'a> {
     Goal(&'a str),
     Repair(&'a str),
+    Policy,
 }
 
 impl<'a> DefinitionName<'a> {
     /// Returns `None` for an invalid path. A valid one cannot leave its directory.
     pub(crate) fn of(path: &'a str) -> Option<Self> {
+        if path == POLICY_FILE {
+            return Some(Self::Policy);
+        }
         match path.split_once('/')? {
             ("goals", file) if !file.contains('/') => {
                 let (name, _) = stem(Path::new(file))?;
@@ -43,14 +50,15 @@ impl fmt::Display for DefinitionName<'_> {
         match self {
             Self::Goal(name) => f.write_str(name),
             Self::Repair(name) => write!(f, "repair {name}"),
+            Self::Policy => f.write_str(POLICY_FILE),
         }
     }
 }
 
 pub(crate) fn invalid_path_error(path: &str) -> String {
     format!(
-        "{}:1:1: invalid file name; use goals/NAME.sql or repairs/NAME.toml, with lower case \
-         letters, digits and - in NAME",
+        "{}:1:1: invalid file name; use policy.toml, goals/NAME.sql or repairs/NAME.toml, with \
+         lower case letters, digits and - in NAME",
         path.escape_debug()
     )
 }
@@ -96,12 +104,15 @@ pub fn effective_files(files: &RevisionFiles) -> DefinitionFiles {
 }
 
 /// Drops the operator's exact copies of built-in definitions, so that upgrades keep updating them.
+/// Keeps one that the policy tunes, which is then an error: its values would silently lose.
 pub(crate) fn overlay(builtin: DefinitionFiles, operator: &DefinitionFiles) -> RevisionFiles {
     let shipped = by_name(&builtin);
     let own = by_name(operator);
+    let tuned = tuned_paths(operator);
     let mut operator = operator.clone();
     operator.retain(|path, _| {
-        DefinitionName::of(path).is_none_or(|name| own.get(&name) != shipped.get(&name))
+        tuned.contains(path)
+            || DefinitionName::of(path).is_none_or(|name| own.get(&name) != shipped.get(&name))
     });
     RevisionFiles { builtin, operator }
 }
@@ -162,16 +173,22 @@ pub fn changes(before: &RevisionFiles, after: &RevisionFiles) -> Vec<FileChange>
 }
 
 /// Describes a change in one line, such as `adds x, changes y and repair z`.
-pub(crate) fn summarize(before: &RevisionFiles, after: &RevisionFiles) -> String {
-    let before = effective_files(before);
-    let after = effective_files(after);
+pub(crate) fn summarize(before: &Definitions, after: &Definitions) -> String {
+    let values = if after.errors.is_empty() { changed_values(before, after) } else { Vec::new() };
+    let before = effective_files(&before.files);
+    let after = effective_files(&after.files);
     let old = by_name(&before);
     let new = by_name(&after);
     let added = new.keys().filter(|name| !old.contains_key(*name));
     let changed = new.keys().filter(|name| old.get(*name).is_some_and(|old| *old != new[*name]));
     let removed = old.keys().filter(|name| !new.contains_key(*name));
 
-    let clauses = [clause("adds", added), clause("changes", changed), clause("removes", removed)];
+    let clauses = [
+        clause("adds", added),
+        clause("changes", changed),
+        clause("removes", removed),
+        clause("sets", values.iter()),
+    ];
     let clauses: Vec<_> = clauses.into_iter().flatten().collect();
     if clauses.is_empty() { "no changes".to_owned() } else { clauses.join(", ") }
 }

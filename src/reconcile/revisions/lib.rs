@@ -8,10 +8,17 @@ mod active;
 mod apply;
 mod definitions;
 mod directory;
+mod exceptions;
 mod files;
+mod fixtures;
+mod gate;
 mod goal_budget;
+mod healing;
+mod meaning;
+mod policy;
 mod preview;
 mod review;
+mod strict_rules;
 mod windows;
 mod zone_loss;
 
@@ -28,4 +35,7 @@ pub use apply::{
 pub use definitions::Definitions;
 pub use directory::{DirectoryError, read_directory, read_subdirectories, write_directory};
 pub use files::{builtin_files, changes, effective_files};
-pub use review::{Proposal, review, review_overrides};
+pub use policy::{
+    FleetLimits, Policy, ROUTING_RULES, SetError, effective_values, set_values, tuned_paths,
+};
+pub use review::{Proposal, review};

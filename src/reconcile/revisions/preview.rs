@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
-use trued_db::{Database, Result, fleet_settings, programs, repositories};
+use trued_db::{Database, Result, programs, repositories};
 use trued_goals::Goal;
 use trued_goals::file::Budget;
 use trued_goals::session::GoalEvaluator;
@@ -93,17 +93,25 @@ pub(crate) async fn add_preview(
 
     let repair = definitions.repair_of(goal);
     let destructive = match repair {
-        Some(repair) => destructive_effect(&mut review.warnings, db, goal, repair, &rows).await?,
+        Some(repair) => {
+            destructive_effect(&mut review.warnings, db, definitions, goal, repair, &rows).await?
+        }
         None => None,
     };
     if let Some(effect) = &destructive {
-        review.confirmation = Some(review.confirmation.unwrap_or(0) + effect.subjects);
+        let subjects = format_count(effect.subjects, "subject");
+        let reason = format!("{} {} and affects {subjects} now", goal.name, effect.description);
+        review.add_destructive(effect.subjects, reason);
     }
     let fills_batch =
         goal.batch.as_ref().is_some_and(|batch| summary.rows >= u64::from(batch.size));
     if summary.truncated || (fills_batch && destructive.is_some()) {
         let message = format!("only the first {} violations were counted", summary.rows);
         review.warnings.push(goal.format_error(0, message));
+    }
+    if fills_batch && goal.schedule.is_some() && repair.is_some() {
+        let message = "each scheduled evaluation repairs one batch; the plan omits those waits";
+        review.warnings.push(goal.format_error(0, message.to_owned()));
     }
     review.goals.push(GoalPreview {
         goal: goal.name.clone(),
@@ -118,6 +126,7 @@ pub(crate) async fn add_preview(
 async fn destructive_effect(
     warnings: &mut Vec<String>,
     db: &Database,
+    definitions: &Definitions,
     goal: &Goal,
     repair: &Repair,
     rows: &Rows,
@@ -127,7 +136,8 @@ async fn destructive_effect(
         (_, Some(program)) if programs::harmless(db).await?.contains(program) => return Ok(None),
         (_, Some(program)) => format!("runs the program {program}"),
         (Step::SetReplication, None) => {
-            let lowered = count_lowered(db, &rows.desired_factors).await?;
+            let minimum = definitions.policy.replication.minimum;
+            let lowered = count_lowered(db, &rows.desired_factors, minimum).await?;
             // A `budget` header declares that the goal is meant to lower factors later.
             if lowered.allowed + lowered.blocked == 0 && goal.budget == Budget::Default {
                 let message = format!(
@@ -156,9 +166,14 @@ async fn destructive_effect(
         (Step::PurgeUnreachable, None) => "deletes unreachable objects".to_owned(),
         (Step::ExpireBackups, None) => "deletes backups".to_owned(),
         (step, None) if step.properties().is_destructive => format!("runs the step {step}"),
+        (_, None) if goal.is_strict && subjects > 0 => {
+            let description = "deletes the old copies of the replicas that it moves".to_owned();
+            return Ok(Some(DestructiveEffect { description, subjects, daily_budget: None }));
+        }
         (_, None) => return Ok(None),
     };
-    Ok(Some(DestructiveEffect { description, subjects, daily_budget: goal.budget.per_day() }))
+    let daily_budget = goal.budget.per_day().filter(|_| !definitions.is_shipped(&goal.name));
+    Ok(Some(DestructiveEffect { description, subjects, daily_budget }))
 }
 
 /// Counts of the rows that ask for a lower replication factor.
@@ -169,8 +184,11 @@ struct Lowered {
     blocked: u64,
 }
 
-async fn count_lowered(db: &Database, desired: &BTreeMap<RepositoryId, u32>) -> Result<Lowered> {
-    let minimum = fleet_settings::min_replication_factor(db).await?;
+async fn count_lowered(
+    db: &Database,
+    desired: &BTreeMap<RepositoryId, u32>,
+    minimum: u32,
+) -> Result<Lowered> {
     let ids: Vec<_> = desired.keys().copied().collect();
     let mut lowered = Lowered::default();
     for batch in ids.chunks(LOOKUP_BATCH) {

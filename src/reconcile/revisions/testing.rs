@@ -15,11 +15,20 @@ pub async fn install(db: &Database, operator_files: DefinitionFiles) -> ActiveDe
     install_files(db, overlay(builtin_files(), &operator_files)).await
 }
 
+/// Like [`install`], for the files in force with these values.
+pub async fn set(db: &Database, values: &[(&str, &str)]) -> ActiveDefinitions {
+    let active = ActiveDefinitions::load(db).await.expect("failed to load the definitions");
+    let current = active.current();
+    let values = values.iter().map(|(key, value)| ((*key).to_owned(), Some((*value).to_owned())));
+    let operator = crate::set_values(&current, &values.collect()).expect("invalid value");
+    install_files(db, RevisionFiles { builtin: current.files.builtin.clone(), operator }).await
+}
+
 /// Like [`install`], for a test that chooses the built-in files too.
 pub async fn install_files(db: &Database, files: RevisionFiles) -> ActiveDefinitions {
     let active = ActiveDefinitions::load(db).await.expect("failed to load the definitions");
     let current = active.current();
-    let proposed = Definitions::parse(current.revision + 1, files, Vec::new(), sql_engine(db));
+    let proposed = Definitions::parse(current.revision + 1, files, sql_engine(db));
     let mut new = new_revision(db, &current, &proposed, Author { actor: "test", reason: "test" });
     new.allowances = proposed.goals.keys().map(|goal| (goal.clone(), Some(i64::MAX))).collect();
 

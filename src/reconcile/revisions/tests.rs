@@ -2,16 +2,13 @@
 
 use trued_db::scratch::ScratchDatabase;
 use trued_db::testing::{query, scratch_databases};
-use trued_db::{
-    Database, fileservers, fleet_settings, goal_overrides, goals, repositories, revisions,
-};
+use trued_db::{Database, fileservers, fleet_settings, goals, repositories, revisions};
 use trued_goals::SqlEngine;
-use trued_goals::overrides::GoalOverride;
 use trued_goals::session::GoalEvaluator;
 use trued_model::ByteSize;
 use trued_model::checksum::Checksum;
 use trued_model::fleet::ObjectFormat;
-use trued_model::goal::{GoalMode, GoalState};
+use trued_model::goal::GoalState;
 use trued_model::revision::{DefinitionFiles, Revision, RevisionFiles};
 
 use crate::apply::replace_builtins;
@@ -82,7 +79,7 @@ fn goal_stays_shipped_until_its_repair_gets_another_step() {
         let text = format!("summary = \"Mine.\"\nstep = \"{step}\"");
         let operator = files(&[("repairs/scrub.toml", &text)]);
         let files = RevisionFiles { builtin: builtin_files(), operator };
-        Definitions::parse(1, files, Vec::new(), SqlEngine::Sqlite).is_shipped("replicas-scrubbed")
+        Definitions::parse(1, files, SqlEngine::Sqlite).is_shipped("replicas-scrubbed")
     };
     assert!(is_shipped("scrub"));
     assert!(!is_shipped("remove"));
@@ -92,7 +89,7 @@ fn goal_stays_shipped_until_its_repair_gets_another_step() {
 fn engine_variant_replaces_common_file() {
     let parse = |entries: &[(&str, &str)]| {
         let files = RevisionFiles { builtin: DefinitionFiles::new(), operator: files(entries) };
-        Definitions::parse(1, files, Vec::new(), SqlEngine::Sqlite)
+        Definitions::parse(1, files, SqlEngine::Sqlite)
     };
     let text = goal("", ONE_ROW);
     let both = parse(&[("goals/mine.sql", "unused"), ("goals/mine.sqlite.sql", &text)]);
@@ -123,10 +120,6 @@ async fn applied_change_reaches_subscribers_and_repeating_it_stores_nothing() {
         assert!(updates.has_changed().unwrap());
         assert!(fleet.active.current().files.operator.keys().eq(["goals/mine.sql"]));
 
-        goal_overrides::put(fleet.db(), "mine", "mode", "observe", "anna", "look").await.unwrap();
-        let current = fleet.active.refresh().await.unwrap();
-        assert_eq!(current.goals["mine"].mode, GoalMode::Observe);
-        assert_eq!(current.written["mine"].mode, GoalMode::Repair);
         assert_eq!(fleet.apply(&[]).await.summary, "removes mine");
         assert_eq!(goals::state(fleet.db(), "mine").await.unwrap(), None);
         fleet.scratch.close().await;
@@ -174,15 +167,11 @@ async fn destructive_goal_needs_confirmation_whenever_its_effect_changes() {
 
         for (name, value, confirmation) in [("breaker", "none", Some(1)), ("mode", "observe", None)]
         {
-            let overrides = vec![GoalOverride {
-                goal: "mine".to_owned(),
-                name: name.to_owned(),
-                value: value.to_owned(),
-                origin: "a test".to_owned(),
-            }];
+            let values = [(format!("goals.mine.{name}"), Some(value.to_owned()))].into();
             let current = fleet.active.current();
-            let review = review_overrides(fleet.db(), &fleet.evaluator, current, "mine", overrides);
-            assert_eq!(review.await.unwrap().confirmation, confirmation, "{name}");
+            let files = set_values(&current, &values).unwrap();
+            let proposal = review(fleet.db(), &fleet.evaluator, current, files).await.unwrap();
+            assert_eq!(proposal.review.confirmation, confirmation, "{name}");
         }
 
         fleet.apply(&[("goals/mine.sql", &goal("", ONE_ROW))]).await;
@@ -209,25 +198,6 @@ async fn only_one_of_two_concurrent_applies_succeeds() {
         assert_eq!(current.files, winner.proposed.files);
         let states = goals::states(fleet.db()).await.unwrap();
         assert_eq!(states.len(), current.goals.len());
-        fleet.scratch.close().await;
-    }
-}
-
-#[tokio::test]
-async fn change_is_refused_if_an_override_changed_since_its_review() {
-    for fleet in fleets().await {
-        let db = fleet.db();
-        fleet.apply(&[("goals/mine.sql", &goal("", ONE_ROW))]).await;
-        goal_overrides::put(db, "mine", "mode", "observe", "anna", "look").await.unwrap();
-        let text = goal("-- repair: tell\n", ONE_ROW);
-        let entries = [("goals/mine.sql", text.as_str()), ("repairs/tell.toml", TELL)];
-        let proposal = fleet.review(&entries).await;
-        assert_eq!(proposal.review.confirmation, None);
-
-        goal_overrides::remove(db, "mine", "mode").await.unwrap();
-        let refused = apply(db, &proposal, ANNA, None).await;
-        assert!(matches!(refused, Err(ApplyError::Superseded { base: 2 })), "{refused:?}");
-        assert_eq!(fleet.review(&entries).await.review.confirmation, Some(1));
         fleet.scratch.close().await;
     }
 }
@@ -342,17 +312,5 @@ async fn review_warns_of_a_rule_that_leaves_fewer_zones() {
             let expected = "1 of 1 examined repositories in fewer zones than now (as few as 2)";
             assert_eq!(warnings.contains(expected), warns, "{forbidden}: {warnings}");
         }
-    }
-}
-
-#[tokio::test]
-async fn review_warns_when_a_strict_rule_is_lifted() {
-    let text = "-- goal: mine\n-- summary: Mine.\n-- kind: strict-placement\n-- subject: replica\n\
-                -- repair: relocate\n--\n\
-                SELECT repository_id, fileserver_id FROM placements WHERE zone = 'c';\n";
-    for fleet in fleets().await {
-        let added = fleet.review(&[("goals/mine.sql", text)]).await;
-        assert!(crate::review::lifted_rules(&added.current, &added.proposed).is_empty());
-        assert_eq!(crate::review::lifted_rules(&added.proposed, &added.current).len(), 1);
     }
 }

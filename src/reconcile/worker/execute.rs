@@ -163,6 +163,12 @@ impl Worker {
                 );
             }
         }
+        // Last, so that a pause also stops an attempt whose other checks were slow.
+        match Box::pin(preflight.pause(attempt)).await {
+            Ok(None) => {}
+            Ok(Some(pause)) => return StepOutcome::Stale(pause.to_string()),
+            Err(error) => return error.into(),
+        }
 
         let step = StepContext {
             worker: self,

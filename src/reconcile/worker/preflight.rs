@@ -1,4 +1,4 @@
-//! What an attempt reads before its step: the definitions in force and the strict placement rules.
+//! What an attempt reads before its step: the definitions, strict placement rules and pauses.
 //!
 //! Batched attempts share these queries. None gets the result of a query that started before its
 //! request. If a shared query fails, each attempt repeats it alone and gets its own error.
@@ -6,8 +6,10 @@
 use std::sync::Arc;
 
 use tokio::sync::Semaphore;
-use trued_db::Database;
-use trued_model::attempt::Plan;
+use trued_db::{Database, exceptions};
+use trued_model::attempt::{Attempt, Plan};
+use trued_model::exception::{Exception, ExceptionKind};
+use trued_model::finding::Deferral;
 use trued_model::id::RepositoryId;
 use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_runtime::batcher::Batcher;
@@ -27,6 +29,7 @@ pub(crate) struct Preflight {
     definitions: ActiveDefinitions,
     recheck: Arc<dyn Recheck>,
     refreshes: Batcher<(), Arc<Definitions>>,
+    pauses: Batcher<(), Arc<[Exception]>>,
     rules: Batcher<RulesRequest, Option<StrictRules>>,
     /// Limits the batched attempts that query the rules alone, because each needs a session.
     lone_queries: Semaphore,
@@ -39,6 +42,7 @@ impl Preflight {
             definitions: worker.definitions.clone(),
             recheck: Arc::clone(&worker.recheck),
             refreshes: Batcher::new(MAX_BATCH),
+            pauses: Batcher::new(MAX_BATCH),
             rules: Batcher::new(MAX_BATCH),
             lone_queries: Semaphore::new(worker.settings.concurrency.max(1)),
         }
@@ -54,6 +58,22 @@ impl Preflight {
             }
         }
         self.definitions.refresh().await
+    }
+
+    /// Returns the pause of the attempt's goal, if it has one.
+    pub(crate) async fn pause(&self, attempt: &Attempt) -> trued_db::Result<Option<Deferral>> {
+        let find = |pauses: &[Exception]| {
+            let pause = pauses.iter().find(|pause| pause.paused_goal() == Some(&attempt.goal));
+            pause.map(Exception::deferral)
+        };
+        if attempt.plan.is_batched() {
+            let db = self.database.clone();
+            let load = move |batch: Vec<()>| load_pauses_batch(db.clone(), batch.len());
+            if let Some(pauses) = self.pauses.submit((), load).await {
+                return Ok(find(&pauses));
+            }
+        }
+        Ok(find(&exceptions::of_kind(&self.database, ExceptionKind::Pause).await?))
     }
 
     /// Returns the results of the strict rules, which are empty if the plan needs none.
@@ -89,6 +109,13 @@ impl Preflight {
 async fn refresh_batch(active: ActiveDefinitions, size: usize) -> Vec<Arc<Definitions>> {
     let Ok(definitions) = active.refresh().await else { return Vec::new() };
     vec![definitions; size]
+}
+
+async fn load_pauses_batch(db: Database, size: usize) -> Vec<Arc<[Exception]>> {
+    let Ok(pauses) = exceptions::of_kind(&db, ExceptionKind::Pause).await else {
+        return Vec::new();
+    };
+    vec![pauses.into(); size]
 }
 
 /// Returns `None` for a request that must run alone: it has other definitions than the first, or a

@@ -116,7 +116,7 @@ settings_section! {
     pub struct AdmissionSettings {
         /// With `enforce`, an agent queues expensive fetches when it is busy, serves those within
         /// their quotas first, and sheds the excess. With `observe`, it records what it would queue
-        /// but starts every fetch at once. `trued quota list` shows the quotas.
+        /// but starts every fetch at once. `trued exception quota` changes a quota.
         #[format(parsed("enforce, observe or off"))]
         mode: AdmissionMode = AdmissionMode::Enforce,
 

@@ -9,7 +9,8 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use trued_db::{Database, DatabaseError};
 use trued_model::Timestamp;
-use trued_model::debug_rule::{DebugAction, DebugRule, ReadKind};
+use trued_model::debug_rule::{DebugAction, DebugRuleDefinition, ReadKind};
+use trued_model::exception::{Effect, Exception, ExceptionKind};
 use trued_model::rng::Rng;
 
 /// A router's copy of the debug rules.
@@ -18,9 +19,10 @@ pub struct DebugRules {
     rules: RwLock<Vec<ActiveRule>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct ActiveRule {
-    rule: DebugRule,
+    id: i64,
+    definition: DebugRuleDefinition,
     /// On the local clock, so that the rule ends while the database is down.
     expiry: Instant,
 }
@@ -29,7 +31,7 @@ impl DebugRules {
     /// Replaces the rules with those in the database.
     /// After a failure, the previous rules apply until they expire.
     pub async fn reload(&self, db: &Database) -> Result<(), DatabaseError> {
-        let rules = trued_db::debug_rules::current(db).await?;
+        let rules = trued_db::exceptions::of_kind(db, ExceptionKind::Debug).await?;
         // Without rules the time is unused, so skip its query.
         let now = if rules.is_empty() { Timestamp::EPOCH } else { db.now().await? };
         self.replace(rules, now);
@@ -37,10 +39,11 @@ impl DebugRules {
     }
 
     /// Replaces the rules. `now` is the database's time.
-    fn replace(&self, rules: Vec<DebugRule>, now: Timestamp) {
-        let active = rules.into_iter().filter_map(|rule| {
-            let expiry = Instant::now().checked_add(rule.expires_at.since(now))?;
-            Some(ActiveRule { rule, expiry })
+    fn replace(&self, rules: Vec<Exception>, now: Timestamp) {
+        let active = rules.into_iter().filter_map(|exception| {
+            let Effect::Debug { rule: definition } = exception.effect else { return None };
+            let expiry = Instant::now().checked_add(exception.until?.since(now))?;
+            Some(ActiveRule { id: exception.id, definition, expiry })
         });
         *self.rules.write() = active.collect();
     }
@@ -56,20 +59,20 @@ impl DebugRules {
         let rules = self.rules.read();
         let now = Instant::now();
         let selected = rules.iter().filter(|active| {
-            let definition = &active.rule.definition;
+            let definition = &active.definition;
             now < active.expiry
                 && definition.repository.as_deref().is_none_or(|name| name == repository)
                 && definition.user.as_deref().is_none_or(|name| name == user)
                 && definition.kind.is_none_or(|wanted| wanted == kind)
                 && rng.next() % 100 < u64::from(definition.percent)
         });
-        SelectedRules(selected.map(|active| active.rule.clone()).collect())
+        SelectedRules(selected.cloned().collect())
     }
 }
 
 /// The rules that selected one read.
 #[derive(Debug)]
-pub(crate) struct SelectedRules(Vec<DebugRule>);
+pub(crate) struct SelectedRules(Vec<ActiveRule>);
 
 /// The combined effect of debug rules on one request to a fileserver.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -90,7 +93,7 @@ impl SelectedRules {
     /// Returns the effect on a request to `fileserver`.
     pub(crate) fn effect(&self, fileserver: &str) -> DebugEffect {
         let mut effect = DebugEffect::default();
-        for DebugRule { id, definition, .. } in &self.0 {
+        for ActiveRule { id, definition, .. } in &self.0 {
             if definition.fileserver.as_deref().is_none_or(|name| name == fileserver) {
                 let delay = definition.delay_ms.unwrap_or_default().to_duration();
                 effect.rules.push(*id);
@@ -105,7 +108,6 @@ impl SelectedRules {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use trued_model::debug_rule::DebugRuleDefinition;
 
     #[tokio::test(start_paused = true)]
     async fn a_rule_selects_its_share_of_matching_reads_until_it_expires() {
@@ -118,13 +120,14 @@ mod tests {
             fileserver: Some("fs-1".into()),
             kind: Some(ReadKind::Fetch),
         };
-        let set_by = String::new();
+        let effect = Effect::Debug { rule: definition };
+        let author = String::new();
         let reason = String::new();
         let rules = DebugRules::default();
         let rng = Rng::new(1);
         let now = Timestamp::from_millis(400);
-        let expires_at = Timestamp::from_millis(900);
-        rules.replace(vec![DebugRule { id: 1, definition, expires_at, set_by, reason }], now);
+        let until = Some(Timestamp::from_millis(900));
+        rules.replace(vec![Exception { id: 1, effect, author, reason, since: now, until }], now);
         let failures = |repository: &str, user: &str, kind, fileserver: &str| {
             let fails = || rules.select(repository, user, kind, &rng).effect(fileserver).fails;
             (0..5_000).filter(|_| fails()).count()

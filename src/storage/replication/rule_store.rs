@@ -76,8 +76,7 @@ impl RuleStore {
     }
 
     async fn refresh_routing(&self) -> Result<(), DatabaseError> {
-        let stored = routing_rules::current(&self.database).await?;
-        let text = stored.map(|row| row.rules).unwrap_or_default();
+        let text = routing_rules::current(&self.database).await?;
 
         let mut rules = Arc::clone(&self.routing.read().rules);
         if *self.routing_text.lock() != text {
@@ -150,7 +149,8 @@ mod tests {
             ("/read => /rack/r2 | /fail", Some(vec![vec![1]])),
             ("/read => /nowhere", Some(vec![vec![1]])),
         ] {
-            routing_rules::set(&db, text, "ann", "test").await.unwrap();
+            let sql = "UPDATE fleet_settings SET routing_rules = $1";
+            trued_db::testing::query(&db, sql).bind(text).execute().await.unwrap();
             store.refresh().await;
             assert_eq!(tiers(), expected, "{text}");
         }

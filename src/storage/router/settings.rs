@@ -126,7 +126,7 @@ settings_section! {
         anonymous_writes: bool = false,
 
         /// Whether the first authorized push to a new name creates the repository, with the
-        /// replication factor from `trued repo default-replicas`.
+        /// replication factor from `policy.toml`.
         #[format(boolean())]
         auto_create: bool = false,
 

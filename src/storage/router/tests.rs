@@ -615,8 +615,8 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
     )
     .await;
     let db = fixture.scratch.database();
-    let minimum = trued_db::fleet_settings::NewMinimum { factor: 1, goals: &[] };
-    trued_db::fleet_settings::set_default_replication_factor(db, 1, Some(minimum)).await.unwrap();
+    let factors = trued_model::revision::ReplicationPolicy { default: 1, minimum: 1 };
+    trued_db::fleet_settings::set_factors(db, factors).await.unwrap();
     let valid = create_token(db, 1, Access::Write, "team/*", None).await;
     repositories::rename(db, RepositoryId(1), "secret/it").await.unwrap();
     let client = trued_runtime::http::plain_client_builder().unwrap().build().unwrap();

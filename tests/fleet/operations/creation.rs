@@ -6,6 +6,7 @@ use super::{reads, writes};
 use crate::clients::Client;
 use crate::model::{Owner, RefMap, Repository};
 use crate::promises::Promise;
+use crate::residency::{self, OWNER_PREFIXES};
 use crate::transport::{Response, Role, bearer, http};
 use serde_json::json;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ const IMPORTED_BYTES: usize = 1_200_000;
 const BACKUP_TIMEOUT: Duration = secs(90);
 
 fn new_owner(client: &mut Client) -> Option<Owner> {
-    let name = client.model.unique("owner-");
+    let prefix = OWNER_PREFIXES[client.model.repositories().len() % OWNER_PREFIXES.len()];
+    let name = client.model.unique(prefix);
     let pattern = format!("{name}/*");
     let read_token = client.git_token(&["--read", &pattern])?;
     let write_token = client.git_token(&["--write", &pattern])?;
@@ -30,7 +32,9 @@ fn new_owner(client: &mut Client) -> Option<Owner> {
 fn look_up(client: &mut Client, owner: Owner, refs: RefMap) -> Option<Repository> {
     let show = ["repo", "show", &owner.first_repository_name()];
     let shown = client.insist(|client| client.command(Role::Viewer, None, &show).json())?;
-    Some(Repository::new(shown["id"].as_i64().expect("ID"), owner, refs))
+    let repository = Repository::new(shown["id"].as_i64().expect("ID"), owner, refs);
+    residency::register(client.model, &repository);
+    Some(repository)
 }
 
 fn publish(client: &Client, repository: Repository) {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use trued_admin::Admin;
+use trued_admin::monitoring::health_checks::GracePeriods;
 use trued_api::ApiState;
 use trued_api::auth::AuthConfig;
 use trued_db::Database;
@@ -22,7 +23,7 @@ pub async fn serve(db: &Database, tasks: &Shutdown) -> String {
         db: db.clone(),
         source: GoalEvaluator::new(db.url()).expect("create evaluator"),
         definitions: fixed_goals(&[]),
-        in_flight: 2_000,
+        grace: GracePeriods::default(),
         default_schedule: None,
         simulator: Arc::new(IdleSimulator),
         file_watcher: None,

@@ -58,7 +58,15 @@ impl Family {
         let settings = format!("{SETTINGS}[backup]\nurl = \"{}\"\n", backups.display());
         let mut fleet = TestFleet::start(root, &TestDatabase::sqlite(root).url, 3, &settings);
         let router = fleet.add_router("rt-1", &[]).git;
-        fleet.run_ok(&["goal", "pause", "backups-current", "--for", "1h", "--reason", "a test"]);
+        fleet.run_ok(&[
+            "exception",
+            "pause",
+            "backups-current",
+            "--for",
+            "1h",
+            "--reason",
+            "a test",
+        ]);
         fleet.start_worker();
         let source = root.join(PARENT);
         create(&source);

@@ -139,7 +139,7 @@ impl PolicyFleet {
         git_client_ok(directory, &["clone", "-q", &self.url("team/site"), "burst"]);
         let clone = directory.join("burst");
         // Agents merge small packs before the default limit is reached.
-        self.fleet.set_goal("replicas-packed", &["--param", "packs=2"]);
+        self.fleet.set_goal("replicas-packed", &["param.packs=2"]);
         for _ in 0..22 {
             git(&clone, &["commit", "-q", "--allow-empty", "-m", "more"]);
             git_client_ok(&clone, &["push", "-q", "origin", "main"]);
@@ -312,7 +312,7 @@ fn every_repository_that_is_read_has_a_time_of_use() {
     let database = TestDatabase::sqlite(directory.path());
     let mut test = PolicyFleet::start(directory.path(), &database.url, &[1], "100GiB");
     test.fleet.add_router("rt-1", &[]);
-    test.fleet.run_ok(&["repo", "default-replicas", "1", "--minimum", "1"]);
+    test.fleet.set_policy(&["replication.default=1", "replication.minimum=1"]);
     test.fleet.run_ok(&["repo", "create", "unread"]);
     for name in (0..60).map(|n| format!("read/{n}")) {
         test.fleet.run_ok(&["repo", "create", &name]);

@@ -184,7 +184,7 @@ fn strictly_placed_objects_never_reach_a_forbidden_disk() {
     });
     test.converge();
 
-    test.fleet.set_goal("disks-balance", &["--mode", "observe"]);
+    test.fleet.set_goal("disks-balance", &["mode=observe"]);
     test.assert_evacuation_copies_once(4, &NAMES);
     assert_eq!(NAMES.map(|name| test.holders(name)), [[1, 2, 5]; 5]);
 
@@ -247,6 +247,8 @@ fn initial_labels_obey_a_strict_rule_and_later_changes_announce_a_move() {
         (["repo", "rename", "us/two", "eu/two"], true),
     ] {
         let output = test.fleet.run_ok(&arguments);
-        assert_eq!(output.contains("the strict rule confined will move"), moves, "{output}");
+        // The rule allows two fileservers, and these repositories have three replicas.
+        let notice = "the strict rule confined will allow too few fileservers to move";
+        assert_eq!(output.contains(notice), moves, "{output}");
     }
 }

@@ -43,17 +43,6 @@ impl From<&AuditEvent<'_>> for PendingAuditEntry {
 }
 
 impl PendingAuditEntry {
-    /// Records that an operator setting was reverted because its goal's file was removed.
-    pub(crate) fn for_removed_goal(action: &str, subject: &str, detail: serde_json::Value) -> Self {
-        Self {
-            actor: "trued".to_owned(),
-            action: action.to_owned(),
-            subject: subject.to_owned(),
-            reason: Some("goal file removed".to_owned()),
-            detail,
-        }
-    }
-
     /// Records that a circuit breaker tripped or reset automatically. The breaker's row is deleted
     /// soon after a reset, so only this entry explains why repairs stopped.
     pub(crate) fn for_breaker(breaker: &CircuitBreaker) -> Self {

@@ -1,14 +1,14 @@
-//! Fleet-wide settings that operators change at run time. They are read at every use, never cached.
+//! Fleet-wide settings, which are read at every use, never cached. The replication factors are a
+//! copy of those in `policy.toml`, for queries and for components that do not load revisions.
 
 use std::time::Duration;
 
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::{BreakerObservation, REBUILT, REBUILT_CAUSE};
+use trued_model::revision::ReplicationPolicy;
 
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::{
-    Database, DatabaseError, Engine, Result, SqlContext, budgets, circuit_breakers, goal_overrides,
-};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext, circuit_breakers};
 
 /// Locks the settings row until the transaction ends, to serialize changes to rows that may not
 /// exist yet. Does nothing on SQLite, where the transaction already holds the write lock.
@@ -58,66 +58,31 @@ pub async fn min_replication_factor(db: &Database) -> Result<u32> {
     })
 }
 
-/// A new minimum replication factor.
-#[derive(Debug, Clone, Copy)]
-pub struct NewMinimum<'a> {
-    pub factor: u32,
-    /// The goals that set replication factors. A lower minimum revokes their
-    /// [allowances](crate::budgets), because no confirmation covered what the old one blocked.
-    pub goals: &'a [String],
-}
-
-/// Sets the default replication factor, and the minimum if one is given. Existing repositories and
-/// started imports keep their factor.
-///
-/// # Errors
-/// Fails if the schema does not allow a value, or the default would be below the minimum.
-pub async fn set_default_replication_factor(
-    db: &Database,
-    replication_factor: u32,
-    minimum: Option<NewMinimum<'_>>,
-) -> Result<()> {
-    retry_conflicts(|| try_set_factors(db, replication_factor, minimum)).await
-}
-
-async fn try_set_factors(
-    db: &Database,
-    replication_factor: u32,
-    minimum: Option<NewMinimum<'_>>,
-) -> Result<()> {
+/// Sets the factors without storing a revision, for scratch databases.
+pub async fn set_factors(db: &Database, factors: ReplicationPolicy) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
-    if let Some(minimum) = minimum {
-        // Also orders changes of the minimum, so that the old value stays valid.
-        goal_overrides::lock(&mut tx).await?;
-        let old: i64 = tx
-            .query(MINIMUM)
-            .scalar()
-            .await
-            .sql_context("reading the minimum replication factor")?;
-        if i64::from(minimum.factor) < old {
-            for goal in minimum.goals {
-                budgets::store_allowance(&mut tx, goal, None).await?;
-                retry_below_minimum(&mut tx, goal).await?;
-            }
-        }
-    }
-    tx.query(
-        r"/* fleet_settings::set_default_replication_factor */
-          UPDATE fleet_settings
-             SET default_replication_factor = $1,
-                 min_replication_factor = COALESCE(CAST($2 AS BIGINT), min_replication_factor)
-           WHERE id = 1",
-    )
-    .bind(i64::from(replication_factor))
-    .bind(minimum.map(|minimum| i64::from(minimum.factor)))
-    .execute()
-    .await
-    .sql_context("setting the default replication factor")?;
+    store_factors(&mut tx, factors).await?;
     tx.commit().await
 }
 
+pub(crate) async fn store_factors(tx: &mut Tx, factors: ReplicationPolicy) -> Result<()> {
+    tx.query(
+        r"/* fleet_settings::store_factors */
+          UPDATE fleet_settings
+             SET default_replication_factor = $1,
+                 min_replication_factor = $2
+           WHERE id = 1 AND (default_replication_factor <> $1 OR min_replication_factor <> $2)",
+    )
+    .bind(i64::from(factors.default))
+    .bind(i64::from(factors.minimum))
+    .execute()
+    .await
+    .sql_context("storing the fleet's replication factors")?;
+    Ok(())
+}
+
 /// Requeues the goal's findings that the old minimum blocked. The planner checks them again.
-async fn retry_below_minimum(tx: &mut Tx, goal: &str) -> Result<()> {
+pub(crate) async fn retry_below_minimum(tx: &mut Tx, goal: &str) -> Result<()> {
     tx.query(
         r"/* fleet_settings::retry_below_minimum */
           UPDATE findings
@@ -165,7 +130,9 @@ async fn try_mark_rebuilt(db: &Database) -> Result<()> {
                  AND rebuilt_at IS NULL
                  AND ((SELECT min(id) FROM repositories) IS NULL
                       OR (SELECT min(id) FROM fileservers) IS NULL)
-                 AND NOT EXISTS (SELECT 1 FROM revision_files WHERE origin = 'operator')
+                 AND NOT EXISTS (SELECT 1
+                                   FROM revision_files
+                                  WHERE origin = 'operator' AND path <> 'policy.toml')
               RETURNING rebuilt_at",
         )
         .optional_scalar()

@@ -86,6 +86,22 @@ pub async fn record(
     Ok(())
 }
 
+/// Records that every repository has the verdicts of this revision's rules.
+pub async fn record_pass(db: &Database, revision: i64) -> Result<()> {
+    db.write(
+        r"/* restrictions::record_pass */
+          UPDATE counters
+             SET value = $1
+           WHERE name = 'swept_revision'
+             AND value <> $1",
+    )
+    .bind(revision)
+    .execute()
+    .await
+    .sql_context("recording a pass of the placement rules")?;
+    Ok(())
+}
+
 fn group_equal<'a>(
     current: &BTreeMap<RepositoryId, i64>,
     results: &'a RuleResults,

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use trued_model::Timestamp;
 use trued_model::id::FileserverId;
 use trued_model::routing_rules::{Attributes, ReadSource};
 
@@ -10,49 +9,31 @@ use crate::engine::transaction::Tx;
 use crate::routing::ReadReplica;
 use crate::{Database, Result, SqlContext};
 
-/// The stored rules with their origin.
-#[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
-pub struct RoutingRulesRow {
-    pub rules: String,
-    pub set_at: Timestamp,
-    pub set_by: String,
-    pub reason: String,
-}
-
-/// Returns the rules, if any were ever set.
-pub async fn current(db: &Database) -> Result<Option<RoutingRulesRow>> {
+/// Returns the rules of the revision in force.
+pub async fn current(db: &Database) -> Result<String> {
     db.read(
         r"/* routing_rules::current */
-          SELECT rules, set_at, set_by, reason
-            FROM routing_rules
+          SELECT routing_rules
+            FROM fleet_settings
            WHERE id = 1",
     )
-    .fetch_optional()
+    .scalar()
     .await
     .sql_context("reading the routing rules")
 }
 
-/// Replaces the rules. The caller validates them.
-pub async fn set(db: &Database, rules: &str, set_by: &str, reason: &str) -> Result<()> {
-    // Only a transaction writes the handle's audit entries.
-    let mut tx = Tx::begin(db).await?;
+pub(crate) async fn store(tx: &mut Tx, rules: &str) -> Result<()> {
     tx.query(
-        r"/* routing_rules::set */
-          INSERT INTO routing_rules (id, rules, set_at, set_by, reason)
-          VALUES (1, $1, (SELECT now FROM clock), $2, $3)
-              ON CONFLICT (id) DO UPDATE
-             SET rules = excluded.rules,
-                 set_at = excluded.set_at,
-                 set_by = excluded.set_by,
-                 reason = excluded.reason",
+        r"/* routing_rules::store */
+          UPDATE fleet_settings
+             SET routing_rules = $1
+           WHERE id = 1 AND routing_rules <> $1",
     )
     .bind(rules)
-    .bind(set_by)
-    .bind(reason)
     .execute()
     .await
-    .sql_context("setting the routing rules")?;
-    tx.commit().await
+    .sql_context("storing the routing rules")?;
+    Ok(())
 }
 
 /// A fileserver and its agent version, with one label if it has any.

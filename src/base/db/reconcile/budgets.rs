@@ -29,7 +29,7 @@ const BATCH_SIZE: i64 = 10_000;
 #[derive(Debug, Clone)]
 pub struct GoalBudget {
     pub goal: String,
-    /// Digest of the goal with its overrides.
+    /// Digest of the goal with its policy values.
     pub digest: String,
     pub revision: i64,
     /// `None` is unlimited.
@@ -120,7 +120,7 @@ async fn lock_balance(tx: &mut Tx, budget: &GoalBudget) -> Result<Balance> {
 }
 
 /// Takes the goal's row lock, which orders charges, merges and changes of the goal.
-pub(crate) async fn lock_goal(tx: &mut Tx, goal: &str) -> Result<()> {
+async fn lock_goal(tx: &mut Tx, goal: &str) -> Result<()> {
     let sql = tx.engine().sql(
         r"/* budgets::lock_goal, sqlite */
           SELECT goal
@@ -345,10 +345,8 @@ pub(crate) async fn grant(tx: &mut Tx, goal: &str, subjects: u64) -> Result<()> 
 #[derive(Debug, Clone, PartialEq, Eq, sqlx_macros::FromRow)]
 pub struct DestructiveAction {
     pub finding_id: FindingId,
-    pub goal: String,
-    /// Digest of the goal with its overrides at the time.
+    /// Digest of the goal with its parameters at the time.
     pub digest: String,
-    pub revision: i64,
     pub subject: String,
     pub repository_id: Option<RepositoryId>,
     pub step: String,
@@ -363,31 +361,28 @@ pub struct DestructiveAction {
     pub removed_at: Option<Timestamp>,
 }
 
-/// Returns up to `limit` actions of the revisions `first` to `last`, ordered by revision and
-/// finding. Within revision `first`, starts after the finding `after`.
+/// Returns up to `limit` of a goal's actions, newest finding first.
 pub async fn actions(
     db: &Database,
-    first: i64,
-    last: i64,
-    after: FindingId,
+    goal: &str,
+    before: Option<FindingId>,
     limit: i64,
 ) -> Result<Vec<DestructiveAction>> {
     db.read(
         r"/* budgets::actions */
-          SELECT a.finding_id, a.goal, a.digest, a.revision, a.subject, a.repository_id, a.step,
+          SELECT a.finding_id, a.digest, a.subject, a.repository_id, a.step,
                  a.previous_factor, a.at, a.removed_at AS removed_by_step_at,
                  COALESCE(p.removed_name, p.name) AS name,
                  CAST(p.replication_factor AS BIGINT) AS replication_factor, p.removed_at
             FROM destructive_actions a
             LEFT JOIN repositories p ON p.id = a.repository_id
-           WHERE (a.revision, a.finding_id) > ($1, $3)
-             AND a.revision <= $2
-           ORDER BY a.revision, a.finding_id
-           LIMIT $4",
+           WHERE a.goal = $1
+             AND a.finding_id < $2
+           ORDER BY a.finding_id DESC
+           LIMIT $3",
     )
-    .bind(first)
-    .bind(last)
-    .bind(after)
+    .bind(goal)
+    .bind(before.unwrap_or(FindingId(i64::MAX)))
     .bind(limit)
     .fetch_all()
     .await

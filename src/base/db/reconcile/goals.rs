@@ -9,7 +9,7 @@ use trued_model::{Millis, Timestamp};
 
 use crate::engine::transaction::Tx;
 use crate::engine::values::Strings;
-use crate::{Database, DatabaseError, Engine, Result, SqlContext, goal_overrides, pauses};
+use crate::{Database, DatabaseError, Engine, Result, SqlContext};
 
 /// Returns the latest status of each goal, ordered by name.
 pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
@@ -17,7 +17,8 @@ pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
         r"/* goals::states */
           SELECT goal, state, findings, is_lower_bound, evaluated_at, finished_at, duration_ms,
                  error, failures, digest, completed_digest
-            FROM goal_states
+            FROM goal_status
+            JOIN (SELECT goal, digest, completed_digest FROM goal_states) AS d USING (goal)
            ORDER BY goal",
     )
     .fetch_all()
@@ -31,7 +32,8 @@ pub async fn state(db: &Database, goal: &str) -> Result<Option<GoalStatus>> {
         r"/* goals::state */
           SELECT goal, state, findings, is_lower_bound, evaluated_at, finished_at, duration_ms,
                  error, failures, digest, completed_digest
-            FROM goal_states
+            FROM goal_status
+            JOIN (SELECT goal, digest, completed_digest FROM goal_states) AS d USING (goal)
            WHERE goal = $1",
     )
     .bind(goal)
@@ -49,8 +51,8 @@ pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
 
 /// Registers the complete set of goals. The state of a new goal is unknown.
 ///
-/// Deletes all other goals with their queued attempts and circuit breakers, closes their findings,
-/// and removes their overrides, pauses and mutes with audit entries.
+/// Deletes all other goals with their queued attempts and circuit breakers, and closes their
+/// findings. Their exceptions stay, so that a goal that returns is still paused.
 pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Result<()> {
     let context = "registering goals";
     let registered: Vec<(String, Option<String>)> = tx
@@ -93,8 +95,6 @@ pub(crate) async fn replace_all(tx: &mut Tx, goals: &[GoalRegistration]) -> Resu
         for sql in removal_statements(tx.engine()) {
             tx.query(sql).bind(&removed).execute().await.sql_context(context)?;
         }
-        Box::pin(goal_overrides::delete_for_goals(tx, &removed)).await?;
-        Box::pin(pauses::delete_for_goals(tx, &removed)).await?;
     }
 
     // Comes last because it locks findings, and a merge locks its goal before its findings.
@@ -133,7 +133,7 @@ pub async fn without_subjects(db: &Database) -> Result<Vec<String>> {
         r"/* goals::without_subjects */
           SELECT goal
             FROM goal_states
-           WHERE state = 'met' AND population = 0",
+           WHERE completed_digest = digest AND state = 'met' AND population = 0",
     )
     .scalars()
     .await
@@ -274,15 +274,13 @@ pub(crate) struct LockedGoal {
     pub(crate) finished_count: i64,
 }
 
-/// Locks a goal's row to record an evaluation of the version with this digest. Overrides, which
-/// follow a `+` in the digest, are not compared.
+/// Locks a goal's row to record an evaluation of the version with this digest.
 ///
 /// # Errors
 /// Fails if a revision has changed or removed the goal, so that a controller that has not seen that
 /// revision yet changes nothing.
 pub(crate) async fn lock(tx: &mut Tx, goal: &str, digest: &str) -> Result<LockedGoal> {
     let context = "locking a goal";
-    let file_digest = digest.split_once('+').map_or(digest, |(file, _)| file);
     // The update changes no value. It takes the row lock, and checks the digest again after
     // waiting for it.
     let existing = tx
@@ -294,7 +292,7 @@ pub(crate) async fn lock(tx: &mut Tx, goal: &str, digest: &str) -> Result<Locked
               RETURNING finished_at, (SELECT now FROM clock) AS now, finished_count",
         )
         .bind(goal)
-        .bind(file_digest)
+        .bind(digest)
         .fetch_optional()
         .await
         .sql_context(context)?;

@@ -32,14 +32,11 @@ pub enum HistoryTable {
     JoinTokens,
     SshKeys,
     Sessions,
-    /// Expired pauses and mutes.
-    Pauses,
-    QuotaOverrides,
-    DebugRules,
+    Exceptions,
 }
 
 impl HistoryTable {
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 16] = [
         Self::Findings,
         Self::Attempts,
         Self::DestructiveActions,
@@ -55,9 +52,7 @@ impl HistoryTable {
         Self::JoinTokens,
         Self::SshKeys,
         Self::Sessions,
-        Self::Pauses,
-        Self::QuotaOverrides,
-        Self::DebugRules,
+        Self::Exceptions,
     ];
 
     pub const fn name(self) -> &'static str {
@@ -77,9 +72,7 @@ impl HistoryTable {
             Self::JoinTokens => "join tokens",
             Self::SshKeys => "SSH keys",
             Self::Sessions => "sessions",
-            Self::Pauses => "pauses and mutes",
-            Self::QuotaOverrides => "quota overrides",
-            Self::DebugRules => "debug rules",
+            Self::Exceptions => "exceptions",
         }
     }
 }
@@ -116,9 +109,7 @@ const fn expiry_statement(history: HistoryTable) -> &'static str {
         HistoryTable::JoinTokens => EXPIRE_JOIN_TOKENS,
         HistoryTable::SshKeys => EXPIRE_SSH_KEYS,
         HistoryTable::Sessions => EXPIRE_SESSIONS,
-        HistoryTable::Pauses => EXPIRE_PAUSES,
-        HistoryTable::QuotaOverrides => EXPIRE_QUOTA_OVERRIDES,
-        HistoryTable::DebugRules => EXPIRE_DEBUG_RULES,
+        HistoryTable::Exceptions => EXPIRE_EXCEPTIONS,
     }
 }
 
@@ -142,13 +133,18 @@ const EXPIRE_ATTEMPTS: &str = r"/* history::attempts */
                    ORDER BY h.finished_at
                    LIMIT $2)";
 
-/// An open finding keeps its charge, or else it would be charged again.
+/// An open finding keeps its charge, or else it would be charged again. A removal is kept as long
+/// as it can be undone.
 const EXPIRE_DESTRUCTIVE_ACTIONS: &str = r"/* history::destructive_actions */
     DELETE FROM destructive_actions
      WHERE finding_id IN (SELECT a.finding_id
                             FROM destructive_actions a
                            WHERE a.at < $1
                              AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = a.finding_id)
+                             AND NOT EXISTS (SELECT 1
+                                               FROM repositories p
+                                              WHERE p.id = a.repository_id
+                                                AND p.removed_at = a.removed_at)
                            ORDER BY a.at
                            LIMIT $2)";
 
@@ -260,28 +256,13 @@ const EXPIRE_SESSIONS: &str = r"/* history::sessions */
                      WHERE expires_at < $1
                      LIMIT $2)";
 
-const EXPIRE_PAUSES: &str = r"/* history::pauses */
-    DELETE FROM pauses
-     WHERE name IN (SELECT name
-                      FROM pauses
-                     WHERE until < $1
-                     LIMIT $2)
-       AND until < $1";
-
-const EXPIRE_QUOTA_OVERRIDES: &str = r"/* history::quota_overrides */
-    DELETE FROM quota_overrides
-     WHERE (dimension, name) IN (SELECT dimension, name
-                                   FROM quota_overrides
-                                  WHERE expires_at < $1
-                                  LIMIT $2)
-       AND expires_at < $1";
-
-const EXPIRE_DEBUG_RULES: &str = r"/* history::debug_rules */
-    DELETE FROM debug_rules
+const EXPIRE_EXCEPTIONS: &str = r"/* history::exceptions */
+    DELETE FROM exceptions
      WHERE id IN (SELECT id
-                    FROM debug_rules
-                   WHERE expires_at < $1
-                   LIMIT $2)";
+                    FROM exceptions
+                   WHERE until < $1
+                   LIMIT $2)
+       AND until < $1";
 
 /// Routine history with a shorter retention period. In a large fleet, nearly all rows come from
 /// verification and maintenance.

@@ -52,13 +52,14 @@ pub async fn known(db: &Database) -> Result<BTreeSet<String>> {
     Ok(all(db).await?.into_iter().map(|program| program.name).collect())
 }
 
-/// Returns one row for each name. Revoked workers do not count.
+/// Returns one row for each name. Revoked workers do not count. A plan's copy of the database has
+/// the programs but not their workers.
 async fn all(db: &Database) -> Result<Vec<Program>> {
     db.read(
         r"/* programs::all */
           SELECT p.name, min(CASE WHEN p.harmless THEN 1 ELSE 0 END) = 1 AS harmless
             FROM programs p
-            JOIN components c ON c.id = p.worker
+            LEFT JOIN components c ON c.id = p.worker
            WHERE c.revoked_at IS NULL
            GROUP BY p.name
            ORDER BY p.name

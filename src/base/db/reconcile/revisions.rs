@@ -1,18 +1,15 @@
-//! Revisions of the goal and repair files, and the change that waits to become the next one.
+//! Revisions of the goal and repair files.
 //!
 //! A revision's files are never changed or deleted, so reading them needs no transaction.
 
 use std::collections::BTreeMap;
 
-use sqlx::types::Json;
-use trued_model::Timestamp;
-use trued_model::revision::{DefinitionFiles, PendingChange, Revision, RevisionFiles};
+use trued_model::revision::{DefinitionFiles, ReplicationPolicy, Revision, RevisionFiles};
 
 use crate::audit::{AuditEvent, PendingAuditEntry};
 use crate::engine::transaction::{Tx, retry_conflicts};
-use crate::goal_overrides::{self, OverrideValues};
 use crate::goals::{self, GoalRegistration};
-use crate::{Database, Result, SqlContext};
+use crate::{Database, Result, SqlContext, budgets, fleet_settings, routing_rules};
 
 /// Returns the number of the revision in force, or 0 if there is none.
 pub async fn latest_number(db: &Database) -> Result<i64> {
@@ -131,8 +128,6 @@ pub async fn active_text(db: &Database, path: &str) -> Result<Option<String>> {
 pub struct NewRevision {
     /// The revision that must still be in force, or 0 for the first.
     pub base: i64,
-    /// The overrides that the review used, which must still be in force. `None` without a review.
-    pub reviewed_overrides: Option<OverrideValues>,
     /// The version of trued that ships the built-in files. `None` keeps that of the base.
     pub builtin_version: Option<String>,
     pub actor: String,
@@ -145,12 +140,18 @@ pub struct NewRevision {
     pub invalid_goals: BTreeMap<String, String>,
     /// The new `budget_allowance` of each changed goal.
     pub allowances: BTreeMap<String, Option<i64>>,
+    /// `None` keeps the factors in force.
+    pub replication: Option<ReplicationPolicy>,
+    /// `None` keeps the rules in force.
+    pub routing_rules: Option<String>,
+    /// The goals that may delete. Their pauses lose their expiry.
+    pub deleting_goals: Vec<String>,
     /// Whether the revision confirms the goals after a rebuild.
     pub by_operator: bool,
 }
 
-/// Puts a revision in force in one transaction. Returns `None` and changes nothing if its base or
-/// the reviewed overrides are no longer in force.
+/// Puts a revision in force in one transaction. Returns `None` and changes nothing if its base is
+/// no longer in force.
 pub async fn store(db: &Database, new: &NewRevision) -> Result<Option<Revision>> {
     retry_conflicts(|| Box::pin(try_store(db, new))).await
 }
@@ -158,11 +159,7 @@ pub async fn store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
 async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>> {
     let context = "storing a revision";
     let mut tx = Tx::begin(db).await?;
-    let overrides = goal_overrides::lock(&mut tx).await?;
-    if new.reviewed_overrides.as_ref().is_some_and(|reviewed| *reviewed != overrides) {
-        return Ok(None);
-    }
-
+    // The key orders revisions: the second insert of a number waits for the first, then yields.
     let inserted: Option<Revision> = tx
         .query(
             r"/* revisions::insert */
@@ -171,6 +168,7 @@ async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
                      COALESCE($5, (SELECT builtin_version FROM revisions WHERE number = $1))
                 FROM clock
                WHERE (SELECT COALESCE(max(number), 0) FROM revisions) = $1
+                  ON CONFLICT (number) DO NOTHING
               RETURNING number, at, actor, reason, summary",
         )
         .bind(new.base)
@@ -187,7 +185,15 @@ async fn try_store(db: &Database, new: &NewRevision) -> Result<Option<Revision>>
     insert_files(&mut tx, revision.number, "operator", &new.files.operator).await?;
     goals::replace_all(&mut tx, &new.goals).await?;
     update_goals(&mut tx, new).await?;
-    delete_pending(&mut tx).await?;
+    for goal in &new.deleting_goals {
+        crate::exceptions::keep_paused(&mut tx, goal).await?;
+    }
+    if let Some(factors) = new.replication {
+        fleet_settings::store_factors(&mut tx, factors).await?;
+    }
+    if let Some(rules) = &new.routing_rules {
+        routing_rules::store(&mut tx, rules).await?;
+    }
     if new.by_operator {
         tx.query(
             r"/* revisions::confirm_rebuild */
@@ -253,17 +259,12 @@ async fn insert_files(
 async fn update_goals(tx: &mut Tx, new: &NewRevision) -> Result<()> {
     let context = "updating the goals of a revision";
     for (goal, allowance) in &new.allowances {
-        tx.query(
-            r"/* revisions::set_allowance */
-              UPDATE goal_states
-                 SET budget_allowance = $2
-               WHERE goal = $1",
-        )
-        .bind(goal)
-        .bind(*allowance)
-        .execute()
-        .await
-        .sql_context(context)?;
+        match allowance {
+            Some(subjects) => budgets::grant(tx, goal, subjects.unsigned_abs()).await?,
+            None => budgets::store_allowance(tx, goal, None).await?,
+        }
+        goals::mark_changed(tx, goal).await?;
+        fleet_settings::retry_below_minimum(tx, goal).await?;
     }
     for (goal, error) in &new.invalid_goals {
         tx.query(
@@ -279,75 +280,5 @@ async fn update_goals(tx: &mut Tx, new: &NewRevision) -> Result<()> {
         .await
         .sql_context(context)?;
     }
-    Ok(())
-}
-
-#[derive(sqlx_macros::FromRow)]
-struct PendingRow {
-    base: i64,
-    at: Timestamp,
-    files: Json<DefinitionFiles>,
-    summary: String,
-    errors: Json<Vec<String>>,
-    confirmation: Option<i64>,
-}
-
-pub async fn pending(db: &Database) -> Result<Option<PendingChange>> {
-    let row: Option<PendingRow> = db
-        .read(
-            r"/* revisions::pending */
-              SELECT base, at, files, summary, errors, confirmation
-                FROM pending_change
-               WHERE id = 1",
-        )
-        .fetch_optional()
-        .await
-        .sql_context("reading the pending change")?;
-    Ok(row.map(|row| PendingChange {
-        base: row.base,
-        at: row.at,
-        files: row.files.0,
-        summary: row.summary,
-        errors: row.errors.0,
-        confirmation: row.confirmation.map(i64::unsigned_abs),
-    }))
-}
-
-/// Replaces or deletes the pending change.
-pub async fn set_pending(db: &Database, change: Option<&PendingChange>) -> Result<()> {
-    let mut tx = Tx::begin(db).await?;
-    let Some(change) = change else {
-        delete_pending(&mut tx).await?;
-        return tx.commit().await;
-    };
-    tx.query(
-        r"/* revisions::set_pending */
-          INSERT INTO pending_change (id, base, at, files, summary, errors, confirmation)
-          VALUES (1, $1, $2, $3, $4, $5, $6)
-              ON CONFLICT (id) DO UPDATE
-             SET base = excluded.base,
-                 at = excluded.at,
-                 files = excluded.files,
-                 summary = excluded.summary,
-                 errors = excluded.errors,
-                 confirmation = excluded.confirmation",
-    )
-    .bind(change.base)
-    .bind(change.at)
-    .bind(Json(&change.files))
-    .bind(&change.summary)
-    .bind(Json(&change.errors))
-    .bind(change.confirmation.map(|subjects| i64::try_from(subjects).unwrap_or(i64::MAX)))
-    .execute()
-    .await
-    .sql_context("storing the pending change")?;
-    tx.commit().await
-}
-
-async fn delete_pending(tx: &mut Tx) -> Result<()> {
-    tx.query("/* revisions::delete_pending */ DELETE FROM pending_change")
-        .execute()
-        .await
-        .sql_context("deleting the pending change")?;
     Ok(())
 }

@@ -119,13 +119,24 @@ pub async fn is_cheap_to_count(db: &Database, limit: i64) -> Result<bool> {
     Ok(entries < limit)
 }
 
-/// The repositories with one availability. `first` and `last` name the lowest and the highest ID.
+/// The repositories with one availability and risk. `first` and `last` have the extreme IDs.
 #[derive(sqlx_macros::FromRow)]
 struct ImpairedRow {
     availability: Availability,
+    risk: Option<String>,
     count: i64,
     first: String,
     last: String,
+}
+
+impl ImpairedRow {
+    fn add_to(&self, group: &mut RepositoryGroup) {
+        group.count += self.count;
+        group.examples.extend([self.first.clone(), self.last.clone()]);
+        // `first` and `last` are the same repository in a group of one.
+        group.examples.dedup();
+        group.examples.truncate(2);
+    }
 }
 
 /// Counts repositories by availability. The cost grows with the number of unhealthy replicas, and
@@ -147,31 +158,34 @@ pub async fn count(db: &Database) -> Result<RepositoryCounts> {
     let rows: Vec<ImpairedRow> = db
         .read(
             r"/* report::availability::count */
-              SELECT g.availability, g.total AS count,
+              SELECT g.availability, g.risk, g.total AS count,
                      (SELECT name FROM repositories WHERE id = g.first_id) AS first,
                      (SELECT name FROM repositories WHERE id = g.last_id) AS last
-                FROM (SELECT availability,
+                FROM (SELECT availability, risk,
                              count(*) AS total,
                              min(repository_id) AS first_id,
                              max(repository_id) AS last_id
                         FROM impaired_repositories
-                       GROUP BY availability) AS g",
+                       GROUP BY availability, risk) AS g
+               ORDER BY g.first_id",
         )
         .fetch_all()
         .await
         .sql_context(context)?;
 
     let mut counts = RepositoryCounts { counted_at, ..RepositoryCounts::default() };
-    for ImpairedRow { availability, count, first, last } in rows {
-        // `first` and `last` are the same repository in a group of one.
-        let mut examples = vec![first, last];
-        examples.dedup();
-        let group = RepositoryGroup { count, examples };
-        match availability {
+    for row in rows {
+        match row.availability {
             Availability::Healthy => {}
-            Availability::Degraded => counts.degraded = group,
-            Availability::ReadOnly => counts.read_only = group,
-            Availability::Unavailable => counts.unavailable = group,
+            Availability::Degraded => row.add_to(&mut counts.degraded),
+            Availability::ReadOnly => row.add_to(&mut counts.read_only),
+            Availability::Unavailable => row.add_to(&mut counts.unavailable),
+        }
+        match (row.risk.as_deref(), row.availability) {
+            (Some("no-replica"), _) => row.add_to(&mut counts.no_replica),
+            (Some("last-replica"), _) => row.add_to(&mut counts.last_replica),
+            (Some(_), Availability::Degraded) => row.add_to(&mut counts.under_replicated),
+            _ => {}
         }
     }
 

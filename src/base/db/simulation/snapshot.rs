@@ -12,6 +12,8 @@ use crate::{Database, DatabaseError, Engine, Pools, Result, SqlContext as _};
 const CONTEXT: &str = "copying the database for a plan";
 /// Rows per table. A table with more is reported as cut.
 const MAX_ROWS: usize = 100_000;
+/// Tables that are large even in a small fleet, and that no simulated step reads.
+const MAY_BE_CUT: [&str; 2] = ["lfs_objects", "traffic_minutes"];
 const MAX_BYTES: usize = 128 << 20;
 /// Tables of which only the newest rows are copied.
 const HISTORIES: [&str; 6] =
@@ -142,7 +144,22 @@ impl Snapshot {
         layout: &SimulationDatabase,
         sample: Option<&[RepositoryId]>,
     ) -> Result<Self> {
-        let tables = tables(layout.database()).await?;
+        let mut names = PUBLISHED.to_vec();
+        // Dispatch must know which programs are harmless.
+        names.push("programs");
+        names.retain(|name| !NOT_COPIED.contains(name));
+        // The triggers on `replicas` count them by repository and rack, so those must exist.
+        names.sort_by_key(|name| *name == "replicas");
+        Self::read_tables(live, layout, sample, &names).await
+    }
+
+    pub(super) async fn read_tables(
+        live: &Database,
+        layout: &SimulationDatabase,
+        sample: Option<&[RepositoryId]>,
+        names: &[&'static str],
+    ) -> Result<Self> {
+        let tables = tables(layout.database(), names).await?;
         let sample = sample.map(|ids| {
             let ids: Vec<_> = ids.iter().map(|id| id.0.to_string()).collect();
             if ids.is_empty() { "NULL".to_owned() } else { ids.join(", ") }
@@ -160,7 +177,7 @@ impl Snapshot {
             let sql = table.select(live.engine(), sample.as_deref());
             let rows: Vec<String> =
                 tx.query(sql).uncached().scalars().await.sql_context(CONTEXT)?;
-            if rows.len() == MAX_ROWS && table.name != "traffic_minutes" {
+            if rows.len() == MAX_ROWS && !MAY_BE_CUT.contains(&table.name) {
                 snapshot.cut.push(table.name);
             }
             let json = format!("[{}]", rows.join(","));
@@ -176,7 +193,7 @@ impl Snapshot {
     }
 
     pub(super) async fn write(&self, tx: &mut Tx) -> Result<()> {
-        for TableRows { table, json } in &self.tables {
+        for TableRows { table, json } in self.tables.iter().filter(|rows| rows.json != "[]") {
             let query = tx.query(table.insert()).bind(json.as_str());
             query.execute().await.sql_context(CONTEXT)?;
         }
@@ -196,8 +213,8 @@ async fn begin_read_only(db: &Database) -> Result<Tx> {
     .sql_context(CONTEXT)
 }
 
-/// Lists the published tables without their derived columns. Views have no columns here.
-async fn tables(scratch: &Database) -> Result<Vec<Table>> {
+/// Lists these tables without their derived columns. Views have no columns here.
+async fn tables(scratch: &Database, names: &[&'static str]) -> Result<Vec<Table>> {
     let sql = r"/* simulation::columns, simulation */
         SELECT c.name, upper(c.type) AS kind
           FROM sqlite_schema s, pragma_table_info(s.name) c
@@ -205,16 +222,8 @@ async fn tables(scratch: &Database) -> Result<Vec<Table>> {
            AND s.name = $1
            AND NOT (s.name = 'repositories'
                     AND c.name IN ('replica_count', 'rack_count', 'uneven_from'))";
-    let mut names: Vec<&'static str> = PUBLISHED.to_vec();
-    // Dispatch must know which programs are harmless, and what is left of each budget.
-    names.extend(["programs", "destructive_actions"]);
-    names.retain(|name| !NOT_COPIED.contains(name));
-    // The triggers on `replicas` count them by repository and rack, so those must exist.
-    names.sort_by_key(|name| (*name == "replicas", *name));
-    names.dedup();
-
     let mut tables = Vec::new();
-    for name in names {
+    for &name in names {
         let query = scratch.read(sql).bind(name);
         let columns: Vec<Column> = query.fetch_all().await.sql_context(CONTEXT)?;
         if !columns.is_empty() {
@@ -242,7 +251,7 @@ pub async fn spread_repositories(
         .sql_context(context)?;
     let Some((first, last)) = first.zip(last) else { return Ok(Vec::new()) };
     // IDs follow the clock, so an import leaves a dense run. Each point therefore takes several.
-    let run = 4;
+    let run = (count / 4).clamp(1, 4);
     let points = (count / run).max(1);
     let spacing = (last - first) / points;
 

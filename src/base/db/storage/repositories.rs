@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use trued_model::attempt::{Attempt, FactorChange};
 use trued_model::fleet::{Replica, Repository};
-use trued_model::id::RepositoryId;
+use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::{Millis, Timestamp};
 
 use crate::backups::{self, BackupKind};
@@ -156,6 +156,38 @@ pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Timest
     .sql_context("reading a repository's creation time")
 }
 
+/// Returns up to `limit` arbitrary repositories, and as many again from one fileserver. Includes
+/// removed ones, so a result shorter than `limit` is the whole fleet.
+pub async fn sample(
+    db: &Database,
+    fileserver: FileserverId,
+    limit: i64,
+) -> Result<Vec<RepositoryId>> {
+    let rows: Vec<(RepositoryId,)> = db
+        .read(
+            r"/* repositories::sample */
+              SELECT id
+                FROM (SELECT id
+                        FROM repositories
+                       WHERE id > 0
+                       ORDER BY id
+                       LIMIT $2) AS anywhere
+               UNION
+              SELECT repository_id
+                FROM (SELECT repository_id
+                        FROM replicas
+                       WHERE fileserver_id = $1
+                       ORDER BY repository_id
+                       LIMIT $2) AS held",
+        )
+        .bind(fileserver)
+        .bind(limit)
+        .fetch_all()
+        .await
+        .sql_context("sampling repositories")?;
+    Ok(rows.into_iter().map(|(id,)| id).collect())
+}
+
 /// Returns a page of repositories with names after `after`, omitting removed ones. Sorts by bytes,
 /// so that common prefixes stay together under any collation.
 pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<Repository>> {
@@ -275,7 +307,7 @@ async fn check_plan_is_current(
                      EXISTS (SELECT 1
                                FROM goal_states g
                               WHERE g.goal = a.goal
-                                AND substr(g.completed_digest, 1, length(g.digest)) <> g.digest)
+                                AND g.completed_digest <> g.digest)
                 FROM attempts a
                 LEFT JOIN findings f ON f.id = a.finding_id
                WHERE a.id = $1

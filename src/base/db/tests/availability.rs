@@ -51,6 +51,33 @@ on_each_engine! {
         assert_eq!(counts(db).await, [4, 0, 0, 0]);
     }
 
+    async fn only_a_lasting_loss_of_redundancy_is_a_risk(db) {
+        let on = fileservers(db, 3).await;
+        repository(db, "a", 3, &on).await;
+        let fall_behind = r"
+            UPDATE replicas
+               SET in_sync = FALSE, out_of_sync_since = (SELECT now FROM clock)
+             WHERE fileserver_id = (SELECT id FROM fileservers WHERE name = 'fs1')";
+        for (change, expected) in [
+            (fall_behind, [0, 0, 0]),
+            ("UPDATE replicas SET out_of_sync_since = 1 WHERE NOT in_sync", [1, 0, 0]),
+            ("UPDATE fileservers SET health = 'offline' WHERE name = 'fs1'", [0, 0, 0]),
+            ("UPDATE replicas SET in_sync = TRUE, out_of_sync_since = NULL", [0, 0, 0]),
+            ("UPDATE fileservers SET counts_for_replication = FALSE WHERE name = 'fs1'", [1, 0, 0]),
+            (fall_behind, [1, 0, 0]),
+            ("DELETE FROM replicas WHERE NOT in_sync", [1, 0, 0]),
+            ("UPDATE fileservers SET health = 'offline' WHERE name = 'fs2'", [0, 1, 0]),
+            ("UPDATE fileservers SET health = 'offline'", [0, 0, 0]),
+            ("UPDATE replicas SET in_sync = FALSE", [0, 0, 1]),
+            ("UPDATE repositories SET removed_at = 1", [0, 0, 0]),
+        ] {
+            execute(db, change).await;
+            let all = availability::count(db).await.unwrap();
+            let risks = [all.under_replicated, all.last_replica, all.no_replica];
+            assert_eq!(risks.map(|group| group.count), expected, "{change}");
+        }
+    }
+
     async fn undecided_push_makes_a_repository_read_only(db) {
         let on = fileservers(db, 3).await;
         repository(db, "whole", 3, &on).await;

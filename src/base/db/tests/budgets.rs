@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use trued_model::attempt::{FactorChange, Plan};
 use trued_model::finding::{DESIRED_REPLICAS, Finding, PriorityClass, Subject, Violation};
+use trued_model::revision::ReplicationPolicy;
 use trued_model::step::Step;
 use trued_model::{ByteSize, Millis};
 
@@ -14,7 +15,7 @@ use super::{
 use crate::Database;
 use crate::budgets::{self, GoalBudget};
 use crate::findings::{self, MergeParams};
-use crate::fleet_settings::{self, NewMinimum};
+use crate::fleet_settings;
 use crate::history::{self, HistoryTable};
 
 const ALLOW_TWO: &str = "UPDATE goal_states SET budget_allowance = 2";
@@ -68,25 +69,11 @@ async fn admitted(db: &Database, budget: &GoalBudget, planned: &[(Finding, Plan)
     budgets::charge(db, budget, &planned).await.unwrap().len()
 }
 
-async fn set_minimum(db: &Database, factor: u32) {
-    let goals = [budget().goal];
-    let minimum = NewMinimum { factor, goals: &goals };
-    fleet_settings::set_default_replication_factor(db, 3, Some(minimum)).await.unwrap();
+async fn set_minimum(db: &Database, minimum: u32) {
+    fleet_settings::set_factors(db, ReplicationPolicy { default: 3, minimum }).await.unwrap();
 }
 
 on_each_engine! {
-    async fn only_a_lower_minimum_revokes_the_allowance(db) {
-        let planned = lowerings(db).await;
-        execute(db, ALLOW_TWO).await;
-        for factor in [2, 3] {
-            set_minimum(db, factor).await;
-            assert_eq!(query_i64(db, "SELECT max(budget_allowance) FROM goal_states").await, 2);
-        }
-        set_minimum(db, 2).await;
-        assert_eq!(admitted(db, &budget(), &planned).await, 0);
-        assert_eq!(budgets::waiting(db, &budget()).await.unwrap(), 12);
-    }
-
     async fn findings_below_the_minimum_do_not_wait_for_approval(db) {
         lowerings(db).await;
         set_minimum(db, 3).await;

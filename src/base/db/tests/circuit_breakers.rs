@@ -146,24 +146,25 @@ on_each_engine! {
     }
 
     async fn approval_does_not_survive_parameter_change(db) {
-        let declared = goals::GoalRegistration {
+        let declared = |digest: &str| goals::GoalRegistration {
             goal: "a".to_owned(),
-            digest: "d".to_owned(),
+            digest: digest.to_owned(),
             severity: None,
         };
-        goals::register(db, &[declared]).await.unwrap();
+        goals::register(db, &[declared("d")]).await.unwrap();
         merge(db, with_breaker(next_tick(db).await), &repository_rows(1..=11)).await;
         circuit_breakers::approve(db, &["goal:a".to_owned()], "local", "a real flood")
             .await
             .unwrap();
+        goals::register(db, &[declared("d+values")]).await.unwrap();
         let other = |at| MergeParams { digest: "d+values".to_owned(), ..with_breaker(at) };
         merge(db, other(next_tick(db).await), &repository_rows(1..=30)).await;
         assert!(circuit_breakers::all(db).await.unwrap().iter().all(|breaker| breaker.tripped));
         let state = goals::states(db).await.unwrap().remove(0);
         assert_eq!(
             state.completed_digest.as_deref(),
-            Some("d"),
-            "completion is tracked by text, regardless of parameter values"
+            Some("d+values"),
+            "otherwise, unsetting the values would start no evaluation"
         );
     }
 

@@ -158,27 +158,18 @@ on_each_engine! {
         assert_eq!(expire(db, HistoryTable::SshKeys).await, 99_999);
     }
 
-    async fn expired_sessions_mutes_overrides_and_debug_rules_are_deleted(db) {
+    async fn expired_sessions_and_exceptions_are_deleted(db) {
         create_token(db, "ann", 1).await.unwrap();
         tokens::create_session(db, "ann", &[1; 32], Duration::from_hours(1)).await.unwrap();
         tokens::create_session(db, "ann", &[2; 32], Duration::ZERO).await.unwrap();
         next_tick(db).await;
-        for insert in [
-            "INSERT INTO pauses VALUES ('old', 'me', 'r', 2, 1), ('endless', 'me', 'r', NULL, 1)",
-            r"INSERT INTO quota_overrides
-              VALUES ('user', 'old', 1, 2, 'me', 'r'),
-                     ('user', 'new', 1, 9000000000000, 'me', 'r')",
-            r"INSERT INTO debug_rules
-              VALUES (1, '', 2, 'me', 'r'), (2, '', 9000000000000, 'me', 'r')",
-        ] {
-            execute(db, insert).await;
-        }
-        for table in [
-            HistoryTable::Sessions,
-            HistoryTable::Pauses,
-            HistoryTable::QuotaOverrides,
-            HistoryTable::DebugRules,
-        ] {
+        let insert = r"
+            INSERT INTO exceptions
+            VALUES (1, 'pause', 'old', '', 'me', 'r', 1, 2),
+                   (2, 'pause', 'endless', '', 'me', 'r', 1, NULL),
+                   (3, 'mute', 'new', '', 'me', 'r', 1, 9000000000000)";
+        execute(db, insert).await;
+        for table in [HistoryTable::Sessions, HistoryTable::Exceptions] {
             assert_eq!(expire(db, table).await, 1, "{table:?}");
         }
     }

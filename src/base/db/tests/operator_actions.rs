@@ -17,7 +17,7 @@ use crate::findings::{self, ActionContext};
 use crate::report::backlog::BacklogCursor;
 use crate::report::{self, BacklogFilter, selective};
 use crate::testing::backlog::SyntheticBacklog;
-use crate::{Database, attempts, limits, repositories, ssh_keys};
+use crate::{Database, attempts, repositories, ssh_keys};
 
 const MINUTE: Duration = Duration::from_mins(1);
 const ACTOR: ActionContext<'_> =
@@ -294,33 +294,6 @@ on_each_engine! {
             query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'attempt.cancel'").await,
             1
         );
-    }
-
-    async fn limit_changes_are_stored_and_audited(db) {
-        let set = |value| limits::set(db, "resync.per_rack", value, "ann", "night shift");
-        assert!(set(Some(7)).await.unwrap());
-        assert!(!set(Some(7)).await.unwrap(), "the value is unchanged");
-        assert!(set(Some(8)).await.unwrap());
-        let rows = limits::all(db).await.unwrap();
-        let [row] = rows.as_slice() else { panic!("{rows:?}") };
-        assert_eq!(row.value, 8);
-        assert_eq!(row.actor.as_str(), "ann");
-        assert_eq!(row.reason.as_deref(), Some("night shift"));
-        assert!(set(None).await.unwrap());
-        assert!(!set(None).await.unwrap());
-        assert!(limits::all(db).await.unwrap().is_empty());
-        assert_eq!(
-            query_i64(db, "SELECT count(*) FROM audit_log WHERE action = 'limit.set'").await,
-            3
-        );
-    }
-
-    async fn concurrent_limit_changes_audit_distinct_old_values(db) {
-        let set = |value| limits::set(db, "resync.per_rack", Some(value), "ann", "night shift");
-        let (first, second) = tokio::join!(set(7), set(8));
-        assert!(first.unwrap() && second.unwrap());
-        let without_old = "SELECT count(*) FROM audit_log WHERE detail->>'old' IS NULL";
-        assert_eq!(query_i64(db, without_old).await, 1);
     }
 
     async fn removal_that_changes_nothing_is_not_audited(db) {

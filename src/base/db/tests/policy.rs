@@ -2,6 +2,7 @@
 
 use crate::DatabaseError;
 use trued_model::labels::{LabelChange, MAX_LABELS};
+use trued_model::revision::ReplicationPolicy;
 
 use super::{execute, fileservers, on_each_engine, query_i64, repository};
 use crate::labels::{self, LabelOwner, LabelUpdate, Relabelled};
@@ -86,14 +87,12 @@ on_each_engine! {
 
     async fn default_factor_is_never_below_the_minimum(db) {
         assert_eq!(fleet_settings::min_replication_factor(db).await.unwrap(), 2);
-        for (default, minimum) in [(1, None), (2, Some(3)), (4, Some(4)), (3, Some(0))] {
-            let minimum = minimum.map(|factor| fleet_settings::NewMinimum { factor, goals: &[] });
-            let result = fleet_settings::set_default_replication_factor(db, default, minimum).await;
-            assert!(result.is_err(), "{default} with minimum {minimum:?}");
+        for (default, minimum) in [(1, 2), (2, 3), (4, 4), (3, 0), (0, 2)] {
+            let factors = ReplicationPolicy { default, minimum };
+            assert!(fleet_settings::set_factors(db, factors).await.is_err(), "{factors:?}");
         }
-        let minimum = fleet_settings::NewMinimum { factor: 1, goals: &[] };
-        fleet_settings::set_default_replication_factor(db, 1, Some(minimum)).await.unwrap();
-        fleet_settings::set_default_replication_factor(db, 3, None).await.unwrap();
+        let factors = ReplicationPolicy { default: 1, minimum: 1 };
+        fleet_settings::set_factors(db, factors).await.unwrap();
         assert_eq!(fleet_settings::min_replication_factor(db).await.unwrap(), 1);
     }
 
@@ -120,8 +119,8 @@ on_each_engine! {
         let all = crate::fileservers::all(db).await.unwrap();
         assert_eq!([all[0].weight, all[1].weight], [100, 0]);
         assert_eq!(fleet_settings::default_replication_factor(db).await.unwrap(), 3);
-        fleet_settings::set_default_replication_factor(db, 4, None).await.unwrap();
-        assert!(fleet_settings::set_default_replication_factor(db, 0, None).await.is_err());
+        let factors = ReplicationPolicy { default: 4, minimum: 2 };
+        fleet_settings::set_factors(db, factors).await.unwrap();
         assert_eq!(fleet_settings::default_replication_factor(db).await.unwrap(), 4);
     }
 }

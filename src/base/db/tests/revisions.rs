@@ -4,14 +4,12 @@ use std::time::Duration;
 
 use trued_model::Timestamp;
 use trued_model::id::RepositoryId;
-use trued_model::revision::PendingChange;
 
 use super::{
     evaluate, execute, fileservers, merge, merge_target, next_tick, on_each_engine, query_i64,
     repository, repository_rows,
 };
 use crate::findings::{self, FindingMerge, MergeParams};
-use crate::goal_overrides::{self, AllowanceChange, OverrideChange, OverrideValues};
 use crate::goals::{self, GoalRegistration};
 use crate::revisions::{self, NewRevision};
 use crate::{Database, DatabaseError, repositories};
@@ -42,25 +40,6 @@ async fn assert_fenced(db: &Database) {
     assert!(matches!(failure, Err(DatabaseError::Rejected(_))));
 }
 
-/// Sets an override of `a` that was reviewed at `revision`, when there were no overrides.
-async fn set_override(db: &Database, revision: i64, allowance: AllowanceChange) -> bool {
-    let change = OverrideChange {
-        goal: "a",
-        revision,
-        before: &OverrideValues::new(),
-        set: &[("breaker".to_owned(), "none".to_owned())],
-        unset: &[],
-        allowance,
-        actor: "anna",
-        reason: "a test",
-    };
-    match goal_overrides::change(db, change).await {
-        Ok(()) => true,
-        Err(DatabaseError::Rejected(_)) => false,
-        Err(error) => panic!("{error}"),
-    }
-}
-
 /// Replaces the history with one repair by the goal `a`, which is newer than all earlier changes.
 async fn record_repair(db: &Database) {
     next_tick(db).await;
@@ -88,7 +67,6 @@ on_each_engine! {
         store(db, &revision(0, Some("d"))).await;
         record_repair(db).await;
         store(db, &revision(1, Some("d"))).await;
-        assert!(set_override(db, 2, AllowanceChange::Keep).await);
         repositories::set_replication_factor(db, id, 3).await.unwrap();
         assert!(repair_counts(db, id).await, "nothing that matters has changed");
         store(db, &revision(2, Some("e"))).await;
@@ -101,17 +79,8 @@ on_each_engine! {
         assert!(!repair_counts(db, id).await, "added again");
 
         record_repair(db).await;
-        let change = OverrideChange {
-            goal: "a",
-            revision: 5,
-            before: &OverrideValues::new(),
-            set: &[("mode".to_owned(), "observe".to_owned())],
-            unset: &[],
-            allowance: AllowanceChange::Keep,
-            actor: "anna",
-            reason: "a test",
-        };
-        goal_overrides::change(db, change).await.unwrap();
+        let allowances = [("a".to_owned(), None)].into();
+        store(db, &NewRevision { allowances, ..revision(5, Some("e")) }).await;
         assert!(!repair_counts(db, id).await, "overridden");
 
         record_repair(db).await;
@@ -144,28 +113,6 @@ on_each_engine! {
         }
     }
 
-    async fn concurrent_revision_and_override_store_one(db) {
-        store(db, &revision(0, Some("d"))).await;
-        for _ in 0..10 {
-            let base = revisions::latest_number(db).await.unwrap();
-            let mut new = revision(base, Some("d"));
-            new.reviewed_overrides = Some(OverrideValues::new());
-            let set = set_override(db, base, AllowanceChange::Keep);
-            let (stored, is_set) = futures::future::join(revisions::store(db, &new), set).await;
-            assert_ne!(stored.unwrap().is_some(), is_set);
-            goal_overrides::remove(db, "a", "breaker").await.unwrap();
-        }
-    }
-
-    async fn override_is_refused_if_what_its_review_used_has_changed(db) {
-        store(db, &revision(0, Some("d"))).await;
-        assert!(!set_override(db, 0, AllowanceChange::Keep).await);
-        goal_overrides::put(db, "b", "mode", "observe", "berta", "look").await.unwrap();
-        assert!(!set_override(db, 1, AllowanceChange::Grant(1)).await);
-        assert!(set_override(db, 1, AllowanceChange::Keep).await);
-        assert!(!set_override(db, 1, AllowanceChange::Keep).await);
-    }
-
     async fn concurrent_revisions_of_one_base_store_one(db) {
         let candidates = ["d", "e", "f", "g"].map(|digest| revision(0, Some(digest)));
         let stores = candidates.iter().map(|new| revisions::store(db, new));
@@ -182,11 +129,11 @@ on_each_engine! {
     async fn evaluation_of_replaced_text_changes_nothing(db) {
         store(db, &revision(0, Some("d"))).await;
         evaluate(db, "a", &[]).await;
-        store(db, &revision(1, Some("e"))).await;
+        store(db, &revision(1, Some("d+values"))).await;
         assert_fenced(db).await;
 
         let started_at = next_tick(db).await;
-        let params = MergeParams { digest: "e+values".to_owned(), ..merge_target("a", started_at) };
+        let params = MergeParams { digest: "d+values".to_owned(), ..merge_target("a", started_at) };
         merge(db, params, &repository_rows(1..=2)).await;
         assert_fenced(db).await;
         assert_eq!(query_i64(db, "SELECT count(*) FROM findings").await, 2);
@@ -223,22 +170,5 @@ on_each_engine! {
         store(db, &new).await;
         assert_eq!(revisions::active_text(db, path).await.unwrap().as_deref(), Some("shipped"));
         assert_eq!(revisions::files(db, 1).await.unwrap(), first);
-    }
-
-    async fn revision_clears_the_pending_change(db) {
-        let change = PendingChange {
-            base: 0,
-            at: Timestamp::from_millis(1),
-            files: [("goals/a.sql".to_owned(), "text".to_owned())].into(),
-            summary: "adds a".to_owned(),
-            errors: vec!["no".to_owned()],
-            confirmation: Some(3),
-        };
-        for _ in 0..2 {
-            revisions::set_pending(db, Some(&change)).await.unwrap();
-        }
-        assert_eq!(revisions::pending(db).await.unwrap(), Some(change));
-        store(db, &revision(0, None)).await;
-        assert_eq!(revisions::pending(db).await.unwrap(), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Labels on fileservers and repositories. Foreign keys delete them with their object.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use trued_model::labels::{LabelChange, Labels};
 
@@ -33,6 +33,7 @@ pub struct LabelUpdate<'a> {
 /// An object whose labels differ after an update.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Relabelled {
+    pub id: i64,
     pub name: String,
     pub before: Labels,
     pub after: Labels,
@@ -101,9 +102,7 @@ async fn try_update(db: &Database, update: &LabelUpdate<'_>) -> Result<Vec<Relab
     }
 
     if owner == LabelOwner::Repository {
-        let names: BTreeSet<_> = changed.iter().map(|object| &object.name).collect();
-        let relabelled = update.objects.iter().filter(|(_, name)| names.contains(name));
-        let relabelled = Ids(relabelled.map(|(id, _)| *id).collect());
+        let relabelled = Ids(changed.iter().map(|object| object.id).collect());
         restrictions::forget(&mut tx, &relabelled).await?;
     }
 
@@ -141,7 +140,7 @@ fn differences(
             .apply(&before)
             .map_err(|error| DatabaseError::Rejected(format!("cannot label {name}: {error}")))?;
         if after != before {
-            changed.push(Relabelled { name: name.clone(), before, after });
+            changed.push(Relabelled { id: *id, name: name.clone(), before, after });
         }
     }
     Ok(changed)

@@ -1,6 +1,7 @@
 //! Operation that makes one replica authoritative when automatic recovery cannot decide. It only
 //! records the request; a worker calls the agents.
 
+use crate::access::protected_refs;
 use crate::change::{Change, changed};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_fileserver};
@@ -23,6 +24,7 @@ pub async fn adopt(
     let reason = reason(&request.reason)?;
 
     let repository = find_active_repository(admin, &name).await?;
+    protected_refs::check_repository(admin, &operator, &repository).await?;
     let from = find_fileserver(admin, &request.from).await?;
     let replicas = repositories::replicas_of(&admin.db, &[repository.id]).await?;
     let is_readable = replicas.iter().any(|replica| {

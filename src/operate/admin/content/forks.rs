@@ -3,6 +3,7 @@
 use crate::change::{Change, changed, unchanged};
 use crate::content::BRANCH_PREFIX;
 use crate::content::repositories::summarize;
+use crate::content::strict_rules::{self, Proposed};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_repository};
 use crate::pagination::truncate_page;
@@ -11,14 +12,18 @@ use crate::storage::ForkOrder;
 use crate::validate::{
     MAX_REASON_BYTES, check_minimum_factor, check_new_repository_name, check_replication_factor,
 };
+use std::collections::BTreeSet;
 use trued_api_types::{
     ChangeResponse, ForkParent, ForkRepositoryRequest, PageQuery, RepositoryList,
 };
+use trued_db::labels::{self, LabelOwner};
 use trued_db::repositories::Descendant;
 use trued_db::{fleet_settings, repositories};
+use trued_model::fleet::Repository;
 use trued_model::humanize::{format_count, format_list, truncate};
 use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
+use trued_model::placement::NewRepository;
 use trued_model::refname::is_valid_ref;
 use trued_model::wire::content::{Answer, ContentQuery};
 use trued_model::wire::push::RefName;
@@ -37,10 +42,11 @@ pub async fn create(
     request: ForkRepositoryRequest,
 ) -> Result<ChangeResponse, AdminError> {
     check_request(admin, &request).await?;
+    let source = find_active_repository(admin, &source).await?;
+    let notice = strict_rule_notice(admin, &source, &request).await?;
     let ForkRepositoryRequest { name, branch, replication_factor, labels, reason, dry_run } =
         request;
     let branch = branch.as_deref().map(short_branch).transpose()?;
-    let source = find_active_repository(admin, &source).await?;
     let explain = |error| explain_failure(error, &source.name, &name, branch);
     if repositories::by_name(&admin.db, &name).await?.is_some() {
         return Err(explain(ForkError::Exists));
@@ -49,7 +55,7 @@ pub async fn create(
     let content = branch.map_or_else(
         || "its visible branches and tags".to_owned(),
         |branch| format!("its branch {branch}"),
-    );
+    ) + &notice;
     let preview = async {
         if let Some(branch) = branch {
             let query = ContentQuery::Ref(RefName(format!("{BRANCH_PREFIX}{branch}").into_bytes()));
@@ -73,6 +79,27 @@ pub async fn create(
         Ok(changed(format!("{} forked as {name} (repository {id}), with {content}", source.name)))
     };
     Change::new(&admin.db, &operator.name, None, dry_run).preview_or_apply(preview, write).await
+}
+
+async fn strict_rule_notice(
+    admin: &Admin,
+    source: &Repository,
+    request: &ForkRepositoryRequest,
+) -> Result<String, AdminError> {
+    let inherited = labels::of(&admin.db, LabelOwner::Repository, vec![source.id.0]).await?;
+    let mut labels = inherited.into_values().next().unwrap_or_default();
+    labels.0.extend(request.labels.0.clone());
+    let default_factor = admin.definitions.current().policy.replication.default;
+    let fork = NewRepository {
+        name: request.name.clone(),
+        object_format: source.object_format,
+        replication_factor: request.replication_factor.unwrap_or(default_factor),
+        bytes: source.bytes,
+        labels,
+        preferred: BTreeSet::new(),
+        shared_bytes: source.bytes,
+    };
+    strict_rules::notice(admin, Proposed::Fork { source: source.id, fork: &fork }).await
 }
 
 async fn check_request(admin: &Admin, request: &ForkRepositoryRequest) -> Result<(), AdminError> {

@@ -1,5 +1,6 @@
 //! Operations that update HEAD and refs through the same quorum vote as a push.
 
+use crate::access::protected_refs;
 use crate::change::{Change, changed};
 use crate::error::AdminError;
 use crate::lookup::find_active_repository;
@@ -28,6 +29,7 @@ pub async fn set_head(
     request: SetHeadRequest,
 ) -> Result<ChangeResponse, AdminError> {
     let repository = find_active_repository(admin, &name).await?;
+    protected_refs::check_repository(admin, &operator, &repository).await?;
     let branch = match request.branch.trim() {
         "" => return Err(AdminError::bad_request("the branch name must not be empty")),
         full if full.starts_with("refs/heads/") => full.to_owned(),
@@ -71,6 +73,7 @@ pub async fn change(
 
     let commands: Vec<RefCommand> =
         request.changes.iter().map(to_command).collect::<Result<_, AdminError>>()?;
+    protected_refs::check_updates(admin, &operator, &repository, &commands).await?;
     let result =
         admin.storage.update_refs(repository.id, &operator.name, commands, request.atomic).await;
     let result = result.map(|outcomes| outcomes.into_iter().map(to_result).collect::<Vec<_>>());

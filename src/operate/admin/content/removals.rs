@@ -1,8 +1,9 @@
 //! Operations that remove, undelete and rename repositories.
 
+use crate::access::protected_refs;
 use crate::change::{Change, changed, unchanged};
 use crate::content::forks;
-use crate::content::strict_rules::move_notice;
+use crate::content::strict_rules::{self, Proposed};
 use crate::error::{AdminError, check_role};
 use crate::lookup::{find_repository, removed_repository};
 use crate::state::Admin;
@@ -12,6 +13,7 @@ use trued_api_types::{
     ChangeResponse, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest,
 };
 use trued_db::{DatabaseError, repositories, route_leases};
+use trued_goals::session::Assumption;
 use trued_model::fleet::Repository;
 use trued_model::humanize::format_count;
 use trued_model::id::RepositoryId;
@@ -32,6 +34,7 @@ pub async fn remove(
             repository.id
         )));
     }
+    protected_refs::check_repository(admin, &operator, &repository).await?;
     let replica_count = repositories::replicas_of(&admin.db, &[repository.id]).await?.len();
     let forks = forks::notice(admin, repository.id).await?;
 
@@ -83,6 +86,8 @@ pub async fn undelete(
     }
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let renamed = Assumption::Name { id: repository.id, name: new_name };
+    let notice = strict_rules::notice(admin, Proposed::Change(renamed)).await?;
     let taken = repositories::by_name(&admin.db, new_name).await?.is_some();
     let with_hint = |error: DatabaseError| {
         let problem = AdminError::from(error);
@@ -92,7 +97,6 @@ pub async fn undelete(
         repositories::check_undelete(&admin.db, repository.id, new_name)
             .await
             .map_err(with_hint)?;
-        let notice = move_notice(admin, &repository, new_name, None).await;
         let id = repository.id;
         Ok(unchanged(format!("repository {id} would be restored as {new_name}{notice}")))
     };
@@ -102,7 +106,6 @@ pub async fn undelete(
         repositories::undelete(&db, repository.id, new_name).await.map_err(with_hint)?;
         admin.storage.deliver_removal_markers(repository.id).await;
         route_leases::wait_for_outdated(&admin.db, repository.id).await;
-        let notice = move_notice(admin, &repository, new_name, None).await;
         let message = format!(
             "repository {} is restored as {new_name}; its replicas will be verified{notice}",
             repository.id
@@ -151,9 +154,10 @@ pub async fn rename(
     }
 
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
+    let renamed = Assumption::Name { id: repository.id, name: &request.name };
+    let notice = strict_rules::notice(admin, Proposed::Change(renamed)).await?;
     let preview = async {
         repositories::check_rename(&admin.db, repository.id, &request.name).await?;
-        let notice = move_notice(admin, &repository, &request.name, None).await;
         Ok(unchanged(format!("{} would be renamed to {}{notice}", repository.name, request.name)))
     };
     let write = async {
@@ -161,7 +165,6 @@ pub async fn rename(
         let db = change.audited("repo.rename", &request.name, detail);
         repositories::rename(&db, repository.id, &request.name).await?;
         route_leases::wait_for_outdated(&admin.db, repository.id).await;
-        let notice = move_notice(admin, &repository, &request.name, None).await;
         Ok(changed(format!("{} renamed to {}{notice}", repository.name, request.name)))
     };
     change.preview_or_apply(preview, write).await

@@ -1,33 +1,31 @@
 //! Operations that list, show and scrub repositories and set their replication factor.
 
 use crate::change::{Change, changed, unchanged};
-use crate::error::{AdminError, check_role};
+use crate::error::AdminError;
 use crate::lookup::{fileservers_by_id, find_repository, removed_repository};
 use crate::pagination::truncate_page;
-use crate::reconciliation::loaded_goals::{fresh_definitions, goals_with_step};
+use crate::reconciliation::loaded_goals::goals_with_step;
 use crate::state::Admin;
 use crate::validate::{check_minimum_factor, check_replication_factor};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use std::collections::BTreeMap;
 use trued_api_types::{
-    ChangeResponse, DEFAULT_PAGE_SIZE, DefaultReplicationFactor, ExclusionReason,
-    LaggingReplicaList, MAX_MINIMUM_FACTOR, MAX_PAGE_SIZE, PageQuery, QuarantinedReplicaDetails,
-    ReplicaDetails, RepositoryDetails, RepositoryList, RepositoryQuery, RepositorySummary,
-    ScrubRequest, SetDefaultReplicationFactorRequest, SetReplicationFactorRequest,
+    ChangeResponse, DEFAULT_PAGE_SIZE, ExclusionReason, LaggingReplicaList, MAX_PAGE_SIZE,
+    PageQuery, QuarantinedReplicaDetails, ReplicaDetails, RepositoryDetails, RepositoryList,
+    RepositoryQuery, RepositorySummary, ScrubRequest, SetReplicationFactorRequest,
 };
-use trued_db::fleet_settings::NewMinimum;
 use trued_db::labels::{self, LabelOwner};
 use trued_db::pushes::{self, PushBlockers};
 use trued_db::report::availability;
-use trued_db::{fileservers, fleet_settings, quarantine, repositories, scrubs};
+use trued_db::{fleet_settings, quarantine, repositories, scrubs};
 use trued_model::fleet::{
-    Availability, Fileserver, Health, Intent, Replica, ReplicaState, Repository, quorum,
+    Availability, Fileserver, Health, Replica, ReplicaState, Repository, quorum,
 };
 use trued_model::goal::GoalEvent;
 use trued_model::humanize::format_count;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::operator::{Operator, OperatorRole};
+use trued_model::operator::Operator;
 use trued_model::step::Step;
 
 /// Number of candidates that one page of under-replicated repositories examines.
@@ -311,102 +309,6 @@ pub async fn set_replication_factor(
         Ok(changed(message))
     };
     change.apply(preview, write).await
-}
-
-/// Returns the replication factor of new repositories that do not request one.
-pub async fn default_replication_factor(
-    admin: &Admin,
-) -> Result<DefaultReplicationFactor, AdminError> {
-    let replication_factor = fleet_settings::default_replication_factor(&admin.db).await?;
-    let minimum = fleet_settings::min_replication_factor(&admin.db).await?;
-    Ok(DefaultReplicationFactor { replication_factor, minimum })
-}
-
-/// Sets the default replication factor, and optionally the minimum. A value that the fleet cannot
-/// satisfy yet is accepted with a warning, because fileservers may be added later.
-///
-/// After the minimum is lowered, goals lower no factor until an admin approves them again.
-pub async fn set_default_replication_factor(
-    admin: &Admin,
-    operator: Operator,
-    request: SetDefaultReplicationFactorRequest,
-) -> Result<ChangeResponse, AdminError> {
-    let new_value = request.replication_factor;
-    check_replication_factor(new_value)?;
-    if let Some(minimum) = request.minimum {
-        check_role(&operator, OperatorRole::Admin)?;
-        if !(1..=MAX_MINIMUM_FACTOR).contains(&minimum) {
-            return Err(AdminError::bad_request(format!(
-                "the minimum replication factor must be 1 to {MAX_MINIMUM_FACTOR}"
-            )));
-        }
-        if new_value < minimum {
-            return Err(AdminError::bad_request(format!(
-                "the default replication factor {new_value} is below the requested minimum of \
-                 {minimum}"
-            ))
-            .hint(format!("choose a default of at least {minimum}, or a lower minimum")));
-        }
-        // The goals that lose their allowance must include one that was just applied.
-        fresh_definitions(admin).await?;
-    }
-    let old = default_replication_factor(admin).await?;
-    let old_value = old.replication_factor;
-    let minimum = request.minimum.unwrap_or(old.minimum);
-    check_minimum_factor(new_value, minimum)?;
-
-    let warning = shortfall_warning(&fileservers::all(&admin.db).await?, new_value);
-    let describe = |state: &str| format!("the default replication factor {state}{warning}");
-    let mut detail = json!({ "was": old_value, "is": new_value });
-    let values = if minimum != old.minimum {
-        detail["minimum"] = json!({ "was": old.minimum, "is": minimum });
-        format!("{new_value}, with a minimum of {minimum} instead of {}", old.minimum)
-    } else if new_value != old_value {
-        format!("{new_value} instead of {old_value}")
-    } else {
-        return Ok(unchanged(describe(&format!("is {new_value} already"))));
-    };
-
-    let goals = goals_with_step(admin, Step::SetReplication);
-    let revoked = if minimum < old.minimum && !goals.is_empty() {
-        detail["revoked"] = json!(goals);
-        format!(
-            "; these goals then need `trued goal approve NAME` before they lower a factor: {}",
-            goals.join(", ")
-        )
-    } else {
-        String::new()
-    };
-
-    let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
-    let preview = describe(&format!("would be {values}")) + &revoked;
-    let write = async {
-        let db = change.audited("repo.default-replicas", "fleet", detail);
-        let new_minimum = request.minimum.map(|factor| NewMinimum { factor, goals: &goals });
-        fleet_settings::set_default_replication_factor(&db, new_value, new_minimum).await?;
-        let message = describe(&format!("is now {values}; existing repositories keep theirs"));
-        Ok(changed(message + &revoked))
-    };
-    change.apply(preview, write).await
-}
-
-/// Returns a warning to append to a message, or an empty string if there are enough fileservers.
-/// Ignores health and free space, which are temporary.
-fn shortfall_warning(fleet: &[Fileserver], replication_factor: u32) -> String {
-    let eligible =
-        fleet.iter().filter(|server| server.intent == Intent::Serve && server.weight > 0);
-    let eligible = u32::try_from(eligible.count()).unwrap_or(u32::MAX);
-    let consequence = if eligible < quorum(replication_factor) {
-        "creating a repository will fail"
-    } else if eligible < replication_factor {
-        "new repositories will be under-replicated"
-    } else {
-        return String::new();
-    };
-    format!(
-        "; warning: {} can take new replicas, so {consequence}",
-        format_count(eligible, "fileserver")
-    )
 }
 
 /// Schedules a scrub of every replica and returns without waiting.

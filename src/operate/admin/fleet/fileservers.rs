@@ -3,6 +3,7 @@
 use crate::access::components;
 use crate::change::{Change, changed, unchanged};
 use crate::content::repositories::exclusion_reason;
+use crate::content::strict_rules::{self, Proposed};
 use crate::error::AdminError;
 use crate::fleet::drains;
 use crate::lookup::find_fileserver;
@@ -21,6 +22,7 @@ use trued_db::fileservers::{self, AgentLocation};
 use trued_db::labels::{self, LabelOwner};
 use trued_db::maintenance_leases::{self, Lease};
 use trued_db::report::replicas::{self, StoredReplica};
+use trued_goals::session::Assumption;
 use trued_model::fleet::{Fileserver, Intent};
 use trued_model::goal::GoalEvent;
 use trued_model::grant::{Component, Role};
@@ -265,14 +267,17 @@ pub async fn set_zone(
     let change = Change::new(&admin.db, &operator.name, request.reason.as_deref(), request.dry_run);
     let racks: Vec<String> = old_zones.keys().cloned().collect();
     let count = format_count(racks.len(), "rack");
-    let preview = format!("{count} would be in {place}");
+    let rezoned = Assumption::Zone { racks: &racks, zone };
+    let notice = strict_rules::notice(admin, Proposed::Change(rezoned)).await?;
+    let effect = format!("replicas may move to spread across zones{notice}");
+    let preview = format!("{count} would be in {place}; {effect}");
     let entries =
         old_zones.iter().map(|(rack, old)| (rack.as_str(), json!({ "was": old, "is": zone })));
     let db = change.audited_each("fileserver.set-zone", entries);
     let write = async {
         fileservers::set_zone(&db, &racks, zone).await?;
         admin.trigger.raise(GoalEvent::FileserverChanged);
-        Ok(changed(format!("{count} now in {place}; replicas may move to spread across zones")))
+        Ok(changed(format!("{count} now in {place}; {effect}")))
     };
     change.apply(preview, write).await
 }

@@ -1,7 +1,8 @@
 //! Operations that change the labels of fileservers and repositories.
 
+use crate::access::protected_refs;
 use crate::change::{Change, changed, unchanged};
-use crate::content::strict_rules::move_notice;
+use crate::content::strict_rules::{self, Proposed};
 use crate::error::AdminError;
 use crate::lookup::{find_active_repository, find_fileserver_in};
 use crate::state::Admin;
@@ -10,15 +11,14 @@ use std::collections::BTreeMap;
 use trued_api_types::{ChangeResponse, LabelRequest};
 use trued_db::fileservers;
 use trued_db::labels::{self, LabelOwner, LabelUpdate, Relabelled};
-use trued_model::goal::{GoalEvent, GoalMode};
+use trued_goals::session::Assumption;
+use trued_model::goal::GoalEvent;
 use trued_model::humanize::{format_count, truncate};
 use trued_model::labels::LabelChange;
 use trued_model::operator::Operator;
 
 /// Maximum number of objects per request, which bounds its transaction.
 const MAX_OBJECTS: usize = 1_000;
-/// Relabelled repositories that are checked against the strict rules. Each costs a query per rule.
-const MAX_CHECKED: usize = 10;
 
 pub async fn change_fileservers(
     admin: &Admin,
@@ -56,21 +56,22 @@ async fn change(
         reason: reason.as_deref(),
     };
 
-    let mut caution = String::new();
-    if matches!(owner, LabelOwner::Fileserver) {
-        for goal in admin.definitions.current().goals.values() {
-            if goal.is_strict && goal.mode == GoalMode::Repair {
-                caution.extend(rule_caution(&goal.name, &goal.text, &edit));
-            }
-        }
+    let planned = labels::preview(&admin.db, &update).await?;
+    let preview = describe(&planned, "would have");
+    if planned.is_empty() {
+        return Ok(unchanged(preview));
     }
+    let ids: Vec<_> = planned.iter().map(|object| object.id).collect();
+    let assumption = match owner {
+        LabelOwner::Fileserver => Assumption::FileserverLabels { ids: &ids, change: &edit },
+        LabelOwner::Repository => {
+            protected_refs::check_labels(admin, &operator, &planned).await?;
+            Assumption::RepositoryLabels { ids: &ids, change: &edit }
+        }
+    };
+    let notice = strict_rules::notice(admin, Proposed::Change(assumption)).await?;
 
     let change = Change::new(&admin.db, &operator.name, update.reason, request.dry_run);
-    let preview = async {
-        let relabelled = labels::preview(&admin.db, &update).await?;
-        let notice = first_move_notice(admin, owner, &relabelled).await;
-        Ok(unchanged(describe(&relabelled, "would have") + &notice + &caution))
-    };
     let write = async {
         let relabelled = labels::update(&admin.db, &update).await?;
         let message = describe(&relabelled, "now has");
@@ -81,34 +82,9 @@ async fn change(
             LabelOwner::Fileserver => GoalEvent::FileserverChanged,
             LabelOwner::Repository => GoalEvent::RepositoryChanged,
         });
-        let notice = first_move_notice(admin, owner, &relabelled).await;
-        Ok(changed(message + &notice + &caution))
+        Ok(changed(message + &notice))
     };
-    change.preview_or_apply(preview, write).await
-}
-
-/// Cautions that a strict rule's `text` names a label that `edit` removes from fileservers.
-fn rule_caution(rule: &str, text: &str, edit: &LabelChange) -> Option<String> {
-    let key = edit.remove.iter().find(|key| text.contains(&format!("'{key}'")))?;
-    Some(format!(
-        "; the strict rule {rule} reads the label {key}: replicas may move, and creation fails if \
-         it allows too few fileservers"
-    ))
-}
-
-/// Returns the notice for the first repository whose replicas a strict rule will move.
-async fn first_move_notice(admin: &Admin, owner: LabelOwner, relabelled: &[Relabelled]) -> String {
-    if matches!(owner, LabelOwner::Fileserver) {
-        return String::new();
-    }
-    for object in relabelled.iter().take(MAX_CHECKED) {
-        let Ok(repository) = find_active_repository(admin, &object.name).await else { continue };
-        let notice = move_notice(admin, &repository, &object.name, Some(&object.after)).await;
-        if !notice.is_empty() {
-            return notice;
-        }
-    }
-    String::new()
+    change.apply(preview + &notice, write).await
 }
 
 /// Looks up objects by name or ID. Returns the name of each, keyed by its ID.
@@ -162,21 +138,5 @@ fn describe(relabelled: &[Relabelled], verb: &str) -> String {
                 format_count(others.len(), "other")
             )
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn removing_a_label_that_a_strict_rule_reads_is_flagged() {
-        let caution = |key: &str| {
-            let set = trued_model::labels::Labels::default();
-            let edit = LabelChange { set, remove: [key.to_owned()].into() };
-            rule_caution("eu", "WHERE key = 'region'", &edit)
-        };
-        assert!(caution("region").is_some());
-        assert!(caution("disk").is_none());
     }
 }

@@ -6,7 +6,7 @@ use crate::state::Admin;
 use std::time::Duration;
 use trued_api_types::{GoalForecast, LimitDetails};
 use trued_db::report::trend::{self, FindingSample};
-use trued_db::{circuit_breakers, pauses};
+use trued_db::{circuit_breakers, exceptions};
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED, START};
 use trued_model::finding::{Deferral, STALLED_AFTER};
@@ -65,7 +65,7 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
     let definitions = admin.definitions.refresh().await?;
     let mut throughput_limits = throughput::binding_limits(admin, now).await?;
     let breakers = circuit_breakers::all(db).await?;
-    let pauses = pauses::all(db).await?;
+    let exceptions = exceptions::all(db).await?;
     let limits = limits::rows(admin).await?;
     let workers = liveness::role_count(&liveness::components(admin, now).await?, Role::Worker);
 
@@ -82,7 +82,7 @@ pub(crate) async fn outlooks(admin: &Admin, now: Timestamp) -> trued_db::Result<
             Some("the goal is in observe mode".to_owned())
         } else if workers.is_outage() {
             Some("no worker is running".to_owned())
-        } else if pauses.iter().any(|pause| pause.goal() == Some(name.as_str())) {
+        } else if exceptions.iter().any(|pause| pause.paused_goal() == Some(name.as_str())) {
             Some("the goal is paused".to_owned())
         } else if let Some(deferral) = goal.and_then(|goal| goal.window_deferral(now)) {
             Some(deferral.to_string())
@@ -224,7 +224,7 @@ pub(crate) fn bottleneck_limit<'a>(
     named.chunk_by(String::eq).max_by_key(|same| same.len())?.first().cloned()
 }
 
-/// Returns the limit that a deferral names, spelled as in `trued limits`, and where it applies.
+/// Returns the limit that a deferral names, spelled as in `policy.toml`, and where it applies.
 fn limit_name(deferral: &Deferral) -> Option<String> {
     Some(match deferral {
         Deferral::FileserverAtLimit { fileserver, .. } => format!("per_fileserver on {fileserver}"),

@@ -4,22 +4,22 @@
 //! `status`, `/healthz` and the metrics share these checks, so they always agree. Codes are stable,
 //! and each has a page in `docs/runbook/`.
 
+use crate::UnappliedEdit;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trued_api_types::{GoalForecast, HealthCode, HealthLevel, HealthReport, MutedCode, RoleCount};
 use trued_db::components::DependencyErrors;
 use trued_db::drains::Drain;
-use trued_db::pauses::Pause;
 use trued_db::pushes::RecentPushCounts;
 use trued_db::report::BacklogCounts;
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::exception::Exception;
 use trued_model::fleet::{DiskState, Fileserver, Health, Intent};
 use trued_model::goal::{GoalHealthCode, GoalState, GoalStatus};
 use trued_model::humanize::format_list;
 use trued_model::id::FileserverId;
 use trued_model::report::RepositoryCounts;
-use trued_model::revision::PendingChange;
 
 mod backlog;
 mod dependencies;
@@ -61,6 +61,7 @@ pub const ALL: &[&str] = &[
     "DISK_FULL",
     "DISK_FAILING",
     "FILESERVER_DOWN",
+    "REPOSITORY_DEGRADED",
     "COMPONENT_DOWN",
     "LFS_STORE_DOWN",
     "BACKUP_STORE_DOWN",
@@ -74,8 +75,8 @@ pub const ALL: &[&str] = &[
     "GOAL_STALE",
     "GOAL_INVALID",
     "GOALS_PENDING",
-    "OVERRIDE_INVALID",
     "GOALS_UNCONFIRMED",
+    "HEALING_PAUSED",
     "BREAKER_OPEN",
     "BACKLOG_STALLED",
     "DRAIN_STALLED",
@@ -90,8 +91,6 @@ pub struct HealthInputs<'a> {
     pub goals: &'a [GoalStatus],
     /// Health code of each goal that declares one.
     pub goal_codes: &'a BTreeMap<String, GoalHealthCode>,
-    /// Some of the repositories that each such goal returns.
-    pub goal_examples: &'a BTreeMap<String, Vec<String>>,
     pub backlog: &'a BacklogCounts,
     /// Repositories by availability, if known.
     pub repositories: Option<&'a RepositoryCounts>,
@@ -106,6 +105,7 @@ pub struct HealthInputs<'a> {
     pub fileservers: &'a [Fileserver],
     /// Fileservers that have a maintenance lease, and so may be offline.
     pub in_maintenance: &'a [FileserverId],
+    pub grace: GracePeriods,
     /// Fileservers being evacuated.
     pub drains: &'a [Drain],
     pub breakers: &'a [CircuitBreaker],
@@ -128,21 +128,30 @@ pub struct HealthInputs<'a> {
     pub stalled: &'a [StalledRepair],
     /// Goals that are overdue for evaluation.
     pub overdue_goals: &'a [String],
-    /// One message for each goal override that has no effect.
-    pub invalid_overrides: &'a [String],
     /// The files of the revision in force that this binary cannot parse, with their errors.
     pub definition_errors: &'a BTreeMap<String, String>,
     /// The change that `trued up` has not applied.
-    pub pending_change: Option<&'a PendingChange>,
+    pub unapplied_edit: Option<&'a UnappliedEdit>,
     /// Database error, if any.
     pub database_error: Option<&'a str>,
     /// Redis error of this process, if Redis is configured and failing.
     pub redis_error: Option<&'a str>,
     /// What the running components cannot use.
     pub dependency_errors: &'a [DependencyErrors],
-    /// Active pauses, including muted health codes.
-    pub pauses: &'a [Pause],
+    /// The exceptions in force.
+    pub exceptions: &'a [Exception],
+    /// Describes each exception that stops or slows healing or backups.
+    pub hindrances: &'a [String],
     pub now: Timestamp,
+}
+
+/// How long re-replication waits for offline fileservers.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct GracePeriods {
+    /// `fleet.grace`.
+    pub fileserver: Duration,
+    /// `fleet.rack_grace`, which also applies to a zone.
+    pub rack: Duration,
 }
 
 /// A repair that has ready findings but makes no progress.
@@ -165,7 +174,7 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     let mut muted = Vec::new();
     for code in ALL {
         let result = run_check(code, inputs);
-        match muted::find_mute(code, inputs.pauses) {
+        match muted::find_mute(code, inputs.exceptions) {
             Some(mute) => {
                 muted.push(MutedCode { message: result.map(|raised| raised.message), ..mute });
             }
@@ -175,8 +184,10 @@ pub fn report(inputs: &HealthInputs<'_>) -> HealthReport {
     muted.extend(muted::muted_goal_warnings(inputs));
 
     let warns = |status: &GoalStatus| match status.state {
-        GoalState::Met => false,
-        GoalState::Unmet => !muted::is_goal_muted(&status.goal, inputs.pauses, inputs.goal_codes),
+        GoalState::Met | GoalState::Off => false,
+        GoalState::Unmet => {
+            !muted::is_goal_muted(&status.goal, inputs.exceptions, inputs.goal_codes)
+        }
         GoalState::Unknown => true,
     };
     let has_warning = inputs.goals.iter().any(warns) || inputs.repositories.is_none();
@@ -216,8 +227,9 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "DATABASE_DOWN" => service::database_down(inputs),
         "ROUTERS_DOWN" => service::routers_down(inputs),
         "COMPONENT_DOWN" => service::component_down(inputs),
-        "REPOSITORY_UNAVAILABLE" => service::unavailable(inputs),
-        "REPOSITORY_READ_ONLY" => service::read_only(inputs),
+        "REPOSITORY_UNAVAILABLE" => repositories::unavailable(inputs),
+        "REPOSITORY_READ_ONLY" => repositories::read_only(inputs),
+        "REPOSITORY_DEGRADED" => repositories::degraded(inputs),
         "REPAIR_FAILING" => backlog::repair_failing(inputs),
         "KEYS_OUTDATED" => fileservers::keys_outdated(inputs),
         "NO_REPLICA" => repositories::no_replica(inputs),
@@ -237,8 +249,8 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
         "GOAL_STALE" => goals::goal_stale(inputs),
         "GOAL_INVALID" => goals::goal_invalid(inputs),
         "GOALS_PENDING" => goals::goals_pending(inputs),
-        "OVERRIDE_INVALID" => goals::invalid_overrides(inputs),
         "GOALS_UNCONFIRMED" => backlog::goals_unconfirmed(inputs),
+        "HEALING_PAUSED" => healing_paused(inputs),
         "BREAKER_OPEN" => backlog::circuit_breaker_tripped(inputs),
         "BACKLOG_STALLED" => {
             backlog::backlog_stalled(inputs).or_else(|| backlog::long_waits(inputs))
@@ -256,6 +268,12 @@ fn run_check(code: &str, inputs: &HealthInputs<'_>) -> Option<HealthCode> {
     let action = service::action(code, inputs);
     let is_error = is_error(code);
     Some(HealthCode { code: code.to_owned(), is_error, message, impact, action, hint })
+}
+
+fn healing_paused(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    let effects = summarize_names(inputs.hindrances.iter().map(String::as_str))?;
+    let message = format!("healing or backups are held back: {effects}");
+    Some(Problem::new(message, "run trued exception list, and end those that are not needed"))
 }
 
 /// What a failed check reports.

@@ -15,8 +15,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use trued_api_types::FleetStatus;
 use trued_db::{
-    Database, DatabaseError, Result, candidates, drains, fileservers, goals, maintenance, pauses,
-    report,
+    Database, DatabaseError, Result, candidates, drains, exceptions, fileservers, goals,
+    maintenance, report,
 };
 use trued_model::Timestamp;
 use trued_model::finding::FindingState;
@@ -198,20 +198,20 @@ impl MetricsSampler {
         self.metrics.count_scan_drift(u64::try_from(new_drift).unwrap_or_default());
         sample_state.drift = Some(drift);
 
-        self.count_evaluations(db, sample_state).await?;
+        self.count_evaluations(db, &assessed, sample_state).await?;
         self.count_attempts(db, sample_state, now - COMMIT_DELAY).await
     }
 
     async fn sample_goals(&self, admin: &Admin, sample_state: &mut SampleState) -> Result<()> {
         let states = goals::states(&admin.db).await?;
-        let pauses = pauses::all(&admin.db).await?;
-        let paused_goals = pauses.iter().filter(|pause| pause.goal().is_some()).count();
+        let exceptions = exceptions::all(&admin.db).await?;
+        let paused_goals = exceptions.iter().filter(|pause| pause.paused_goal().is_some()).count();
         self.metrics.set_paused_goals(paused_goals);
         self.export_goals(&states, sample_state);
 
         let codes = goal_codes(admin);
         for status in &states {
-            let is_muted = health_checks::muted::is_goal_muted(&status.goal, &pauses, &codes);
+            let is_muted = health_checks::muted::is_goal_muted(&status.goal, &exceptions, &codes);
             self.metrics.set_goal_muted(&status.goal, is_muted);
         }
         export_severities(&self.metrics, &admin.definitions.current(), &states);
@@ -292,16 +292,23 @@ impl MetricsSampler {
     /// Adds new evaluations to the counters.
     ///
     /// Counters start at the first sample; earlier evaluations belong to a previous process.
-    async fn count_evaluations(&self, db: &Database, sample_state: &mut SampleState) -> Result<()> {
+    async fn count_evaluations(
+        &self,
+        db: &Database,
+        status: &FleetStatus,
+        sample_state: &mut SampleState,
+    ) -> Result<()> {
         let Some(mut last) = sample_state.last_evaluation_id else {
             sample_state.last_evaluation_id = Some(report::tally::last_evaluation_id(db).await?);
             return Ok(());
         };
         for tally in report::tally::evaluations_after(db, last).await? {
             last = last.max(tally.last);
-            let met = tally.total - tally.unmet - tally.unknown;
+            let empty = tally.total - tally.unmet - tally.unknown;
+            let goal = status.goals.iter().find(|goal| goal.name == tally.goal);
+            let is_off = goal.is_some_and(|goal| goal.state == GoalState::Off);
             for (state, count) in [
-                (GoalState::Met, met),
+                (if is_off { GoalState::Off } else { GoalState::Met }, empty),
                 (GoalState::Unmet, tally.unmet),
                 (GoalState::Unknown, tally.unknown),
             ] {

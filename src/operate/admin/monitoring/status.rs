@@ -11,7 +11,6 @@ use crate::monitoring::{forecasts, liveness};
 use crate::reconciliation::goal_status::goal_summary;
 use crate::reconciliation::loaded_goals::{goal_codes, sync_files};
 use crate::state::Admin;
-use crate::traffic::debug_rules;
 use facts::{ControlFacts, GoalFacts, RepositoryFacts};
 use sections::{
     backlog_summary, backpressure, breaker_status, capacity, drain_summary, recent_traffic,
@@ -82,7 +81,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
     let inputs = HealthInputs {
         goals: &[],
         goal_codes: &BTreeMap::new(),
-        goal_examples: &BTreeMap::new(),
+        grace: admin.grace,
         backlog: &BacklogCounts::default(),
         repositories: None,
         roles: &[],
@@ -102,13 +101,13 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         saturated: &[],
         stalled: &[],
         overdue_goals: &[],
-        invalid_overrides: &[],
         definition_errors: &definitions.errors,
-        pending_change: None,
+        unapplied_edit: None,
         database_error: Some(db_error),
         redis_error: redis_error.as_deref(),
         dependency_errors: &[],
-        pauses: &[],
+        exceptions: &[],
+        hindrances: &[],
         now: Timestamp::EPOCH,
     };
     FleetStatus {
@@ -128,6 +127,7 @@ fn status_without_database(admin: &Admin, db_error: &str) -> FleetStatus {
         breakers: Vec::new(),
         backpressure: None,
         health: health_checks::report(&inputs),
+        exceptions: Vec::new(),
         notes: Vec::new(),
     }
 }
@@ -153,8 +153,7 @@ struct Details {
 async fn read_details(admin: &Admin, all: &[Fileserver]) -> Result<Details, AdminError> {
     let traffic = recent_traffic(&admin.db).await?;
     let fileservers = summaries(admin, all).await?;
-    let rules = debug_rules::notes(admin).await?;
-    let notes = [rules, notes::of_process(admin), notes::vulnerable_git(all)].concat();
+    let notes = [notes::of_process(admin), notes::vulnerable_git(all)].concat();
     Ok(Details { traffic, fileservers, notes })
 }
 
@@ -172,12 +171,12 @@ pub(crate) async fn assess(
     // One sequence of these queries would exceed `STATUS_TIMEOUT` on a slow database. Three groups
     // run concurrently, which leaves most of the pool to the controller.
     let (goal_facts, control_facts, repository_facts) = tokio::join!(
-        GoalFacts::read(admin, &definitions, now),
+        GoalFacts::read(admin, now),
         ControlFacts::read(admin, now),
         RepositoryFacts::read(admin, counts, now)
     );
-    let GoalFacts { states, overdue, outlooks, pending_change, invalid_overrides } = goal_facts?;
-    let ControlFacts { breakers, held, drains, pauses, components, key_errors, saturated } =
+    let GoalFacts { states, overdue, outlooks, unapplied_edit } = goal_facts?;
+    let ControlFacts { breakers, held, drains, exceptions, components, key_errors, saturated } =
         control_facts?;
     let RepositoryFacts { repositories, unknown, ahead, recent_pushes, failures, stalled } =
         repository_facts?;
@@ -191,15 +190,14 @@ pub(crate) async fn assess(
     let roles = liveness::role_counts(&components, &expected, &in_maintenance);
     let forecasts = forecasts::of_backlog(&outlooks);
     let goal_codes = goal_codes(admin);
-    let confining_rules = gather::confining_rules(db, &states, &goal_codes).await?;
+    let confining_rules = gather::confining_rules(admin, &states).await?;
     let lost_lfs = gather::lost_lfs_examples(db, &states, &goal_codes).await?;
-    let goal_examples = gather::goal_examples(db, &states, &goal_codes).await?;
     let redis_error = admin.redis_error();
 
     let inputs = HealthInputs {
         goals: &states,
         goal_codes: &goal_codes,
-        goal_examples: &goal_examples,
+        grace: admin.grace,
         backlog: counts,
         repositories: repositories.as_ref(),
         roles: &roles,
@@ -219,20 +217,20 @@ pub(crate) async fn assess(
         saturated: &saturated,
         stalled: &stalled,
         overdue_goals: &overdue,
-        invalid_overrides: &invalid_overrides,
         definition_errors: &definitions.errors,
-        pending_change: pending_change.as_ref(),
+        unapplied_edit: unapplied_edit.as_ref(),
         database_error: db_error,
         redis_error: redis_error.as_deref(),
         dependency_errors: &dependency_errors,
-        pauses: &pauses,
+        exceptions: &exceptions,
+        hindrances: &gather::hindrances(&definitions, &exceptions),
         now,
     };
     let health = health_checks::report(&inputs);
 
     let summary = |status: GoalStatus| {
         let goal = definitions.goals.get(&status.goal).map(Arc::as_ref);
-        goal_summary(status, &pauses, goal, &definitions.files)
+        goal_summary(status, &exceptions, goal, &definitions.files)
     };
     Ok(FleetStatus {
         fleet_id: admin.fleet.clone(),
@@ -255,6 +253,7 @@ pub(crate) async fn assess(
             .collect(),
         backpressure: backpressure(admin),
         health,
+        exceptions,
         notes: Vec::new(),
     })
 }

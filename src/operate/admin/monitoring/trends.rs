@@ -85,7 +85,7 @@ pub enum NotableEvent {
     Change {
         /// User or token name.
         actor: String,
-        /// The action, such as `goal.pause`.
+        /// The action, such as `exception.add`.
         action: String,
         /// Name of the changed object.
         subject: String,

@@ -28,7 +28,7 @@ pub async fn approve(
         (Some(goal), None) => (goal.clone(), vec![name_for_goal(goal), name_for_removals(goal)]),
         (None, Some(breaker)) if breaker == REBUILT => {
             return Err(AdminError::refused("circuit breaker rebuilt cannot be approved")
-                .hint("run trued goal apply DIR, or trued goal apply --builtin"));
+                .hint("run trued apply DIR, or trued apply --builtin"));
         }
         (None, Some(breaker)) => (breaker.clone(), vec![breaker.clone()]),
         _ => {

@@ -1,8 +1,8 @@
 //! Combines a goal's stored status with its pause.
 
 use trued_api_types::{GoalGroup, GoalOrigin, GoalPause, GoalSummary};
-use trued_db::pauses::Pause;
 use trued_goals::Goal;
+use trued_model::exception::Exception;
 use trued_model::goal::{GoalState, GoalStatus, NO_DATA_CODE};
 use trued_model::revision::{DefinitionFiles, RevisionFiles};
 
@@ -11,7 +11,7 @@ use crate::reconciliation::loaded_goals::is_file_of;
 /// Builds a goal's summary from its status, its pause and its definition, if that parses.
 pub(crate) fn goal_summary(
     status: GoalStatus,
-    pauses: &[Pause],
+    exceptions: &[Exception],
     definition: Option<&Goal>,
     files: &RevisionFiles,
 ) -> GoalSummary {
@@ -24,7 +24,7 @@ pub(crate) fn goal_summary(
     };
     GoalSummary {
         group,
-        paused: find_pause(pauses, &status.goal, definition),
+        paused: find_pause(exceptions, &status.goal, definition),
         health: definition.and_then(|goal| goal.health_at(trued_runtime::clock::now())),
         name: status.goal,
         state: status.state,
@@ -50,16 +50,16 @@ pub(crate) fn origin(files: &RevisionFiles, goal: &str) -> GoalOrigin {
 
 /// Returns the goal's pause, if any. `definition` determines whether it has any effect.
 pub(crate) fn find_pause(
-    pauses: &[Pause],
+    exceptions: &[Exception],
     goal: &str,
     definition: Option<&Goal>,
 ) -> Option<GoalPause> {
-    let pause = pauses.iter().find(|pause| pause.goal() == Some(goal))?;
+    let pause = exceptions.iter().find(|pause| pause.paused_goal() == Some(goal))?;
     Some(GoalPause {
-        by: pause.actor.clone(),
+        by: pause.author.clone(),
         reason: pause.reason.clone(),
         until: pause.until,
-        since: pause.at,
+        since: pause.since,
         no_effect: definition.is_some_and(|goal| goal.repair.is_none()),
     })
 }

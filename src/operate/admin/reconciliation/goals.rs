@@ -6,8 +6,7 @@ use crate::reconciliation::goal_status::{goal_summary, origin};
 use crate::reconciliation::loaded_goals::{
     evaluator, find_goal, fresh_definitions, goal_not_found, header_values, is_file_of, parse_error,
 };
-use crate::reconciliation::overrides;
-use crate::state::Admin;
+use crate::state::{Admin, UnappliedEdit};
 use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -15,14 +14,14 @@ use trued_api_types::{
     CheckGoalRequest, CheckGoalResponse, EvaluateGoalsRequest, EvaluateGoalsResponse, GoalDetails,
     GoalList, GoalRun, GoalRunQuery,
 };
+use trued_db::exceptions;
 use trued_db::goals;
-use trued_db::pauses::{self, Pause};
 use trued_goals::library::{self, CheckedGoal};
 use trued_goals::session::GoalEvaluator;
 use trued_goals::{Goal, lint};
+use trued_model::exception::Exception;
 use trued_model::finding::Violation;
 use trued_model::goal::GoalStatus;
-use trued_model::revision::PendingChange;
 use trued_revisions::Definitions;
 
 /// Default number of rows returned by a goal run.
@@ -37,10 +36,10 @@ const BUFFERED_BATCHES: usize = 4;
 /// Lists all goals with their states.
 pub async fn list(admin: &Admin) -> Result<GoalList, AdminError> {
     let definitions = fresh_definitions(admin).await?;
-    let pauses = pauses::all(&admin.db).await?;
+    let exceptions = exceptions::all(&admin.db).await?;
     let states = goals::states(&admin.db).await?.into_iter();
     let mut goals: Vec<_> =
-        states.map(|status| goal_details(status, &definitions, &pauses)).collect();
+        states.map(|status| goal_details(status, &definitions, &exceptions)).collect();
     let empty = goals::without_subjects(&admin.db).await?;
     for goal in &mut goals {
         // The stored count outlives a `population` header that was removed.
@@ -59,12 +58,12 @@ pub async fn show(admin: &Admin, name: String) -> Result<GoalDetails, AdminError
     let definitions = fresh_definitions(admin).await?;
     let mut states = goals::states(&admin.db).await?;
     let Some(index) = states.iter().position(|status| status.goal == name) else {
-        return Err(unknown_goal(admin, &name, &states).await?);
+        return Err(unknown_goal(admin, &name, &states));
     };
-    let pauses = pauses::all(&admin.db).await?;
-    let mut found = goal_details(states.swap_remove(index), &definitions, &pauses);
-    found.settings = overrides::override_details(&definitions, &name);
-    if definitions.written.get(&name).is_some_and(|goal| goal.schedule.is_none()) {
+    let exceptions = exceptions::all(&admin.db).await?;
+    let mut found = goal_details(states.swap_remove(index), &definitions, &exceptions);
+    found.settings = definitions.policy.of_goal(&name);
+    if definitions.goals.get(&name).is_some_and(|goal| goal.schedule.is_none()) {
         found.default_schedule = admin.default_schedule.as_ref().map(ToString::to_string);
     }
     Ok(found)
@@ -72,26 +71,23 @@ pub async fn show(admin: &Admin, name: String) -> Result<GoalDetails, AdminError
 
 /// Builds the error for a goal that is not in force. Someone who has just saved its file needs to
 /// know why that was not applied.
-async fn unknown_goal(
-    admin: &Admin,
-    name: &str,
-    states: &[GoalStatus],
-) -> Result<AdminError, AdminError> {
+fn unknown_goal(admin: &Admin, name: &str, states: &[GoalStatus]) -> AdminError {
     let known: Vec<_> = states.iter().map(|status| status.goal.clone()).collect();
     let problem = goal_not_found(name, &known);
-    let pending = trued_db::revisions::pending(&admin.db).await?;
-    let has_goal = |change: &PendingChange| change.files.keys().any(|path| is_file_of(path, name));
-    let Some(pending) = pending.filter(has_goal) else { return Ok(problem) };
-    Ok(match pending.errors.first() {
-        Some(error) => problem.hint(format!("its file was not applied: {error}")),
-        None => problem.hint("its file waits for `trued goal approve`"),
-    })
+    match admin.unapplied_edit().filter(|edit| concerns(edit, name)) {
+        Some(edit) => problem.hint(format!("its file was not applied: {edit}")),
+        None => problem,
+    }
+}
+
+fn concerns(edit: &UnappliedEdit, goal: &str) -> bool {
+    edit.paths.iter().any(|path| is_file_of(path, goal))
 }
 
 fn goal_details(
     mut status: GoalStatus,
     definitions: &Definitions,
-    pauses: &[Pause],
+    exceptions: &[Exception],
 ) -> GoalDetails {
     let goal = definitions.goals.get(&status.goal).map(Arc::as_ref);
     if let Some(error) = parse_error(definitions, &status.goal) {
@@ -114,8 +110,8 @@ fn goal_details(
         params: goal.map(|goal| header_values(goal, "param")).unwrap_or_default(),
         sql: goal.map(|goal| goal.sql.clone()),
         text: goal.map(|goal| goal.text.to_string()),
-        settings: Vec::new(),
-        row: goal_summary(status, pauses, goal, &definitions.files),
+        settings: std::collections::BTreeMap::new(),
+        row: goal_summary(status, exceptions, goal, &definitions.files),
     }
 }
 
@@ -126,6 +122,8 @@ pub async fn check(
     admin: &Admin,
     request: CheckGoalRequest,
 ) -> Result<CheckGoalResponse, AdminError> {
+    // PostgreSQL evaluates constant expressions while it plans, so even a check can be costly.
+    let _slot = admin.review_slots.for_plan().await?;
     let path = Path::new(&request.path);
     Ok(check_response(&admin.source, checked_goal(admin, path, &request.text).await?))
 }
@@ -155,26 +153,29 @@ pub async fn evaluate(
     let known: Vec<_> = states.iter().map(|status| status.goal.clone()).collect();
     for name in &request.goals {
         if !known.contains(name) {
-            return Err(unknown_goal(admin, name, &states).await?);
+            return Err(unknown_goal(admin, name, &states));
         }
         // A goal that cannot be parsed is never evaluated, so the caller would wait in vain.
         find_goal(&definitions, name)?;
     }
 
+    let unapplied = admin.unapplied_edit().filter(|edit| {
+        request.goals.is_empty() || request.goals.iter().any(|name| concerns(edit, name))
+    });
     let goals = if request.goals.is_empty() { known } else { request.goals };
     // Read the time first, so that the triggered evaluations start after it.
     let at = admin.db.now().await?;
     for goal in &goals {
         admin.trigger.evaluate(Some(goal));
     }
-    Ok(EvaluateGoalsResponse { at, goals })
+    Ok(EvaluateGoalsResponse { at, goals, unapplied: unapplied.map(|edit| edit.to_string()) })
 }
 
 /// Returns the goal's current violations without storing them.
 pub async fn run(admin: &Admin, name: String, query: GoalRunQuery) -> Result<GoalRun, AdminError> {
     let definitions = fresh_definitions(admin).await?;
     if !definitions.goals.contains_key(&name) && parse_error(&definitions, &name).is_none() {
-        return Err(unknown_goal(admin, &name, &goals::states(&admin.db).await?).await?);
+        return Err(unknown_goal(admin, &name, &goals::states(&admin.db).await?));
     }
     let goal = find_goal(&definitions, &name)?;
     let limit = query.limit.unwrap_or(DEFAULT_ROW_LIMIT).min(MAX_ROW_LIMIT);
@@ -187,7 +188,7 @@ pub async fn run(admin: &Admin, name: String, query: GoalRunQuery) -> Result<Goa
 
     let names = names::resolve(admin, rows.iter().map(|row| &row.subject)).await?;
     let warnings = lint::correctness_warnings(goal, admin.source.engine());
-    let settings = overrides::override_details(&definitions, &name);
+    let settings = definitions.policy.of_goal(&name);
     Ok(GoalRun {
         goal: name,
         now: evaluated.now,

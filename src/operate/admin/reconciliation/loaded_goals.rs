@@ -25,7 +25,7 @@ pub(crate) async fn sync_files(admin: &Admin) {
     }
 }
 
-/// Returns a goal with its overrides applied.
+/// Returns a goal with the values from `policy.toml`.
 pub(crate) fn find_goal<'a>(
     definitions: &'a Definitions,
     name: &str,

@@ -4,17 +4,18 @@
 use crate::error::{AdminError, check_role};
 use crate::fleet::drains;
 use crate::names;
-use crate::reconciliation::loaded_goals::fresh_definitions;
+use crate::reconciliation::loaded_goals::sync_files;
 use crate::reconciliation::revisions::find_revision;
 use crate::state::Admin;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use trued_api_types::{ChangeSource, PlanRequest, PlanResponse};
-use trued_db::{fileservers, revisions};
+use trued_db::{fileservers, fleet_settings, revisions};
 use trued_model::operator::{Operator, OperatorRole};
-use trued_model::revision::DefinitionFiles;
-use trued_model::simulation::{Scenario, SimulationError, resolve_places};
+use trued_model::revision::{ChangeReview, DefinitionFiles};
+use trued_model::simulation::{Scenario, SimulationError, SimulationReport, resolve_places};
 use trued_revisions::{Definitions, Proposal};
 
 const MAX_CONCURRENT_REVIEWS: usize = 2;
@@ -22,10 +23,9 @@ const MAX_CONCURRENT_REVIEWS: usize = 2;
 /// Longer than a simulation, so that a plan outlasts the one that it waits for.
 const SLOT_TIMEOUT: Duration = Duration::from_mins(3);
 
-/// Limits concurrent plans and reviews, which run whole goal queries on the live database.
+/// Limits concurrent reviews and simulations, which run whole goal queries on the live database.
 ///
-/// Changes have their own slots, so that plans, which any viewer may start, cannot delay a
-/// rollback.
+/// Changes have their own slots, so that plans, which any viewer may start, cannot delay them.
 #[derive(Debug)]
 pub struct ReviewSlots {
     plans: Semaphore,
@@ -42,11 +42,11 @@ impl Default for ReviewSlots {
 }
 
 impl ReviewSlots {
-    async fn for_plan(&self) -> Result<SemaphorePermit<'_>, AdminError> {
+    pub(crate) async fn for_plan(&self) -> Result<SemaphorePermit<'_>, AdminError> {
         acquire(&self.plans).await.ok_or_else(|| busy("plans are running"))
     }
 
-    /// Waits for a slot to review an operator's change. Never hold it during a simulation.
+    /// Waits for a slot to review and simulate an operator's change.
     pub(crate) async fn for_change(&self) -> Result<SemaphorePermit<'_>, AdminError> {
         acquire(&self.changes).await.ok_or_else(|| busy("changes are being reviewed"))
     }
@@ -69,47 +69,62 @@ pub async fn plan(
     operator: Operator,
     request: PlanRequest,
 ) -> Result<PlanResponse, AdminError> {
+    let PlanRequest { source, fixtures, scenario, before_apply } = request;
     // A single SQLite function over large values cannot be interrupted, so viewers must not run
     // their own queries.
-    let has_queries =
-        matches!(request.source, Some(ChangeSource::Files(_) | ChangeSource::Edit(_)));
-    let before_apply = request.before_apply;
-    if has_queries || before_apply {
+    if !matches!(source, None | Some(ChangeSource::Revision(_))) || !fixtures.is_empty() {
+        check_role(&operator, OperatorRole::Planner)?;
+    }
+    if before_apply {
         check_role(&operator, OperatorRole::Operator)?;
     }
 
+    // The watcher of `trued up` needs a slot too, so it is awaited without holding one.
+    sync_files(admin).await;
     let slots = &admin.review_slots;
-    let slot = if before_apply { slots.for_change().await? } else { slots.for_plan().await? };
-    Box::pin(check_evacuation(admin, &request.scenario)).await?;
-    let current = fresh_definitions(admin).await?;
-    let is_apply = request.source.is_some();
-    let mut proposal = review(admin, current, request.source).await?;
-    // A plan keeps its slot, so that the next one waits instead of finding the simulator busy.
-    let _slot = if before_apply {
-        drop(slot);
-        None
-    } else {
-        Some(slot)
-    };
-    let samples = proposal.review.goals.iter().flat_map(|goal| &goal.sample);
+    let _slot = if before_apply { slots.for_change().await? } else { slots.for_plan().await? };
+    Box::pin(check_evacuation(admin, &scenario)).await?;
+    let is_change = source.is_some();
+    let mut proposal = review(admin, admin.definitions.refresh().await?, source).await?;
+    let mut simulation = None;
+    if proposal.review.errors.is_empty() {
+        if is_change {
+            simulation = simulate(admin, &mut proposal, &fixtures).await;
+        }
+        // An apply meets the real fleet, so a scenario has no part in what the change needs.
+        if !is_change || scenario != Scenario::default() {
+            let proposed = is_change.then_some(proposal.proposed);
+            let report = admin.simulator.run(proposal.current, proposed, &scenario).await;
+            simulation = Some(report.map_err(simulation_error)?);
+        }
+    }
+    response(admin, proposal.review, simulation).await
+}
+
+/// Runs the fixtures and the simulation of a valid change, and adds what they demand to its review.
+pub(crate) async fn simulate(
+    admin: &Admin,
+    proposal: &mut Proposal,
+    fixtures: &BTreeMap<String, String>,
+) -> Option<SimulationReport> {
+    Box::pin(proposal.run_fixtures(fixtures)).await;
+    let current = Arc::clone(&proposal.current);
+    let proposed = Arc::clone(&proposal.proposed);
+    let simulation = admin.simulator.run(current, Some(proposed), &Scenario::default()).await;
+    proposal.judge(&simulation);
+    simulation.ok()
+}
+
+pub(crate) async fn response(
+    admin: &Admin,
+    review: ChangeReview,
+    simulation: Option<SimulationReport>,
+) -> Result<PlanResponse, AdminError> {
+    let samples = review.goals.iter().flat_map(|goal| &goal.sample);
     let subjects: Vec<_> = samples.map(|row| row.subject.clone()).collect();
     let names = names::resolve(admin, subjects.iter()).await?;
-
-    let simulation = if proposal.review.errors.is_empty() {
-        let current = Arc::clone(&proposal.current);
-        let proposed = is_apply.then(|| Arc::clone(&proposal.proposed));
-        match admin.simulator.run(current, proposed, &request.scenario).await {
-            Ok(report) => Some(report),
-            Err(error @ (SimulationError::Busy | SimulationError::Failed(_))) if before_apply => {
-                proposal.review.warnings.push(format!("not simulated: {error}"));
-                None
-            }
-            Err(error) => return Err(simulation_error(error)),
-        }
-    } else {
-        None
-    };
-    Ok(PlanResponse { review: proposal.review, names, simulation })
+    let exceptions = crate::exceptions::current(admin).await?;
+    Ok(PlanResponse { review, names, simulation, exceptions })
 }
 
 /// Refuses an evacuation that `trued fileserver evacuate` would refuse. That check sees only the
@@ -128,21 +143,27 @@ async fn check_evacuation(admin: &Admin, scenario: &Scenario) -> Result<(), Admi
 fn simulation_error(error: SimulationError) -> AdminError {
     match error {
         SimulationError::Invalid(message) => AdminError::bad_request(message),
-        SimulationError::Busy => busy("plans are running"),
         SimulationError::Failed(message) => {
             AdminError::failed(format!("the simulation failed: {message}"))
         }
     }
 }
 
-/// Validates a change and runs its goals once. The caller holds one of the [`ReviewSlots`].
+/// Validates a change and runs its goals once.
 pub(crate) async fn review(
     admin: &Admin,
     current: Arc<Definitions>,
     source: Option<ChangeSource>,
 ) -> Result<Proposal, AdminError> {
+    let ends_hold = source.is_some() && fleet_settings::awaits_goals(&admin.db).await?;
     let files = operator_files(admin, &current, source).await?;
-    Ok(Box::pin(trued_revisions::review(&admin.db, &admin.source, current, files)).await?)
+    let review = trued_revisions::review(&admin.db, &admin.source, current, files);
+    let mut proposal = Box::pin(review).await?;
+    if ends_hold {
+        let reason = "it releases the repairs that are held since the database was rebuilt";
+        proposal.review.admin_reasons.push(reason.to_owned());
+    }
+    Ok(proposal)
 }
 
 /// Returns all of the operator's files after the change.
@@ -159,6 +180,8 @@ async fn operator_files(
             files.extend(edited);
             Ok(files)
         }
+        Some(ChangeSource::Set(values)) => trued_revisions::set_values(current, &values)
+            .map_err(|error| AdminError::bad_request(error.to_string())),
         Some(ChangeSource::Revision(number)) => {
             find_revision(admin, number).await?;
             Ok(revisions::files(&admin.db, number).await?.operator)

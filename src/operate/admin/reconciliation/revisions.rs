@@ -15,20 +15,25 @@ use trued_api_types::{
 use trued_db::{fleet_settings, revisions};
 use trued_model::humanize::format_list_with;
 use trued_model::operator::{Operator, OperatorRole};
-use trued_model::revision::{Revision, RevisionFiles};
-use trued_revisions::{ApplyError, Author, ConfirmationError, check_confirmation};
+use trued_model::revision::{ChangeReview, Revision, RevisionFiles};
+use trued_revisions::{ApplyError, Author, check_confirmation};
 
-/// Maximum number of file errors in a message; the rest are counted.
+/// Maximum number of errors or reasons in a message; the rest are counted.
 const MAX_ERRORS: usize = 10;
 
-/// Reviews a change and stores it as the next revision.
+/// Plans a change, and stores it as the next revision if the request meets what the plan demands.
 pub async fn apply(
     admin: &Admin,
     operator: Operator,
     request: ApplyRequest,
 ) -> Result<ApplyResponse, AdminError> {
     let author = Author { actor: &operator.name, reason: reason(&request.reason)? };
-    let _slot = admin.review_slots.for_change().await?;
+    let _slot = if request.emergency {
+        check_emergency(&operator, &request.source)?;
+        None
+    } else {
+        Some(admin.review_slots.for_change().await?)
+    };
     let current = admin.definitions.refresh().await?;
     let base = request.base;
     if current.revision != base {
@@ -39,68 +44,92 @@ pub async fn apply(
         check_after_rebuild(&operator, &request.source)?;
     }
 
-    let rollback_to = match request.source {
-        ChangeSource::Revision(number) => Some(number),
-        _ => None,
+    let mut proposal = plans::review(admin, current, Some(request.source.clone())).await?;
+    if !proposal.review.errors.is_empty() {
+        return Err(invalid(&proposal.review.errors));
+    }
+    let simulation = if request.emergency {
+        None
+    } else {
+        plans::simulate(admin, &mut proposal, &request.fixtures).await
     };
-    let proposal = plans::review(admin, current, Some(request.source)).await?;
     let review = &proposal.review;
-    if !review.errors.is_empty() {
-        return Err(invalid(&review.errors));
-    }
+    let plan = plans::response(admin, review.clone(), simulation).await?;
     if proposal.is_unchanged() && !is_rebuilt {
-        let message = format!("revision {base} already has these goals and repairs");
-        return Ok(ApplyResponse { message, changed: false, revision: base });
+        let message = format!("revision {base} already has this policy");
+        return Ok(ApplyResponse { message, changed: false, revision: base, plan });
     }
-    if review.confirmation.is_some() {
-        check_role(&operator, OperatorRole::Admin).map_err(|problem| {
-            problem.hint("the change is destructive, so an admin must apply it")
-        })?;
-    }
-    check_confirmation(review.confirmation, request.confirm)
-        .map_err(|error| unconfirmed(&error))?;
+    check_requirements(review, &operator, &request)?;
     if request.dry_run {
-        let note = rollback_note(admin, rollback_to, base).await;
+        let note = undo::note(admin, &proposal.current, &proposal.proposed).await;
         let message = format!("would apply revision {}: {}{note}", base + 1, review.summary);
-        return Ok(ApplyResponse { message, changed: false, revision: base });
+        return Ok(ApplyResponse { message, changed: false, revision: base, plan });
     }
 
     let stored = trued_revisions::apply(&admin.db, &proposal, author, request.confirm).await;
     let revision = stored.map_err(|error| match error {
         ApplyError::Invalid(errors) => invalid(&errors),
-        ApplyError::Unconfirmed(error) => unconfirmed(&error),
-        ApplyError::Superseded { .. } => AdminError::refused(error.to_string())
-            .hint("nothing was changed; `trued plan` shows what the change does now"),
+        ApplyError::Unconfirmed(error) => AdminError::unsafe_now(error.to_string()),
+        ApplyError::Superseded { base } => superseded(base),
         ApplyError::Database(error) => AdminError::from(error),
     })?;
     // The revision is committed, so the request must not fail now. The next poll loads it too.
     if let Err(error) = admin.definitions.refresh().await {
         tracing::debug!(%error, "cannot load the revision that was just applied");
     }
-    let note = rollback_note(admin, rollback_to, base).await;
+    // A new text or parameter starts an evaluation by itself, through the goal's digest.
+    for (name, new) in &proposal.proposed.goals {
+        if let Some(old) = proposal.current.goals.get(name)
+            && (old.mode != new.mode || old.circuit_breaker != new.circuit_breaker)
+        {
+            admin.trigger.evaluate(Some(name));
+        }
+    }
+    let note = undo::note(admin, &proposal.current, &proposal.proposed).await;
     let message = format!("applied revision {}: {}{note}", revision.number, revision.summary);
-    Ok(ApplyResponse { message, changed: true, revision: revision.number })
+    Ok(ApplyResponse { message, changed: true, revision: revision.number, plan })
 }
 
-/// Returns a suffix that says what a rollback leaves to undo: it restores files, not the data that
-/// their repairs changed. Never fails, because the rollback may be committed already.
-async fn rollback_note(admin: &Admin, rollback_to: Option<i64>, base: i64) -> String {
-    let Some(target) = rollback_to else { return String::new() };
-    match undo::reversible(admin, target + 1, base).await {
-        Ok(found) => found.note().map(|note| format!("; {note}")).unwrap_or_default(),
-        Err(error) => format!("; cannot tell what is left for `trued goal undo`: {error}"),
+/// A refusal names everything that the change needs, so that the next request can succeed.
+fn check_requirements(
+    review: &ChangeReview,
+    operator: &Operator,
+    request: &ApplyRequest,
+) -> Result<(), AdminError> {
+    let message = format_list_with(&review.requirements(), MAX_ERRORS, "; ");
+    if review.needs_admin() && !operator.has_role(OperatorRole::Admin) {
+        let hint = format!("nothing was changed; {} has the role {}", operator.name, operator.role);
+        return Err(AdminError::forbidden(message).hint(hint));
     }
+    let is_accepted = review.risks.iter().all(|risk| request.accept.contains(&risk.kind));
+    if is_accepted && check_confirmation(review.confirmation, request.confirm).is_ok() {
+        return Ok(());
+    }
+    Err(AdminError::unsafe_now(message)
+        .hint("nothing was changed; if that is intended, repeat the command with those flags"))
+}
+
+/// Without a simulation the plan is incomplete, which only an admin may accept.
+fn check_emergency(operator: &Operator, source: &ChangeSource) -> Result<(), AdminError> {
+    if !matches!(source, ChangeSource::Revision(_)) {
+        return Err(AdminError::bad_request("only a rollback can skip the simulation"));
+    }
+    check_role(operator, OperatorRole::Admin).map_err(|problem| {
+        problem.hint("roll back without --emergency; `trued exception pause` stops a goal at once")
+    })
 }
 
 /// The first revision after a rebuild releases the repairs that are held, so it must come from an
 /// admin and state all of the operator's files.
 fn check_after_rebuild(operator: &Operator, source: &ChangeSource) -> Result<(), AdminError> {
-    const HINT: &str = "the database was rebuilt: an admin must run `trued goal apply DIR`, or \
-                        `trued goal apply --builtin` if the fleet had no goals of its own";
-    check_role(operator, OperatorRole::Admin).map_err(|problem| problem.hint(HINT))?;
+    const HINT: &str = "the database was rebuilt: an admin must run `trued apply DIR`, or \
+                        `trued apply --builtin` if the fleet had no goals of its own";
+    if !operator.has_role(OperatorRole::Admin) {
+        return Err(AdminError::forbidden("a change after a rebuild needs an admin").hint(HINT));
+    }
     match source {
         ChangeSource::Files(_) => Ok(()),
-        ChangeSource::Edit(_) | ChangeSource::Revision(_) => {
+        ChangeSource::Edit(_) | ChangeSource::Revision(_) | ChangeSource::Set(_) => {
             Err(AdminError::refused("the goals of this fleet are not confirmed yet").hint(HINT))
         }
     }
@@ -110,17 +139,12 @@ fn superseded(base: i64) -> AdminError {
     AdminError::refused(format!(
         "the change was planned against revision {base}, which is not in force; nothing was changed"
     ))
-    .hint("see what was applied since with `trued goal revisions`, then plan again")
+    .hint("see what was applied since with `trued policy revisions`, then plan again")
 }
 
 fn invalid(errors: &[String]) -> AdminError {
     AdminError::bad_request(format_list_with(errors, MAX_ERRORS, "; "))
         .hint("nothing was changed; fix the files and apply them again")
-}
-
-fn unconfirmed(error: &ConfirmationError) -> AdminError {
-    AdminError::unsafe_now(error.to_string())
-        .hint("nothing was changed; `trued plan` shows what the change destroys")
 }
 
 /// Lists revisions, newest first.
@@ -134,7 +158,6 @@ pub async fn list(admin: &Admin, query: HistoryQuery) -> Result<RevisionList, Ad
         now: db.now().await?,
         next: page.last().filter(|_| more).map(|revision| revision.number),
         revisions: page,
-        pending: revisions::pending(db).await?,
     })
 }
 
@@ -154,6 +177,6 @@ pub async fn show(admin: &Admin, number: i64) -> Result<RevisionDetails, AdminEr
 pub(crate) async fn find_revision(admin: &Admin, number: i64) -> Result<Revision, AdminError> {
     revisions::get(&admin.db, number).await?.ok_or_else(|| {
         AdminError::not_found(format!("revision {number} not found"))
-            .hint("list revisions with `trued goal revisions`")
+            .hint("list revisions with `trued policy revisions`")
     })
 }

@@ -10,11 +10,12 @@ use crate::reconciliation::loaded_goals::fresh_definitions;
 use crate::state::Admin;
 use std::sync::Arc;
 use trued_api_types::{SubjectGoalResult, SubjectQuery, SubjectReport};
+use trued_db::exceptions;
 use trued_db::goals;
-use trued_db::pauses::{self, Pause};
 use trued_db::report::{TimelineSubject, keyed, timeline};
 use trued_goals::schedule::Timetable;
 use trued_model::Timestamp;
+use trued_model::exception::Exception;
 use trued_model::finding::Subject;
 use trued_model::fleet::{Fileserver, Repository};
 use trued_model::goal::{GoalState, GoalStatus, SubjectKind};
@@ -52,7 +53,7 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
     let definitions = fresh_definitions(admin).await?;
     let mut attempts = timeline::live(&admin.db, timeline_subject, MAX_OPEN_ITEMS).await?;
     attempts.extend(timeline::finished(&admin.db, timeline_subject, MAX_FINISHED_ITEMS).await?);
-    let pauses = pauses::all(&admin.db).await?;
+    let exceptions = exceptions::all(&admin.db).await?;
     let flags = match resolved.repository() {
         Some(repository) => timeline::inventory_drift(&admin.db, repository.id).await?,
         None => Vec::new(),
@@ -65,7 +66,7 @@ pub async fn show(admin: &Admin, query: SubjectQuery) -> Result<SubjectReport, A
 
     let results = states.into_iter().map(|status| {
         let is_outdated = predates_repository(&status, created_at);
-        let result = goal_result(status, &open, more, &definitions, &pauses);
+        let result = goal_result(status, &open, more, &definitions, &exceptions);
         if is_outdated && result.findings.is_empty() {
             mark_unevaluated(admin, result, &definitions, now)
         } else {
@@ -111,7 +112,7 @@ async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, Admin
     let is_about_keys = |name: &str| {
         definitions.goals.get(name).is_some_and(|goal| goal.subject == SubjectKind::Key)
     };
-    let pauses = pauses::all(&admin.db).await?;
+    let exceptions = exceptions::all(&admin.db).await?;
     let mut states = goals::states(&admin.db).await?;
     states.retain(|status| {
         is_about_keys(&status.goal) || open.iter().any(|finding| finding.goal == status.goal)
@@ -125,7 +126,7 @@ async fn key_report(admin: &Admin, subject: &str) -> Result<SubjectReport, Admin
         evacuation: None,
         goals: states
             .into_iter()
-            .map(|status| goal_result(status, &open, false, &definitions, &pauses))
+            .map(|status| goal_result(status, &open, false, &definitions, &exceptions))
             .collect(),
         flags: Vec::new(),
         attempts,
@@ -140,7 +141,7 @@ fn goal_result(
     open: &[BacklogRow],
     more: bool,
     definitions: &Definitions,
-    pauses: &[Pause],
+    exceptions: &[Exception],
 ) -> SubjectGoalResult {
     let findings: Vec<_> =
         open.iter().filter(|finding| finding.goal == status.goal).cloned().collect();
@@ -153,7 +154,7 @@ fn goal_result(
             None
         },
         findings,
-        paused: find_pause(pauses, &status.goal, running_goal),
+        paused: find_pause(exceptions, &status.goal, running_goal),
         goal: status.goal,
         state: status.state,
         evaluated_at: status.evaluated_at,

@@ -1,7 +1,7 @@
 //! Operations for bulk actions on the backlog, attempts and repairs.
 
 use crate::change::{Change, changed};
-use crate::error::{AdminError, did_you_mean};
+use crate::error::{AdminError, check_role, did_you_mean};
 use crate::pagination::truncate_page;
 use crate::reconciliation::backlog::{database_filter, ensure_goal_exists, parse_cursor};
 use crate::reconciliation::limits;
@@ -19,7 +19,7 @@ use trued_db::{attempts, report};
 use trued_goals::contract::MAX_PRIORITY;
 use trued_model::goal::SubjectKind;
 use trued_model::id::{AttemptId, FindingId};
-use trued_model::operator::Operator;
+use trued_model::operator::{Operator, OperatorRole};
 use trued_planner::Repair;
 
 /// Number of IDs per snapshot page.
@@ -35,6 +35,8 @@ const MAX_HISTORY_ATTEMPTS: i64 = 200;
 /// Default delay before cancelled findings are attempted again.
 const DEFAULT_CANCEL_DELAY: Duration = Duration::from_hours(1);
 const MAX_CANCEL_DELAY: Duration = Duration::from_hours(30 * 24);
+/// A longer delay needs an admin, because it can stop healing or backups as a pause does.
+const MAX_OPERATOR_DELAY: Duration = Duration::from_hours(24);
 /// Delay after an operator cancels a single attempt. Leaves time to postpone the finding further.
 const ATTEMPT_CANCEL_DELAY: Duration = Duration::from_mins(1);
 
@@ -87,6 +89,10 @@ pub async fn cancel(
     let Some(wait) = duration_within(wait, Duration::ZERO..=MAX_CANCEL_DELAY) else {
         return Err(AdminError::bad_request("for: the duration must be between 0 and 30d"));
     };
+    if wait > MAX_OPERATOR_DELAY {
+        check_role(&operator, OperatorRole::Admin)
+            .map_err(|problem| problem.hint("an operator can postpone repairs for up to a day"))?;
+    }
     Ok(BulkActionResponse {
         moved: attempts::cancel_and_postpone(&admin.db, &ids, wait, by).await?,
     })

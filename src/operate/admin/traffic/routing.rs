@@ -1,7 +1,7 @@
-//! Operations that show, set and explain the routing rules, and issue routing overrides.
+//! Operations that explain the routing rules, and issue routing overrides.
 
 use crate::access::secret;
-use crate::change::{Change, changed, unchanged};
+use crate::change::Change;
 use crate::error::AdminError;
 use crate::expiry::format_timestamp;
 use crate::lookup::{find_fileserver, find_repository};
@@ -10,8 +10,7 @@ use crate::validate::{positive_duration, reason};
 use serde_json::json;
 use std::time::Duration;
 use trued_api_types::{
-    ChangeResponse, ExplainRouteQuery, RouteExplanation, RouteOverrideRequest,
-    RouteOverrideResponse, RoutingRules, SetRoutingRulesRequest,
+    ExplainRouteQuery, RouteExplanation, RouteOverrideRequest, RouteOverrideResponse,
 };
 use trued_db::routing::{self, Route};
 use trued_db::routing_rules;
@@ -20,72 +19,10 @@ use trued_model::client::Client;
 use trued_model::git_token::ANONYMOUS_USER;
 use trued_model::operator::Operator;
 use trued_model::route_override::RouteOverride;
-use trued_model::routing_rules::{ReadSource, Reader, Resolution, RuleSet};
+use trued_model::routing_rules::{Reader, Resolution, RuleSet};
 
 /// Longest lifetime of an override, which cannot be revoked.
 const MAX_OVERRIDE_DURATION: Duration = Duration::from_hours(24);
-
-/// Returns the stored rules.
-pub async fn show(admin: &Admin) -> Result<RoutingRules, AdminError> {
-    let Some(row) = routing_rules::current(&admin.db).await? else {
-        return Ok(RoutingRules::default());
-    };
-    Ok(RoutingRules {
-        rules: row.rules,
-        set_at: Some(row.set_at),
-        set_by: Some(row.set_by),
-        reason: Some(row.reason),
-    })
-}
-
-/// Replaces the rules. The message warns of paths that match no fileserver.
-pub async fn set(
-    admin: &Admin,
-    operator: Operator,
-    request: SetRoutingRulesRequest,
-) -> Result<ChangeResponse, AdminError> {
-    let reason = reason(&request.reason)?;
-    let rules = RuleSet::parse(&request.rules).map_err(|error| {
-        AdminError::bad_request(format!("invalid routing rules: {error}"))
-            .hint("the previous rules stay in effect; see docs/reference/routing-rules.md")
-    })?;
-
-    let fleet = trued_db::fileservers::all(&admin.db).await?;
-    let attributes = routing_rules::attributes(&admin.db).await?;
-    let sources: Vec<_> = fleet
-        .iter()
-        .map(|fileserver| ReadSource {
-            name: &fileserver.name,
-            rack: &fileserver.rack,
-            attributes: attributes.get(&fileserver.id),
-        })
-        .collect();
-
-    let previous = show(admin).await?.rules;
-    let warning = match rules.unmatched(&sources).as_slice() {
-        [] => String::new(),
-        paths => format!("; warning: no fileserver matches {}", paths.join(", ")),
-    };
-    let describe = |outcome| format!("the routing rules {outcome}{warning}");
-    if previous == request.rules {
-        return Ok(unchanged(describe("are unchanged")));
-    }
-
-    let (would, done) = if rules.is_empty() {
-        ("would be removed", "are removed")
-    } else {
-        ("would be replaced", "are replaced; routers apply them within seconds")
-    };
-    let change = Change::new(&admin.db, &operator.name, Some(reason), request.dry_run);
-    let preview = describe(would);
-    let write = async {
-        let detail = json!({ "was": previous, "rules": request.rules });
-        let db = change.audited("route.set", "routing rules", detail);
-        routing_rules::set(&db, &request.rules, &operator.name, reason).await?;
-        Ok(changed(describe(done)))
-    };
-    change.apply(preview, write).await
-}
 
 /// Applies the stored rules to a repository's current replicas.
 pub async fn explain(
@@ -93,9 +30,9 @@ pub async fn explain(
     query: ExplainRouteQuery,
 ) -> Result<RouteExplanation, AdminError> {
     let route = find_route(admin, &query.repository).await?;
-    let rules = RuleSet::parse(&show(admin).await?.rules).map_err(|error| {
+    let rules = RuleSet::parse(&routing_rules::current(&admin.db).await?).map_err(|error| {
         AdminError::refused(format!("the stored routing rules are invalid: {error}"))
-            .hint("replace them with `trued route set`")
+            .hint("replace them with `trued policy set --file routing.rules=FILE`")
     })?;
     let attributes = routing_rules::attributes(&admin.db).await?;
     let sources = routing_rules::sources(&route.replicas, &attributes);

@@ -79,10 +79,10 @@ fn documents_parameters_body_and_role() {
     assert_eq!(run["operationId"], json!("goals_run"));
     assert_eq!(run["parameters"][0]["name"], json!("name"));
     assert_eq!(run["parameters"][1]["name"], "limit");
-    let sets = &document["paths"]["/api/v1/limits/{name}"]["put"];
+    let sets = &document["paths"]["/api/v1/exceptions"]["post"];
     assert_eq!(
         sets["requestBody"]["content"]["application/json"]["schema"]["$ref"],
-        "#/components/schemas/SetLimitRequest"
+        "#/components/schemas/AddExceptionRequest"
     );
     assert_eq!(sets["description"], "Requires the operator role.");
 }

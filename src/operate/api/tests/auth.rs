@@ -2,6 +2,7 @@
 //! sessions.
 
 mod audited;
+mod roles;
 mod single_sign_on;
 
 use super::*;
@@ -149,7 +150,7 @@ fn viewers_cannot_mutate_and_only_admins_manage_credentials() {
     let routes = routes();
     let changing = || routes.iter().filter(|route| route.method != Method::Get);
     let mut open: Vec<_> = changing()
-        .filter(|route| route.role == OperatorRole::Viewer)
+        .filter(|route| route.role <= OperatorRole::Planner)
         .map(|route| route.path)
         .collect();
     open.sort_unstable();
@@ -355,7 +356,7 @@ async fn viewers_cannot_run_custom_queries() {
     // The CSRF token for clients that authenticate with a bearer token.
     let form_token = super::super::auth::csrf::derive_token(&fixture.api.admin.checksum_key.secret);
     let text = "SELECT 1";
-    for (role, rejected) in [("viewer", true), ("operator", false)] {
+    for (role, rejected) in [("viewer", true), ("planner", false), ("operator", false)] {
         let token = format!("Bearer {}", fixture.token(&format!("a-{role}"), role).await);
         let bearer = ("authorization", token.as_str());
         let json = ("content-type", "application/json");
@@ -364,7 +365,12 @@ async fn viewers_cannot_run_custom_queries() {
         let form = ("content-type", "application/x-www-form-urlencoded");
         let payload = format!("form_token={form_token}&file=goals/x.sql&text={text}");
         let page = fixture.send_remote("POST", "/editor", &[form, bearer], &payload).await;
-        for response in [api, page] {
+        let payload = json!({ "path": "goals/x.sql", "text": text }).to_string();
+        let check =
+            fixture.send_remote("POST", "/api/v1/goals/check", &[json, bearer], &payload).await;
+        let payload = json!({ "source": { "set": { "goals.x.param.y": "1" } } }).to_string();
+        let set = fixture.send_remote("POST", "/api/v1/plan", &[json, bearer], &payload).await;
+        for response in [api, page, check, set] {
             assert_eq!(
                 response.status() == StatusCode::FORBIDDEN,
                 rejected,

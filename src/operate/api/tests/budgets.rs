@@ -1,14 +1,14 @@
-//! Tests the confirmation of destructive overrides, the approval of repairs that are over budget,
+//! Tests the confirmation of destructive values, the approval of repairs that are over budget,
 //! and undo.
 
 use super::{ApiFixture, fixture};
 use axum::http::StatusCode;
 use serde_json::json;
 use trued_admin::error::ErrorKind;
-use trued_admin::reconciliation::overrides;
-use trued_api_types::SetOverridesRequest;
+use trued_admin::reconciliation::revisions::apply;
+use trued_api_types::{ApplyRequest, ChangeSource};
 use trued_db::testing::query;
-use trued_db::{goal_overrides, repositories, revisions};
+use trued_db::{repositories, revisions};
 use trued_model::id::RepositoryId;
 use trued_model::operator::{Operator, OperatorRole};
 
@@ -37,24 +37,21 @@ async fn shortening_retention_needs_an_admin_and_a_confirmation() {
     seed(&mut fixture).await;
     let admin = &fixture.api.admin;
     let set = async |role, confirm| {
-        let request = SetOverridesRequest {
-            set: vec![("param.age".into(), "0s".into())],
-            confirm,
-            reason: "disks are full".into(),
-            ..SetOverridesRequest::default()
-        };
+        let values = [("goals.quarantine-purged.param.age".into(), Some("0s".into()))];
+        let request =
+            ApplyRequest::new(ChangeSource::Set(values.into()), 1, "disks are full".into());
         let operator = Operator { name: "ann".into(), role };
-        overrides::set(admin, operator, "quarantine-purged".into(), request).await
+        apply(admin, operator, ApplyRequest { confirm, ..request }).await
     };
 
     let error = set(OperatorRole::Operator, Some(0)).await.unwrap_err();
-    assert!(error.message.ends_with("requires admin"), "{error:?}");
+    assert!(matches!(error.kind, ErrorKind::Forbidden), "{error:?}");
     for confirm in [None, Some(1_000)] {
         let error = set(OperatorRole::Admin, confirm).await.unwrap_err();
         assert!(matches!(error.kind, ErrorKind::Unsafe), "{error:?}");
-        assert!(error.hint.unwrap().ends_with("--confirm 0"));
+        assert!(error.message.contains("--confirm 0"), "{error:?}");
     }
-    assert!(goal_overrides::all(&admin.db).await.unwrap().is_empty());
+    assert_eq!(revisions::latest_number(&admin.db).await.unwrap(), 1);
     assert!(set(OperatorRole::Admin, Some(0)).await.unwrap().changed);
 }
 
@@ -86,18 +83,17 @@ async fn approval_needs_the_number_of_waiting_findings() {
 }
 
 #[tokio::test]
-async fn lowering_the_minimum_revokes_confirmations_and_says_so() {
+async fn only_a_lower_minimum_revokes_confirmations_and_says_so() {
     let mut fixture = fixture().await;
-    seed(&mut fixture).await;
+    fixture.install(&[LOWERING_GOAL]).await;
     let db = &fixture.api.admin.db;
     let confirmed = "SELECT count(budget_allowance) FROM goal_states WHERE goal = 'two-suffice'";
-    query(db, "UPDATE goal_states SET budget_allowance = 6").execute().await.unwrap();
-    for dry_run in [true, false] {
-        let request = json!({ "replication_factor": 3, "minimum": 1, "dry_run": dry_run });
-        let (_, response) =
-            fixture.send("PUT", "/api/v1/default-replication-factor", Some(request)).await;
-        assert!(response.to_string().contains("lower a factor: two-suffice"), "{response}");
-        assert_eq!(query(db, confirmed).scalar::<i64>().await.unwrap(), i64::from(dry_run));
+    for (minimum, is_kept) in [("3", true), ("2", false)] {
+        let source = json!({ "set": { "replication.minimum": minimum } });
+        let (status, response) = fixture.change_policy(source, Some(0)).await;
+        assert_eq!(status, StatusCode::OK, "{response}");
+        assert_eq!(response.to_string().contains("it is not confirmed"), !is_kept, "{response}");
+        assert_eq!(query(db, confirmed).scalar::<i64>().await.unwrap(), i64::from(is_kept));
     }
 }
 
@@ -123,14 +119,8 @@ async fn review_warns_of_lowerings_that_no_confirmation_covers() {
 async fn override_that_leaves_a_goal_unconfirmed_warns() {
     let mut fixture = fixture().await;
     fixture.install(&[LOWERING_GOAL]).await;
-    let request = SetOverridesRequest {
-        set: vec![("breaker".into(), "none".into())],
-        reason: "intended".into(),
-        ..SetOverridesRequest::default()
-    };
-    let operator = Operator { name: "ann".into(), role: OperatorRole::Admin };
-    let set = overrides::set(&fixture.api.admin, operator, "two-suffice".into(), request);
-    let message = set.await.unwrap().message;
+    let (_, response) = fixture.set_values(json!({ "goals.two-suffice.breaker": "none" })).await;
+    let message = response["plan"]["review"]["warnings"].to_string();
     assert!(message.contains("so it is not confirmed"), "{message}");
 }
 
@@ -149,10 +139,9 @@ async fn undo_restores_factors_once_the_goal_has_stopped() {
          WHERE g.goal = 'two-suffice'";
     query(db, charge).execute().await.unwrap();
     repositories::set_replication_factor(db, id, 2).await.unwrap();
-    let revision = revisions::latest_number(db).await.unwrap();
     let undo = async |dry_run: bool| {
-        let request = json!({ "revision": revision, "dry_run": dry_run });
-        fixture.send("POST", "/api/v1/undo", Some(request)).await.1
+        let request = json!({ "dry_run": dry_run });
+        fixture.send("POST", "/api/v1/goals/two-suffice/undo", Some(request)).await.1
     };
     let factor = async || repositories::by_id(db, id).await.unwrap().unwrap().replication_factor;
 
@@ -160,7 +149,7 @@ async fn undo_restores_factors_once_the_goal_has_stopped() {
     let preview = undo(true).await.to_string();
     assert!(preview.contains("factor of a from 2 to 3"), "{preview}");
     assert!(preview.contains("warning: goal two-suffice would repeat"), "{preview}");
-    goal_overrides::put(db, "two-suffice", "mode", "observe", "ann", "wrong").await.unwrap();
+    trued_revisions::testing::set(db, &[("goals.two-suffice.mode", "observe")]).await;
     assert_eq!(undo(true).await["changed"], false);
     assert_eq!(factor().await, 2);
     assert_eq!(undo(false).await["changed"], true);
@@ -182,17 +171,20 @@ async fn undo_undeletes_under_the_last_name_and_counts_what_it_cannot() {
                'remove-repository', removed_at, TRUE, 1
           FROM repositories";
     query(db, charge).execute().await.unwrap();
-    let revision = revisions::latest_number(db).await.unwrap();
     let undo = async |dry_run: bool| {
-        let request = json!({ "revision": revision, "dry_run": dry_run });
-        fixture.send("POST", "/api/v1/undo", Some(request)).await.1
+        let request = json!({ "dry_run": dry_run });
+        fixture.send("POST", "/api/v1/goals/gone/undo", Some(request)).await.1
     };
+
+    let table = trued_db::history::HistoryTable::DestructiveActions;
+    let expired = trued_db::history::expire(db, table, db.now().await.unwrap(), 10).await;
+    assert_eq!(expired.unwrap(), 0, "the record lasts as long as the removal");
 
     query(db, "UPDATE replicas SET in_sync = FALSE").execute().await.unwrap();
     for dry_run in [true, false] {
         let response = undo(dry_run).await;
         assert_eq!(response["unreversed"], 1, "{response}");
-        assert!(response.to_string().contains("cannot reverse a (goal gone)"), "{response}");
+        assert!(response.to_string().contains("cannot reverse a: "), "{response}");
     }
 
     query(db, "UPDATE replicas SET in_sync = TRUE").execute().await.unwrap();
@@ -210,4 +202,52 @@ async fn undelete_accepts_the_placeholder_name() {
     let path = format!("/api/v1/repositories/@{id}/undelete");
     let (status, response) = fixture.send("POST", &path, Some(json!({}))).await;
     assert_eq!(status, StatusCode::OK, "{response}");
+}
+
+#[tokio::test]
+async fn undo_covers_every_revision_of_a_removed_goal_and_names_what_remains() {
+    for mut fixture in super::dry_runs::fixtures().await {
+        let id = seed(&mut fixture).await;
+        let db = &fixture.api.admin.db;
+        repositories::set_replication_factor(db, id, 2).await.unwrap();
+        repositories::remove(db, id).await.unwrap();
+        // Under successive revisions, the goal deleted 500 replicas, lowered the factor from 4 to 3
+        // to 2, and removed the repository.
+        let charges = r"
+            WITH RECURSIVE numbers (n) AS
+                 (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 503)
+            INSERT INTO destructive_actions
+                   (finding_id, goal, digest, revision, subject, repository_id, step,
+                    previous_factor, removed_at, confirmed, at)
+            SELECT n, 'two-suffice', 'd', n, 'repository:' || id, id,
+                   CASE WHEN n = 503 THEN 'remove-repository'
+                        WHEN n > 500 THEN 'set-replication'
+                        ELSE 'remove' END,
+                   CASE n WHEN 501 THEN 4 WHEN 502 THEN 3 END,
+                   CASE n WHEN 503 THEN removed_at END, TRUE, n
+              FROM numbers, repositories";
+        query(db, charges).execute().await.unwrap();
+        let base = revisions::latest_number(db).await.unwrap();
+        let apply = json!({ "source": { "files": {} }, "base": base, "confirm": 0, "reason": "x" });
+        let (_, applied) = fixture.send("POST", "/api/v1/revisions", Some(apply)).await;
+        assert!(applied.to_string().contains("`trued goal undo two-suffice`"), "{applied}");
+
+        let undo = async |request| {
+            fixture.send("POST", "/api/v1/goals/two-suffice/undo", Some(request)).await.1
+        };
+        let recent = undo(json!({ "since": 502, "dry_run": true })).await;
+        assert_eq!([&recent["reversed"], &recent["unreversed"], &recent["earlier"]], [2, 0, 498]);
+        let first = undo(json!({})).await;
+        assert_eq!([&first["reversed"], &first["unreversed"]], [3, 497]);
+        assert_eq!(repositories::by_name(db, "a").await.unwrap().unwrap().replication_factor, 4);
+        let last = undo(json!({ "before": first["next"] })).await;
+        assert_eq!(last["message"], ["cannot reverse a: the repair deletes data"; 3].join("\n"));
+        assert!(last["next"].is_null());
+
+        for goal in ["two-sufice", "1", "removals-finish"] {
+            let path = format!("/api/v1/goals/{goal}/undo");
+            assert!(fixture.send("POST", &path, Some(json!({}))).await.0.is_client_error());
+        }
+        fixture.scratch.close().await;
+    }
 }

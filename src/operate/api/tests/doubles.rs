@@ -16,12 +16,11 @@ use trued_replication::creation::fork::ForkError;
 use trued_revisions::{ActiveDefinitions, Definitions};
 use trued_runtime::body::ByteStream;
 
-/// Returns the built-in repairs with only these goals. They never change, and ignore overrides.
+/// Returns the built-in repairs with only these goals. They never change.
 pub(super) fn fixed_goals(goals: &[&Goal]) -> ActiveDefinitions {
     let mut definitions = Definitions::builtin(SqlEngine::Sqlite);
     let named = goals.iter().map(|goal| (goal.name.clone(), Arc::new(Goal::clone(goal))));
-    definitions.written = named.collect();
-    definitions.goals = definitions.written.clone();
+    definitions.goals = named.collect();
     ActiveDefinitions::fixed(definitions)
 }
 

@@ -36,6 +36,18 @@ async fn install_goal(fixture: &mut ApiFixture) {
 }
 
 #[tokio::test]
+async fn unmet_goal_without_repairs_needs_attention() {
+    let mut fixture = super::fixture().await;
+    let text = "-- goal: small\n-- summary: S.\n-- subject: repository\n\
+                SELECT id AS repository_id FROM repositories WHERE bytes > 9;\n";
+    let goal = fixture.declare(text).await;
+    super::reporting::merge(&fixture, &goal, 1).await;
+    let page = get(&fixture, "/").await;
+    assert!(page.contains("Attention needed") && !page.contains("in progress"), "{page}");
+    fixture.scratch.close().await;
+}
+
+#[tokio::test]
 async fn goal_page_leads_with_query_and_rows() {
     for mut fixture in fixtures().await {
         install_goal(&mut fixture).await;

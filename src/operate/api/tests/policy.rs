@@ -80,13 +80,10 @@ async fn weight_zero_excludes_a_fileserver_from_imports() {
 
 #[tokio::test]
 async fn default_replication_factor_applies_to_new_imports() {
-    let fixture = fixture().await;
+    let mut fixture = fixture().await;
+    fixture.install(&[]).await;
     fixture.add_fileservers(4).await;
-    let path = "/api/v1/default-replication-factor";
-    let set = async |replication_factor: u32, dry_run: bool| {
-        let payload = json!({ "replication_factor": replication_factor, "dry_run": dry_run });
-        fixture.send("PUT", path, Some(payload)).await
-    };
+    let set = async |factor| fixture.set_values(json!({ "replication.default": factor })).await;
     let planned = async |name: &str| {
         let payload = json!({
             "name": name, "object_format": "sha1",
@@ -94,40 +91,34 @@ async fn default_replication_factor_applies_to_new_imports() {
         });
         fixture.send("POST", "/api/v1/imports", Some(payload)).await.1["replication_factor"].clone()
     };
-    assert_eq!(set(0, false).await.0, StatusCode::BAD_REQUEST);
-    for (replication_factor, warning) in [(7, "will be under-replicated"), (8, "will fail")] {
-        let response = set(replication_factor, true).await.1;
-        assert!(response["message"].as_str().unwrap().contains(warning), "{response}");
-    }
+    assert_eq!(set("0").await.0, StatusCode::BAD_REQUEST);
     assert_eq!(planned("started").await, 3);
-    let response = set(4, false).await.1;
-    assert!(response["changed"] == true && !response.to_string().contains("warning"), "{response}");
-    assert_eq!(set(4, false).await.1["changed"], false);
-    assert_eq!(get(&fixture, path).await, json!({ "replication_factor": 4, "minimum": 2 }));
+    let response = set("4").await.1;
+    assert!(
+        response["changed"] == true && response["plan"]["review"]["warnings"] == json!([]),
+        "{response}"
+    );
+    assert_eq!(set("4").await.1["changed"], false);
+    let values = &get(&fixture, "/api/v1/policy").await["values"];
+    assert_eq!(values["replication.default"], json!({ "value": "4", "source": "policy.toml" }));
+    assert_eq!(values["replication.minimum"], json!({ "value": "2", "source": "built-in" }));
     assert_eq!([planned("started").await, planned("new").await], [3, 4]);
     assert_eq!(fixture.plan("explicit").await.replication_factor, 3);
-    fixture.scratch.close().await;
-}
-
-#[tokio::test]
-async fn default_below_a_requested_minimum_does_not_blame_the_current_one() {
-    let fixture = fixture().await;
-    let payload = json!({ "replication_factor": 2, "minimum": 3 });
-    let (code, body) =
-        fixture.send("PUT", "/api/v1/default-replication-factor", Some(payload)).await;
-    assert_eq!(code, StatusCode::BAD_REQUEST);
-    assert!(body.to_string().contains("below the requested minimum of 3"), "{body}");
+    for (factor, warning) in [("7", "will be under-replicated"), ("8", "will fail")] {
+        let response = set(factor).await.1;
+        assert!(response.to_string().contains(warning), "{response}");
+    }
     fixture.scratch.close().await;
 }
 
 #[tokio::test]
 async fn factor_below_the_minimum_is_refused() {
-    let fixture = fixture().await;
+    let mut fixture = fixture().await;
+    fixture.install(&[]).await;
     fixture.add_fileservers(3).await;
     let plan = fixture.plan("a").await;
     let finish = format!("/api/v1/imports/{}/finish", plan.id);
     fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7, 7]))).await;
-    let default = "/api/v1/default-replication-factor";
     let one = json!({ "replication_factor": 1 });
     let import = json!({
         "name": "b", "object_format": "sha1", "replication_factor": 1,
@@ -135,8 +126,7 @@ async fn factor_below_the_minimum_is_refused() {
     });
     let requests = [
         ("POST", "/api/v1/imports", import),
-        ("PUT", "/api/v1/repositories/a/replication-factor", one.clone()),
-        ("PUT", default, one),
+        ("PUT", "/api/v1/repositories/a/replication-factor", one),
     ];
     for (method, path, payload) in requests.clone() {
         let (code, body) = fixture.send(method, path, Some(payload)).await;
@@ -145,8 +135,8 @@ async fn factor_below_the_minimum_is_refused() {
     }
 
     for (minimum, expected) in [(4, StatusCode::BAD_REQUEST), (1, StatusCode::OK)] {
-        let payload = json!({ "replication_factor": 4, "minimum": minimum });
-        assert_eq!(fixture.send("PUT", default, Some(payload)).await.0, expected);
+        let payload = json!({ "set": { "replication.minimum": minimum.to_string() } });
+        assert_eq!(fixture.change_policy(payload, Some(0)).await.0, expected);
     }
     for (method, path, payload) in requests {
         let (code, body) = fixture.send(method, path, Some(payload)).await;

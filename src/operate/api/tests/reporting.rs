@@ -114,9 +114,8 @@ async fn no_forecast_while_awaiting_approval() {
 async fn forecast_respects_the_start_limit() {
     let mut fixture = super::fixture().await;
     let goal = fixture.declare(MATCH_ALL_GOAL).await;
-    let limit = json!({ "value": "3", "reason": "slow disks", "dry_run": false });
-    let path = "/api/v1/limits/re-replicate.starts_per_minute";
-    assert_eq!(fixture.send("PUT", path, Some(limit)).await.0, StatusCode::OK);
+    let db = &fixture.api.admin.db;
+    trued_db::testing::exceptions::limit(db, "re-replicate.starts_per_minute", 3).await;
     for left in [33, 30, 27] {
         // Evaluations need distinct timestamps to have a rate.
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -151,12 +150,18 @@ async fn status_and_metrics_agree_about_an_outage() {
         components::add(db, &component("rt-1", Role::Router, 9)).await.unwrap();
         components::record_key_update(db, "fs-3", Some("disk full")).await.unwrap();
         let health = status(&fixture).await["health"].clone();
-        let codes = ["ROUTERS_DOWN", "REPOSITORY_READ_ONLY", "FILESERVER_DOWN", "KEYS_OUTDATED"];
+        let codes = [
+            "ROUTERS_DOWN",
+            "REPOSITORY_READ_ONLY",
+            "LAST_REPLICA",
+            "FILESERVER_DOWN",
+            "KEYS_OUTDATED",
+        ];
         assert_eq!(health["level"], json!("HEALTH_ERR"));
         assert_eq!(health["codes"], json!(codes));
         assert_eq!(health["details"][1]["impact"], "pushes fail for app");
-        let waiting = format!("waiting for {holder} until fleet.grace ends, then re-replicating");
-        assert_eq!(health["details"][2]["action"], waiting);
+        let waiting = format!("re-replication waits for {holder} until fleet.grace ends in ~0s");
+        assert_eq!(health["details"][3]["action"], waiting);
         let (_, shown) = fixture.send("GET", "/api/v1/repositories/app", None).await;
         assert_eq!(shown["availability"], "read-only");
         let (_, metrics) = fixture.send("GET", "/metrics", None).await;
@@ -169,7 +174,7 @@ async fn status_and_metrics_agree_about_an_outage() {
         }
         components::record_heartbeat(db, "rt-1", components::Heartbeat::First).await.unwrap();
         components::record_key_update(db, "fs-3", None).await.unwrap();
-        assert_eq!(status(&fixture).await["health"]["codes"], json!(codes[1..3]));
+        assert_eq!(status(&fixture).await["health"]["codes"], json!(codes[1..4]));
         fixture.scratch.close().await;
     }
 }
@@ -208,13 +213,16 @@ async fn offline_fileserver_is_planned_maintenance_until_its_lease_ends() {
 
         fileservers::record_assessments(db, &[offline(1)]).await.unwrap();
         let health = status(&fixture).await["health"].clone();
-        assert_eq!(health["codes"], json!(["REPOSITORY_READ_ONLY", "FILESERVER_DOWN"]));
-        assert_eq!(health["details"][1]["message"], format!("no response from {}", all[1].name));
+        assert_eq!(
+            health["codes"],
+            json!(["REPOSITORY_READ_ONLY", "LAST_REPLICA", "FILESERVER_DOWN"])
+        );
+        assert_eq!(health["details"][2]["message"], format!("no response from {}", all[1].name));
 
         let release = json!({ "fileservers": names });
         fixture.send("POST", "/api/v1/maintenance-leases/release", Some(release)).await;
         let ended = status(&fixture).await;
-        let message = ended["health"]["details"][1]["message"].as_str().unwrap();
+        let message = ended["health"]["details"][2]["message"].as_str().unwrap();
         assert!(message.contains(&all[0].name), "{ended}");
         fixture.scratch.close().await;
     }
@@ -364,6 +372,66 @@ async fn met_goal_with_empty_population_is_labelled_and_healthy() {
             assert_eq!(row["state"], "met", "{row}");
             assert_eq!(row["no_subjects"], expected, "{row}");
             assert_eq!(status(&fixture).await["health"]["codes"], codes);
+        }
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn degraded_repository_warns_although_every_goal_is_met() {
+    for mut fixture in fixtures().await {
+        let goal = fixture.declare(MATCH_ALL_GOAL).await;
+        merge(&fixture, &goal, 0).await;
+        fixture.add_fileservers(3).await;
+        assert_eq!(status(&fixture).await["health"]["level"], "HEALTH_OK");
+        let plan = fixture.plan("app").await;
+        let finish = format!("/api/v1/imports/{}/finish", plan.id);
+        fixture.send("POST", &finish, Some(ApiFixture::receipts(&plan, &[7, 7]))).await;
+        let health = &status(&fixture).await["health"];
+        assert_eq!(health["level"], "HEALTH_WARN");
+        assert_eq!(health["details"][0]["action"], "no repair is queued");
+        let (_, metrics) = fixture.send("GET", "/metrics", None).await;
+        assert!(metrics.as_str().unwrap().contains("{code=\"REPOSITORY_DEGRADED\"} 1"));
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn changed_goal_is_unknown_until_it_is_evaluated() {
+    for mut fixture in fixtures().await {
+        fixture.install(&[MATCH_ALL_GOAL]).await;
+        let admin = &fixture.api.admin;
+        let state = async |name: &str| {
+            let (_, shown) = fixture.send("GET", &format!("/api/v1/goals/{name}"), None).await;
+            shown["state"].clone()
+        };
+        // The first value is stored in the goal's text, and the second in `policy.toml`.
+        for (name, key, value) in
+            [("everything-is-wrong", "mode", "observe"), ("goals-evaluate", "param.failures", "9")]
+        {
+            merge(&fixture, &admin.definitions.current().goals[name], 0).await;
+            assert_eq!(state(name).await, "met");
+            let key = format!("goals.{name}.{key}");
+            trued_revisions::testing::set(&admin.db, &[(&key, value)]).await;
+            assert_eq!(state(name).await, "unknown", "{name}");
+            merge(&fixture, &admin.definitions.current().goals[name], 0).await;
+            assert_eq!(state(name).await, "met", "{name}");
+        }
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
+async fn builtin_goals_of_unconfigured_features_have_no_population() {
+    for mut fixture in fixtures().await {
+        fixture.install(&[]).await;
+        let admin = &fixture.api.admin;
+        let features = ["backups-", "lfs-", "events-", "mirrors-", "zones-"];
+        for (name, goal) in &admin.definitions.current().goals {
+            let (sender, _receiver) = tokio::sync::mpsc::channel(1);
+            let population = admin.source.evaluate(goal, sender).await.unwrap().population;
+            let is_off = goal.population.is_some() && population.is_none();
+            assert_eq!(is_off, features.iter().any(|prefix| name.starts_with(prefix)), "{name}");
         }
         fixture.scratch.close().await;
     }

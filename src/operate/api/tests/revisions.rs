@@ -3,17 +3,8 @@
 use super::ApiFixture;
 use super::dry_runs::{RUNNING_GOAL, fixtures, seed_fleet};
 use axum::http::StatusCode;
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
 use serde_json::{Value, json};
-use std::sync::Arc;
-use tokio::sync::Semaphore;
-use trued_admin::Simulator;
 use trued_db::revisions;
-use trued_model::Timestamp;
-use trued_model::revision::{DefinitionFiles, PendingChange};
-use trued_model::simulation::{Scenario, SimulationError, SimulationReport};
-use trued_revisions::Definitions;
 
 const PATH: &str = "goals/copies-are-many.sql";
 
@@ -31,7 +22,7 @@ SELECT id AS repository_id, 3 AS desired_replicas
 ";
 
 /// Returns seeded fleets whose revision 1 has only the built-in files.
-async fn fleets() -> Vec<ApiFixture> {
+pub(super) async fn fleets() -> Vec<ApiFixture> {
     let mut fleets = fixtures().await;
     for fixture in &mut fleets {
         seed_fleet(fixture).await;
@@ -40,27 +31,27 @@ async fn fleets() -> Vec<ApiFixture> {
     fleets
 }
 
-fn files(text: &str) -> Value {
+pub(super) fn files(text: &str) -> Value {
     json!({ "files": { PATH: text } })
 }
 
-fn request(source: Value, base: i64) -> Value {
+pub(super) fn request(source: Value, base: i64) -> Value {
     let mut request = json!({ "base": base, "reason": "a test" });
     request["source"] = source;
     request
 }
 
-async fn apply(fixture: &ApiFixture, request: Value) -> (StatusCode, Value) {
+pub(super) async fn apply(fixture: &ApiFixture, request: Value) -> (StatusCode, Value) {
     fixture.send("POST", "/api/v1/revisions", Some(request)).await
 }
 
-async fn apply_ok(fixture: &ApiFixture, source: Value) -> Value {
+pub(super) async fn apply_ok(fixture: &ApiFixture, source: Value) -> Value {
     let (status, response) = apply(fixture, request(source, latest(fixture).await)).await;
     assert_eq!(status, StatusCode::OK, "{response}");
     response
 }
 
-async fn latest(fixture: &ApiFixture) -> i64 {
+pub(super) async fn latest(fixture: &ApiFixture) -> i64 {
     revisions::latest_number(&fixture.api.admin.db).await.unwrap()
 }
 
@@ -68,7 +59,12 @@ async fn get(fixture: &ApiFixture, path: &str) -> Value {
     fixture.send("GET", &format!("/api/v1{path}"), None).await.1
 }
 
-async fn post_as(fixture: &ApiFixture, token: &str, path: &str, body: &Value) -> StatusCode {
+pub(super) async fn post_as(
+    fixture: &ApiFixture,
+    token: &str,
+    path: &str,
+    body: &Value,
+) -> StatusCode {
     let bearer = format!("Bearer {token}");
     let headers = [("content-type", "application/json"), ("authorization", bearer.as_str())];
     fixture.send_remote("POST", path, &headers, &body.to_string()).await.status()
@@ -197,108 +193,10 @@ async fn edit_keeps_other_files_and_goals_show_their_origin() {
             async |goal: &str| get(&fixture, &format!("/goals/{goal}")).await["origin"].clone();
         apply_ok(&fixture, files(RUNNING_GOAL)).await;
         assert_eq!(origin("replicas-suffice").await, "built-in");
-        let text = RUNNING_GOAL.replace("copies-are-many", "replicas-suffice");
+        let text = trued_testkit::goals::builtin("goals/replicas-suffice.sql") + "-- Ours.\n";
         apply_ok(&fixture, json!({ "edit": { "goals/replicas-suffice.sql": text } })).await;
         assert_eq!(origin("replicas-suffice").await, "overridden");
         assert_eq!(origin("copies-are-many").await, "operator");
         fixture.scratch.close().await;
-    }
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn pending_change_is_reported_until_it_is_applied() {
-    for fixture in fleets().await {
-        let pending = PendingChange {
-            base: 1,
-            at: Timestamp::from_millis(1),
-            files: DefinitionFiles::from([(PATH.to_owned(), LOWERING_GOAL.to_owned())]),
-            summary: "adds copies-are-many".into(),
-            errors: Vec::new(),
-            confirmation: Some(1),
-        };
-        revisions::set_pending(&fixture.api.admin.db, Some(&pending)).await.unwrap();
-        let codes = async || get(&fixture, "/status").await["health"]["codes"].clone();
-        assert_eq!(codes().await, json!(["GOALS_PENDING"]));
-        let missing = get(&fixture, "/goals/copies-are-many").await;
-        assert_eq!(missing["hint"], "its file waits for `trued goal approve`");
-
-        // An approval must state the files, because the pending ones can change at any time.
-        let mut approval = request(json!("pending"), 1);
-        approval["confirm"] = json!(1);
-        assert!(
-            post_as(&fixture, &fixture.token("ada", "admin").await, "/api/v1/revisions", &approval)
-                .await
-                .is_client_error()
-        );
-        let listed = get(&fixture, "/revisions").await;
-        approval["source"] = json!({ "files": listed["pending"]["files"] });
-        assert_eq!(apply(&fixture, approval).await.1["changed"], true);
-        assert_eq!(codes().await, json!([]));
-        fixture.scratch.close().await;
-    }
-}
-
-/// Never finishes a scenario that loses something, and fails every other.
-struct StuckSimulator {
-    /// Gains a permit for each simulation that is stuck.
-    stuck: Semaphore,
-    error: SimulationError,
-}
-
-impl Simulator for StuckSimulator {
-    fn run<'a>(
-        &'a self,
-        _current: Arc<Definitions>,
-        _proposed: Option<Arc<Definitions>>,
-        scenario: &'a Scenario,
-    ) -> BoxFuture<'a, Result<SimulationReport, SimulationError>> {
-        if scenario.lose.is_empty() {
-            return std::future::ready(Err(self.error.clone())).boxed();
-        }
-        self.stuck.add_permits(1);
-        std::future::pending().boxed()
-    }
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn rollback_needs_neither_a_slot_for_plans_nor_a_simulation() {
-    for error in [SimulationError::Busy, SimulationError::Failed("no space".into())] {
-        for mut fixture in fleets().await {
-            let warning = json!(format!("not simulated: {error}"));
-            let simulator =
-                Arc::new(StuckSimulator { stuck: Semaphore::new(0), error: error.clone() });
-            fixture.api.admin.simulator = Arc::<StuckSimulator>::clone(&simulator);
-            apply_ok(&fixture, files(RUNNING_GOAL)).await;
-            let send =
-                |payload: Value| Box::pin(fixture.send("POST", "/api/v1/plan", Some(payload)));
-            assert!(send(json!({ "source": { "revision": 1 } })).await.0.is_server_error());
-
-            let rollback = json!({ "source": { "revision": 1 }, "before_apply": true });
-            let viewer = fixture.token("vera", "viewer").await;
-            let status = post_as(&fixture, &viewer, "/api/v1/plan", &rollback).await;
-            assert_eq!(status, StatusCode::FORBIDDEN);
-
-            let loss =
-                json!({ "scenario": Scenario { lose: vec!["x".into()], ..Scenario::default() } });
-            let apply = Box::pin(async {
-                simulator.stuck.acquire_many(2).await.unwrap().forget();
-                let (status, plan) = send(rollback).await;
-                assert_eq!(status, StatusCode::OK, "{plan}");
-                assert_eq!(plan["simulation"], Value::Null);
-                assert!(
-                    plan["review"]["warnings"].as_array().unwrap().contains(&warning),
-                    "{plan}"
-                );
-                apply_ok(&fixture, json!({ "revision": 1 })).await
-            });
-            tokio::select! {
-                ended = send(loss.clone()) => panic!("the plan should be stuck: {ended:?}"),
-                ended = send(loss) => panic!("the plan should be stuck: {ended:?}"),
-                applied = apply => assert_eq!(applied["revision"], 3),
-            }
-            fixture.scratch.close().await;
-        }
     }
 }

@@ -8,31 +8,29 @@ use trued_db::secrets::{self, Secret};
 use trued_model::Timestamp;
 use trued_model::route_override::RouteOverride;
 
-const RULES: &str = "/api/v1/routing/rules";
-
 #[tokio::test]
 async fn invalid_rules_are_refused_and_valid_ones_are_explained_and_overridden() {
     for mut fixture in fixtures().await {
         seed_fleet(&mut fixture).await;
+        fixture.install(&[]).await;
         let explain = async || {
             let path = "/api/v1/routing/explain?repository=b&user=ci";
             let (_, body) = fixture.send("GET", path, None).await;
             serde_json::from_value::<RouteExplanation>(body).unwrap()
         };
-        let set = async |rules: &str, dry_run: bool| {
-            let payload = json!({ "rules": rules, "reason": "x", "dry_run": dry_run });
-            fixture.send("PUT", RULES, Some(payload)).await
+        let set = async |rules: &str| {
+            fixture.change_policy(json!({ "set": { "routing.rules": rules } }), Some(0)).await
         };
         let replicas = explain().await.replicas;
         let pinned = "/read user=ci => /label/canary | /fail";
-        let (_, response) = set(pinned, false).await;
-        assert!(response["message"].as_str().unwrap().ends_with("matches /label/canary"));
+        let (_, response) = set(pinned).await;
+        assert!(response.to_string().contains("no fileserver matches /label/canary"), "{response}");
         let label = json!({ "names": [replicas[1]], "set": { "canary": "" } });
         fixture.send("POST", "/api/v1/labels/fileservers", Some(label)).await;
-        assert_eq!(set("/read => /canary", false).await.0, StatusCode::BAD_REQUEST);
-        assert_eq!(set("", true).await.1["changed"], false);
-        assert_eq!(set(pinned, false).await.1["changed"], false);
-        assert_eq!(fixture.send("GET", RULES, None).await.1["rules"], pinned);
+        assert_eq!(set("/read => /canary").await.0, StatusCode::BAD_REQUEST);
+        assert_eq!(set(pinned).await.1["changed"], false);
+        let (_, policy) = fixture.send("GET", "/api/v1/policy", None).await;
+        assert_eq!(policy["values"]["routing.rules"]["value"], pinned);
         assert_eq!(explain().await.order, [[replicas[1].as_str()]]);
 
         let issue = async |fileserver: &str, for_ms: i64| {

@@ -1,4 +1,4 @@
-//! Tests limits, bulk backlog actions and stall detection through the API.
+//! Tests bulk backlog actions and stall detection through the API.
 
 use super::{ApiFixture, Body, Request, fixture, loopback_peer, public_key, router, to_bytes};
 use axum::http::StatusCode;
@@ -10,47 +10,6 @@ use trued_api_types::BacklogQuery;
 use trued_db::{drains, fileservers};
 use trued_model::fleet::{Health, Intent};
 use trued_model::{ByteSize, Millis, Timestamp};
-
-// In another system, a limit of 100 million once hung a store for eight hours.
-#[tokio::test]
-async fn limit_override_is_range_checked() {
-    let fixture = fixture().await;
-    let path = "/api/v1/limits/re-replicate.per_fileserver";
-    let set = async |value: Option<&str>| {
-        let payload = json!({ "value": value, "reason": "night shift" });
-        fixture.send("PUT", path, Some(payload)).await
-    };
-    let effective = async || {
-        let (_, list) = fixture.send("GET", "/api/v1/limits", None).await;
-        let rows = list["limits"].as_array().unwrap().clone();
-        let item =
-            rows.into_iter().find(|row| row["name"] == "re-replicate.per_fileserver").unwrap();
-        (item["value"].as_i64().unwrap(), item["owner"].as_str().unwrap().to_owned())
-    };
-    assert_eq!(effective().await, (128, "file".to_owned()));
-    let (status, problem) = set(Some("100000000")).await;
-    assert_eq!(status, StatusCode::BAD_REQUEST);
-    assert_eq!(problem["code"].as_str(), Some("bad-request"));
-    let message = "re-replicate.per_fileserver: 100000000 is not within 1 to 1000; keeping 128";
-    assert_eq!(problem["message"], message);
-    assert_eq!(effective().await, (128, "file".to_owned()));
-    let (status, changed) = set(Some("9")).await;
-    assert_eq!(status, StatusCode::OK);
-    assert_eq!(changed["changed"].as_bool(), Some(true));
-    assert_eq!(changed["message"], "re-replicate.per_fileserver is 9 (run time); it was 128");
-    assert_eq!(effective().await, (9, "run time".to_owned()));
-    let (_, row) = fixture.send("GET", "/api/v1/repairs/re-replicate", None).await;
-    assert_eq!(row["limits"][1]["value"], 9);
-    set(None).await;
-    assert_eq!(effective().await, (128, "file".to_owned()));
-    let payload = json!({ "value": "1", "reason": " " });
-    assert_eq!(fixture.send("PUT", path, Some(payload)).await.0, StatusCode::BAD_REQUEST);
-    let payload = json!({ "value": "1", "reason": "x" });
-    let (status, problem) =
-        fixture.send("PUT", "/api/v1/limits/re-replicate.per_rak", Some(payload)).await;
-    assert_eq!(status, StatusCode::NOT_FOUND);
-    assert_eq!(problem["hint"].as_str(), Some("did you mean re-replicate.per_rack?"));
-}
 
 #[tokio::test]
 async fn bulk_actions_apply_to_snapshot_ids() {
@@ -245,9 +204,7 @@ async fn goal_overridden_to_observe_mode_has_no_estimate() {
     }
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
     assert!(status["forecasts"][0]["seconds"].is_i64(), "{status}");
-    trued_db::goal_overrides::put(&db, "replicas-suffice", "mode", "observe", "ann", "test")
-        .await
-        .unwrap();
+    trued_revisions::testing::set(&db, &[("goals.replicas-suffice.mode", "observe")]).await;
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
     assert_eq!(status["forecasts"], json!([]));
     fixture.scratch.close().await;

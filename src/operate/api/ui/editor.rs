@@ -18,6 +18,7 @@ use trued_goals::file::{is_valid_name, stem};
 use trued_goals::template::GoalTemplate;
 use trued_model::finding::Violation;
 use trued_model::goal::SubjectKind;
+use trued_model::operator::OperatorRole;
 use trued_model::revision::DefinitionFiles;
 
 const NEW_GOAL_NAME: &str = "my-goal";
@@ -61,6 +62,7 @@ const INVALID_NAME: &str =
 #[template(path = "editor.html")]
 struct EditorPage {
     layout: PageLayout,
+    can_plan: bool,
     draft: GoalFile,
     plan: Option<PlanResponse>,
     /// Why there is no plan.
@@ -68,6 +70,11 @@ struct EditorPage {
 }
 
 impl EditorPage {
+    fn new(user: &UiUser, draft: GoalFile) -> Self {
+        let can_plan = user.operator.has_role(OperatorRole::Planner);
+        Self { layout: PageLayout::new("/goals", user), can_plan, draft, plan: None, problem: None }
+    }
+
     fn subject_name(&self, row: &Violation) -> String {
         let subject = row.subject.to_string();
         self.plan.as_ref().and_then(|plan| plan.names.get(&subject)).cloned().unwrap_or(subject)
@@ -94,7 +101,7 @@ pub async fn show(
             text: template.map(|template| template.goal).unwrap_or_default(),
         }
     };
-    page(&EditorPage { layout: PageLayout::new("/goals", &user), draft, plan: None, problem: None })
+    page(&EditorPage::new(&user, draft))
 }
 
 /// `POST /editor`
@@ -108,7 +115,7 @@ pub async fn plan(
         Ok(plan) => (Some(plan), None),
         Err(error) => (None, Some(error.body.message)),
     };
-    page(&EditorPage { layout: PageLayout::new("/goals", &user), draft, plan, problem })
+    page(&EditorPage { plan, problem, ..EditorPage::new(&user, draft) })
 }
 
 async fn plan_draft(

@@ -3,11 +3,10 @@
 use super::chart::{Chart, Series, Shape, Unit};
 use super::finding::display_value;
 use super::highlight::highlight;
-use super::layout::{PageLayout, PageResult, non_empty, page, url_encode};
+use super::layout::{PageLayout, PageResult, page, url_encode};
 use super::outcome::{BackLink, done};
 use super::{filters, help};
 use crate::auth::UiUser;
-use crate::error::ApiError;
 use askama::Template;
 use axum::Form;
 use axum::extract::{Path, State};
@@ -15,11 +14,13 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use trued_admin::Admin;
-use trued_admin::reconciliation::{backlog, circuit_breakers, goal_tools, goals, overrides};
+use trued_admin::exceptions;
+use trued_admin::reconciliation::{backlog, circuit_breakers, goal_tools, goals};
 use trued_api_types::{
-    ApproveRequest, ChangeResponse, EvaluateGoalsRequest, GoalDetails, GoalGroup, GoalHistory,
-    GoalPlan, HistoryQuery, PauseGoalRequest, ResumeGoalRequest, SetOverridesRequest,
+    AddExceptionRequest, ApproveRequest, ChangeResponse, EvaluateGoalsRequest, GoalDetails,
+    GoalGroup, GoalHistory, GoalPlan, HistoryQuery,
 };
+use trued_model::exception::Effect;
 use trued_model::goal::GoalState;
 use trued_model::humanize::format_count;
 use trued_model::report::{BacklogRow, EvaluationRow};
@@ -112,8 +113,6 @@ pub async fn explain(
 pub struct GoalActionForm {
     reason: String,
     minutes: i64,
-    name: String,
-    value: String,
 }
 
 fn back_link(name: &str) -> BackLink {
@@ -127,21 +126,12 @@ pub async fn pause(
     Path(name): Path<String>,
     Form(form): Form<GoalActionForm>,
 ) -> PageResult {
-    let for_ms = Some(Millis(form.minutes.saturating_mul(MILLIS_PER_MINUTE)));
-    let request = PauseGoalRequest { until: None, for_ms, reason: form.reason, dry_run: false };
-    let changed = overrides::pause(&admin, user.operator.clone(), name.clone(), request).await?;
-    done(&user, changed, back_link(&name))
-}
-
-/// `POST /goals/{name}/resume`
-pub async fn resume(
-    State(admin): State<Admin>,
-    user: UiUser,
-    Path(name): Path<String>,
-    Form(form): Form<GoalActionForm>,
-) -> PageResult {
-    let request = ResumeGoalRequest { reason: non_empty(form.reason.trim()), dry_run: false };
-    let changed = overrides::resume(&admin, user.operator.clone(), name.clone(), request).await?;
+    let for_ms =
+        (form.minutes != 0).then(|| Millis(form.minutes.saturating_mul(MILLIS_PER_MINUTE)));
+    let effect = Effect::Pause { goal: name.clone() };
+    let request =
+        AddExceptionRequest { effect, until: None, for_ms, reason: form.reason, dry_run: false };
+    let changed = exceptions::add(&admin, user.operator.clone(), request).await?;
     done(&user, changed, back_link(&name))
 }
 
@@ -173,27 +163,6 @@ pub async fn evaluate(
     goals::evaluate(&admin, request).await?;
     let message = format!("evaluation of goal {name} requested; its page shows when it last ran");
     done(&user, ChangeResponse { message, changed: true }, back_link(&name))
-}
-
-/// `POST /goals/{name}/settings`
-pub async fn set(
-    State(admin): State<Admin>,
-    user: UiUser,
-    Path(name): Path<String>,
-    Form(form): Form<GoalActionForm>,
-) -> PageResult {
-    let key = form.name.trim().to_owned();
-    if key.is_empty() {
-        return Err(ApiError::bad_request("the setting name is required")
-            .hint("mode, schedule, window, breaker, param.NAME"));
-    }
-    let mut request = SetOverridesRequest { reason: form.reason, ..SetOverridesRequest::default() };
-    match non_empty(form.value.trim()) {
-        Some(value) => request.set.push((key, value)),
-        None => request.unset.push(key),
-    }
-    let changed = overrides::set(&admin, user.operator.clone(), name.clone(), request).await?;
-    done(&user, changed, back_link(&name))
 }
 
 /// Builds the chart. Returns `None` if there are fewer than two evaluations or none succeeded.
@@ -273,8 +242,9 @@ fn urgency(goal: &GoalDetails) -> u8 {
         GoalState::Unknown => 0,
         _ if goal.row.error.is_some() => 1,
         GoalState::Unmet => 2,
-        GoalState::Met if goal.row.is_paused() => 3,
+        GoalState::Met | GoalState::Off if goal.row.is_paused() => 3,
         GoalState::Met => 4,
+        GoalState::Off => 5,
     }
 }
 

@@ -21,7 +21,7 @@ pub const NAV_ITEMS: &[(&str, &str)] = &[
     ("/revisions", "Revisions"),
     ("/backlog", "Backlog"),
     ("/attempts", "Attempts"),
-    ("/limits", "Limits"),
+    ("/policy", "Policy"),
     ("/audit", "Audit"),
     ("/help", "Help"),
 ];

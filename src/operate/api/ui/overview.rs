@@ -152,11 +152,8 @@ fn headline(status: &FleetStatus) -> Headline {
         HealthLevel::Error => {
             Headline { tone: "bad", sign: "✕", title: "Action required", subtitle }
         }
-        HealthLevel::Warning if !status.health.codes.is_empty() => {
-            Headline { tone: "warn", sign: "!", title: "Attention needed", subtitle }
-        }
         HealthLevel::Warning => {
-            Headline { tone: "warn", sign: "▸", title: "Repairs in progress", subtitle }
+            Headline { tone: "warn", sign: "!", title: "Attention needed", subtitle }
         }
     }
 }
@@ -166,16 +163,18 @@ fn describe_goals(status: &FleetStatus) -> String {
     let (routine, unmet): (Vec<_>, Vec<_>) = status
         .goals
         .iter()
-        .filter(|goal| goal.state != GoalState::Met)
+        .filter(|goal| !goal.state.is_settled())
         .partition(|goal| goal.is_routine() && goal.state == GoalState::Unmet);
+    let off = status.goals.iter().filter(|goal| goal.state == GoalState::Off).count();
     match (unmet.len(), status.goals.len()) {
         // A met goal is no reassurance beside a problem, such as an outage in its grace period.
         (0, all) if all == 0 || !status.health.codes.is_empty() => String::new(),
         (0, _) if !routine.is_empty() => "Only routine work is due.".to_owned(),
+        (0, all) if off > 0 => format!("{} met, {off} off.", format_count(all - off, "goal")),
         (0, all) => format!("All {} are met.", format_count(all, "goal")),
         (unmet, all) => {
             let verb = if unmet == 1 { "is" } else { "are" };
-            format!("{unmet} of {} {verb} not met.", format_count(all, "goal"))
+            format!("{unmet} of {} {verb} unmet or unknown.", format_count(all, "goal"))
         }
     }
 }

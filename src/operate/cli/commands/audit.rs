@@ -15,7 +15,7 @@ pub struct AuditArgs {
     /// Filter by actor: a token name, or local.
     #[arg(long, value_name = "NAME")]
     pub actor: Option<String>,
-    /// Filter by action, such as goal.pause.
+    /// Filter by action, such as exception.add.
     #[arg(long, value_name = "ACTION")]
     pub action: Option<String>,
     /// Filter by the name of the changed repository, fileserver, goal or other object.

@@ -1,8 +1,10 @@
 //! `trued plan`: shows what a change of goals, or an event in the fleet, would do.
 
-use super::goal::{files, revisions};
+use super::goal::files;
+use super::policy::revisions;
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
+use crate::deadline::with_progress;
 use crate::failure::{CliError, Exit};
 use crate::help::examples;
 use crate::output::{self, counted, escape_control_chars, single_line};
@@ -12,7 +14,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use trued_api_types::{ChangeSource, PlanChange, PlanRequest, PlanResponse};
 use trued_goals::library;
-use trued_model::revision::{ChangeReview, DefinitionFiles, GoalPreview};
+use trued_model::revision::{ChangeReview, DefinitionFiles, GoalPreview, POLICY_FILE, RiskKind};
 use trued_model::simulation::{NewFileserver, Scenario, SimulationReport};
 
 #[derive(Debug, Args)]
@@ -24,7 +26,7 @@ use trued_model::simulation::{NewFileserver, Scenario, SimulationReport};
     "trued plan --evacuate fs-1 --add rack-4,capacity=4TiB,disk=hdd",
 ]))]
 pub struct PlanArgs {
-    /// A directory with all of your goals and repairs, or one goal file to add or replace.
+    /// A directory that replaces all of your files, or one file to add or replace.
     #[arg(value_name = "DIR|FILE")]
     pub path: Option<PathBuf>,
     /// Plan a return to the files of this revision.
@@ -46,7 +48,7 @@ pub struct PlanArgs {
 pub async fn run(global: &GlobalArgs, args: PlanArgs) -> anyhow::Result<Exit> {
     let has_event = !(args.lose.is_empty() && args.evacuate.is_empty() && args.add.is_empty());
     let source = match &args.path {
-        Some(path) => Some(read_source(path).await?),
+        Some(path) => Some(read_source(global, path).await?),
         None => args.rollback.map(ChangeSource::Revision),
     };
     if source.is_none() && !has_event {
@@ -54,35 +56,88 @@ pub async fn run(global: &GlobalArgs, args: PlanArgs) -> anyhow::Result<Exit> {
         return Err(CliError::usage("there is nothing to plan").hint(hint).into());
     }
 
+    let fixtures = match (&args.path, &source) {
+        (Some(path), Some(source)) => read_fixtures(path, source).await?,
+        _ => BTreeMap::new(),
+    };
     let scenario = Scenario { lose: args.lose, evacuate: args.evacuate, add: args.add };
     let client = ApiClient::new(global)?.with_long_timeout();
-    let request = PlanRequest { source, scenario, before_apply: false };
-    let plan = client.call_with(PlanChange, &request).await?;
+    let request = PlanRequest { source, fixtures, scenario, before_apply: false };
+    let plan = with_progress("planning", client.call_with(PlanChange, &request)).await?;
     print_diagnostics(&plan.review);
     output::print_value(global.output, &plan, || render(&plan))?;
     Ok(exit_code(&plan))
 }
 
-async fn read_source(path: &Path) -> anyhow::Result<ChangeSource> {
+/// Reads a directory, a goal, a repair or `policy.toml`.
+pub(super) async fn read_source(global: &GlobalArgs, path: &Path) -> anyhow::Result<ChangeSource> {
     if path.is_dir() {
-        return Ok(ChangeSource::Files(files::read_definitions(path)?));
+        // An SQL file next to the database of `trued up` is not a goal.
+        let files = if path.canonicalize().ok() == global.data.canonicalize().ok() {
+            trued_revisions::read_subdirectories(path)?
+        } else {
+            trued_revisions::read_directory(path)?
+        };
+        return Ok(ChangeSource::Files(files));
     }
-    files::validate_path(path)?;
-    let text = library::read_text(path).await;
-    let text = text.map_err(|error| CliError::new(Exit::Failed, error.to_string()))?;
+
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    Ok(ChangeSource::Edit(DefinitionFiles::from([(format!("goals/{name}"), text)])))
+    let target = if name == POLICY_FILE {
+        name.into_owned()
+    } else if path.extension().is_some_and(|extension| extension == "toml") {
+        format!("repairs/{name}")
+    } else {
+        files::validate_path(path)?;
+        format!("goals/{name}")
+    };
+    let text = read_text(path).await?;
+    Ok(ChangeSource::Edit(DefinitionFiles::from([(target, text)])))
+}
+
+/// Returns the goals whose files or values the change names.
+pub(super) fn goal_names(source: &ChangeSource) -> Vec<&str> {
+    let keys: Vec<_> = match source {
+        ChangeSource::Files(files) | ChangeSource::Edit(files) => files.keys().collect(),
+        ChangeSource::Set(values) => values.keys().collect(),
+        ChangeSource::Revision(_) => Vec::new(),
+    };
+    let of_goals = keys.into_iter().filter(|key| key.starts_with("goals"));
+    of_goals.filter_map(|key| key.split(['/', '.']).nth(1)).collect()
+}
+
+/// Reads `tests/NAME.toml` beside each goal that was read from `path`.
+pub(super) async fn read_fixtures(
+    path: &Path,
+    source: &ChangeSource,
+) -> anyhow::Result<BTreeMap<String, String>> {
+    let root = path.parent().filter(|_| path.is_file()).unwrap_or(path);
+    let mut fixtures = BTreeMap::new();
+    for goal in goal_names(source) {
+        let files = ["goals/tests", "tests"].map(|tests| root.join(format!("{tests}/{goal}.toml")));
+        if let Some(file) = files.iter().find(|file| file.exists()) {
+            fixtures.insert(goal.to_owned(), read_text(file).await?);
+        }
+    }
+    Ok(fixtures)
+}
+
+async fn read_text(path: &Path) -> Result<String, CliError> {
+    library::read_text(path).await.map_err(|error| CliError::new(Exit::Failed, error.to_string()))
 }
 
 fn exit_code(plan: &PlanResponse) -> Exit {
     if !plan.review.errors.is_empty() {
         return Exit::Failed;
     }
-    if plan.review.confirmation.is_some() {
+    // An incomplete plan also needs an admin, but has its own code.
+    let mut known = plan.review.clone();
+    known.risks.retain(|risk| risk.kind != RiskKind::Incomplete);
+    if known.needs_admin() {
         return Exit::Unsafe;
     }
     match &plan.simulation {
         Some(report) if report.lost.count > 0 => Exit::Unsafe,
+        _ if !known.risks.is_empty() => Exit::Open,
         Some(report)
             if report.read_only.count > 0
                 || !report.blocked.is_empty()
@@ -90,7 +145,7 @@ fn exit_code(plan: &PlanResponse) -> Exit {
         {
             Exit::Open
         }
-        Some(report) if report.incomplete.is_empty() => Exit::Done,
+        Some(report) if report.incomplete.is_empty() && plan.review.risks.is_empty() => Exit::Done,
         _ => Exit::Unknown,
     }
 }
@@ -105,13 +160,19 @@ pub(super) fn print_diagnostics(review: &ChangeReview) {
     }
 }
 
-/// Formats the diffs, the rows of the changed goals and the predicted effects.
+/// Formats the effects of a change, and what applying it needs.
 pub(super) fn render(plan: &PlanResponse) -> String {
     let review = &plan.review;
     if !review.errors.is_empty() {
         return format!("The change is invalid: {}.", counted(review.errors.len(), "error"));
     }
+    let requirements: Vec<_> = review.requirements().iter().map(|line| single_line(line)).collect();
+    format!("{}\n{}", render_effects(plan), requirements.join("\n  ")).trim_end().to_owned()
+}
 
+/// Formats the diffs, the rows of the changed goals and the predicted effects.
+pub(super) fn render_effects(plan: &PlanResponse) -> String {
+    let review = &plan.review;
     let mut text = revisions::format_diffs(&review.changes);
     for goal in &review.goals {
         let _ = writeln!(text, "{}", format_preview(goal, &plan.names));
@@ -133,9 +194,9 @@ pub(super) fn render(plan: &PlanResponse) -> String {
             let _ = writeln!(text, "  {:width$}  {description}", line.label);
         }
     }
-    if let Some(count) = review.confirmation {
-        let _ =
-            writeln!(text, "This change is destructive: it needs an admin and --confirm {count}.");
+    for exception in &plan.exceptions {
+        let description = exception.describe(trued_runtime::clock::now());
+        let _ = writeln!(text, "Exception {}: {}", exception.id, single_line(&description));
     }
     text
 }
@@ -179,6 +240,7 @@ mod tests {
     #[test]
     fn exit_code_reports_the_most_serious_outcome() {
         let mut plan = PlanResponse {
+            exceptions: Vec::new(),
             review: ChangeReview::default(),
             names: BTreeMap::new(),
             simulation: None,
@@ -186,6 +248,15 @@ mod tests {
         assert_eq!(exit_code(&plan), Exit::Unknown);
         plan.simulation = Some(SimulationReport::default());
         assert_eq!(exit_code(&plan), Exit::Done);
+        for (kind, exit) in [
+            (RiskKind::Incomplete, Exit::Unknown),
+            (RiskKind::Fixture, Exit::Open),
+            (RiskKind::StopsHealing, Exit::Unsafe),
+        ] {
+            plan.review.add_risk(kind, "a risk".into());
+            assert_eq!(exit_code(&plan), exit);
+        }
+        plan.review.risks.clear();
         plan.simulation.as_mut().unwrap().incomplete.push("timed out".into());
         assert_eq!(exit_code(&plan), Exit::Unknown);
         let blocked =
@@ -201,6 +272,7 @@ mod tests {
     #[test]
     fn data_loss_is_unsafe_and_a_lost_write_quorum_is_not_a_success() {
         let mut plan = PlanResponse {
+            exceptions: Vec::new(),
             review: ChangeReview::default(),
             names: BTreeMap::new(),
             simulation: Some(SimulationReport::default()),

@@ -78,13 +78,13 @@ fn table_row(row: &RepairDetails) -> Vec<String> {
     ]
 }
 
-/// Formats an effective limit, with `*` if it was overridden at run time.
+/// Formats an effective limit, with `*` if an exception sets it.
 fn format_limit(row: &RepairDetails, key: &str) -> String {
     let name = format!("{}.{key}", row.name);
     let Some(limit) = row.limits.iter().find(|limit| limit.name == name) else {
         return String::new();
     };
-    let mark = if limit.owner == LimitSource::RunTime { "*" } else { "" };
+    let mark = if limit.owner == LimitSource::Exception { "*" } else { "" };
     format!("{}{mark}", limit.value)
 }
 

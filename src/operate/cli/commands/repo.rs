@@ -7,7 +7,7 @@ mod purge;
 mod push_log;
 mod scrub;
 
-use crate::args::{ChangeArgs, GlobalArgs, parse_minimum_factor, parse_replication_factor};
+use crate::args::{ChangeArgs, GlobalArgs, parse_replication_factor};
 use crate::client::{ApiClient, pages};
 use crate::commands::label::{self, LabelArgs};
 use crate::commands::mirror;
@@ -25,13 +25,11 @@ use push_log::{PushLogArgs, UndoArgs};
 use std::fmt::Write as _;
 use std::io::Write as _;
 use trued_api_types::{
-    AdoptReplica, AdoptReplicaRequest, BackupStatus, DefaultReplicationFactor,
-    GetDefaultReplicationFactor, GetRepository, LabelRepositories, ListRepositories,
-    QuarantinedReplicaDetails, RemoveRepository, RemoveRepositoryRequest, RenameRepository,
-    RenameRepositoryRequest, RepositoryDetails, RepositoryList, RepositoryQuery, RepositorySummary,
-    SetDefaultReplicationFactor, SetDefaultReplicationFactorRequest, SetHead, SetHeadRequest,
-    SetReplicationFactor, SetReplicationFactorRequest, UndeleteRepository,
-    UndeleteRepositoryRequest,
+    AdoptReplica, AdoptReplicaRequest, BackupStatus, GetRepository, LabelRepositories,
+    ListRepositories, QuarantinedReplicaDetails, RemoveRepository, RemoveRepositoryRequest,
+    RenameRepository, RenameRepositoryRequest, RepositoryDetails, RepositoryList, RepositoryQuery,
+    RepositorySummary, SetHead, SetHeadRequest, SetReplicationFactor, SetReplicationFactorRequest,
+    UndeleteRepository, UndeleteRepositoryRequest,
 };
 use trued_model::Timestamp;
 use trued_model::fleet::{ObjectFormat, quorum};
@@ -57,7 +55,7 @@ pub enum RepoSubcommand {
     Create {
         /// Repository name.
         name: String,
-        /// Replication factor. Defaults to the value of `trued repo default-replicas`.
+        /// Replication factor. Defaults to the policy's `replication.default`.
         #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
         replicas: Option<u32>,
         /// Object hash algorithm: sha1 or sha256.
@@ -198,22 +196,6 @@ pub enum RepoSubcommand {
         #[command(flatten)]
         change: ChangeArgs,
     },
-    /// Show or change the replication factor of new repositories. Existing ones keep theirs.
-    #[command(after_help = examples(&[
-        "trued repo default-replicas 4 --reason 'new durability policy'",
-    ]))]
-    DefaultReplicas {
-        /// New default replication factor. Omit it to show the current one.
-        #[arg(value_parser = parse_replication_factor)]
-        replicas: Option<u32>,
-        /// Also set the lowest factor that any repository may be given, from 1 to 3. Requires the
-        /// admin role.
-        #[arg(long, value_name = "N", requires = "replicas")]
-        #[arg(value_parser = parse_minimum_factor)]
-        minimum: Option<u32>,
-        #[command(flatten)]
-        change: ChangeArgs,
-    },
     /// Set or remove labels, which goals can select on.
     #[command(after_help = examples(&["trued repo label team/site team/api tier=prod"]))]
     Label(LabelArgs),
@@ -270,9 +252,6 @@ pub async fn run(global: &GlobalArgs, args: RepoCommand) -> anyhow::Result<Exit>
         }
         RepoSubcommand::SetReplicas { name, replicas: replication_factor, change } => {
             set_replicas(global, &name, replication_factor, change).await
-        }
-        RepoSubcommand::DefaultReplicas { replicas, minimum, change } => {
-            default_replicas(global, replicas, minimum, change).await
         }
         RepoSubcommand::Label(args) => label::run(global, LabelRepositories, args).await,
     }
@@ -421,32 +400,6 @@ async fn set_replicas(
     output::print_change(global.output, &changed)
 }
 
-fn format_default(default: &DefaultReplicationFactor) -> String {
-    format!("{} (minimum {})", default.replication_factor, default.minimum)
-}
-
-async fn default_replicas(
-    global: &GlobalArgs,
-    replication_factor: Option<u32>,
-    minimum: Option<u32>,
-    change: ChangeArgs,
-) -> anyhow::Result<Exit> {
-    let client = ApiClient::new(global)?;
-    let Some(replication_factor) = replication_factor else {
-        let default = client.call(GetDefaultReplicationFactor).await?;
-        output::print_value(global.output, &default, || format_default(&default))?;
-        return Ok(Exit::Done);
-    };
-    let request = SetDefaultReplicationFactorRequest {
-        replication_factor,
-        minimum,
-        reason: change.reason,
-        dry_run: change.dry_run,
-    };
-    let changed = client.call_with(SetDefaultReplicationFactor, &request).await?;
-    output::print_change(global.output, &changed)
-}
-
 async fn remove(
     global: &GlobalArgs,
     name: &str,
@@ -570,24 +523,7 @@ fn quarantine_table(replicas: &[QuarantinedReplicaDetails], now: Timestamp) -> S
 
 #[cfg(test)]
 mod tests {
-    use clap::Subcommand as _;
     use serde_json::json;
-
-    #[test]
-    fn minimum_out_of_range_is_refused_with_its_own_range() {
-        for minimum in ["0", "4"] {
-            let command = super::RepoSubcommand::augment_subcommands(clap::Command::new("repo"));
-            let arguments = ["repo", "default-replicas", "4", "--minimum", minimum];
-            let error = command.try_get_matches_from(arguments).unwrap_err().to_string();
-            assert!(error.contains("from 1 to 3"), "{error}");
-        }
-    }
-
-    #[test]
-    fn default_factor_is_shown_with_the_minimum() {
-        let default = super::DefaultReplicationFactor { replication_factor: 3, minimum: 2 };
-        assert_eq!(super::format_default(&default), "3 (minimum 2)");
-    }
 
     #[test]
     fn replica_on_offline_fileserver_is_not_shown_as_healthy() {

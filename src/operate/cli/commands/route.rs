@@ -1,19 +1,15 @@
-//! `trued route`: shows, sets and explains the routing rules, and issues overrides.
+//! `trued route`: explains the routing rules, and issues overrides.
 
 use crate::args::GlobalArgs;
 use crate::client::ApiClient;
-use crate::failure::{CliError, Exit};
+use crate::failure::Exit;
 use crate::help::examples;
 use crate::output;
 use clap::{Args, Subcommand};
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 use trued_api_types::{
-    ExplainRoute, ExplainRouteQuery, GetRoutingRules, IssueRouteOverride, RouteExplanation,
-    RouteOverrideRequest, SetRoutingRules, SetRoutingRulesRequest,
+    ExplainRoute, ExplainRouteQuery, IssueRouteOverride, RouteExplanation, RouteOverrideRequest,
 };
-use trued_model::routing_rules::MAX_RULES_BYTES;
 use trued_model::settings::value;
 
 #[derive(Debug, Args)]
@@ -24,24 +20,6 @@ pub struct RouteCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum RouteSubcommand {
-    /// Print the routing rules.
-    #[command(after_help = examples(&["trued route show"]))]
-    Show,
-    /// Replace the routing rules. Invalid rules are refused and the previous ones stay.
-    ///
-    /// Rules choose among the in-sync replicas of a read. Routers apply them within seconds. The
-    /// syntax is in docs/reference/routing-rules.md.
-    #[command(after_help = examples(&["trued route set routes.txt --reason 'try the new agent'"]))]
-    Set {
-        /// File with one rule per line. An empty file, such as /dev/null, removes all rules.
-        file: PathBuf,
-        /// Reason to record in the audit log.
-        #[arg(long, value_name = "TEXT")]
-        reason: String,
-        /// Validate the rules without applying them.
-        #[arg(long)]
-        dry_run: bool,
-    },
     /// Show how the routing rules choose among the replicas of a repository.
     #[command(after_help = examples(&["trued route explain team/site --user ci"]))]
     Explain {
@@ -78,19 +56,6 @@ pub enum RouteSubcommand {
 pub async fn run(global: &GlobalArgs, args: RouteCommand) -> anyhow::Result<Exit> {
     let client = ApiClient::new(global)?;
     match args.subcommand {
-        RouteSubcommand::Show => {
-            let stored = client.call(GetRoutingRules).await?;
-            // The output is always a valid rule file.
-            output::print_value(global.output, &stored, || match stored.rules.trim_end() {
-                "" => "# no routing rules".to_owned(),
-                rules => rules.to_owned(),
-            })?;
-        }
-        RouteSubcommand::Set { file, reason, dry_run } => {
-            let request = SetRoutingRulesRequest { rules: read_rules(&file)?, reason, dry_run };
-            let changed = client.call_with(SetRoutingRules, &request).await?;
-            output::print_value(global.output, &changed, || changed.message.clone())?;
-        }
         RouteSubcommand::Explain { name, user } => {
             let query = ExplainRouteQuery { repository: name, user };
             let explained = client.call_with(ExplainRoute, &query).await?;
@@ -111,15 +76,6 @@ pub async fn run(global: &GlobalArgs, args: RouteCommand) -> anyhow::Result<Exit
         }
     }
     Ok(Exit::Done)
-}
-
-/// Reads at most one byte more than the limit, which is enough for the API to reject the file.
-fn read_rules(path: &Path) -> Result<String, CliError> {
-    let mut text = String::new();
-    std::fs::File::open(path)
-        .and_then(|file| file.take(MAX_RULES_BYTES as u64 + 1).read_to_string(&mut text))
-        .map_err(|error| CliError::usage(format!("cannot read {}: {error}", path.display())))?;
-    Ok(text)
 }
 
 fn format_explanation(explained: &RouteExplanation) -> String {

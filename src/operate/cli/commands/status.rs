@@ -16,8 +16,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 use trued_api_types::{
     BacklogForecast, BackpressureStatus, CircuitBreakerStatus, DrainSummary, FileserverSummary,
-    FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, MutedCode,
-    RoleCount, mutes,
+    FleetStatus, GetStatus, GoalForecast, GoalSummary, HealthCode, HealthLevel, RoleCount, mutes,
 };
 use trued_model::fleet::{Availability, Health, Intent};
 use trued_model::goal::GoalState;
@@ -76,13 +75,13 @@ pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> anyhow::Result<Exit>
     Ok(exit_code(&status))
 }
 
-/// Fetches the status once every goal has a result, which takes a new fleet a few seconds. Gives up
+/// Fetches the status once every goal has a result, which takes seconds after an apply. Gives up
 /// when no further goal gets one. Waits only for a new revision: a goal that has had time and still
 /// lacks a result must not delay every call.
 async fn after_first_evaluations(
     fetch: impl AsyncFn() -> anyhow::Result<FleetStatus>,
 ) -> anyhow::Result<FleetStatus> {
-    let is_new = |goal: &&GoalSummary| goal.evaluated_at.is_none() && goal.error.is_none();
+    let is_new = |goal: &&GoalSummary| goal.state == GoalState::Unknown && goal.error.is_none();
     let mut fewest = usize::MAX;
     let mut progressed_at = Instant::now();
     let mut status = fetch().await?;
@@ -119,11 +118,6 @@ fn has_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
     let warning = mutes::goal_mute_name(&goal.name);
     let is_muted = goal.is_routine() || status.health.muted.iter().any(|mute| mute.code == warning);
     goal.state == GoalState::Unmet && !is_muted
-}
-
-/// Whether the goal is unmet and its warning can be muted but is not.
-fn has_mutable_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
-    has_warning(status, goal) && mutes::unmutable_code(goal.health).is_none()
 }
 
 /// Whether the goal is unmet only because routine work is due.
@@ -180,7 +174,7 @@ fn render(
 /// Returns the lines that are always shown. Only the database can provide most of them.
 fn summary_lines(status: &FleetStatus, now: Timestamp) -> Vec<String> {
     if is_database_down(status) && status.roles.is_empty() {
-        return vec![repositories_line(status, now), goals_line(status)];
+        return vec![repositories_line(status, now), "GOALS       UNKNOWN".to_owned()];
     }
     let mut lines = vec![
         components_line(status),
@@ -232,7 +226,7 @@ fn shorten_errors(causes: &mut [String], codes: &[HealthCode], lines: usize) -> 
 /// Orders goals for lists that are trimmed from the end: errors, then those with a health code.
 fn display_order(goal: &GoalSummary) -> impl Ord + use<> {
     let has_no_code = goal.health.is_none() || goal.is_routine();
-    (goal.error.is_none(), goal.state == GoalState::Met, has_no_code, goal.group)
+    (goal.error.is_none(), goal.state.is_settled(), has_no_code, goal.group)
 }
 
 /// Formats the causes of a warning that raises no health code.
@@ -276,7 +270,7 @@ fn detail_lists(
 ) -> Vec<DetailList> {
     let is_listed = |goal: &&GoalSummary| {
         let is_quiet =
-            goal.state == GoalState::Met || (is_routine_work(goal) && extent == Extent::OneScreen);
+            goal.state.is_settled() || (is_routine_work(goal) && extent == Extent::OneScreen);
         !is_quiet || goal.error.is_some() || goal.is_paused()
     };
     let mut goals: Vec<_> = status.goals.iter().filter(is_listed).collect();
@@ -289,13 +283,14 @@ fn detail_lists(
 
     let absences = status.fileservers.iter().filter_map(|server| format_absence(server, now));
     let fileservers = format_zones(&status.fileservers).into_iter().chain(absences);
+    let exceptions = status.exceptions.iter().map(|exception| exception.describe(now));
     vec![
         goals.into_iter().map(|goal| format_goal(status, goal, now)).collect(),
         suggested_commands(status, format_command),
         fileservers.map(|line| truncate_line(&line)).collect(),
         status.drains.iter().map(|drain| truncate_line(&format_drain(drain))).collect(),
         throttles.iter().map(|line| wrap_with_label("BREAKER", line)).collect(),
-        status.health.muted.iter().map(|mute| truncate_line(&format_mute(mute, now))).collect(),
+        exceptions.map(|line| wrap_with_label("EXCEPTION", &output::single_line(&line))).collect(),
         status.notes.iter().map(|note| wrap_with_label("NOTE", note)).collect(),
     ]
 }
@@ -338,8 +333,8 @@ fn suggested_commands(status: &FleetStatus, format_command: &dyn Fn(&str) -> Str
             suggest("backlog", "show pending repairs");
         }
     }
-    if let Some(name) = first(has_mutable_warning) {
-        let mute = format!("health mute GOAL_UNMET:{name} --for 2h --reason TEXT");
+    if let Some(name) = first(has_warning) {
+        let mute = format!("exception mute GOAL_UNMET:{name} --for 2h --reason TEXT");
         suggest(&mute, "mute the warning");
     }
     if let Some(name) = first(|_, goal| goal.error.is_some()) {
@@ -374,17 +369,10 @@ fn format_breaker(breaker: &CircuitBreakerStatus) -> String {
     format!("{name} was approved by an operator: {reason}")
 }
 
-/// Formats a mute. The code's message is omitted, since the operator who muted it already knows it.
-fn format_mute(mute: &MutedCode, now: Timestamp) -> String {
-    let MutedCode { code, by, reason, until, .. } = mute;
-    format!("MUTED       {code} for {} by {by}: {reason}", format_duration(until.since(now)))
-}
-
 fn health_line(status: &FleetStatus, now: Timestamp) -> String {
     let last = status.goals.iter().filter_map(|goal| goal.evaluated_at).max();
-    let evaluated = last.map_or("never evaluated".to_owned(), |at| {
-        format!("evaluated {} ago", format_duration(now.since(at)))
-    });
+    let evaluated = last
+        .map_or_else(String::new, |at| format!("evaluated {} ago", format_duration(now.since(at))));
     format!("HEALTH      {}   {evaluated}", status.health.level)
 }
 
@@ -458,7 +446,11 @@ fn goals_line(status: &FleetStatus) -> String {
         count_in_state(GoalState::Unmet) - routine
     );
     if routine > 0 {
-        let _ = write!(line, "   {routine} with routine work");
+        let _ = write!(line, "   {routine} routine");
+    }
+    let off = count_in_state(GoalState::Off);
+    if off > 0 {
+        let _ = write!(line, "   {off} off");
     }
     let unknown = count_in_state(GoalState::Unknown);
     if unknown > 0 {
@@ -482,6 +474,8 @@ fn format_goal_state(goal: &GoalSummary) -> String {
     }
     if let Some(error) = &goal.error {
         let _ = write!(line, ": {error}");
+    } else if goal.state == GoalState::Unknown {
+        line.push_str(": this version has not been evaluated yet");
     }
     line
 }
@@ -516,14 +510,14 @@ fn forecast_line(status: &FleetStatus) -> Option<String> {
     Some(format!("            done {}{end}", forecast.rate()))
 }
 
-/// Formats a forecast, such as `, met in ~1h23m; limited by per_fileserver on fs-07`.
+/// Formats a forecast, such as `, done in ~1h23m; limited by per_fileserver on fs-07`.
 fn format_forecast(item: &GoalForecast) -> String {
     if let Some(cause) = &item.blocked {
         return format!("; blocked: {cause}");
     }
     let end = item
         .seconds
-        .map_or_else(String::new, |seconds| format!(", met in {}", format_estimate(seconds)));
+        .map_or_else(String::new, |seconds| format!(", done in {}", format_estimate(seconds)));
     let bottleneck =
         item.bottleneck.as_ref().map_or_else(String::new, |limit| format!("; limited by {limit}"));
     format!("{end}{bottleneck}")

@@ -35,8 +35,8 @@ pub enum TokenSubcommand {
     Create {
         /// Token name. It identifies the holder in the audit log, and must not be listed yet.
         name: String,
-        /// Role: viewer (read-only), operator (make changes) or admin (manage fleet membership and
-        /// access).
+        /// Role: viewer (read-only), planner (also check and plan goals), operator (make changes)
+        /// or admin (manage fleet membership and access).
         #[arg(long, value_name = "ROLE")]
         role: OperatorRole,
         /// Lifetime of the token. By default it is valid until revoked.

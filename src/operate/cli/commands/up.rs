@@ -18,7 +18,7 @@ pub struct UpArgs {
     #[arg(long, value_parser = value::address, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
     /// Number of fileservers, each in its own rack. The default replication factor is 3, so 2
-    /// leave repositories under-replicated and 1 can store none; see `trued repo default-replicas`.
+    /// leave repositories under-replicated and 1 can store none; see `trued policy show`.
     /// Defaults to 4, or to two for each zone if that is more.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=64), value_name = "N")]
     pub fileservers: Option<u16>,

@@ -114,13 +114,13 @@ fn write_repository_problems(text: &mut String, entry: &RepositoryDetails) {
     }
 }
 
-/// Describes when the built-in goals replace an offline replica, given the number of healthy ones.
+/// Describes whether the replacement of an offline replica waits, given the number of healthy ones.
 const fn describe_replacement(entry: &RepositoryDetails, healthy: usize) -> &'static str {
     match (entry.availability, healthy) {
         (Some(Availability::Healthy) | None, _) => "its replica needs no replacement",
         (Some(Availability::Unavailable), _) => "no repair can start until a replica returns",
         (_, ..=1) => "re-replication is due now and does not wait for fleet.grace",
-        _ => "re-replication is due when fleet.grace ends",
+        _ => "re-replication is due after the grace period (see trued status)",
     }
 }
 
@@ -179,9 +179,10 @@ fn write_other_goals(text: &mut String, report: &SubjectReport) {
         return;
     }
 
-    let others = || report.goals.iter().filter(|goal| !is_problem(goal));
+    let applicable = || report.goals.iter().filter(|goal| goal.state != GoalState::Off);
+    let others = || applicable().filter(|goal| !is_problem(goal));
     let met = others().filter(|goal| !goal.not_evaluated).count();
-    let _ = writeln!(text, "  {met} of {} met here", report.goals.len());
+    let _ = writeln!(text, "  {met} of {} met here", applicable().count());
 
     let pending: Vec<_> = others().filter(|goal| goal.not_evaluated).collect();
     if !pending.is_empty() {
@@ -461,7 +462,9 @@ mod tests {
             "  read-only: pushes fail without a write quorum\n  healthy replicas: 1 of 2\n  \
              fs-1 is offline; re-replication is due now and does not wait for fleet.grace\n"
         );
-        assert!(problems("degraded", 2).ends_with("is due when fleet.grace ends\n"));
+        assert!(
+            problems("degraded", 2).ends_with("is due after the grace period (see trued status)\n")
+        );
         let text = problems("unavailable", 0);
         assert!(text.starts_with("  unavailable: ") && text.contains("no repair can"), "{text}");
     }

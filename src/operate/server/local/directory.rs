@@ -6,6 +6,7 @@
 //! DIR/up.json            API URL, while running
 //! DIR/ports.json         port of each agent, reused across restarts
 //! DIR/goals/, repairs/   the operator's files, applied when they are saved
+//! DIR/policy.toml        likewise
 //! DIR/applied.json       those files as they were last applied
 //! DIR/trued.db           the database, unless another is configured
 //! DIR/keys/NAME.json     credentials of each component
@@ -58,7 +59,7 @@ const MIN_FREE_SPACE: ByteSize = ByteSize::mib(16);
 /// Entries allowed in a directory without a version file: files from an interrupted start, files
 /// provided in advance (a restored database, mounted disks, goals, configuration) and file system
 /// entries.
-const ALLOWED_ENTRIES: [&str; 15] = [
+const ALLOWED_ENTRIES: [&str; 16] = [
     "lock",
     "version.next",
     "keys",
@@ -72,6 +73,7 @@ const ALLOWED_ENTRIES: [&str; 15] = [
     OBJECTS,
     "goals",
     "repairs",
+    "policy.toml",
     "trued.toml",
     "lost+found",
 ];

@@ -1,9 +1,10 @@
-//! Applies the goal and repair files that are saved in the data directory of `trued up`.
+//! Applies the policy files that are saved in the data directory of `trued up`.
 //!
-//! Only the files that changed since the last apply are applied, on top of the revision in force,
-//! so the watcher does not undo `trued goal apply` or `trued goal rollback`. A change that is
-//! invalid or needs confirmation becomes the pending change.
+//! Only edited files are applied, on top of the revision in force, and only if no command has
+//! changed them meanwhile. The watcher therefore never undoes an apply, a `set` or a rollback. It
+//! passes the same gate as an operator's `trued apply --yes`.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +15,15 @@ use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
-use trued_admin::FileWatcher;
-use trued_db::{Database, fleet_settings, revisions};
-use trued_goals::session::GoalEvaluator;
+use trued_admin::reconciliation::revisions::apply;
+use trued_admin::{Admin, AdminError, ErrorKind, FileWatcher, UnappliedEdit};
+use trued_api_types::{ApplyRequest, ChangeSource};
+use trued_db::revisions;
 use trued_model::Timestamp;
-use trued_model::revision::{DefinitionFiles, PendingChange, RevisionFiles};
-use trued_revisions::{ActiveDefinitions, ApplyError, Author, Definitions};
+use trued_model::humanize::shell_quote;
+use trued_model::operator::{Operator, OperatorRole};
+use trued_model::revision::{DefinitionFiles, RevisionFiles};
+use trued_revisions::Definitions;
 use trued_runtime::shutdown::Shutdown;
 use trued_runtime::telemetry::EVENT;
 
@@ -33,7 +37,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two reads that must agree. An editor that saves by renaming leaves the file missing
 /// for a moment, which must not remove the goal.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// Interval between reviews of a pending change, whose errors may be due to a slow database.
+/// Interval between reviews of a refused edit, whose errors may be due to a slow database.
 const REVIEW_INTERVAL: Duration = Duration::from_mins(5);
 /// Maximum time that an API request waits for saved files.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,47 +45,35 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// The files in the data directory, or why they cannot be read.
 type SavedFiles = Result<DefinitionFiles, String>;
 
-/// The files as they were last applied. Stored in [`APPLIED_FILE`].
+/// Each saved file as it was when it last agreed with a revision. Stored in [`APPLIED_FILE`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Applied {
-    /// Number and time of the revision then in force. A rebuilt or restored database lacks it.
+    /// Number and time of the last revision seen. A rebuilt or restored database lacks it.
     revision: i64,
     at: Option<Timestamp>,
     files: DefinitionFiles,
 }
 
-/// Saved files that became the pending change.
-#[derive(Debug)]
-struct Held {
-    saved: SavedFiles,
-    change: PendingChange,
-    reviewed_at: Instant,
-}
-
 #[derive(Debug)]
 struct State {
     applied: Applied,
-    held: Option<Held>,
-    /// Whether what an earlier run left has been compared with the database.
-    is_resumed: bool,
+    /// The revision in force at the last review in this run.
+    seen: Option<i64>,
+    /// The files that were last refused, and when to review them again.
+    refused: Option<(SavedFiles, Instant)>,
 }
 
 pub(super) struct DirectoryWatcher {
     data: PathBuf,
-    db: Database,
-    evaluator: GoalEvaluator,
-    definitions: ActiveDefinitions,
+    admin: Admin,
     state: Mutex<State>,
+    /// Apart from `state`, so that `status` can read it during a review.
+    unapplied: parking_lot::Mutex<Option<UnappliedEdit>>,
 }
 
 impl DirectoryWatcher {
     /// Creates the watched directories if they are missing.
-    pub(super) fn open(
-        data: &Path,
-        db: Database,
-        evaluator: GoalEvaluator,
-        definitions: ActiveDefinitions,
-    ) -> anyhow::Result<Self> {
+    pub(super) fn open(data: &Path, admin: Admin) -> anyhow::Result<Self> {
         for path in DIRECTORIES.map(|name| data.join(name)) {
             std::fs::create_dir_all(&path)
                 .with_context(|| format!("creating {}", path.display()))?;
@@ -89,8 +81,8 @@ impl DirectoryWatcher {
         // Without a readable record, every file counts as new and none as deleted.
         let text = std::fs::read_to_string(data.join(APPLIED_FILE)).unwrap_or_default();
         let applied = serde_json::from_str(&text).unwrap_or_default();
-        let state = Mutex::new(State { applied, held: None, is_resumed: false });
-        Ok(Self { data: data.to_owned(), db, evaluator, definitions, state })
+        let state = Mutex::new(State { applied, seen: None, refused: None });
+        Ok(Self { data: data.to_owned(), admin, state, unapplied: parking_lot::Mutex::default() })
     }
 
     pub(super) fn start(self: &Arc<Self>, shutdown: &Shutdown) {
@@ -109,170 +101,153 @@ impl DirectoryWatcher {
             tokio::time::sleep(POLL_INTERVAL).await;
             let error = self.check().boxed().await.err().map(|error| format_chain(&error));
             if error.is_some() && error != last_error {
-                tracing::warn!(error, "cannot apply the saved goal and repair files; retrying");
+                tracing::warn!(error, "cannot apply the saved files; retrying");
             }
             last_error = error;
         }
     }
 
-    /// Applies or holds the files that changed. May be cancelled at any point: a change that was
-    /// stored but not recorded is found to be empty by the next check.
+    /// Applies or refuses the files that changed. May be cancelled at any point: the next check
+    /// finds a change that was stored but not recorded.
     pub(super) async fn check(&self) -> anyhow::Result<()> {
         let mut state = self.state.lock().await;
-        if !state.is_resumed {
-            let revision = revisions::get(&self.db, state.applied.revision).await?;
-            if revision.map(|revision| revision.at) != state.applied.at {
-                state.applied = Applied::default();
+        let saved = read(&self.data).await?;
+        let is_edited = saved.as_ref() != Ok(&state.applied.files);
+        if !is_edited {
+            state.refused = None;
+            self.report(None);
+        }
+        let refused = state.refused.as_ref().filter(|(files, _)| *files == saved);
+        let is_due = refused.map_or(is_edited, |(_, due)| *due <= Instant::now());
+        if is_edited && refused.is_none() && !is_settled(&self.data, &saved).await? {
+            return Ok(());
+        }
+        if !is_due && state.seen == Some(self.admin.definitions.current().revision) {
+            return Ok(());
+        }
+
+        let current = self.admin.definitions.refresh().await?;
+        let unapplied = match &saved {
+            Ok(files) => {
+                self.catch_up(&mut state.applied, files, current.revision).await?;
+                match self.apply_edit(&state.applied.files, files, &current).boxed().await {
+                    Ok(revision) => {
+                        self.record(&mut state.applied, revision, files.clone()).await?;
+                        None
+                    }
+                    // The next check tries again.
+                    Err(error) if error.kind == ErrorKind::Unavailable => return Ok(()),
+                    Err(error) => Some(self.explain(error, &state.applied.files, files, &current)),
+                }
             }
-            revisions::set_pending(&self.db, None).await?;
-            state.is_resumed = true;
-        }
-        self.notice_approval(&mut state).await?;
-
-        let saved = self.read().await?;
-        if saved.as_ref() == Ok(&state.applied.files) {
-            return self.release(&mut state).await;
-        }
-        if let Some(held) = &state.held
-            && held.saved == saved
-            && held.reviewed_at.elapsed() < REVIEW_INTERVAL
-            && held.change.base == revisions::latest_number(&self.db).await?
-        {
-            return Ok(());
-        }
-        self.act_if_settled(&mut state, saved).await
-    }
-
-    /// Applies or holds `saved` if a second read agrees with it.
-    async fn act_if_settled(&self, state: &mut State, saved: SavedFiles) -> anyhow::Result<()> {
-        tokio::time::sleep(SETTLE_TIME).await;
-        if self.read().await? != saved {
-            return Ok(());
-        }
-
-        let current = self.definitions.refresh().await?;
-        let change = match &saved {
-            Ok(files) => self.apply(state, current, files).await?,
-            Err(error) => Some(PendingChange {
-                base: current.revision,
-                at: self.db.now().await?,
-                files: current.files.operator.clone(),
-                summary: "the saved files cannot be read".to_owned(),
-                errors: vec![error.clone()],
-                confirmation: None,
-            }),
+            Err(error) => {
+                Some(UnappliedEdit { paths: Vec::new(), reason: error.clone(), command: None })
+            }
         };
-        match change {
-            Some(change) => self.hold(state, saved, change).await,
-            None => self.release(state).await,
-        }
+        state.seen = Some(current.revision);
+        state.refused = unapplied.is_some().then(|| (saved, Instant::now() + REVIEW_INTERVAL));
+        self.report(unapplied);
+        Ok(())
     }
 
-    async fn read(&self) -> anyhow::Result<SavedFiles> {
-        let data = self.data.clone();
-        Ok(trued_runtime::blocking::run(move || read_saved(&data)).await?)
-    }
-
-    /// Stores the change as a revision, or returns it if it must wait for an operator.
-    async fn apply(
+    /// Records the edits that a command has applied. Looks at each new revision, because a rollback
+    /// may already have followed.
+    async fn catch_up(
         &self,
-        state: &mut State,
-        current: Arc<Definitions>,
+        applied: &mut Applied,
         saved: &DefinitionFiles,
-    ) -> anyhow::Result<Option<PendingChange>> {
-        let files = merge(&current.files.operator, &state.applied.files, saved);
-        if is_same(&current.files, &files) {
-            self.record(state, current.revision, saved.clone()).await?;
-            return Ok(None);
+        latest: i64,
+    ) -> anyhow::Result<()> {
+        let db = &self.admin.db;
+        let recorded = revisions::get(db, applied.revision).await?;
+        if recorded.map(|revision| revision.at) != applied.at {
+            *applied = Applied::default();
         }
-
-        let review = trued_revisions::review(&self.db, &self.evaluator, current, files.clone());
-        let proposal = review.boxed().await?;
-        let review = &proposal.review;
-        // A revision would end the hold after a rebuild, which is an admin's decision.
-        let is_rebuilt = fleet_settings::awaits_goals(&self.db).await?;
-        if is_rebuilt || !review.errors.is_empty() || review.confirmation.is_some() {
-            return Ok(Some(PendingChange {
-                base: review.base,
-                at: self.db.now().await?,
-                files,
-                summary: review.summary.clone(),
-                errors: review.errors.clone(),
-                confirmation: review.confirmation,
-            }));
+        let mut files = applied.files.clone();
+        for number in latest.min(applied.revision + 1)..=latest {
+            let revision = revisions::files(db, number).await?;
+            let mut paths = edited_paths(&files, saved);
+            paths.retain(|path| agrees(&revision, saved, path));
+            copy_files(&paths, saved, &mut files);
         }
+        self.record(applied, latest, files).await
+    }
 
-        let author = Author { actor: "trued up", reason: "saved in the data directory" };
-        let revision = match trued_revisions::apply(&self.db, &proposal, author, None).await {
-            Ok(revision) => revision,
-            // The next check reviews the change against the newer revision.
-            Err(ApplyError::Superseded { .. }) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
-        tracing::info!(
-            target: EVENT, kind = "goal.apply",
-            "revision {} {}", revision.number, revision.summary,
-        );
-        for warning in &review.warnings {
+    /// Returns the revision that has the edit.
+    async fn apply_edit(
+        &self,
+        applied: &DefinitionFiles,
+        saved: &DefinitionFiles,
+        current: &Definitions,
+    ) -> Result<i64, AdminError> {
+        if applied == saved {
+            return Ok(current.revision);
+        }
+        let operator = Operator { name: "trued up".to_owned(), role: OperatorRole::Operator };
+        let source = ChangeSource::Files(merge(&current.files, applied, saved)?);
+        let reason = "saved in the data directory".to_owned();
+        let request = ApplyRequest::new(source, current.revision, reason);
+        let response = apply(&self.admin, operator, request).await?;
+        tracing::info!(target: EVENT, kind = "goal.apply", "{}", response.message);
+        for warning in &response.plan.review.warnings {
             tracing::warn!(target: EVENT, "{warning}");
         }
-        self.record(state, revision.number, saved.clone()).await?;
-        self.definitions.refresh().await?;
-        Ok(None)
-    }
-
-    /// Records the held files as applied if `trued goal approve` stored them. Looks at the revision
-    /// after their base, because a rollback may already have followed.
-    async fn notice_approval(&self, state: &mut State) -> anyhow::Result<()> {
-        let Some(Held { saved: Ok(saved), change, .. }) = &state.held else { return Ok(()) };
-        let next = change.base + 1;
-        if revisions::latest_number(&self.db).await? >= next
-            && is_same(&revisions::files(&self.db, next).await?, &change.files)
-        {
-            let saved = saved.clone();
-            self.record(state, next, saved).await?;
-            state.held = None;
-        }
-        Ok(())
+        Ok(response.revision)
     }
 
     async fn record(
         &self,
-        state: &mut State,
+        applied: &mut Applied,
         revision: i64,
         files: DefinitionFiles,
     ) -> anyhow::Result<()> {
-        let at = revisions::get(&self.db, revision).await?.map(|revision| revision.at);
-        state.applied = Applied { revision, at, files };
-        let text = serde_json::to_string_pretty(&state.applied)?;
+        let at = revisions::get(&self.admin.db, revision).await?.map(|revision| revision.at);
+        *applied = Applied { revision, at, files };
+        let text = serde_json::to_string_pretty(applied)?;
         let path = self.data.join(APPLIED_FILE);
         trued_runtime::blocking::run(move || write_atomically(&path, &text)).await?
     }
 
-    /// Stores the pending change, and logs it unless it was logged before.
-    async fn hold(
+    fn explain(
         &self,
-        state: &mut State,
-        saved: SavedFiles,
-        mut change: PendingChange,
-    ) -> anyhow::Result<()> {
-        let same = state.held.as_ref().filter(|held| held.saved == saved);
-        change.at = same.map_or(change.at, |held| held.change.at);
-        let is_logged = same.is_some_and(|held| held.change.errors == change.errors);
-        revisions::set_pending(&self.db, Some(&change)).await?;
-        if !is_logged {
-            log_pending(&change);
+        error: AdminError,
+        applied: &DefinitionFiles,
+        saved: &DefinitionFiles,
+        current: &Definitions,
+    ) -> UnappliedEdit {
+        let paths = edited_paths(applied, saved);
+        let mut reason = error.message;
+        if error.kind == ErrorKind::BadRequest {
+            return UnappliedEdit { paths, reason, command: None };
         }
-        state.held = Some(Held { saved, change, reviewed_at: Instant::now() });
-        Ok(())
+
+        // Applying the directory also reverts the files that commands have changed.
+        let mut others = edited_paths(&current.files.operator, saved);
+        others.retain(|path| !paths.contains(path) && !agrees(&current.files, saved, path));
+        let target = match paths.as_slice() {
+            _ if others.is_empty() => self.data.clone(),
+            [path] if saved.contains_key(path) => self.data.join(path),
+            _ => {
+                let others = others.join(", ");
+                reason = format!("{reason}; applying the directory also reverts {others}");
+                self.data.clone()
+            }
+        };
+        let quote = |path: &Path| shell_quote(&path.to_string_lossy());
+        let command = format!("trued apply {} --data {}", quote(&target), quote(&self.data));
+        UnappliedEdit { paths, reason, command: Some(command) }
     }
 
-    async fn release(&self, state: &mut State) -> anyhow::Result<()> {
-        if state.held.is_some() {
-            revisions::set_pending(&self.db, None).await?;
-            state.held = None;
+    /// Publishes why the saved files are not in force, and logs each reason once.
+    fn report(&self, unapplied: Option<UnappliedEdit>) {
+        let mut published = self.unapplied.lock();
+        if let Some(edit) = unapplied.as_ref().filter(|_| *published != unapplied) {
+            tracing::warn!(
+                target: EVENT, kind = "goal.file",
+                "a saved change was not applied: {edit}",
+            );
         }
-        Ok(())
+        *published = unapplied;
     }
 }
 
@@ -281,6 +256,21 @@ impl FileWatcher for DirectoryWatcher {
         // The background task finishes a slow review, and reports errors.
         tokio::time::timeout(SYNC_TIMEOUT, self.check()).map(drop).boxed()
     }
+
+    fn unapplied(&self) -> Option<UnappliedEdit> {
+        self.unapplied.lock().clone()
+    }
+}
+
+/// Whether a second read agrees with `saved`.
+async fn is_settled(data: &Path, saved: &SavedFiles) -> anyhow::Result<bool> {
+    tokio::time::sleep(SETTLE_TIME).await;
+    Ok(read(data).await? == *saved)
+}
+
+async fn read(data: &Path) -> anyhow::Result<SavedFiles> {
+    let data = data.to_owned();
+    Ok(trued_runtime::blocking::run(move || read_saved(&data)).await?)
 }
 
 fn read_saved(data: &Path) -> SavedFiles {
@@ -294,177 +284,74 @@ fn read_saved(data: &Path) -> SavedFiles {
 
 /// Applies the difference between `applied` and `saved` to the operator's files in force.
 fn merge(
-    active: &DefinitionFiles,
+    active: &RevisionFiles,
     applied: &DefinitionFiles,
     saved: &DefinitionFiles,
-) -> DefinitionFiles {
-    let mut merged = active.clone();
-    merged.retain(|path, _| saved.contains_key(path) || !applied.contains_key(path));
-    let changed = saved.iter().filter(|(path, text)| applied.get(*path) != Some(*text));
-    merged.extend(changed.map(|(path, text)| (path.clone(), text.clone())));
-    merged
-}
-
-/// Whether these operator's files would change nothing in a revision.
-fn is_same(revision: &RevisionFiles, operator: &DefinitionFiles) -> bool {
-    let proposed = RevisionFiles { builtin: revision.builtin.clone(), operator: operator.clone() };
-    trued_revisions::changes(revision, &proposed).is_empty()
-}
-
-fn log_pending(change: &PendingChange) {
-    let base = change.base;
-    for error in &change.errors {
-        tracing::error!(
-            target: EVENT, kind = "goal.file", error,
-            "{error}; revision {base} stays in force",
-        );
+) -> Result<DefinitionFiles, AdminError> {
+    let paths = edited_paths(applied, saved);
+    if let Some(path) = paths.iter().find(|path| !agrees(active, applied, path)) {
+        let message = format!("a command has also changed {path}, and the edit may revert that");
+        return Err(AdminError::refused(message));
     }
-    if change.errors.is_empty() {
-        tracing::warn!(
-            target: EVENT, kind = "goal.pending",
-            "a change that {} needs confirmation; review it with `trued goal approve`",
-            change.summary,
-        );
+    let mut merged = active.operator.clone();
+    copy_files(&paths, saved, &mut merged);
+    Ok(merged)
+}
+
+fn edited_paths(before: &DefinitionFiles, after: &DefinitionFiles) -> Vec<String> {
+    let all: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+    all.into_iter().filter(|path| before.get(*path) != after.get(*path)).cloned().collect()
+}
+
+/// Whether `files` would put the same text in force at `path` as the revision does.
+fn agrees(revision: &RevisionFiles, files: &DefinitionFiles, path: &str) -> bool {
+    let builtin = revision.builtin.get(path);
+    revision.operator.get(path).or(builtin) == files.get(path).or(builtin)
+}
+
+/// Copies the files at `paths`, and removes those that `from` lacks.
+fn copy_files(paths: &[String], from: &DefinitionFiles, to: &mut DefinitionFiles) {
+    for path in paths {
+        match from.get(path) {
+            Some(text) => to.insert(path.clone(), text.clone()),
+            None => to.remove(path),
+        };
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use trued_db::scratch::ScratchDatabase;
-
     use super::*;
-
-    const PATH: &str = "goals/probe.sql";
-    const GOAL: &str = "-- goal: probe\n-- summary: None is called so.\n-- subject: repository\n--\n\
-                        SELECT id AS repository_id FROM repositories WHERE name = 'x'\n";
-
-    const DESTRUCTIVE_GOAL: &str = "\
--- goal: probe
--- summary: Two replicas suffice.
--- subject: repository
--- repair: set-replication
--- budget: 1
---
-SELECT id AS repository_id, 2 AS desired_replicas
-  FROM repositories
- WHERE replication_factor > 2 AND removed_at IS NULL
-";
-
-    /// Stores a revision as `trued goal approve` or `trued goal rollback` does.
-    async fn apply_as_operator(watcher: &DirectoryWatcher, files: DefinitionFiles) {
-        let current = watcher.definitions.refresh().await.unwrap();
-        let review = trued_revisions::review(&watcher.db, &watcher.evaluator, current, files);
-        let proposal = review.boxed().await.unwrap();
-        let author = Author { actor: "anna", reason: "a test" };
-        let confirmed = proposal.review.confirmation;
-        trued_revisions::apply(&watcher.db, &proposal, author, confirmed).boxed().await.unwrap();
-    }
-
-    async fn open(data: &Path, scratch: &ScratchDatabase) -> DirectoryWatcher {
-        let db = scratch.database();
-        crate::database::migrate(db).await.unwrap();
-        let definitions = ActiveDefinitions::load(db).await.unwrap();
-        let evaluator = GoalEvaluator::new(scratch.url()).unwrap();
-        DirectoryWatcher::open(data, db.clone(), evaluator, definitions).unwrap()
-    }
-
-    async fn text_after_check(watcher: &DirectoryWatcher) -> Option<String> {
-        watcher.check().boxed().await.unwrap();
-        watcher.definitions.refresh().await.unwrap().files.operator.get(PATH).cloned()
-    }
 
     fn files(entries: &[(&str, &str)]) -> DefinitionFiles {
         entries.iter().map(|&(path, text)| (path.to_owned(), text.to_owned())).collect()
     }
 
     #[test]
-    fn merges_only_what_changed_on_disk() {
-        let active = files(&[("other", "1"), ("kept", "api"), ("edited", "1"), ("deleted", "1")]);
+    fn merges_only_what_changed_on_disk_and_nowhere_else() {
+        let active = RevisionFiles {
+            builtin: DefinitionFiles::new(),
+            operator: files(&[("other", "1"), ("kept", "api"), ("edited", "1"), ("deleted", "1")]),
+        };
         let applied = files(&[("undone", "1"), ("kept", "1"), ("edited", "1"), ("deleted", "1")]);
         let saved = files(&[("undone", "1"), ("kept", "1"), ("edited", "2"), ("new", "1")]);
         assert_eq!(
-            merge(&active, &applied, &saved),
+            merge(&active, &applied, &saved).unwrap(),
             files(&[("other", "1"), ("kept", "api"), ("edited", "2"), ("new", "1")])
         );
-    }
-
-    #[tokio::test]
-    async fn invalid_edit_is_pending_until_it_is_reverted() {
-        let scratch = ScratchDatabase::sqlite().await.unwrap();
-        let data = tempfile::tempdir().unwrap();
-        let watcher = open(data.path(), &scratch).await;
-        for (text, is_pending) in [(GOAL, false), ("SELECT FROM", true), (GOAL, false)] {
-            std::fs::write(data.path().join(PATH), text).unwrap();
-            assert_eq!(text_after_check(&watcher).await.as_deref(), Some(GOAL));
-            assert_eq!(revisions::pending(scratch.database()).await.unwrap().is_some(), is_pending);
+        for path in ["other", "kept", "undone"] {
+            let mut saved = saved.clone();
+            saved.insert(path.to_owned(), "2".to_owned());
+            assert!(merge(&active, &applied, &saved).is_err(), "{path}");
         }
-        std::fs::remove_file(data.path().join(PATH)).unwrap();
-        assert_eq!(text_after_check(&watcher).await, None);
-        scratch.close().await;
     }
 
     #[tokio::test]
-    async fn file_that_is_missing_for_one_read_stays_in_force() {
-        let scratch = ScratchDatabase::sqlite().await.unwrap();
+    async fn file_that_is_missing_for_one_read_is_not_an_edit() {
         let data = tempfile::tempdir().unwrap();
-        let watcher = open(data.path(), &scratch).await;
-        std::fs::write(data.path().join(PATH), GOAL).unwrap();
-        assert_eq!(text_after_check(&watcher).await.as_deref(), Some(GOAL));
-        let revision = revisions::latest_number(scratch.database()).await.unwrap();
-
-        let during_save = Ok(DefinitionFiles::new());
-        let mut state = watcher.state.lock().await;
-        watcher.act_if_settled(&mut state, during_save).boxed().await.unwrap();
-        drop(state);
-        assert_eq!(revisions::latest_number(scratch.database()).await.unwrap(), revision);
-        scratch.close().await;
-    }
-
-    #[tokio::test]
-    async fn misplaced_file_is_pending_and_removes_nothing() {
-        let scratch = ScratchDatabase::sqlite().await.unwrap();
-        let data = tempfile::tempdir().unwrap();
-        let watcher = open(data.path(), &scratch).await;
-        std::fs::write(data.path().join(PATH), GOAL).unwrap();
-        std::fs::write(data.path().join("dump.sql"), [0xff_u8]).unwrap();
-        assert_eq!(text_after_check(&watcher).await.as_deref(), Some(GOAL));
-
-        std::fs::rename(data.path().join(PATH), data.path().join("repairs/probe.sql")).unwrap();
-        assert_eq!(text_after_check(&watcher).await.as_deref(), Some(GOAL));
-        let pending = revisions::pending(scratch.database()).await.unwrap().unwrap();
-        assert!(pending.errors[0].contains("repairs/probe.sql:1:1: misplaced"), "{pending:?}");
-        scratch.close().await;
-    }
-
-    #[tokio::test]
-    async fn approved_change_is_not_proposed_again_after_a_rollback() {
-        let scratch = ScratchDatabase::sqlite().await.unwrap();
-        let data = tempfile::tempdir().unwrap();
-        let watcher = open(data.path(), &scratch).await;
-        std::fs::write(data.path().join(PATH), DESTRUCTIVE_GOAL).unwrap();
-        assert_eq!(text_after_check(&watcher).await, None);
-        let pending = revisions::pending(scratch.database()).await.unwrap().unwrap();
-        assert_eq!(pending.confirmation, Some(0), "{pending:?}");
-
-        // Both happen before the watcher looks again.
-        apply_as_operator(&watcher, pending.files).await;
-        apply_as_operator(&watcher, DefinitionFiles::new()).await;
-        assert_eq!(text_after_check(&watcher).await, None);
-        assert_eq!(revisions::pending(scratch.database()).await.unwrap(), None);
-        scratch.close().await;
-    }
-
-    #[tokio::test]
-    async fn another_database_receives_all_files() {
-        let data = tempfile::tempdir().unwrap();
-        std::fs::create_dir(data.path().join("goals")).unwrap();
-        std::fs::write(data.path().join(PATH), GOAL).unwrap();
-        for _ in 0..2 {
-            let scratch = ScratchDatabase::sqlite().await.unwrap();
-            let watcher = open(data.path(), &scratch).await;
-            assert_eq!(text_after_check(&watcher).await.as_deref(), Some(GOAL));
-            drop(watcher);
-            scratch.close().await;
-        }
+        let saved = files(&[("goals/a.sql", "1"), ("repairs/b.toml", "2")]);
+        trued_revisions::write_directory(data.path(), &saved).unwrap();
+        assert!(!is_settled(data.path(), &Ok(DefinitionFiles::new())).await.unwrap());
+        assert!(is_settled(data.path(), &Ok(saved)).await.unwrap());
     }
 }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use trued_admin::Admin;
+use trued_admin::monitoring::health_checks::GracePeriods;
 use trued_admin::monitoring::sampler::MetricsSampler;
-use trued_admin::{Admin, FileWatcher};
 use trued_api::ApiState;
 use trued_api::auth::AuthConfig;
 use trued_api::settings::LoopbackAccess;
@@ -46,10 +47,10 @@ impl ProcessContext {
         shutdown: &Shutdown,
         credentials: &Credentials,
         api_listener: ApiListener,
-        file_watcher: Option<Arc<dyn FileWatcher>>,
+        admin: Admin,
     ) -> anyhow::Result<()> {
         let controller = self.controller(credentials)?;
-        let api = self.api_state(shutdown, credentials, file_watcher)?;
+        let api = self.api_state(shutdown, admin)?;
         start_metrics_sampler(shutdown, api.clone());
         self.start_shared_tasks(shutdown);
         self.receive_triggers(shutdown);
@@ -93,15 +94,10 @@ impl ProcessContext {
         }
     }
 
-    fn api_state(
-        &self,
-        shutdown: &Shutdown,
-        credentials: &Credentials,
-        file_watcher: Option<Arc<dyn FileWatcher>>,
-    ) -> anyhow::Result<ApiState> {
+    fn api_state(&self, shutdown: &Shutdown, admin: Admin) -> anyhow::Result<ApiState> {
         let http = &self.config.http;
         Ok(ApiState {
-            admin: self.admin(shutdown, credentials, file_watcher)?,
+            admin,
             sampler: Arc::new(MetricsSampler::new(&self.registry)),
             auth: AuthConfig {
                 trusts_loopback: http.loopback == LoopbackAccess::Admin,
@@ -112,11 +108,10 @@ impl ProcessContext {
         })
     }
 
-    fn admin(
+    pub(crate) fn admin(
         &self,
         shutdown: &Shutdown,
         credentials: &Credentials,
-        file_watcher: Option<Arc<dyn FileWatcher>>,
     ) -> anyhow::Result<Admin> {
         let signing_key =
             credentials.signing_key().context("the credentials contain no valid signing key")?;
@@ -145,10 +140,13 @@ impl ProcessContext {
             db: self.db.clone(),
             source: self.evaluator.clone(),
             definitions: self.definitions.clone(),
-            in_flight: self.config.dispatch.in_flight,
+            grace: GracePeriods {
+                fileserver: self.config.fleet.grace,
+                rack: self.config.fleet.rack_grace,
+            },
             default_schedule: self.config.goals.schedule.clone(),
             simulator: Arc::new(ControllerSimulator(simulator)),
-            file_watcher,
+            file_watcher: None,
             review_slots: Arc::default(),
             trigger: self.trigger.clone(),
             storage: Arc::new(storage),

@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use trued_db::{Database, Result, findings, pauses};
+use trued_db::{Database, Result, exceptions, findings};
+use trued_model::exception::ExceptionKind;
 use trued_model::finding::{Deferral, Finding};
 use trued_revisions::Definitions;
 
@@ -99,12 +100,13 @@ async fn read_holds(
             }
         }
     }
-    for pause in pauses::all(db).await? {
-        if let Some(goal) = pause.goal().map(str::to_owned) {
-            let deferral =
-                Deferral::Paused { by: pause.actor, until: pause.until, reason: pause.reason };
-            holds.insert(goal, deferral);
+    for pause in exceptions::of_kind(db, ExceptionKind::Pause).await? {
+        let goal = pause.effect.target();
+        if pause.until.is_some() && definitions.pause_never_expires(&goal) {
+            // The pause raced with the revision that made its goal delete.
+            exceptions::put(db, &pause.effect, &pause.author, &pause.reason, None).await?;
         }
+        holds.insert(goal, pause.deferral());
     }
     Ok(holds)
 }

@@ -6,9 +6,10 @@
 
 use std::sync::Arc;
 
-use trued_db::{Database, quota_overrides};
+use trued_db::{Database, exceptions};
+use trued_model::exception::{Effect, Exception, ExceptionKind};
 use trued_model::grant::Endpoint;
-use trued_model::traffic::{QuotaOverride, overrides_digest};
+use trued_model::traffic::{Account, QuotaOverride, overrides_digest};
 use trued_model::wire::{AgentStatus, calls, scope};
 use trued_rpc::AgentClient;
 
@@ -23,11 +24,11 @@ impl ExpectedQuotas {
     /// Reads the overrides. Logs a failure and returns `None`, so that a controller without a
     /// database does not replace a newer list.
     pub(crate) async fn read(db: &Database) -> Option<Self> {
-        let rows = quota_overrides::current(db).await.inspect_err(|error| {
+        let rows = exceptions::of_kind(db, ExceptionKind::Quota).await.inspect_err(|error| {
             let error = error as &dyn std::error::Error;
             tracing::warn!(error, "failed to read quota overrides");
         });
-        let overrides: Arc<[_]> = rows.ok()?.into_iter().map(|row| row.quota).collect();
+        let overrides: Arc<[_]> = rows.ok()?.into_iter().filter_map(quota_override).collect();
         Some(Self { digest: overrides_digest(&overrides), overrides })
     }
 
@@ -45,6 +46,12 @@ impl ExpectedQuotas {
             tracing::warn!(fileserver.name = agent.name, error, "failed to send quota overrides");
         }
     }
+}
+
+fn quota_override(exception: Exception) -> Option<QuotaOverride> {
+    let Effect::Quota { dimension, name, percent } = exception.effect else { return None };
+    let account = Account::parse(dimension, &name)?;
+    Some(QuotaOverride { account, percent, expires_at: exception.until? })
 }
 
 #[cfg(test)]

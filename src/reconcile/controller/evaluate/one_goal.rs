@@ -89,8 +89,8 @@ async fn evaluate_in_span(
     let merged = query_and_merge(shared, candidates, &request, &mut flood, started_at, start).await;
     flood.end().await;
     match merged {
-        Ok(merged) => {
-            report_success(shared, &request, merged, start.elapsed());
+        Ok((state, merged)) => {
+            report_success(shared, &request, state, merged, start.elapsed());
             if goal.candidates_only && merged.opened > 0 {
                 background_scan::check_drift(shared, goal, merged.evaluation).await;
             }
@@ -113,7 +113,7 @@ async fn query_and_merge(
     flood: &mut FloodGuard,
     started_at: Timestamp,
     start: Instant,
-) -> Result<MergeSummary, String> {
+) -> Result<(GoalState, MergeSummary), String> {
     let goal = request.goal;
     let refreshed_at =
         if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
@@ -138,12 +138,19 @@ async fn query_and_merge(
     if truncated {
         merge.mark_truncated();
     }
+    if goal.population.is_some() && population.is_none() {
+        if merge.state() == GoalState::Unmet {
+            return Err(format!("{NO_DATA_CODE}: there are violations but no population"));
+        }
+        merge.mark_off();
+    }
+    let state = merge.state();
     let merged = merge.finish(start.elapsed()).await.map_err(|error| format_chain(&error))?;
     if previous != population {
         let recorded = goals::record_population(&shared.database, &goal.name, population).await;
         recorded.map_err(|error| format_chain(&error))?;
     }
-    Ok(merged)
+    Ok((state, merged))
 }
 
 /// Builds the error for the outer deadline. The query has ended by then, so writing its results is
@@ -169,12 +176,9 @@ async fn check_population(
     let previous = goals::population(&shared.database, &goal.name)
         .await
         .map_err(|error| format_chain(&error))?;
-    let Some(population) = population else {
-        return Err(format!("{NO_DATA_CODE}: the population is not a number"));
-    };
     if let Some(before) = previous
         && before > 0
-        && population <= 0
+        && population.is_some_and(|count| count <= 0)
     {
         return Err(format!("{NO_DATA_CODE}: the population dropped from {before} to zero"));
     }
@@ -240,6 +244,7 @@ fn merge_params(
 fn report_success(
     shared: &ControllerContext,
     request: &EvaluationRequest<'_>,
+    state: GoalState,
     merged: MergeSummary,
     elapsed: Duration,
 ) {
@@ -262,9 +267,8 @@ fn report_success(
         shared.trigger.dispatch();
     }
 
-    let state = if merged.returned == 0 { GoalState::Met } else { GoalState::Unmet };
     // A new fleet meets every goal, which is not an event.
-    let is_expected = request.was(state) || (state == GoalState::Met && request.is_first());
+    let is_expected = request.was(state) || (state.is_settled() && request.is_first());
     if is_expected && merged.opened == 0 {
         return;
     }
@@ -303,7 +307,7 @@ async fn report_failure(
         duration_ms = Millis::from(elapsed).0,
         "evaluation failed; the goal is unknown"
     );
-    let digest = &request.goal.digest;
+    let digest = &overrides::effective_digest(request.goal);
     if let Err(error) =
         record_failure(&shared.database, name, digest, started_at, elapsed, error).await
     {
@@ -313,7 +317,7 @@ async fn report_failure(
         );
         return false;
     }
-    if !request.was(GoalState::Unknown) {
+    if request.before.as_ref().is_none_or(|before| before.failures == 0) {
         tracing::warn!(
             target: "trued::event",
             kind = "goal.state", goal = name, state = %GoalState::Unknown, error,

@@ -147,9 +147,7 @@ fn retention_for(retention: &RetentionSettings, table: HistoryTable) -> Duration
         | HistoryTable::JoinTokens
         | HistoryTable::SshKeys
         | HistoryTable::Sessions
-        | HistoryTable::Pauses
-        | HistoryTable::QuotaOverrides
-        | HistoryTable::DebugRules => Duration::ZERO,
+        | HistoryTable::Exceptions => Duration::ZERO,
     }
 }
 

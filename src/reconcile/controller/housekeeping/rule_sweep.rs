@@ -117,6 +117,7 @@ impl RuleSweep {
 
         let ids = restrictions::page(db, pass.after, PAGE_SIZE).await?;
         let Some(&last) = ids.last() else {
+            restrictions::record_pass(db, definitions.revision).await?;
             restrictions::delete_unused(db, pass.started_at).await?;
             self.pass = None;
             return Ok(true);

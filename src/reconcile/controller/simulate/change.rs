@@ -13,7 +13,9 @@ use trued_model::finding::{Subject, Violation, desired_replicas};
 use trued_model::fleet::{Fileserver, Intent};
 use trued_model::humanize::format_count;
 use trued_model::id::{FileserverId, RepositoryId};
-use trued_model::simulation::{NewFileserver, Scenario, SimulationError, resolve_places};
+use trued_model::simulation::{
+    NewFileserver, Scenario, SimulationError, SimulationReport, resolve_places,
+};
 use trued_model::step::Step;
 use trued_planner::Repair;
 use trued_revisions::Definitions;
@@ -56,6 +58,12 @@ impl Preview {
         let summary = summary.map_err(|error| error.message)?;
         Ok(Self { subjects, rows: summary.rows, is_truncated: summary.truncated })
     }
+
+    /// Returns the subjects on which the goal's result on the copy disagrees.
+    fn differences(&self, on_copy: &BTreeSet<Subject>) -> BTreeSet<Subject> {
+        let is_partial = self.is_truncated || self.rows > MAX_PREVIEW_ROWS;
+        if is_partial { &self.subjects - on_copy } else { &self.subjects ^ on_copy }
+    }
 }
 
 pub(super) struct Change {
@@ -70,6 +78,8 @@ pub(super) struct Change {
     add: Vec<NewFileserver>,
     median_capacity: ByteSize,
     is_apply: bool,
+    /// Goals that are new or removed, or that act differently.
+    changed: BTreeSet<String>,
 }
 
 impl Change {
@@ -91,7 +101,10 @@ impl Change {
         // After a rebuild, applying the files that are in force is a change too.
         let is_apply = proposed.is_some();
         let proposed = proposed.unwrap_or_else(|| Arc::clone(&current));
+        let edited = proposed.changed_goals(&current).into_iter().map(|goal| goal.name.clone());
+        let removed = current.goals.keys().filter(|name| !proposed.goals.contains_key(*name));
         Ok(Self {
+            changed: edited.chain(removed.cloned()).collect(),
             lose: resolve_places(&scenario.lose, fileservers)?,
             evacuate: resolve_places(&scenario.evacuate, fileservers)?,
             add: scenario.add.clone(),
@@ -113,21 +126,41 @@ impl Change {
         self.lose.iter().copied().collect()
     }
 
-    fn is_changed(&self, name: &str) -> bool {
-        let version = |definitions: &Definitions| {
-            let goal = definitions.goals.get(name)?;
-            let repair = definitions.repair_of(goal)?;
-            Some((
-                trued_goals::overrides::effective_digest(goal),
-                repair.step,
-                repair.program.clone(),
-            ))
-        };
-        version(&self.current) != version(&self.proposed)
+    pub(super) fn is_changed(&self, name: &str) -> bool {
+        self.changed.contains(name)
+    }
+
+    /// Whether a goal, or the limits that its repair runs under, are different.
+    pub(super) fn alters(&self, name: &str) -> bool {
+        let [old, new] = [&self.current, &self.proposed].map(|definitions| {
+            let repair = definitions.goals.get(name).and_then(|goal| definitions.repair_of(goal));
+            (repair.map(|repair| &repair.throttle), definitions.policy.limits.in_flight)
+        });
+        self.is_changed(name) || old != new
+    }
+
+    /// Whether this is what an apply asks: new files, and no scenario.
+    pub(super) fn is_policy_only(&self) -> bool {
+        self.is_apply && self.add.is_empty() && self.fileservers().is_empty()
+    }
+
+    /// Whether simulating the fleet can show anything.
+    pub(super) fn may_have_effects(&self) -> bool {
+        let Self { current, proposed, .. } = self;
+        let goals = &self.simulated_goals(current) | &self.simulated_goals(proposed);
+        !self.is_policy_only()
+            || goals.iter().any(|name| self.alters(name))
+            || current.policy.replication != proposed.policy.replication
+            || current.invalid_rules != proposed.invalid_rules
+    }
+
+    pub(super) fn simulated_goals(&self, definitions: &Definitions) -> BTreeSet<String> {
+        let simulated = definitions.goals.values().filter(|goal| self.simulates(definitions, goal));
+        simulated.map(|goal| goal.name.clone()).collect()
     }
 
     /// Whether a goal takes part. Maintenance changes no placement, and would only cost time.
-    pub(super) fn simulates(&self, definitions: &Definitions, goal: &Goal) -> bool {
+    fn simulates(&self, definitions: &Definitions, goal: &Goal) -> bool {
         goal.is_enforced_placement_rule()
             || definitions.repair_of(goal).is_some_and(|repair| {
                 let properties = repair.step.properties();
@@ -156,17 +189,14 @@ impl Change {
     pub(super) async fn prepare(
         &self,
         world: &World,
+        live: &GoalEvaluator,
         copied: &BTreeMap<RepositoryId, String>,
-        is_sample: bool,
-        incomplete: &mut BTreeSet<String>,
+        report: &mut SimulationReport,
     ) -> trued_db::Result<BTreeSet<RepositoryId>> {
         if self.is_apply {
             world.scratch.confirm_goals().await?;
         }
         candidates::refresh(world.database()).await?;
-        let is_copied = |subject: &&Subject| {
-            !is_sample || subject.repository().is_none_or(|id| copied.contains_key(&id))
-        };
         let mut found = BTreeSet::new();
         for (name, preview) in &self.previews {
             // A goal that is missing or fails on the copy is reported when the world evaluates it.
@@ -174,28 +204,40 @@ impl Change {
             let evaluator = world.context.evaluator();
             let all = Goal { max_rows: MAX_PREVIEW_ROWS, ..Goal::clone(goal) };
             let Ok((rows, _)) = evaluator.collect(&all, MAX_PREVIEW_ROWS).await else { continue };
-            let subjects: BTreeSet<_> = rows.iter().map(|row| &row.subject).collect();
+            let subjects: BTreeSet<_> = rows.iter().map(|row| row.subject.clone()).collect();
             match preview {
-                Err(error) => {
-                    incomplete.insert(format!("goal {name} failed: {error}"));
-                }
-                // A balance goal chooses among equivalent moves.
-                Ok(_) if goal.kind == GoalKind::Balance => {}
-                Ok(live) => {
-                    let expected: BTreeSet<_> = live.subjects.iter().filter(is_copied).collect();
-                    let is_partial = live.is_truncated || live.rows > MAX_PREVIEW_ROWS;
-                    if live.is_truncated && is_sample {
-                        let rows = format_count(live.rows, "row");
-                        incomplete.insert(format!("goal {name} was counted only up to {rows}"));
+                Err(error) => report.incomplete.push(format!("goal {name} failed: {error}")),
+                // A balance goal chooses among equivalent moves, and the live candidates lag.
+                Ok(_) if goal.kind == GoalKind::Balance || goal.candidates_only => {}
+                Ok(preview) if report.sample.is_some() => {
+                    let is_copied = |subject: &Subject| {
+                        subject.repository().is_none_or(|id| copied.contains_key(&id))
+                    };
+                    if preview.is_truncated {
+                        let rows = format_count(preview.rows, "row");
+                        report.notes.push(format!("goal {name} was counted only up to {rows}"));
                     }
-                    if expected != subjects && !(is_partial && expected.is_subset(&subjects)) {
-                        incomplete.insert(format!(
+                    if preview.differences(&subjects).iter().any(is_copied) {
+                        report.notes.push(format!("goal {name} returns other rows on the sample"));
+                    }
+                }
+                Ok(preview) => {
+                    let mut differences = preview.differences(&subjects);
+                    // The fleet may have changed between the preview and the copy.
+                    if !differences.is_empty()
+                        && let Some(goal) = self.proposed.goals.get(name)
+                        && let Ok(again) = Preview::read(live, goal).await
+                    {
+                        differences = &differences & &again.differences(&subjects);
+                    }
+                    if !differences.is_empty() {
+                        report.incomplete.push(format!(
                             "goal {name} returns other rows on the copy than on the live database"
                         ));
                     }
                 }
             }
-            found.extend(subjects.iter().filter_map(|subject| subject.repository()));
+            found.extend(subjects.iter().filter_map(Subject::repository));
             if let Some(repair) = world.definitions.repair_of(goal) {
                 let allowance = self.allowance(world.database(), goal, repair, &rows).await?;
                 let allowance = allowance.and_then(|count| i64::try_from(count).ok());
@@ -216,7 +258,7 @@ impl Change {
         if repair.step != Step::SetReplication {
             return Ok(self.is_destructive(repair).then_some(rows.len()));
         }
-        let minimum = trued_db::fleet_settings::min_replication_factor(db).await?;
+        let minimum = self.proposed.policy.replication.minimum;
         let mut is_destructive = goal.budget != Budget::Default;
         let mut lowered = 0;
         for chunk in rows.chunks(1_000) {

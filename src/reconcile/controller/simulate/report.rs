@@ -4,33 +4,34 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use trued_db::report::availability::Loss;
+use trued_goals::Goal;
 use trued_goals::file::GoalKind;
 use trued_model::finding::Subject;
 use trued_model::id::{FileserverId, RepositoryId};
 use trued_model::simulation::{
-    DiskChange, GoalConflict, MAX_LISTED_SUBJECTS, SimulationReport, SubjectGroup,
+    Destination, DiskChange, GoalConflict, MAX_LISTED_SUBJECTS, SimulationReport, SubjectGroup,
 };
 use trued_model::{ByteSize, Millis, Timestamp};
 use trued_planner::file::LimitScope;
 use trued_planner::limits::FLEET_IN_FLIGHT;
-use trued_revisions::Definitions;
 
 use super::change::Change;
 use super::ledger::{Action, Kind};
 use super::sample::scale;
-use super::world::{Blocked, Outcome, scale_signed};
+use super::world::{Outcome, scale_signed};
 
 type Names = BTreeMap<RepositoryId, String>;
 /// Where a limit applies, with the ID of the fileserver or rack.
 type Place = (LimitScope, i64);
 
-pub(super) fn difference(
+pub(super) fn add_difference(
+    report: &mut SimulationReport,
     before: &Outcome,
     after: &Outcome,
-    mut loss: Loss,
+    change: &Change,
     names: &Names,
-) -> SimulationReport {
+    now: Timestamp,
+) {
     let actions = additional(before, after);
     let count = |kinds: &[Kind]| {
         let matching = actions.iter().filter(|action| kinds.contains(&action.effect.kind));
@@ -50,13 +51,17 @@ pub(super) fn difference(
     let delayed_removals = actions.iter().filter(|action| {
         action.is_delayed && matches!(action.effect.kind, Kind::Removed | Kind::Trimmed)
     });
-    loss.lost.names.sort();
-    loss.read_only.names.sort();
-    SimulationReport {
-        lost: loss.lost,
-        read_only: loss.read_only,
+    let anyway: BTreeSet<_> = before.blocked.iter().map(|row| (&row.goal, &row.subject)).collect();
+    let (blocked_anyway, blocked): (Vec<_>, Vec<_>) = after.blocked.iter().partition(|row| {
+        anyway.contains(&(&row.goal, &row.subject)) || (row.is_outage && change.is_policy_only())
+    });
+    let blocked = blocked.iter().map(|row| (&row.goal, row.reason.clone(), &row.subject));
+    let blocked_anyway =
+        blocked_anyway.iter().map(|row| after.weights.of(row.subject.repository()));
+    *report = SimulationReport {
         created: count(&[Kind::Created]),
         moved: count(&[Kind::Moved]),
+        destinations: destinations(&actions, after),
         removed: count(&[Kind::Removed, Kind::Trimmed]),
         delayed_removals: scale(1, delayed_removals.map(|action| action.weight).sum()),
         repositories: weighted_count(&repositories, after),
@@ -68,7 +73,8 @@ pub(super) fn difference(
         duration_ms: Millis::from(duration),
         binding_limit: bound.filter(|bound| bound.time * 3 >= duration).map(|bound| bound.limit),
         disks: disks(&actions, after),
-        blocked: blocked(before, after, names),
+        blocked: group(blocked, after, names),
+        blocked_anyway: scale(1, blocked_anyway.sum()),
         deleted: deleted(&actions, after, names),
         conflicts: conflicts(before, after, names),
         approvals: after
@@ -77,35 +83,38 @@ pub(super) fn difference(
             .filter(|(name, _)| !before.approvals.contains_key(*name))
             .map(|(name, reason)| format!("circuit breaker {name} trips: {reason}"))
             .collect(),
-        windows: Vec::new(),
+        windows: windows(&actions, change, now),
         pending_anyway: scale(1, pending),
-        sample: None,
-        incomplete: Vec::new(),
-    }
-}
+        ..std::mem::take(report)
+    };
 
-/// Whether the change makes a balance goal move replicas.
-pub(super) fn rebalances(before: &Outcome, after: &Outcome, definitions: &Definitions) -> bool {
-    let goals = additional(before, after).into_iter().map(|action| &action.attempt.goal);
-    goals.filter_map(|name| definitions.goals.get(name)).any(|goal| goal.kind == GoalKind::Balance)
+    let mut goals = actions.iter().filter_map(|done| change.proposed.goals.get(&done.attempt.goal));
+    if report.sample.is_some() && goals.any(|goal| goal.kind == GoalKind::Balance) {
+        report.notes.push("a sample shows only roughly how disks are rebalanced".to_owned());
+    }
+    if !before.has_settled || !after.has_settled {
+        let reason = "the simulation ran out of time, so the figures are lower bounds";
+        report.incomplete.push(reason.to_owned());
+    }
+    for (goal, error) in &after.skipped {
+        // Otherwise one goal that needs PostgreSQL would make every later change need an admin.
+        let is_unrelated = change.is_policy_only()
+            && !change.is_changed(goal)
+            && before.skipped.contains_key(goal);
+        let list = if is_unrelated { &mut report.notes } else { &mut report.incomplete };
+        list.push(format!("goal {goal} was not simulated: {error}"));
+    }
 }
 
 /// Describes the windows of the goals that the change edits or gives more work.
-pub(super) fn windows(
-    before: &Outcome,
-    after: &Outcome,
-    change: &Change,
-    now: Timestamp,
-) -> Vec<String> {
-    let mut names: BTreeSet<String> =
-        additional(before, after).into_iter().map(|action| action.attempt.goal.clone()).collect();
-    for (name, goal) in &change.proposed.goals {
-        if change.current.goals.get(name).is_none_or(|old| old.digest != goal.digest) {
-            names.insert(name.clone());
-        }
-    }
-    let describe = |name: &String| {
-        let goal = change.proposed.goals.get(name)?;
+pub(super) fn windows(actions: &[&Action], change: &Change, now: Timestamp) -> Vec<String> {
+    let is_affected = |goal: &&Goal| {
+        change.is_changed(&goal.name)
+            || change.current.goals.get(&goal.name).is_some_and(|old| old.window != goal.window)
+            || actions.iter().any(|action| action.attempt.goal == goal.name)
+    };
+    let describe = |goal: &Goal| {
+        let name = &goal.name;
         change.proposed.repair_of(goal)?;
         let window = goal.window.as_ref()?;
         Some(match window.deferral(now) {
@@ -113,7 +122,8 @@ pub(super) fn windows(
             None => format!("goal {name} repairs only in the window {window}, which is open now"),
         })
     };
-    names.iter().filter_map(describe).collect()
+    let goals = change.proposed.goals.values().map(AsRef::as_ref);
+    goals.filter(is_affected).filter_map(describe).collect()
 }
 
 /// Returns the actions that happen only with the change.
@@ -224,10 +234,20 @@ fn disks(actions: &[&Action], outcome: &Outcome) -> Vec<DiskChange> {
     disks
 }
 
-fn blocked(before: &Outcome, after: &Outcome, names: &Names) -> Vec<SubjectGroup> {
-    let anyway: BTreeSet<_> = before.blocked.iter().map(|row| (&row.goal, &row.subject)).collect();
-    let new = after.blocked.iter().filter(|row| !anyway.contains(&(&row.goal, &row.subject)));
-    group(new, after, names)
+fn destinations(actions: &[&Action], outcome: &Outcome) -> Vec<Destination> {
+    let mut weights: BTreeMap<_, u64> = BTreeMap::new();
+    for action in actions {
+        if matches!(action.effect.kind, Kind::Created | Kind::Moved) {
+            *weights.entry(action.attempt.plan.destination_id).or_default() += action.weight;
+        }
+    }
+    let receiving = outcome.fileservers.iter().filter_map(|server| {
+        let replicas = scale(1, *weights.get(&Some(server.id))?);
+        Some(Destination { fileserver: server.name.clone(), replicas })
+    });
+    let mut destinations: Vec<_> = receiving.collect();
+    destinations.sort_by_key(|destination| Reverse(destination.replicas));
+    destinations
 }
 
 fn deleted(actions: &[&Action], outcome: &Outcome, names: &Names) -> Vec<SubjectGroup> {
@@ -241,18 +261,19 @@ fn deleted(actions: &[&Action], outcome: &Outcome, names: &Names) -> Vec<Subject
             Kind::Deleted => format!("deleted by repair {}", attempt.repair),
             _ => continue,
         };
-        rows.push(Blocked { goal: attempt.goal.clone(), subject: attempt.subject.clone(), reason });
+        rows.push((&attempt.goal, reason, &attempt.subject));
     }
-    group(rows.iter(), outcome, names)
+    group(rows.into_iter(), outcome, names)
 }
 
+/// Groups subjects by their goal and reason.
 fn group<'a>(
-    rows: impl Iterator<Item = &'a Blocked>,
+    rows: impl Iterator<Item = (&'a String, String, &'a Subject)>,
     outcome: &Outcome,
     names: &Names,
 ) -> Vec<SubjectGroup> {
     let mut groups: BTreeMap<_, Vec<&Subject>> = BTreeMap::new();
-    for Blocked { goal, subject, reason } in rows {
+    for (goal, reason, subject) in rows {
         groups.entry((goal, reason)).or_default().push(subject);
     }
     let mut result = Vec::new();
@@ -263,7 +284,7 @@ fn group<'a>(
             subjects.iter().map(|subject| name_of(subject, outcome, names)).collect();
         subjects.sort();
         subjects.truncate(MAX_LISTED_SUBJECTS);
-        result.push(SubjectGroup { goal: goal.clone(), reason: reason.clone(), count, subjects });
+        result.push(SubjectGroup { goal: goal.clone(), reason, count, subjects });
     }
     result
 }

@@ -1,6 +1,8 @@
 //! Records what a worker records when a step succeeds. Agents are assumed to confirm whatever the
 //! database says about their replicas.
 
+use futures::future::join_all;
+use tokio::sync::Mutex;
 use trued_db::purges::{self, PendingPurge, PurgeDecision};
 use trued_db::removals::{self, QuarantineRecord, RemovalDecision};
 use trued_db::removed_replicas::{self, RemovedReplica};
@@ -30,8 +32,33 @@ pub(super) const fn changes_placement(step: Step) -> bool {
     )
 }
 
-/// Performs an attempt. [`DatabaseError::Rejected`] means that a worker would refuse it too.
-pub(super) async fn perform(db: &Database, attempt: &Attempt) -> trued_db::Result<Effect> {
+/// What concurrent attempts share. Each has its own repository, so none changes another's rows.
+struct Batch {
+    repositories: Vec<Repository>,
+    replicas: Vec<Replica>,
+    fileservers: Vec<Fileserver>,
+    /// Held by a step on a fork, whose size depends on the links that earlier steps left.
+    bases: Mutex<()>,
+}
+
+/// Returns the result of each attempt. [`DatabaseError::Rejected`] means that a worker would refuse
+/// it too.
+pub(super) async fn perform_all(
+    db: &Database,
+    attempts: &[&Attempt],
+) -> trued_db::Result<Vec<trued_db::Result<Effect>>> {
+    let ids: Vec<_> = attempts.iter().filter_map(|attempt| attempt.plan.repository_id).collect();
+    let batch = Batch {
+        repositories: repositories::by_ids(db, &ids).await?,
+        replicas: repositories::replicas_of(db, &ids).await?,
+        fileservers: fileservers::all(db).await?,
+        bases: Mutex::new(()),
+    };
+    let steps: Vec<_> = attempts.iter().map(|attempt| perform(db, &batch, attempt)).collect();
+    Ok(join_all(steps).await)
+}
+
+async fn perform(db: &Database, batch: &Batch, attempt: &Attempt) -> trued_db::Result<Effect> {
     let plan = &attempt.plan;
     if let Some(change) = plan.factor_change {
         if change.from == change.to {
@@ -47,8 +74,11 @@ pub(super) async fn perform(db: &Database, attempt: &Attempt) -> trued_db::Resul
     let (Some(id), Some(target)) = (plan.repository_id, plan.destination_id) else {
         return Err(refusal("the plan has no replica"));
     };
-    let replicas = repositories::replicas_of(db, &[id]).await?;
-    let step = StepRun { db, attempt, id, target, replicas };
+    let replicas: Vec<_> =
+        batch.replicas.iter().filter(|replica| replica.repository_id == id).cloned().collect();
+    let has_base = replicas.iter().any(|replica| replica.base.is_some());
+    let _turn = if has_base { Some(batch.bases.lock().await) } else { None };
+    let step = StepRun { db, batch, attempt, id, target, replicas };
     match (plan.step, step.replica().map(|replica| replica.state)) {
         (Step::Purge, _) => step.purge().await,
         (Step::MoveRemoved, _) => step.move_removed().await,
@@ -85,6 +115,7 @@ struct Footprint {
 /// A step on one replica.
 struct StepRun<'a> {
     db: &'a Database,
+    batch: &'a Batch,
     attempt: &'a Attempt,
     id: RepositoryId,
     target: FileserverId,
@@ -96,19 +127,15 @@ impl StepRun<'_> {
         self.replicas.iter().find(|replica| replica.fileserver_id == self.target)
     }
 
-    async fn repository(&self) -> trued_db::Result<Repository> {
-        let found = repositories::by_id(self.db, self.id).await?;
+    fn repository(&self) -> trued_db::Result<&Repository> {
+        let found = self.batch.repositories.iter().find(|repository| repository.id == self.id);
         found.ok_or_else(|| refusal("the repository no longer exists"))
-    }
-
-    async fn hosts(&self) -> trued_db::Result<Vec<Fileserver>> {
-        let ids: Vec<_> = self.replicas.iter().map(|replica| replica.fileserver_id).collect();
-        fileservers::by_ids(self.db, &ids).await
     }
 
     /// Returns the replicas whose checksums a worker would confirm. Only a purge in the quarantine
     /// may rely on the target's own replica and on those that do not count.
-    fn confirmed(&self, hosts: &[Fileserver], any_readable: bool) -> Vec<FileserverId> {
+    fn confirmed(&self, any_readable: bool) -> Vec<FileserverId> {
+        let hosts = &self.batch.fileservers;
         let is_confirmed = |replica: &&Replica| {
             let Some(host) = hosts.iter().find(|host| host.id == replica.fileserver_id) else {
                 return false;
@@ -168,7 +195,7 @@ impl StepRun<'_> {
     async fn copy(&self, leaving: Option<FileserverId>) -> trued_db::Result<Effect> {
         let Self { db, id, target, .. } = *self;
         let epoch = self.attempt.epoch;
-        let repository = self.repository().await?;
+        let repository = self.repository()?;
         for replica in &self.replicas {
             if replica.state == ReplicaState::Creating && replica.fileserver_id != target {
                 replicas::abandon_copy(db, id, replica.fileserver_id, epoch).await?;
@@ -179,7 +206,7 @@ impl StepRun<'_> {
         let base = self.source_base();
         let Footprint { own, shared } = self.footprint(repository.bytes, base).await?;
         let pack_stats = Some(PackStats { base, ..PackStats::default() });
-        let measured = ReplicaMeasurement { pack_stats, ..self.measurement(&repository) };
+        let measured = ReplicaMeasurement { pack_stats, ..self.measurement(repository) };
         let version = repository.version;
         written(replicas::finish_move(db, id, version, epoch, &measured, leaving).await?)?;
         let kind = if leaving.is_some() { Kind::Moved } else { Kind::Created };
@@ -189,11 +216,11 @@ impl StepRun<'_> {
     async fn resync(&self) -> trued_db::Result<Effect> {
         let Self { db, id, target, .. } = *self;
         let epoch = self.attempt.epoch;
-        let repository = self.repository().await?;
+        let repository = self.repository()?;
         if self.replica().is_some_and(|replica| replica.corruption.is_some()) {
             written(maintenance::record_rebuild(db, id, target, epoch).await?)?;
         }
-        let measured = [self.measurement(&repository)];
+        let measured = [self.measurement(repository)];
         written(replicas::record(db, id, repository.version, epoch, &measured).await?)?;
         Ok(Effect::new(Kind::Other))
     }
@@ -202,10 +229,10 @@ impl StepRun<'_> {
         let Self { db, id, target, .. } = *self;
         let epoch = self.attempt.epoch;
         let state = self.replica().ok_or_else(|| refusal("the replica no longer exists"))?.state;
-        let repository = self.repository().await?;
+        let repository = self.repository()?;
         let version = repository.version;
-        let hosts = self.hosts().await?;
-        let confirmed = self.confirmed(&hosts, false);
+        let hosts = &self.batch.fileservers;
+        let confirmed = self.confirmed(false);
         if state == ReplicaState::Removing {
             if confirmed.len() < repository.replication_factor as usize
                 && let Some(checksum) = &repository.checksum
@@ -247,7 +274,7 @@ impl StepRun<'_> {
         let (Some(_), Some(from)) = (attempt.plan.source_id, attempt.subject.fileserver()) else {
             return self.quarantine(Kind::Vacated).await;
         };
-        let bytes = self.repository().await?.bytes;
+        let bytes = self.repository()?.bytes;
         let base = self.source_base();
         let Footprint { own, shared } = self.footprint(bytes, base).await?;
         written(removed_replicas::finish_copy(db, replica, bytes, base, from).await?)?;
@@ -257,7 +284,7 @@ impl StepRun<'_> {
     async fn purge(&self) -> trued_db::Result<Effect> {
         let Self { db, id, target, attempt, .. } = *self;
         let path = attempt.plan.path.as_deref();
-        let confirmed = self.confirmed(&self.hosts().await?, path.is_some());
+        let confirmed = self.confirmed(path.is_some());
         let epoch = attempt.epoch;
         let purge = PendingPurge { repository: id, fileserver: target, epoch, path, name: None };
         match purges::begin(db, purge, &confirmed).await? {

@@ -22,6 +22,7 @@ use super::Simulator;
 use crate::ControllerSettings;
 use crate::testing::{CONTROLLER_SEED, ControllerFixture, setup};
 
+mod gate;
 mod zones;
 
 const ON_FS_1: &str = "fileserver = 'fs-1'";
@@ -66,7 +67,7 @@ impl Fleet {
         let current = Definitions::builtin(engine);
         let mut files = current.files.clone();
         files.operator = goals.iter().cloned().collect::<DefinitionFiles>();
-        let proposed = Definitions::parse(current.revision + 1, files, Vec::new(), engine);
+        let proposed = Definitions::parse(current.revision + 1, files, engine);
         assert!(proposed.errors.is_empty(), "{:?}", proposed.errors);
         self.simulator.run(Arc::new(current), Some(Arc::new(proposed)), scenario).await
     }
@@ -76,7 +77,8 @@ impl Fleet {
     }
 
     async fn what_if(&self, scenario: Scenario) -> SimulationReport {
-        complete(self.try_plan(&[], &scenario).await.unwrap())
+        let current = Arc::new(Definitions::builtin(self.simulator.evaluator.engine()));
+        complete(self.simulator.run(current, None, &scenario).await.unwrap())
     }
 }
 
@@ -164,6 +166,7 @@ on_each_engine! {
             disk.after < disk.before
         };
         assert!(shrinks("fs-1") && !shrinks("fs-4"));
+        assert!(report.lines().iter().any(|line| line.text == "fs-4 (6)"), "{report:#?}");
 
         let changes = r"
             SELECT (SELECT count(*) FROM findings) + (SELECT count(*) FROM attempt_history)
@@ -279,9 +282,7 @@ async fn only_a_plan_with_an_apply_lifts_the_hold_after_a_rebuild() {
     };
     circuit_breakers::observe(db, &[(REBUILT.to_owned(), tripped)]).await.unwrap();
 
-    let current = Arc::new(Definitions::builtin(fleet.simulator.evaluator.engine()));
-    let held = fleet.simulator.run(current, None, &Scenario::default()).await;
-    let held = complete(held.unwrap());
+    let held = fleet.what_if(Scenario::default()).await;
     assert_eq!((counts(&held), held.pending_anyway), ([0, 0, 0], 0), "{held:#?}");
 
     let applied = fleet.plan(&[]).await;
@@ -371,8 +372,10 @@ async fn loss_is_exact_in_a_sampled_plan() {
 async fn pending_work_is_not_attributed_to_the_change() {
     let fleet = fleet(4, 0).await;
     fleet.fixture.repository("incomplete", 3, 2).await;
-    let report = fleet.plan(&[]).await;
+    fleet.fixture.repository("impossible", 5, 4).await;
+    let report = fleet.plan(&[rule("unrelated", "repository = 'other'")]).await;
     assert_eq!((counts(&report), report.pending_anyway), ([0, 0, 0], 1), "{report:#?}");
+    assert_eq!((report.blocked.len(), report.blocked_anyway), (0, 1), "{report:#?}");
 }
 
 #[tokio::test]
@@ -421,11 +424,4 @@ async fn unknown_fileserver_is_refused() {
     let scenario = Scenario { lose: names(&["fs-9"]), ..Scenario::default() };
     let result = fleet(3, 0).await.try_plan(&[], &scenario).await;
     assert!(matches!(result, Err(SimulationError::Invalid(_))), "{result:?}");
-}
-
-#[tokio::test]
-async fn third_concurrent_plan_is_refused() {
-    let fleet = fleet(3, 0).await;
-    let _running = fleet.simulator.permits.try_acquire_many(2).unwrap();
-    assert_eq!(fleet.try_plan(&[], &Scenario::default()).await, Err(SimulationError::Busy));
 }

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::try_join_all;
 use tokio::time::Instant;
 use trued_db::simulation::SimulationDatabase;
-use trued_db::{Database, DatabaseError, attempts, circuit_breakers, fileservers, goals, limits};
+use trued_db::{Database, DatabaseError, attempts, circuit_breakers, fileservers, goals};
 use trued_goals::SqlEngine;
 use trued_goals::session::GoalEvaluator;
 use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome};
@@ -20,10 +21,8 @@ use trued_model::step::Step;
 use trued_model::{ByteSize, Timestamp};
 use trued_notify::{AttemptNotifier, ReconcileTrigger};
 use trued_planner::RepairSet;
-use trued_planner::limits::LimitOverrides;
 use trued_revisions::{ActiveDefinitions, Definitions};
 
-use super::change::Change;
 use super::ledger::{Action, Effect, Kind, Ledger};
 use super::sample::{Weights, scale};
 use super::{Simulator, steps};
@@ -65,6 +64,8 @@ pub(super) struct Blocked {
     pub(super) goal: String,
     pub(super) subject: Subject,
     pub(super) reason: String,
+    /// Whether it waits only for a fileserver to return.
+    pub(super) is_outage: bool,
 }
 
 /// What happened in a world.
@@ -74,7 +75,9 @@ pub(super) struct Outcome {
     pub(super) blocked: Vec<Blocked>,
     /// Reasons of the circuit breakers that tripped, by name.
     pub(super) approvals: BTreeMap<String, String>,
-    pub(super) incomplete: BTreeSet<String>,
+    pub(super) skipped: BTreeMap<String, String>,
+    /// False if real time ran out first.
+    pub(super) has_settled: bool,
     /// As they were at the start.
     pub(super) fileservers: Vec<Fileserver>,
     /// With the limits that operators have set.
@@ -106,7 +109,7 @@ pub(super) struct World {
     has_skipped_grace: bool,
     dispatch: DispatchState,
     running: Vec<Running>,
-    ledger: Ledger,
+    pub(super) ledger: Ledger,
     harmless: BTreeSet<String>,
     /// Goals that still evaluate.
     goals: BTreeSet<String>,
@@ -117,7 +120,8 @@ pub(super) struct World {
     /// Circuit breakers that stay as they are, because the change did not trip them.
     unapproved: BTreeSet<String>,
     approvals: BTreeMap<String, String>,
-    incomplete: BTreeSet<String>,
+    /// Why a goal could not be simulated, by its name.
+    pub(super) skipped: BTreeMap<String, String>,
 }
 
 impl World {
@@ -125,25 +129,25 @@ impl World {
         simulator: &Simulator,
         scratch: SimulationDatabase,
         live: &Definitions,
-        change: &Change,
+        goals: BTreeSet<String>,
     ) -> trued_db::Result<Self> {
         let db = scratch.database();
-        let files = live.files.clone();
-        let overrides = live.overrides.clone();
+        trued_db::fleet_settings::set_factors(db, live.policy.replication).await?;
+        let harmless = trued_db::programs::harmless(db).await?;
         let mut definitions =
-            Definitions::parse(live.revision, files, overrides, SqlEngine::Sqlite);
-        let simulated = live.goals.values().filter(|goal| change.simulates(live, goal));
-        let (goals, missing): (BTreeSet<_>, BTreeSet<_>) = simulated
-            .map(|goal| goal.name.clone())
-            .partition(|name| definitions.goals.contains_key(name));
+            Definitions::parse(live.revision, live.files.clone(), SqlEngine::Sqlite);
+        let (goals, missing): (BTreeSet<_>, BTreeSet<_>) =
+            goals.into_iter().partition(|name| definitions.goals.contains_key(name));
         definitions.goals.retain(|name, _| goals.contains(name));
         // The wait for a window is skipped and reported. Moving the clock by up to a week instead
         // would renew budgets, and blame the change for whatever else falls due by then.
         for goal in definitions.goals.values_mut().filter(|goal| goal.window.is_some()) {
             Arc::make_mut(goal).window = None;
         }
-        let digests =
-            definitions.goals.iter().map(|(name, goal)| (name.clone(), goal.digest.clone()));
+        let digests = definitions
+            .goals
+            .iter()
+            .map(|(name, goal)| (name.clone(), trued_goals::overrides::effective_digest(goal)));
         let digests = digests.collect();
         scratch.keep_goals(&digests).await?;
 
@@ -173,13 +177,8 @@ impl World {
         unapproved.extend([START, PARTITIONED, REBUILT].map(str::to_owned));
         let now = db.now().await?;
 
-        let overrides = limits::all(db).await?;
-        let overrides: Vec<_> = overrides.into_iter().map(|row| (row.name, row.value)).collect();
-        let limits = LimitOverrides {
-            repairs: &definitions.repairs,
-            in_flight: context.settings.dispatch.in_flight,
-            overrides: &overrides,
-        };
+        let overrides = definitions.temporary_limits(&trued_db::exceptions::all(db).await?);
+        let limits = definitions.limits(&overrides);
         let repairs = limits.repairs();
         let fleet_in_flight = limits.fleet_in_flight();
         Ok(Self {
@@ -195,15 +194,15 @@ impl World {
             dispatch: DispatchState::default(),
             running: Vec::new(),
             ledger: Ledger::default(),
-            harmless: change.harmless.clone(),
+            harmless,
             goals,
             touched: BTreeSet::new(),
             finished: BTreeMap::new(),
             unapproved,
             approvals: BTreeMap::new(),
-            incomplete: missing
-                .iter()
-                .map(|name| format!("goal {name} was not simulated: it has no variant for SQLite"))
+            skipped: missing
+                .into_iter()
+                .map(|name| (name, "it has no variant for SQLite".to_owned()))
                 .collect(),
         })
     }
@@ -218,14 +217,11 @@ impl World {
         let horizon = self.now + HORIZON;
         let mut jumps = JUMPS.iter();
         self.scratch.apply_zones().await?;
-        Box::pin(rule_sweep::sweep_all(&self.context)).await?;
-        self.evaluate_all().await?;
-        loop {
+        self.skip(Duration::ZERO).await?;
+        let has_settled = loop {
             let actions = self.ledger.actions.len();
             if !self.work(deadline).await? {
-                let reason = "the simulation ran out of time, so the figures are lower bounds";
-                self.incomplete.insert(reason.to_owned());
-                break;
+                break false;
             }
             if self.ledger.actions.len() > actions && self.now < horizon + FOLLOW_UP {
                 jumps = JUMPS.iter();
@@ -233,21 +229,26 @@ impl World {
             let jump = match jumps.next() {
                 Some(jump) => *jump,
                 None if self.now < horizon => horizon.since(self.now),
-                None => break,
+                None => break true,
             };
-            self.now += jump;
-            self.has_skipped_grace |= jump > JUMPS[0];
-            self.scratch.set_clock(self.now).await?;
-            self.scratch.shift_traffic(jump).await?;
-            // A rule can depend on the time.
-            Box::pin(rule_sweep::sweep_all(&self.context)).await?;
-            self.evaluate_all().await?;
-        }
-        self.into_outcome(fileservers).await
+            self.skip(jump).await?;
+        };
+        self.into_outcome(fileservers, has_settled).await
+    }
+
+    /// Jumps over idle time, and evaluates all goals.
+    pub(super) async fn skip(&mut self, jump: Duration) -> trued_db::Result<()> {
+        self.now += jump;
+        self.has_skipped_grace |= jump > JUMPS[0];
+        self.scratch.set_clock(self.now).await?;
+        self.scratch.shift_traffic(jump).await?;
+        // A rule can depend on the time.
+        Box::pin(rule_sweep::sweep_all(&self.context)).await?;
+        self.evaluate_all().await
     }
 
     /// Works until only a delay could bring more work. Returns `false` at the deadline.
-    async fn work(&mut self, deadline: Instant) -> trued_db::Result<bool> {
+    pub(super) async fn work(&mut self, deadline: Instant) -> trued_db::Result<bool> {
         let mut rounds = 0;
         let mut short_waits = 0;
         while Instant::now() < deadline {
@@ -322,8 +323,8 @@ impl World {
             if !matches!(result, EvaluationResult::Completed) {
                 let status = goals::state(self.database(), &name).await?;
                 let error = status.and_then(|status| status.error).unwrap_or_default();
-                self.incomplete.insert(format!("goal {name} was not simulated: {error}"));
                 self.goals.remove(&name);
+                self.skipped.insert(name, error);
             }
         }
         Ok(())
@@ -402,59 +403,82 @@ impl World {
             .into_iter()
             .partition(|running| running.ends_at.since(now) <= running.takes / 8);
         self.running = running;
-        for Running { attempt, takes, .. } in ended {
-            // Dispatch may have cancelled it.
-            if attempts::is_lease_valid(self.database(), attempt.id, attempt.epoch).await? {
-                self.finish(attempt, takes).await?;
+        // Dispatch may have cancelled some.
+        let live = attempts::live(self.database()).await?;
+        let live: BTreeSet<_> = live.iter().map(|attempt| attempt.id).collect();
+        let mut placing = Vec::new();
+        for ended in ended.into_iter().filter(|ended| live.contains(&ended.attempt.id)) {
+            let attempt = &ended.attempt;
+            if self.finished.contains_key(&attempt.finding_id)
+                || attempt.plan.repository_id.is_some_and(|id| self.ledger.is_contested(id))
+            {
+                self.give_up(attempt, None).await?;
+            } else if steps::changes_placement(attempt.plan.step) {
+                placing.push(ended);
+            } else {
+                // The effect is unknown, so the goal would keep returning the subject.
+                self.give_up(attempt, None).await?;
+                self.record(&ended, Effect::new(self.unknown_effect(attempt)));
             }
+        }
+        for batch in placing.chunks(FULL_BATCH as usize) {
+            self.perform(batch).await?;
         }
         Ok(())
     }
 
-    async fn finish(&mut self, attempt: Attempt, took: Duration) -> trued_db::Result<()> {
-        let repository = attempt.plan.repository_id;
-        if self.finished.contains_key(&attempt.finding_id)
-            || repository.is_some_and(|id| self.ledger.is_contested(id))
-        {
-            return self.give_up(&attempt, None).await;
+    fn unknown_effect(&self, attempt: &Attempt) -> Kind {
+        let repair = self.definitions.repairs.get(&attempt.repair);
+        match repair.and_then(|repair| repair.program.as_ref()) {
+            Some(program) if self.harmless.contains(program) => Kind::HarmlessProgram,
+            Some(_) => Kind::Program,
+            None if attempt.plan.step == Step::Notify => Kind::Notified,
+            None => Kind::Deleted,
         }
-        let effect = if steps::changes_placement(attempt.plan.step) {
-            match steps::perform(self.database(), &attempt).await {
-                Ok(effect) => {
-                    self.end(&attempt, AttemptEvent::Succeed, Duration::ZERO).await?;
-                    effect
-                }
-                Err(DatabaseError::Rejected(reason)) => {
-                    return self.give_up(&attempt, Some(reason)).await;
-                }
-                Err(error) => return Err(error),
-            }
-        } else {
-            // The effect is unknown, so the goal would keep returning the subject.
-            self.give_up(&attempt, None).await?;
-            let repair = self.definitions.repairs.get(&attempt.repair);
-            Effect::new(match repair.and_then(|repair| repair.program.as_ref()) {
-                Some(program) if self.harmless.contains(program) => Kind::HarmlessProgram,
-                Some(_) => Kind::Program,
-                None if attempt.plan.step == Step::Notify => Kind::Notified,
-                None => Kind::Deleted,
-            })
-        };
+    }
 
-        let weight = self.weights.of(attempt.subject.repository());
-        if let Some(fileserver) = attempt.plan.destination_id {
-            let [stored, quarantined] =
-                [effect.stored, effect.quarantined].map(|bytes| scale_signed(bytes, weight));
-            let stored = stored.saturating_add(effect.shared);
+    /// Performs attempts together, so that they share statements as those of a worker do.
+    async fn perform(&mut self, batch: &[Running]) -> trued_db::Result<()> {
+        let attempts: Vec<_> = batch.iter().map(|ended| &ended.attempt).collect();
+        let results = steps::perform_all(self.database(), &attempts).await?;
+        let mut succeeded = Vec::new();
+        let mut growth: BTreeMap<_, [i64; 2]> = BTreeMap::new();
+        for (ended, result) in batch.iter().zip(results) {
+            let attempt = &ended.attempt;
+            let effect = match result {
+                Err(DatabaseError::Rejected(reason)) => {
+                    self.give_up(attempt, Some(reason)).await?;
+                    continue;
+                }
+                result => result?,
+            };
+            if let Some(fileserver) = attempt.plan.destination_id {
+                let weight = self.weights.of(attempt.subject.repository());
+                let [stored, quarantined] = growth.entry(fileserver).or_default();
+                *stored += scale_signed(effect.stored, weight) + effect.shared;
+                *quarantined += scale_signed(effect.quarantined, weight);
+            }
+            self.record(ended, effect);
+            succeeded.push(attempt);
+        }
+        let end = |attempt| self.end(attempt, AttemptEvent::Succeed, Duration::ZERO);
+        let endings: Vec<_> = succeeded.into_iter().map(end).collect();
+        try_join_all(endings).await?;
+        for (fileserver, [stored, quarantined]) in growth {
             self.scratch.change_disk_use(fileserver, stored, quarantined).await?;
         }
+        Ok(())
+    }
+
+    fn record(&mut self, Running { attempt, takes, .. }: &Running, effect: Effect) {
+        let repository = attempt.plan.repository_id;
         self.touched.extend(repository);
         let goal = attempt.goal.clone();
         let action = Action {
-            attempt,
+            attempt: attempt.clone(),
             effect,
-            weight,
-            took,
+            weight: self.weights.of(attempt.subject.repository()),
+            took: *takes,
             ended_after: self.worked,
             is_delayed: self.has_skipped_grace,
         };
@@ -463,7 +487,6 @@ impl World {
         {
             self.ledger.add_conflict([&goal, &other], id);
         }
-        Ok(())
     }
 
     async fn give_up(&mut self, attempt: &Attempt, reason: Option<String>) -> trued_db::Result<()> {
@@ -485,7 +508,11 @@ impl World {
         Ok(())
     }
 
-    async fn into_outcome(mut self, fileservers: Vec<Fileserver>) -> trued_db::Result<Outcome> {
+    async fn into_outcome(
+        mut self,
+        fileservers: Vec<Fileserver>,
+        has_settled: bool,
+    ) -> trued_db::Result<Outcome> {
         let mut blocked = Vec::new();
         for finding in self.scratch.findings().await? {
             let other = opponent(&finding).map(str::to_owned);
@@ -503,7 +530,10 @@ impl World {
                 (None, _) => None,
             };
             if let Some(reason) = reason {
-                blocked.push(Blocked { goal: finding.goal, subject: finding.subject, reason });
+                let Finding { goal, subject, deferral, .. } = finding;
+                let is_outage =
+                    matches!(deferral, Some(Deferral::NoSource | Deferral::FileserverDown { .. }));
+                blocked.push(Blocked { goal, subject, reason, is_outage });
             }
         }
 
@@ -514,7 +544,8 @@ impl World {
             ledger: self.ledger,
             blocked,
             approvals: self.approvals,
-            incomplete: self.incomplete,
+            skipped: self.skipped,
+            has_settled,
             fileservers,
             weights: self.weights,
         })

@@ -1,7 +1,8 @@
 //! Tests of the budget for the destructive repairs of an operator's goals.
 
 use super::{ControllerFixture, fast_settings, setup};
-use trued_db::{attempts, budgets, circuit_breakers, pauses};
+use trued_db::testing::exceptions;
+use trued_db::{attempts, budgets, circuit_breakers};
 use trued_model::revision::{DefinitionFiles, RevisionFiles};
 use trued_revisions::ActiveDefinitions;
 use trued_testkit::on_each_engine;
@@ -53,13 +54,13 @@ async fn install(fixture: &ControllerFixture, goal: Option<&str>) -> ActiveDefin
 
 /// Creates three repositories and starts the goal, once `allow` has set its allowance.
 async fn start(fixture: &ControllerFixture, goal: &str, allow: &'static str) -> ActiveDefinitions {
-    pauses::put(fixture.db(), "goal:tidy", "ann", "setting up", None).await.unwrap();
+    exceptions::pause(fixture.db(), "tidy").await;
     let definitions = install(fixture, Some(goal)).await;
     fixture.execute(allow).await;
     for name in ["a", "b", "c"] {
         fixture.repository(name, 3, 3).await;
     }
-    pauses::end(fixture.db(), "goal:tidy").await.unwrap();
+    exceptions::end(fixture.db(), "tidy").await;
     definitions
 }
 

@@ -6,7 +6,8 @@ use crate::ControllerSettings;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use trued_db::testing::backlog::SyntheticBacklog;
-use trued_db::{Database, attempts, limits, repositories};
+use trued_db::testing::exceptions;
+use trued_db::{Database, attempts, repositories};
 use trued_model::ByteSize;
 use trued_model::attempt::{AttemptEvent, AttemptOutcome};
 use trued_model::id::RepositoryId;
@@ -269,7 +270,7 @@ on_each_engine! {
         for number in 0..5 {
             fixture.repository(&format!("r/{number}"), 3, 2).await;
         }
-        limits::set(fixture.db(), "re-replicate.in_flight", Some(1), "ann", "night").await.unwrap();
+        exceptions::limit(fixture.db(), "re-replicate.in_flight", 1).await;
         let stop = fixture.run(fast_settings()).await;
         fixture
             .wait_until("one", async |fixture| {
@@ -284,8 +285,8 @@ on_each_engine! {
               FROM findings
              WHERE state = 'ready' AND deferral->>'why' = 'repair_at_limit'";
         assert_eq!(fixture.query_i64(waits).await, 4);
-        limits::set(fixture.db(), "fleet.in_flight", Some(2), "ann", "night").await.unwrap();
-        limits::set(fixture.db(), "re-replicate.in_flight", None, "ann", "day").await.unwrap();
+        exceptions::limit(fixture.db(), "fleet.in_flight", 2).await;
+        exceptions::end(fixture.db(), "re-replicate.in_flight").await;
         fixture
             .wait_until("two", async |fixture| {
                 attempts::live(fixture.db()).await.unwrap().len() == 2
@@ -298,7 +299,7 @@ on_each_engine! {
             2,
             "the fleet-wide limit applies"
         );
-        limits::set(fixture.db(), "fleet.in_flight", None, "ann", "day").await.unwrap();
+        exceptions::end(fixture.db(), "fleet.in_flight").await;
         fixture
             .wait_until("all", async |fixture| {
                 attempts::live(fixture.db()).await.unwrap().len() == 5
@@ -310,7 +311,7 @@ on_each_engine! {
     async fn backpressure_scales_attempt_limit(scratch) {
         let mut fixture = setup(scratch, 4).await;
         fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
-        limits::set(fixture.db(), "fleet.in_flight", Some(4), "ann", "few").await.unwrap();
+        exceptions::limit(fixture.db(), "fleet.in_flight", 4).await;
         let stop = fixture.run(fast_settings()).await;
         // No latency is sampled in this test, so the rate stays as set.
         fixture.wait_until("dispatch rounds", async |fixture| fixture.rounds() > 5).await;

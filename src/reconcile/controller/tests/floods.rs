@@ -5,7 +5,8 @@ use super::{
 };
 use crate::testing::fast_settings_with_grace;
 use std::time::Duration;
-use trued_db::{attempts, circuit_breakers, fileservers, goals, leases, limits, report};
+use trued_db::testing::exceptions;
+use trued_db::{attempts, circuit_breakers, fileservers, goals, leases, report};
 use trued_model::circuit_breaker::{CircuitBreaker, PARTITIONED};
 use trued_model::fleet::Health;
 use trued_model::goal::GoalState;
@@ -264,7 +265,7 @@ on_each_engine! {
         fixture.repository("a/b", 3, 2).await;
         fixture.repository("c/d", 3, 3).await;
         fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
-        limits::set(fixture.db(), "re-replicate.in_flight", Some(1), "ann", "night").await.unwrap();
+        exceptions::limit(fixture.db(), "re-replicate.in_flight", 1).await;
         let stop = fixture.run(fast_settings()).await;
         fixture
             .wait_until("an attempt", async |fixture| {

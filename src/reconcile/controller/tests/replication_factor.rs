@@ -2,7 +2,7 @@
 
 use super::{ControllerFixture, fast_settings, setup};
 use std::time::Duration;
-use trued_db::{attempts, fleet_settings, repositories};
+use trued_db::{attempts, repositories};
 use trued_model::ByteSize;
 use trued_model::attempt::{AttemptEvent, AttemptOutcome};
 use trued_testkit::on_each_engine;
@@ -64,18 +64,14 @@ on_each_engine! {
     async fn finding_below_the_minimum_is_retried_when_that_is_lowered(scratch) {
         let mut fixture = setup(scratch, 3).await;
         fixture.repository("a/b", 3, 3).await;
-        fixture.execute("UPDATE fleet_settings SET min_replication_factor = 3").await;
-        write_goal(&fixture, "two", 2);
+        write_goal(&fixture, "one", 1);
         let stop = fixture.run(fast_settings()).await;
         let blocked = "SELECT count(*) FROM findings WHERE deferral->>'reason' LIKE '%minimum%'";
         fixture
             .wait_until("the refusal", async |fixture| fixture.query_i64(blocked).await == 1)
             .await;
 
-        let minimum = fleet_settings::NewMinimum { factor: 2, goals: &["two".to_owned()] };
-        fleet_settings::set_default_replication_factor(fixture.db(), 3, Some(minimum))
-            .await
-            .unwrap();
+        trued_revisions::testing::set(fixture.db(), &[("replication.minimum", "1")]).await;
         fixture
             .wait_until("the retry", async |fixture| fixture.query_i64(blocked).await == 0)
             .await;

@@ -1,7 +1,8 @@
 //! Tests of maintenance windows.
 
 use super::{ControllerFixture, fast_settings, setup};
-use trued_db::{attempts, findings, pauses};
+use trued_db::testing::exceptions;
+use trued_db::{attempts, findings};
 use trued_model::finding::Deferral;
 use trued_testkit::on_each_engine;
 
@@ -39,9 +40,9 @@ on_each_engine! {
         assert_eq!(opens_at.as_secs(), (now.as_secs() / 3_600 + 12) * 3_600);
 
         // The end of a pause does not open the window.
-        pauses::put(fixture.db(), "goal:nightly", "ann", "a rack moves", None).await.unwrap();
+        exceptions::pause(fixture.db(), "nightly").await;
         wait_until_held(&fixture, PAUSED).await;
-        pauses::end(fixture.db(), "goal:nightly").await.unwrap();
+        exceptions::end(fixture.db(), "nightly").await;
         wait_until_held(&fixture, OUTSIDE_WINDOW).await;
         assert!(attempts::live(fixture.db()).await.unwrap().is_empty());
 

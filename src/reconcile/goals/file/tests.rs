@@ -332,15 +332,15 @@ fn triggers_and_health_are_parsed_and_checked() {
             format!("-- goal: g\n-- summary: G.\n-- subject: repository\n{header}\nSELECT 1;\n");
         Goal::parse(Path::new("g.sql"), &text, SqlEngine::Sqlite).map_err(|error| error.to_string())
     };
-    let goal = parse("-- triggers: push-burst , repair-finished\n-- health: NO_REPLICA").unwrap();
+    let goal = parse("-- triggers: push-burst , repair-finished\n-- health: LFS_LOST").unwrap();
     assert_eq!(goal.triggers, [GoalEvent::PushBurst, GoalEvent::RepairFinished]);
-    assert_eq!(goal.health, Some(GoalHealthCode::NoReplica));
+    assert_eq!(goal.health, Some(GoalHealthCode::LfsLost));
     for (header, expected) in [
         ("-- triggers: push-burst, replica-stal", "g.sql:4:26: key triggers: \"replica-stal\""),
         ("-- triggers: push", "is not one of replica-stale, replica-added, "),
         ("-- triggers:", "is not one of"),
         ("-- triggers: push-burst\n-- for: 2", "`for: 2` cannot be combined with `triggers`"),
-        ("-- health: REDIS_DOWN", "is not one of NO_REPLICA, LAST_REPLICA, HEADROOM_LOW"),
+        ("-- health: REDIS_DOWN", "is not one of HEADROOM_LOW, LFS_LOST"),
         ("-- health: HEADROOM_LOW", "requires `subject: fileserver`"),
     ] {
         let error = parse(header).unwrap_err();

@@ -16,7 +16,7 @@ const ENUM_COLUMNS: [(&str, &str, &[&str]); 14] = [
     ("fileservers", "health", &["online", "suspect", "offline"]),
     ("fileservers", "intent", &["serve", "quiesce", "evacuate", "retire"]),
     ("findings", "state", &["waiting", "ready", "running", "held", "stuck"]),
-    ("goal_states", "state", &["met", "unmet", "unknown"]),
+    ("goal_states", "state", &["met", "unmet", "unknown", "off"]),
     ("imports", "object_format", &["sha1", "sha256"]),
     ("inventory_drift", "found", &["missing", "changed", "untracked"]),
     ("lfs_objects", "state", &["intact", "missing", "corrupt", "lost", "purging", "purged"]),

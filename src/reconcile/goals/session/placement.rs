@@ -16,6 +16,9 @@ use super::{
 };
 use crate::Goal;
 
+pub use assumption::Assumption;
+
+mod assumption;
 mod new_repository;
 
 /// The fileservers that a rule forbids, for each repository that it restricts.
@@ -28,6 +31,7 @@ const CHUNK_SIZE: usize = 1_000;
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RuleScope<'a> {
     Existing(&'a [RepositoryId]),
+    Assuming(&'a [RepositoryId], Assumption<'a>),
     New(&'a NewRepository),
 }
 
@@ -43,6 +47,16 @@ impl GoalEvaluator {
         repositories: &[RepositoryId],
     ) -> Result<ForbiddenPlacements, GoalError> {
         self.evaluate_rule(rule, RuleScope::Existing(repositories)).await
+    }
+
+    /// Like [`Self::forbidden_placements`], as if a change had been made.
+    pub async fn forbidden_assuming(
+        &self,
+        rule: &Goal,
+        repositories: &[RepositoryId],
+        assumption: Assumption<'_>,
+    ) -> Result<ForbiddenPlacements, GoalError> {
+        self.evaluate_rule(rule, RuleScope::Assuming(repositories, assumption)).await
     }
 
     /// Returns the fileservers that a rule forbids for a repository that does not exist yet.
@@ -89,6 +103,10 @@ pub(super) async fn forbidden_in_scope<S: Snapshot>(
 ) -> Result<ForbiddenPlacements, S::Error> {
     match scope {
         RuleScope::Existing(repositories) => forbidden(snapshot, rule, repositories, now).await,
+        RuleScope::Assuming(repositories, assumption) => {
+            let statement = |filter: &str| assumption.statement(rule, filter, now, S::ENGINE);
+            read_in_chunks(snapshot, rule, repositories, statement).await
+        }
         RuleScope::New(repository) => {
             let statement = new_repository::statement(rule, repository, now, S::ENGINE)?;
             let table = snapshot.read(rule, &statement, MAX_FLEET_ROWS).await?;
@@ -105,15 +123,27 @@ pub(super) async fn forbidden<S: Snapshot>(
     repositories: &[RepositoryId],
     now: Timestamp,
 ) -> Result<ForbiddenPlacements, S::Error> {
+    let statement = |filter: &str| {
+        let placements = format!("SELECT * FROM possible_placements {filter}");
+        Ok(Statement::written(rule, now)?.replace_view("placements", &placements))
+    };
+    read_in_chunks(snapshot, rule, repositories, statement).await
+}
+
+/// `statement` builds the rule's query over the possible placements that pass a `WHERE` clause.
+async fn read_in_chunks<S: Snapshot>(
+    snapshot: &mut S,
+    rule: &Goal,
+    repositories: &[RepositoryId],
+    statement: impl Fn(&str) -> Result<Statement, GoalError> + Send,
+) -> Result<ForbiddenPlacements, S::Error> {
     let mut forbidden = ForbiddenPlacements::new();
     for chunk in repositories.chunks(CHUNK_SIZE) {
         let filter = format!("WHERE repository_id IN ({})", id_list(chunk.iter().map(|id| id.0)));
-        let statement = Statement::written(rule, now)?
-            .replace_view("placements", &format!("SELECT * FROM possible_placements {filter}"))
-            .wrap(
-                "SELECT repository_id, string_agg(CAST(fileserver_id AS TEXT), ',') AS ids FROM",
-                &format!("{filter} GROUP BY repository_id"),
-            );
+        let statement = statement(&filter)?.wrap(
+            "SELECT repository_id, string_agg(CAST(fileserver_id AS TEXT), ',') AS ids FROM",
+            &format!("{filter} GROUP BY repository_id"),
+        );
         for row in snapshot.read(rule, &statement, chunk.len()).await?.rows() {
             if let Some(id) = row.integer("repository_id") {
                 forbidden.insert(RepositoryId(id), parse_id_list(row.get("ids")).collect());

@@ -475,14 +475,8 @@ async fn query_population(
                 sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
             let Some(row) = statement.fetch_optional(connection).await? else { return Ok(None) };
             let cells = layout.cells(&row).map_err(|reason| row_error(goal, 1, &reason))?;
-            match cells.first() {
-                Some((_, value)) if !value.is_null() => {
-                    let count =
-                        value.as_i64().ok_or_else(|| invalid_population_error(goal, query))?;
-                    Ok(Some(count))
-                }
-                _ => Ok(None),
-            }
+            let count = cells.first().and_then(|(_, value)| value.as_i64());
+            Ok(Some(count.ok_or_else(|| invalid_population_error(goal, query))?))
         }
     }
 }

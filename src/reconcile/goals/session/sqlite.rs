@@ -410,9 +410,10 @@ async fn query_population(
             let arguments = arguments(&bindings(goal, query, now, &dummy_subject(goal))?)?;
             let text = query.text.clone();
             let first = memory::fetch(&mut session.connection, text, arguments).try_next().await;
-            match first.and_then(|row| row.map_or(Ok(None), |row| row.try_get(0))) {
-                Ok(number) => Ok(number),
-                Err(sqlx::Error::ColumnDecode { .. }) => {
+            match first.and_then(|row| row.map(|row| row.try_get(0)).transpose()) {
+                Ok(None) => Ok(None),
+                Ok(Some(Some(count))) => Ok(Some(count)),
+                Ok(Some(None)) | Err(sqlx::Error::ColumnDecode { .. }) => {
                     Err(invalid_population_error(goal, query).into())
                 }
                 Err(error) => {

@@ -38,6 +38,15 @@ on_each_engine! {
         assert!(fleet.calls().is_empty());
     }
 
+    async fn queued_attempt_does_not_start_during_a_pause(scratch) {
+        let mut fleet = fleet(scratch, 3, 2).await;
+        trued_db::testing::exceptions::pause(fleet.db(), "a-goal").await;
+        let ended = replicate_in(&mut fleet, "00:00-24:00 UTC").await;
+        assert_eq!(ended.outcome, "stale");
+        assert!(ended.message.starts_with("paused by anna"), "{ended:?}");
+        assert!(fleet.calls().is_empty());
+    }
+
     async fn queued_attempt_starts_inside_the_window(scratch) {
         let mut fleet = fleet(scratch, 3, 2).await;
         assert_eq!(replicate_in(&mut fleet, "00:00-24:00 UTC").await.outcome, "succeeded");

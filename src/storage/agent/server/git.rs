@@ -103,7 +103,7 @@ pub(super) async fn read_failure(
             agent.store.inventory.flag(id);
         }
         FailureReport::Inconclusive => {
-            agent.reads.schedule_read_test(id, &named_client(&call.parts.headers))
+            agent.reads.schedule_read_test(id, &named_client(&call.parts.headers));
         }
     }
     Ok(NoContent)

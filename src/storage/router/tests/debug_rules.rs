@@ -2,7 +2,8 @@
 
 use super::hedging::{LS_REFS, assert_metrics, start};
 use super::*;
-use trued_db::debug_rules;
+use trued_db::testing::exceptions;
+use trued_model::exception::Effect;
 
 #[tokio::test]
 async fn injected_faults_do_not_count_against_a_fileserver() {
@@ -13,10 +14,8 @@ async fn injected_faults_do_not_count_against_a_fileserver() {
         r#"{"action": "fail", "percent": 100, "fileserver": "fs-0", "kind": "fetch",
             "repository": "team/it", "user": "anonymous"}"#,
     ] {
-        let definition = serde_json::from_str(definition).unwrap();
-        let db = fixture.scratch.database();
-        let expires_at = db.now().await.unwrap() + Duration::from_mins(10);
-        debug_rules::add(db, &definition, expires_at, "ann", "test").await.unwrap();
+        let rule = serde_json::from_str(definition).unwrap();
+        exceptions::add(fixture.scratch.database(), Effect::Debug { rule }).await;
     }
     let server = async |body: &[u8]| status_and_body(fixture.fetch(body.to_vec()).await).await.1;
     let loaded = async || server(b"0009done\n").await == "served by fs-1";

@@ -24,7 +24,7 @@ async fn the_canary_recipe_moves_some_reads_and_a_failing_canary_fails_none() {
         reason: None,
     };
     labels::update(db, &update).await.unwrap();
-    trued_db::routing_rules::set(db, recipe, "ann", "test").await.unwrap();
+    set_rules(db, recipe).await;
     let deadline = tokio::time::Instant::now() + Duration::from_mins(1);
     while fixture.requests(2).is_empty() {
         assert!(tokio::time::Instant::now() < deadline, "the router did not load the rules");
@@ -50,7 +50,7 @@ async fn the_canary_recipe_moves_some_reads_and_a_failing_canary_fails_none() {
 async fn a_read_that_the_rules_forbid_fails_with_an_error_that_names_them() {
     let fixture = patient_router(&[AgentBehaviour::Serve; 2]).await;
     let db = fixture.scratch.database();
-    trued_db::routing_rules::set(db, "/read => /fail", "ann", "test").await.unwrap();
+    set_rules(db, "/read => /fail").await;
     let deadline = tokio::time::Instant::now() + Duration::from_mins(1);
     let (status, text) = loop {
         let response = fixture.get(REFS).await;
@@ -93,4 +93,9 @@ async fn a_valid_override_pins_a_read_and_any_other_is_refused() {
     assert_eq!(read(valid.sign(&key)).await.0, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(fixture.requests(0).len(), 0, "an override must not fail over");
     fixture.close().await;
+}
+
+async fn set_rules(db: &trued_db::Database, rules: &str) {
+    let sql = "UPDATE fleet_settings SET routing_rules = $1";
+    trued_db::testing::query(db, sql).bind(rules).execute().await.unwrap();
 }

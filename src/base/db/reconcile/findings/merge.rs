@@ -16,7 +16,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::BreakerThreshold;
 use trued_model::finding::{Deferral, FindingState, Violation};
-use trued_model::goal::SubjectKind;
+use trued_model::goal::{GoalState, SubjectKind};
 use trued_model::id::EvaluationId;
 use trued_model::step::Step;
 
@@ -31,7 +31,7 @@ mod incoming;
 #[derive(Debug, Clone, PartialEq)]
 pub struct MergeParams {
     pub goal: String,
-    /// Digest of the evaluated definition, followed by `+` and a digest of its overrides if there
+    /// Digest of the evaluated definition, followed by `+` and a digest of its values if there
     /// are any.
     pub digest: String,
     pub subject: SubjectKind,
@@ -102,6 +102,20 @@ struct RowCounts {
     /// Whether the result may be truncated, in which case a missing subject is not known to be
     /// resolved.
     truncated: bool,
+    /// Whether the goal's feature is not configured.
+    is_off: bool,
+}
+
+impl RowCounts {
+    const fn state(self) -> GoalState {
+        if self.returned > 0 || self.truncated {
+            GoalState::Unmet
+        } else if self.is_off {
+            GoalState::Off
+        } else {
+            GoalState::Met
+        }
+    }
 }
 
 /// Which rows of a batch are stored.
@@ -176,6 +190,16 @@ impl FindingMerge {
         self.count.truncated = true;
     }
 
+    /// Makes an empty result mean that the goal is off, instead of met.
+    pub const fn mark_off(&mut self) {
+        self.count.is_off = true;
+    }
+
+    /// Returns the state that the goal has after this merge.
+    pub const fn state(&self) -> GoalState {
+        self.count.state()
+    }
+
     /// Merges the collected rows in one transaction. Opens new subjects up to the limit, closes
     /// missing ones, updates changed ones, and records the evaluation and the goal state.
     ///
@@ -192,7 +216,8 @@ impl FindingMerge {
         if self.tx.is_none()
             && !self.count.truncated
             && let Some(merged) =
-                retry_conflicts(|| apply::merge_empty(&self.db, &self.params, duration)).await?
+                retry_conflicts(|| apply::merge_empty(&self.db, &self.params, self.count, duration))
+                    .await?
         {
             return Ok(merged);
         }

@@ -3,6 +3,7 @@
 mod combined;
 
 use super::{ref_change, repository_names};
+use crate::access::protected_refs;
 use crate::change::Change;
 use crate::error::AdminError;
 use crate::lookup::find_active_repository;
@@ -22,7 +23,7 @@ use trued_model::id::RepositoryId;
 use trued_model::operator::Operator;
 use trued_model::push::{RejectReason, UNDO_RETENTION_DAYS, UndoError, UndoOrder, UndoPlan};
 use trued_model::report::PushState;
-use trued_model::wire::push::RefName;
+use trued_model::wire::push::{RefCommand, RefName};
 
 /// Refs that a message names.
 const MAX_NAMED_REFS: usize = 50;
@@ -204,8 +205,13 @@ impl Undo<'_> {
             return Err(explain(&subject, UndoError::Moved(interrupted)));
         }
 
+        let updates = combined.net_updates();
+        let invert = |RefCommand { name, old, new }| RefCommand { name, old: new, new: old };
+        let reverts: Vec<_> = updates.iter().cloned().map(invert).collect();
+        protected_refs::check_updates(admin, operator, repository, &reverts).await?;
+
         let actor = operator.name.clone();
-        let order = UndoOrder { actor, pushed: combined.net_updates(), skip_moved, dry_run };
+        let order = UndoOrder { actor, pushed: updates, skip_moved, dry_run };
         let result = admin.storage.undo(repository.id, order).await;
         let result = result.map_err(|error| explain(&subject, error));
 

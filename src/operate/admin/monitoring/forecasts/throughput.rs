@@ -39,7 +39,7 @@ pub(crate) async fn binding_limits(
 /// The bandwidth caps in effect.
 #[derive(Debug, Default)]
 struct Caps {
-    /// All limits, by their name in `trued limits`.
+    /// All limits, by their name in `policy.toml`.
     repairs: BTreeMap<String, i64>,
     agents: BTreeMap<FileserverId, AgentCap>,
 }

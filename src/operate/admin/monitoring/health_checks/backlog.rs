@@ -3,7 +3,7 @@
 use super::{HealthInputs, Problem, summarize_names};
 use std::collections::BTreeMap;
 use trued_db::report::backlog::FAILING_AFTER;
-use trued_model::circuit_breaker::{PARTITIONED, REBUILT, START, name_for_zone};
+use trued_model::circuit_breaker::{PARTITIONED, REBUILT, START, name_for_rack, name_for_zone};
 use trued_model::finding::FindingState;
 use trued_model::humanize::format_count;
 
@@ -42,7 +42,7 @@ pub(super) fn goals_unconfirmed(inputs: &HealthInputs<'_>) -> Option<Problem> {
         inputs.breakers.iter().find(|breaker| breaker.tripped && breaker.name == REBUILT)?;
     Some(Problem::new(
         format!("{}; placement and deletion are on hold", breaker.reason),
-        "trued goal apply DIR, or trued goal apply --builtin if you had no goals of your own",
+        "trued apply DIR, or trued apply --builtin if you had no goals of your own",
     ))
 }
 
@@ -54,12 +54,14 @@ pub(super) fn circuit_breaker_tripped(inputs: &HealthInputs<'_>) -> Option<Probl
     };
     let names = summarize_names(tripped().map(|breaker| breaker.name.as_str()))?;
     let first = tripped().next()?;
-    // A zone's breaker trips at once, but has nothing to hold during the grace period.
-    let only_zones = tripped().all(|breaker| breaker.name.starts_with(&name_for_zone("")));
-    if only_zones && inputs.backlog.of(FindingState::Blocked) == 0 {
+    // The breaker of a zone or rack trips at once, but has nothing to hold during the grace period.
+    let prefixes = [name_for_zone(""), name_for_rack("")];
+    let only_outages =
+        tripped().all(|breaker| prefixes.iter().any(|prefix| breaker.name.starts_with(prefix)));
+    if only_outages && inputs.backlog.of(FindingState::Blocked) == 0 {
         return Some(Problem::new(
             format!("circuit breaker {names} is tripped but blocks nothing yet: {}", first.reason),
-            "restore the zone; no repair awaits approval",
+            "restore the fileservers; no repair awaits approval",
         ));
     }
     let command = match first.goal() {
@@ -100,7 +102,7 @@ pub(super) fn backlog_stalled(inputs: &HealthInputs<'_>) -> Option<Problem> {
     );
 
     let hint = match largest.in_flight {
-        0 => "run trued limits show, then check the controller logs",
+        0 => "run trued policy show, then check the controller logs",
         _ => "check that a worker is running; trued attempts shows each attempt's worker and age",
     };
     Some(Problem::new(message, hint))

@@ -9,15 +9,23 @@ use trued_db::report::backlog::ReadyBacklog;
 use trued_db::report::{self, BacklogCounts, activity, tally};
 use trued_db::{Database, Result};
 use trued_model::Timestamp;
+use trued_model::exception::Exception;
 use trued_model::finding::STALLED_AFTER;
-use trued_model::goal::{GoalHealthCode, GoalStatus, SubjectKind};
+use trued_model::goal::{GoalHealthCode, GoalStatus};
 use trued_model::step::Step;
+use trued_revisions::Definitions;
 
 /// A goal is overdue when this many scheduled evaluations are missing.
 const MISSED_EVALUATIONS: usize = 2;
 
 /// Time allowed for the last of them to start, in addition to the goal's own timeout.
 const GRACE_PERIOD: Duration = Duration::from_mins(1);
+
+/// Describes each exception that stops or slows healing or backups.
+pub(crate) fn hindrances(definitions: &Definitions, exceptions: &[Exception]) -> Vec<String> {
+    let effects = exceptions.iter().map(|exception| &exception.effect);
+    effects.filter(|effect| definitions.hinders_healing(effect)).map(ToString::to_string).collect()
+}
 
 /// Finds stalled repairs. If none is stalled, only recently finished attempts are queried.
 pub(crate) async fn stalled(
@@ -77,25 +85,6 @@ pub(super) fn is_late(schedule: &cron::Schedule, evaluated_at: Timestamp, now: T
         .is_some_and(|due| Timestamp::from_millis(due.timestamp_millis()) + GRACE_PERIOD < now)
 }
 
-/// Returns the names of a few repositories for each unmet goal whose code is about repositories.
-pub(crate) async fn goal_examples(
-    db: &Database,
-    states: &[GoalStatus],
-    codes: &BTreeMap<String, GoalHealthCode>,
-) -> Result<BTreeMap<String, Vec<String>>> {
-    let mut examples = BTreeMap::new();
-    for status in states.iter().filter(|status| status.findings > 0) {
-        let subject = codes.get(&status.goal).and_then(|code| code.subject());
-        if subject == Some(SubjectKind::Repository) {
-            let limit = i64::try_from(MAX_NAMES).unwrap_or(1);
-            let rows = report::backlog::of_goal(db, &status.goal, limit).await?;
-            let names = rows.into_iter().filter_map(|(row, _)| row.repository);
-            examples.insert(status.goal.clone(), names.collect());
-        }
-    }
-    Ok(examples)
-}
-
 /// Returns the names of a few repositories that goals with the code `LFS_LOST` report.
 pub(crate) async fn lost_lfs_examples(
     db: &Database,
@@ -109,15 +98,14 @@ pub(crate) async fn lost_lfs_examples(
 }
 
 /// Returns the strict rules that leave no destination for a copy of a last replica.
-pub(crate) async fn confining_rules(
-    db: &Database,
-    goals: &[GoalStatus],
-    codes: &BTreeMap<String, GoalHealthCode>,
-) -> Result<Vec<String>> {
-    let Some(status) = most_findings(goals, codes, GoalHealthCode::LastReplica) else {
-        return Ok(Vec::new());
+pub(crate) async fn confining_rules(admin: &Admin, goals: &[GoalStatus]) -> Result<Vec<String>> {
+    let definitions = admin.definitions.current();
+    let reports_last_replicas = |status: &&GoalStatus| {
+        status.findings > 0
+            && definitions.goals.get(&status.goal).is_some_and(|goal| goal.last_replicas)
     };
-    report::availability::confining_rules(db, &status.goal).await
+    let Some(status) = goals.iter().find(reports_last_replicas) else { return Ok(Vec::new()) };
+    report::availability::confining_rules(&admin.db, &status.goal).await
 }
 
 /// Returns the names of the repairs that add a missing replica or update a stale one.

@@ -1,9 +1,8 @@
 //! Health checks for goals that are invalid or whose result is out of date.
 
-use super::{HealthInputs, MAX_NAMES, Problem, summarize_names};
+use super::{HealthInputs, Problem, summarize_names};
 use crate::reconciliation::goal_status::has_no_data;
 use trued_model::goal::GoalStatus;
-use trued_model::humanize::format_list_with;
 
 /// Number of consecutive failed evaluations after which a goal is stale.
 const STALE_AFTER: i64 = 3;
@@ -49,27 +48,19 @@ pub(super) fn goal_invalid(inputs: &HealthInputs<'_>) -> Option<Problem> {
     if let Some(paths) = summarize_names(inputs.definition_errors.keys().map(String::as_str)) {
         messages.push(format!("{paths}: invalid in this version of trued, and not running"));
     }
-    let rejected = inputs.pending_change.filter(|change| !change.errors.is_empty());
-    if let Some(change) = rejected {
-        messages
-            .push(format!("the saved files are invalid; revision {} stays in force", change.base));
+    let rejected = inputs.unapplied_edit.filter(|edit| edit.command.is_none());
+    if rejected.is_some() {
+        messages.push("the saved files are invalid, and were not applied".to_owned());
     }
-    let error = inputs.definition_errors.values().next().or_else(|| rejected?.errors.first())?;
+    let error = inputs.definition_errors.values().next().or(rejected.map(|edit| &edit.reason))?;
     Some(Problem::new(messages.join("; "), format!("{error}; docs/runbook/GOAL_INVALID.md")))
 }
 
-/// Reports a valid change that waits for confirmation.
+/// Reports a saved change that is valid, but that only an operator may apply.
 pub(super) fn goals_pending(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let change = inputs.pending_change.filter(|change| change.errors.is_empty())?;
-    let message = format!("a saved change waits for confirmation: {}", change.summary);
-    Some(Problem::new(message, "review and apply it with trued goal approve, or undo the edit"))
-}
-
-/// Reports overrides that have no effect, usually because the goal's file has changed since.
-pub(super) fn invalid_overrides(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let message = format_list_with(inputs.invalid_overrides, MAX_NAMES, "; ");
-    let hint = "the override has no effect: fix or remove it (trued goal set NAME --unset KEY)";
-    (!message.is_empty()).then(|| Problem::new(message, hint))
+    let edit = inputs.unapplied_edit?;
+    let hint = format!("undo the edit, or run {}", edit.command.as_ref()?);
+    Some(Problem::new(format!("a saved change was not applied: {}", edit.reason), hint))
 }
 
 /// Builds a hint from the error, the command that shows details and the runbook page.

@@ -1,31 +1,44 @@
 //! Health checks for repositories whose data is at risk or disagrees with the database.
+//!
+//! Redundancy and availability come from the view `impaired_repositories`, never from a goal: the
+//! edit that stops a goal from healing would also silence its warning.
 
 use super::{HealthInputs, Problem, goal_raising, summarize_names};
-use trued_model::goal::{GoalHealthCode, GoalStatus};
-use trued_model::humanize::format_count;
+use trued_model::goal::GoalHealthCode;
+use trued_model::humanize::{format_count, format_number, pluralize};
+use trued_model::report::RepositoryGroup;
 
 pub(super) fn no_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let status = goal_raising(inputs, GoalHealthCode::NoReplica)?;
-    let message = repositories_having(status, "no healthy replica; no replica will be deleted");
-    // The backlog lists only findings that have a repair.
-    Some(Problem::new(message, format!("run trued goal run {}, then see the runbook", status.goal)))
+    check_group(&inputs.repositories?.no_replica, "no healthy replica; no replica will be deleted")
+}
+
+pub(super) fn unavailable(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    check_group(&inputs.repositories?.unavailable, "no reachable, in-sync replica")
+}
+
+pub(super) fn read_only(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    check_group(&inputs.repositories?.read_only, "no write quorum")
+}
+
+pub(super) fn degraded(inputs: &HealthInputs<'_>) -> Option<Problem> {
+    check_group(&inputs.repositories?.under_replicated, "too few healthy replicas")
 }
 
 pub(super) fn last_replica(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    let status = goal_raising(inputs, GoalHealthCode::LastReplica)?;
-    let message = repositories_having(status, "only one healthy replica left");
+    let problem = check_group(&inputs.repositories?.last_replica, "only one healthy replica left")?;
     if let Some(rules) = summarize_names(inputs.confining_rules.iter().map(String::as_str)) {
         return Some(Problem::new(
-            format!("{message}; strict placement allows no further copy ({rules})"),
+            format!("{}; strict placement allows no further copy ({rules})", problem.message),
             "restore or add a fileserver that the rule allows, or relax the rule",
         ));
     }
-    Some(Problem::new(message, format!("trued backlog --goal {}", status.goal)))
+    Some(problem)
 }
 
 pub(super) fn lfs_lost(inputs: &HealthInputs<'_>) -> Option<Problem> {
     let status = goal_raising(inputs, GoalHealthCode::LfsLost)?;
-    let message = repositories_having(status, "lost LFS objects that no backup can restore");
+    let message =
+        repositories_having(status.findings, "lost LFS objects that no backup can restore");
     let is_partial = usize::try_from(status.findings).is_ok_and(|all| all > inputs.lost_lfs.len());
     let names = inputs.lost_lfs.join(", ");
     Some(Problem::new(
@@ -57,8 +70,13 @@ pub(super) fn unknown_repository(inputs: &HealthInputs<'_>) -> Option<Problem> {
     ))
 }
 
-/// Formats "N repositories have ..." from a goal's finding count.
-fn repositories_having(status: &GoalStatus, condition: &str) -> String {
-    let have = if status.findings == 1 { "has" } else { "have" };
-    format!("{} {have} {condition}", format_count(status.findings, "repository"))
+fn check_group(group: &RepositoryGroup, condition: &str) -> Option<Problem> {
+    let example = group.examples.first()?;
+    Some(Problem::new(repositories_having(group.count, condition), format!("trued why {example}")))
+}
+
+/// Formats "N repositories have ...".
+fn repositories_having(count: i64, condition: &str) -> String {
+    let have = if count == 1 { "has" } else { "have" };
+    format!("{} {} {have} {condition}", format_number(count), pluralize(count, "repository"))
 }

@@ -1,15 +1,16 @@
 //! Health checks for the service that Git clients receive, and each code's impact and remedy.
 
-use super::{HealthInputs, MAX_NAMES, Problem, goal_raising, offline, summarize_names};
+use super::{HealthInputs, MAX_NAMES, Problem, offline, summarize_names};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use trued_api_types::RoleCount;
 use trued_db::pushes::RecentPushCounts;
+use trued_model::circuit_breaker::{name_for_rack, name_for_zone};
 use trued_model::finding::FindingState;
-use trued_model::goal::GoalHealthCode;
+use trued_model::fleet::Fileserver;
 use trued_model::grant::Role;
 use trued_model::humanize::{
-    format_count, format_duration, format_list, format_list_with, format_number, pluralize,
+    format_count, format_duration, format_list, format_list_with, format_number,
 };
 use trued_model::report::RepositoryGroup;
 
@@ -20,8 +21,8 @@ const ABORTED_PUSH_RATIO: i64 = 50;
 
 const RESTART_HINT: &str = "restart it, or remove it with trued component revoke NAME";
 
-const NOT_QUEUED_YET: &str = "no repair is queued yet; re-replication is queued within seconds if \
-     one healthy replica is left, otherwise when fleet.grace ends";
+/// Promises no repair, because that depends on goals that can be edited.
+const NOT_QUEUED: &str = "no repair is queued";
 
 fn outage<'a>(inputs: &HealthInputs<'a>, role: Role) -> Option<&'a RoleCount> {
     inputs.roles.iter().find(|count| count.role == role && count.is_outage())
@@ -50,27 +51,6 @@ pub(super) fn component_down(inputs: &HealthInputs<'_>) -> Option<Problem> {
     Some(Problem::new(format!("no heartbeat from {names}"), RESTART_HINT))
 }
 
-pub(super) fn unavailable(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    check_group(&inputs.repositories?.unavailable, "no reachable, in-sync replica")
-}
-
-pub(super) fn read_only(inputs: &HealthInputs<'_>) -> Option<Problem> {
-    check_group(&inputs.repositories?.read_only, "no write quorum")
-}
-
-fn check_group(group: &RepositoryGroup, condition: &str) -> Option<Problem> {
-    let example = group.examples.first()?;
-    let have = if group.count == 1 { "has" } else { "have" };
-    Some(Problem::new(
-        format!("{} {have} {condition}", format_repositories(group.count)),
-        format!("trued why {example}"),
-    ))
-}
-
-fn format_repositories(count: i64) -> String {
-    format!("{} {}", format_number(count), pluralize(count, "repository"))
-}
-
 /// Formats `a, b and 1,200 more`.
 fn format_examples(group: &RepositoryGroup) -> String {
     let names = format_list(&group.examples, group.examples.len());
@@ -78,13 +58,6 @@ fn format_examples(group: &RepositoryGroup) -> String {
         ..=0 => names,
         more => format!("{names} and {} more", format_number(more)),
     }
-}
-
-/// Names the repositories of the goal that raises `code`.
-fn format_goal_examples(inputs: &HealthInputs<'_>, code: GoalHealthCode) -> Option<String> {
-    let status = goal_raising(inputs, code)?;
-    let examples = inputs.goal_examples.get(&status.goal).filter(|names| !names.is_empty())?;
-    Some(format_examples(&RepositoryGroup { count: status.findings, examples: examples.clone() }))
 }
 
 /// Whether every repository is known to be fully replicated.
@@ -108,11 +81,11 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
         }
         "KEYS_OUTDATED" => "the agent rejects new components and trusts revoked ones".to_owned(),
         "NO_REPLICA" => {
-            let names = format_goal_examples(inputs, GoalHealthCode::NoReplica)?;
+            let names = format_examples(&inputs.repositories?.no_replica);
             format!("no intact copy of {names}")
         }
         "LAST_REPLICA" => {
-            let names = format_goal_examples(inputs, GoalHealthCode::LastReplica)?;
+            let names = format_examples(&inputs.repositories?.last_replica);
             format!("one more failure could lose {names}")
         }
         "REPOSITORY_UNAVAILABLE" => {
@@ -146,27 +119,60 @@ pub(super) fn impact(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
 /// Describes what trued is doing about a raised code.
 pub(super) fn action(code: &str, inputs: &HealthInputs<'_>) -> Option<String> {
     match code {
-        "FILESERVER_DOWN" => grace_period(inputs)
-            .or_else(|| restoration(inputs))
-            .or_else(|| is_all_healthy(inputs).then(|| "no repair is needed".to_owned())),
+        "FILESERVER_DOWN" if is_all_healthy(inputs) => Some("no repair is needed".to_owned()),
+        "FILESERVER_DOWN" => grace_period(inputs).or_else(|| restoration(inputs)),
         "DISK_FAILING" => restoration(inputs),
-        // No repair is queued for a repository that is ahead of the database.
-        "REPOSITORY_READ_ONLY" if !inputs.ahead_of_database.is_empty() => restoration(inputs),
-        "REPOSITORY_READ_ONLY" => restoration(inputs).or_else(|| Some(NOT_QUEUED_YET.to_owned())),
-        "LAST_REPLICA" => {
-            restoration(inputs).or_else(|| Some("no repair is queued yet".to_owned()))
+        "REPOSITORY_READ_ONLY" | "LAST_REPLICA" | "REPOSITORY_DEGRADED" => {
+            restoration(inputs).or_else(|| Some(NOT_QUEUED.to_owned()))
         }
-        "REPOSITORY_UNAVAILABLE" => Some("no repair can start until a replica returns".to_owned()),
+        // Without an intact replica there is none to wait for, and a salvage may be running.
+        "REPOSITORY_UNAVAILABLE" if inputs.repositories?.no_replica.count == 0 => {
+            Some("no repair can start until a replica returns".to_owned())
+        }
         "REPAIR_FAILING" | "KEYS_OUTDATED" => Some("retrying".to_owned()),
         _ => None,
     }
 }
 
-/// Describes the wait for offline fileservers whose replicas still count.
+/// Describes the waits for offline fileservers, with the earliest end of each kind.
 fn grace_period(inputs: &HealthInputs<'_>) -> Option<String> {
-    let counted = offline(inputs).into_iter().filter(|server| server.counts_for_replication);
-    let names = summarize_names(counted.map(|server| server.name.as_str()))?;
-    Some(format!("waiting for {names} until fleet.grace ends, then re-replicating"))
+    let mut by_setting: BTreeMap<&str, (Duration, Vec<&str>)> = BTreeMap::new();
+    for server in offline(inputs) {
+        let own = own_grace_left(server, inputs).map(|left| (left, "fleet.grace"));
+        let shared = rack_grace_left(server, inputs).map(|left| (left, "fleet.rack_grace"));
+        if let Some((left, setting)) = own.max(shared) {
+            let (earliest, names) = by_setting.entry(setting).or_insert((left, Vec::new()));
+            *earliest = left.min(*earliest);
+            names.push(&server.name);
+        }
+    }
+    let mut waits = Vec::new();
+    for (setting, (left, names)) in by_setting {
+        let names = format_list(&names, MAX_NAMES);
+        waits.push(format!("for {names} until {setting} ends in ~{}", format_duration(left)));
+    }
+    (!waits.is_empty()).then(|| format!("re-replication waits {}", waits.join(", and ")))
+}
+
+/// Returns for how long the replicas of an offline fileserver still count.
+fn own_grace_left(server: &Fileserver, inputs: &HealthInputs<'_>) -> Option<Duration> {
+    // The stored sum includes earlier flaps, but is written only now and then.
+    let downtime = server.offline_ms.to_duration().max(inputs.now.since(server.health_since));
+    server.counts_for_replication.then(|| inputs.grace.fileserver.saturating_sub(downtime))
+}
+
+/// Returns for how long the circuit breaker of the fileserver's zone or rack still holds repairs.
+fn rack_grace_left(server: &Fileserver, inputs: &HealthInputs<'_>) -> Option<Duration> {
+    let covers = |name: &str, member: &Fileserver| {
+        name == name_for_rack(&member.rack)
+            || member.zone.as_deref().is_some_and(|zone| name == name_for_zone(zone))
+    };
+    let breaker = inputs.breakers.iter().find(|breaker| {
+        breaker.tripped && breaker.clear_since.is_none() && covers(&breaker.name, server)
+    })?;
+    let members = inputs.fileservers.iter().filter(|member| covers(&breaker.name, member));
+    let down_since = members.map(|member| member.health_since).max()?;
+    inputs.grace.rack.checked_sub(inputs.now.since(down_since))
 }
 
 /// Describes the repairs that restore redundancy, if any are in the backlog.
@@ -322,7 +328,7 @@ mod tests {
         let counts = RepositoryCounts { read_only, ..RepositoryCounts::default() };
         let none = BacklogCounts::default();
         let idle = report(&HealthInputs { repositories: Some(&counts), ..facts(&[], &none, &[]) });
-        assert_eq!(idle.details[0].action.as_deref(), Some(NOT_QUEUED_YET));
+        assert_eq!(idle.details[0].action.as_deref(), Some(NOT_QUEUED));
         let entry = |repair: &str, state, count| GoalBacklog {
             goal: "g".into(),
             repair: repair.into(),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use trued_model::Millis;
 use trued_model::circuit_breaker::{PARTITIONED, START};
 use trued_model::finding::{FindingState, STALLED_AFTER};
+use trued_model::report::RepositoryGroup;
 
 /// The codes that the built-in goals declare.
 static BUILTIN_CODES: LazyLock<BTreeMap<String, GoalHealthCode>> = LazyLock::new(|| {
@@ -33,7 +34,12 @@ pub(crate) fn goal(name: &str, state: GoalState, findings: i64) -> GoalStatus {
 }
 
 static NO_ERRORS: BTreeMap<String, String> = BTreeMap::new();
-static NO_EXAMPLES: BTreeMap<String, Vec<String>> = BTreeMap::new();
+
+/// Returns counts in which five repositories have no replica and five have only one.
+fn endangered() -> RepositoryCounts {
+    let group = RepositoryGroup { count: 5, examples: vec!["a/b".into(), "c".into()] };
+    RepositoryCounts { no_replica: group.clone(), last_replica: group, ..Default::default() }
+}
 
 pub(crate) fn facts<'a>(
     goals: &'a [GoalStatus],
@@ -43,7 +49,7 @@ pub(crate) fn facts<'a>(
     HealthInputs {
         goals,
         goal_codes: &BUILTIN_CODES,
-        goal_examples: &NO_EXAMPLES,
+        grace: GracePeriods { fileserver: Duration::from_mins(30), rack: Duration::from_hours(1) },
         backlog,
         repositories: Some(&NO_REPOSITORIES),
         roles: &[],
@@ -63,13 +69,13 @@ pub(crate) fn facts<'a>(
         saturated: &[],
         stalled: &[],
         overdue_goals: &[],
-        invalid_overrides: &[],
         definition_errors: &NO_ERRORS,
-        pending_change: None,
+        unapplied_edit: None,
         database_error: None,
         redis_error: None,
         dependency_errors: &[],
-        pauses: &[],
+        exceptions: &[],
+        hindrances: &[],
         now: Timestamp::EPOCH,
     }
 }
@@ -85,7 +91,7 @@ fn breaker(name: &str) -> CircuitBreaker {
 }
 
 #[test]
-fn last_replica_is_error_and_stale_goal_is_warning() {
+fn stale_goal_is_warning() {
     let empty_backlog = BacklogCounts::default();
     let ok = report(&facts(&[goal("a", GoalState::Met, 0)], &empty_backlog, &[]));
     assert_eq!(ok.level, HealthLevel::Ok);
@@ -103,16 +109,7 @@ fn last_replica_is_error_and_stale_goal_is_warning() {
     let warn = report(&facts(&[stale], &empty_backlog, &[]));
     assert_eq!(warn.level, HealthLevel::Warning);
     assert_eq!(warn.codes, ["GOAL_STALE"]);
-    let none_left =
-        report(&facts(&[goal("replicas-exist", GoalState::Unmet, 2)], &empty_backlog, &[]));
-    assert_eq!(none_left.level, HealthLevel::Error);
-    assert_eq!(none_left.codes, ["NO_REPLICA"]);
-    let health = &none_left.details[0].message;
-    assert_eq!(health, "2 repositories have no healthy replica; no replica will be deleted");
     assert!(warn.details[0].hint.starts_with("timed out; trued goal show a"), "{:?}", warn.details);
-    let last =
-        report(&facts(&[goal("last-replicas-safe", GoalState::Unmet, 1)], &empty_backlog, &[]));
-    assert_eq!(last.level, HealthLevel::Error);
 }
 
 #[test]
@@ -203,7 +200,7 @@ fn rebuilt_database_asks_for_goals_instead_of_approval() {
     let empty_backlog = BacklogCounts::default();
     let health = report(&facts(&[], &empty_backlog, &[breaker("rebuilt")]));
     assert_eq!(health.codes, ["GOALS_UNCONFIRMED"]);
-    assert!(health.details[0].hint.starts_with("trued goal apply DIR"));
+    assert!(health.details[0].hint.starts_with("trued apply DIR"));
 }
 
 #[test]
@@ -300,27 +297,32 @@ fn every_code_has_runbook_page() {
     }
 }
 
+fn mute(code: &str, until: Option<Timestamp>) -> Exception {
+    Exception {
+        id: 1,
+        effect: trued_model::exception::Effect::Mute { code: code.to_owned() },
+        author: "ann".into(),
+        reason: "known".into(),
+        since: Timestamp::EPOCH,
+        until,
+    }
+}
+
 #[test]
 fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
     let empty_backlog = BacklogCounts::default();
-    let invalid_overrides = ["trued.toml:5: mode set for unknown goal".to_owned()];
-    let mute = |code: &str, until| Pause {
-        name: trued_db::pauses::health_code_key(code),
-        actor: "ann".into(),
-        reason: "known".into(),
-        until,
-        at: Timestamp::from_millis(1),
-    };
+    let errors = [("a.sql".to_owned(), "unknown key".to_owned())].into();
+    let message = "a.sql: invalid in this version of trued, and not running";
     let goals = [goal("last-replicas-safe", GoalState::Met, 0)];
-    let health = |pauses: &[Pause]| {
+    let health = |exceptions: &[Exception]| {
         report(&HealthInputs {
-            invalid_overrides: &invalid_overrides,
-            pauses,
+            definition_errors: &errors,
+            exceptions,
             ..facts(&goals, &empty_backlog, &[])
         })
     };
     let quiet = health(&[
-        mute("OVERRIDE_INVALID", Some(Timestamp::from_millis(9))),
+        mute("GOAL_INVALID", Some(Timestamp::from_millis(9))),
         mute("REDIS_DOWN", Some(Timestamp::from_millis(9))),
     ]);
     assert_eq!(quiet.level, HealthLevel::Ok);
@@ -328,47 +330,66 @@ fn muted_codes_are_listed_and_last_replica_cannot_be_muted() {
     assert_eq!(quiet.details.len(), 0);
     let muted_entry: Vec<_> =
         quiet.muted.iter().map(|item| (item.code.as_str(), item.message.as_deref())).collect();
+    assert_eq!(muted_entry, [("GOAL_INVALID", Some(message)), ("REDIS_DOWN", None)]);
     assert_eq!(
-        muted_entry,
-        [("OVERRIDE_INVALID", Some(invalid_overrides[0].as_str())), ("REDIS_DOWN", None)]
-    );
-    assert_eq!(
-        health(&[mute("OVERRIDE_INVALID", None)]).codes,
-        ["OVERRIDE_INVALID"],
+        health(&[mute("GOAL_INVALID", None)]).codes,
+        ["GOAL_INVALID"],
         "a mute needs an expiry"
     );
-    for (name, code) in [("last-replicas-safe", "LAST_REPLICA"), ("replicas-exist", "NO_REPLICA")] {
-        let goals = [goal(name, GoalState::Unmet, 1)];
-        let pauses = [mute(code, Some(Timestamp::from_millis(9)))];
-        let unmuted =
-            report(&HealthInputs { pauses: &pauses, ..facts(&goals, &empty_backlog, &[]) });
+    let counts = endangered();
+    let inputs = HealthInputs { repositories: Some(&counts), ..facts(&goals, &empty_backlog, &[]) };
+    for code in ["LAST_REPLICA", "NO_REPLICA"] {
+        let exceptions = [mute(code, Some(Timestamp::from_millis(9)))];
+        let unmuted = report(&HealthInputs { exceptions: &exceptions, ..inputs });
         assert_eq!(unmuted.level, HealthLevel::Error);
-        assert_eq!(unmuted.codes, [code]);
+        assert_eq!(unmuted.codes, ["NO_REPLICA", "LAST_REPLICA"]);
         assert!(unmuted.muted.is_empty());
     }
 }
 
 #[test]
-fn last_replica_names_the_rule_that_prevents_a_copy() {
-    let none = BacklogCounts::default();
-    let goals = [goal("last-replicas-safe", GoalState::Unmet, 1)];
-    let rules = ["eu-only".to_owned()];
-    let health = report(&HealthInputs { confining_rules: &rules, ..facts(&goals, &none, &[]) });
-    assert_eq!(health.level, HealthLevel::Error);
-    let message = &health.details[0].message;
-    assert!(message.ends_with("strict placement allows no further copy (eu-only)"), "{message}");
+fn replica_codes_name_their_repositories_and_the_rule_that_prevents_a_copy() {
+    let health = report(&HealthInputs {
+        repositories: Some(&endangered()),
+        confining_rules: &["eu-only".to_owned()],
+        ..facts(&[], &BacklogCounts::default(), &[])
+    });
+    let [none, last] = &health.details[..] else { panic!("{health:?}") };
+    assert_eq!(none.message, "5 repositories have no healthy replica; no replica will be deleted");
+    assert_eq!(none.hint, "trued why a/b");
+    assert!(last.message.ends_with("strict placement allows no further copy (eu-only)"));
+    for cause in [none, last] {
+        assert!(cause.is_error);
+        assert!(cause.impact.as_ref().unwrap().ends_with(" a/b, c and 3 more"), "{cause:?}");
+    }
 }
 
 #[test]
-fn replica_codes_name_their_repositories() {
-    let none = BacklogCounts::default();
-    for name in ["last-replicas-safe", "replicas-exist"] {
-        let goals = [goal(name, GoalState::Unmet, 5)];
-        let examples = BTreeMap::from([(name.to_owned(), vec!["a/b".to_owned(), "c".to_owned()])]);
-        let health =
-            report(&HealthInputs { goal_examples: &examples, ..facts(&goals, &none, &[]) });
-        let impact = health.details[0].impact.as_deref().unwrap();
-        assert!(impact.ends_with(" a/b, c and 3 more"), "{impact}");
+fn outage_names_the_grace_period_that_applies_and_its_end() {
+    let action = |minutes, breakers: &[CircuitBreaker]| {
+        let fileservers = [1, 2].map(|id| Fileserver {
+            name: format!("fs-{id}"),
+            rack: "r".into(),
+            zone: Some("z".into()),
+            health: Health::Offline,
+            health_since: Timestamp::EPOCH,
+            counts_for_replication: minutes < 30,
+            ..trued_planner::testing::fileserver(id, 1)
+        });
+        let mut health = report(&HealthInputs {
+            repositories: None,
+            fileservers: &fileservers,
+            now: Timestamp::EPOCH + Duration::from_mins(minutes),
+            ..facts(&[], &BacklogCounts::default(), breakers)
+        });
+        health.details.remove(0).action
+    };
+    let until = |end| Some(format!("re-replication waits for fs-1, fs-2 until {end}"));
+    assert_eq!(action(10, &[breaker("zone:other")]), until("fleet.grace ends in ~20m00s"));
+    for name in ["zone:z", "rack:r"] {
+        assert_eq!(action(10, &[breaker(name)]), until("fleet.rack_grace ends in ~50m00s"));
+        assert_eq!(action(40, &[breaker(name)]), until("fleet.rack_grace ends in ~20m00s"));
+        assert_eq!(action(40, &[CircuitBreaker { tripped: false, ..breaker(name) }]), None);
     }
 }
 
@@ -384,16 +405,9 @@ fn wait_that_does_not_end_stalls_the_backlog() {
 #[test]
 fn muting_one_goal_does_not_mute_others() {
     let empty_backlog = BacklogCounts::default();
-    let mute = |goal: &str| Pause {
-        name: trued_db::pauses::health_code_key(&muted::goal_mute_name(goal)),
-        actor: "ann".into(),
-        reason: "known".into(),
-        until: Some(Timestamp::from_millis(9)),
-        at: Timestamp::from_millis(1),
-    };
-    let pauses = [mute("a"), mute("last-replicas-safe")];
+    let exceptions = [mute("GOAL_UNMET:a", Some(Timestamp::from_millis(9)))];
     let health = |goals: &[GoalStatus]| {
-        report(&HealthInputs { pauses: &pauses, ..facts(goals, &empty_backlog, &[]) })
+        report(&HealthInputs { exceptions: &exceptions, ..facts(goals, &empty_backlog, &[]) })
     };
     let quiet = health(&[goal("a", GoalState::Unmet, 2)]);
     assert_eq!(quiet.level, HealthLevel::Ok);
@@ -405,10 +419,6 @@ fn muting_one_goal_does_not_mute_others() {
     for unmuted in [goal("b", GoalState::Unmet, 1), goal("a", GoalState::Unknown, 0)] {
         assert_eq!(health(&[unmuted]).level, HealthLevel::Warning);
     }
-    assert_eq!(
-        health(&[goal("last-replicas-safe", GoalState::Unmet, 1)]).level,
-        HealthLevel::Error
-    );
 }
 
 #[test]
@@ -467,15 +477,6 @@ fn routine_work_warns_when_it_keeps_failing_or_is_stuck() {
 }
 
 #[test]
-fn no_replica_hint_points_to_goal_run() {
-    let none = BacklogCounts::default();
-    let health = report(&facts(&[goal("replicas-exist", GoalState::Unmet, 2)], &none, &[]))
-        .details
-        .remove(0);
-    assert_eq!(health.hint, "run trued goal run replicas-exist, then see the runbook");
-}
-
-#[test]
 fn overdue_goal_is_stale_even_if_met() {
     let none = BacklogCounts::default();
     let overdue = ["a".to_owned()];
@@ -507,26 +508,19 @@ fn low_headroom_is_a_mutable_warning() {
 }
 
 #[test]
-fn pending_change_is_invalid_or_waits_for_confirmation() {
+fn unapplied_edit_is_invalid_or_waits_for_confirmation() {
     let none = BacklogCounts::default();
-    let health = |errors: Vec<String>| {
-        let change = PendingChange {
-            base: 4,
-            at: Timestamp::EPOCH,
-            files: BTreeMap::new(),
-            summary: "adds a".into(),
-            errors,
-            confirmation: Some(3),
-        };
-        report(&HealthInputs { pending_change: Some(&change), ..facts(&[], &none, &[]) })
+    let health = |reason: &str, command| {
+        let change = UnappliedEdit { paths: Vec::new(), reason: reason.into(), command };
+        report(&HealthInputs { unapplied_edit: Some(&change), ..facts(&[], &none, &[]) })
     };
-    let waiting = health(Vec::new());
+    let waiting = health("it deletes", Some("trued apply a.sql".into()));
     assert_eq!(waiting.level, HealthLevel::Warning);
     assert_eq!(waiting.codes, ["GOALS_PENDING"]);
-    let invalid = health(vec!["goals/a.sql:7:12: no".into()]);
+    let invalid = health("goals/a.sql:7:12: no", None);
     assert_eq!(invalid.codes, ["GOAL_INVALID"]);
     let raised = &invalid.details[0];
-    assert_eq!(raised.message, "the saved files are invalid; revision 4 stays in force");
+    assert_eq!(raised.message, "the saved files are invalid, and were not applied");
     assert_eq!(raised.hint, "goals/a.sql:7:12: no; docs/runbook/GOAL_INVALID.md");
 }
 

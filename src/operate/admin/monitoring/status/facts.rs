@@ -1,47 +1,39 @@
 //! The queries behind the fleet status, in three groups that run concurrently.
 
+use crate::UnappliedEdit;
 use crate::monitoring::forecasts::{self, Outlook};
 use crate::monitoring::health_checks::{
     FAILURE_REPORT_WINDOW, KEY_ERROR_WINDOW, PUSH_FAILURE_WINDOW, SATURATION_WINDOW, StalledRepair,
     gather,
 };
 use crate::monitoring::liveness;
-use crate::reconciliation::overrides;
 use crate::state::Admin;
 use std::collections::BTreeMap;
 use trued_api_types::ComponentStatus;
 use trued_db::drains::{self, Drain};
-use trued_db::pauses::{self, Pause};
 use trued_db::pushes::{self, RecentPushCounts};
 use trued_db::report::BacklogCounts;
 use trued_db::{Result, circuit_breakers, components, goals, inventory};
 use trued_model::Timestamp;
 use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::exception::Exception;
 use trued_model::goal::GoalStatus;
 use trued_model::report::RepositoryCounts;
-use trued_model::revision::PendingChange;
-use trued_revisions::Definitions;
 
 pub(super) struct GoalFacts {
     pub(super) states: Vec<GoalStatus>,
     pub(super) overdue: Vec<String>,
     pub(super) outlooks: Vec<Outlook>,
-    pub(super) invalid_overrides: Vec<String>,
-    pub(super) pending_change: Option<PendingChange>,
+    pub(super) unapplied_edit: Option<UnappliedEdit>,
 }
 
 impl GoalFacts {
-    pub(super) async fn read(
-        admin: &Admin,
-        definitions: &Definitions,
-        now: Timestamp,
-    ) -> Result<Self> {
+    pub(super) async fn read(admin: &Admin, now: Timestamp) -> Result<Self> {
         let states = goals::states(&admin.db).await?;
         Ok(Self {
             overdue: gather::overdue_goals(admin, &states, now),
             outlooks: forecasts::outlooks(admin, now).await?,
-            invalid_overrides: overrides::invalid_overrides(definitions),
-            pending_change: trued_db::revisions::pending(&admin.db).await?,
+            unapplied_edit: admin.unapplied_edit(),
             states,
         })
     }
@@ -53,7 +45,7 @@ pub(super) struct ControlFacts {
     /// The number of findings that each circuit breaker blocks.
     pub(super) held: BTreeMap<String, i64>,
     pub(super) drains: Vec<Drain>,
-    pub(super) pauses: Vec<Pause>,
+    pub(super) exceptions: Vec<Exception>,
     pub(super) components: Vec<ComponentStatus>,
     pub(super) key_errors: Vec<(String, String)>,
     pub(super) saturated: Vec<(String, String)>,
@@ -70,7 +62,7 @@ impl ControlFacts {
             breakers: circuit_breakers::all(db).await?,
             held: circuit_breakers::held_counts(db).await?.into_iter().collect(),
             drains: drains::all(db).await?,
-            pauses: pauses::all(db).await?,
+            exceptions: crate::exceptions::current(admin).await?,
             components: liveness::components(admin, now).await?,
             key_errors: components::key_errors(db, now - KEY_ERROR_WINDOW).await?,
             saturated,

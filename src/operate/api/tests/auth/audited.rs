@@ -8,9 +8,11 @@ use std::time::Duration;
 use trued_api_types::operation::Method;
 use trued_db::{attempts, circuit_breakers, findings};
 use trued_model::attempt::Plan;
+use trued_model::checksum::RefTarget;
 use trued_model::circuit_breaker::{BreakerObservation, PARTITIONED};
 use trued_model::id::RepositoryId;
 use trued_model::step::Step;
+use trued_model::wire::push::{RefCommand, RefName};
 use trued_model::{ByteSize, Millis, Timestamp};
 
 const REASON: &str = "because";
@@ -113,17 +115,22 @@ async fn change_fileservers(checker: &mut AuditChecker) {
 }
 
 /// Commits a push that changes nothing.
-async fn record_push(fixture: &ApiFixture, repository: RepositoryId) {
+pub(super) async fn record_push(fixture: &ApiFixture, repository: RepositoryId) {
     use trued_db::pushes::{self, OpenOutcome, OpenPushRequest, PushEntry, PushHandle};
     let db = &fixture.api.admin.db;
     let row = trued_db::repositories::by_id(db, repository).await.unwrap().unwrap();
     let replicas = pushes::replicas(db, repository).await.unwrap();
     let ready: Vec<_> = replicas.iter().map(|replica| replica.id).collect();
+    let created = RefCommand {
+        name: RefName("refs/heads/main".into()),
+        old: None,
+        new: Some(RefTarget::Object("1".repeat(40))),
+    };
     let request = OpenPushRequest {
         repository,
         router: "r",
         base_version: row.version,
-        push: PushEntry { pusher: "ann", commands: &[] },
+        push: PushEntry { pusher: "ann", commands: &[created] },
         batched: &[],
         new: row.checksum.unwrap(),
         ready: &ready,
@@ -161,8 +168,6 @@ async fn change_repositories(checker: &mut AuditChecker) {
     checker.change("POST", "/repositories/{name}/purge-lfs", "a", payload).await;
     let payload = json!({ "replication_factor": 3, "reason": REASON });
     checker.change("PUT", "/repositories/{name}/replication-factor", "a", payload).await;
-    let payload = json!({ "replication_factor": 4, "reason": REASON });
-    checker.change("PUT", "/default-replication-factor", "", payload).await;
     let payload = json!({ "names": ["a"], "set": { "tier": "prod" }, "reason": REASON });
     checker.change("POST", "/labels/repositories", "", payload).await;
     let payload = json!({ "name": "another", "reason": REASON });
@@ -233,12 +238,9 @@ async fn change_goals(checker: &mut AuditChecker) {
     let source = json!({ "files": { "goals/copies-are-many.sql": dry_runs::RUNNING_GOAL } });
     let payload = json!({ "source": source, "base": 1, "reason": REASON });
     checker.change("POST", "/revisions", "", payload).await;
-    let for_a_while = json!({ "for_ms": 60_000, "reason": REASON });
-    let reason = json!({ "reason": REASON });
-    checker.change("POST", "/goals/{name}/pause", goal, for_a_while.clone()).await;
-    checker.change("POST", "/goals/{name}/resume", goal, reason.clone()).await;
-    let payload = json!({ "set": [["mode", "observe"]], "reason": REASON });
-    checker.change("PUT", "/goals/{name}/settings", goal, payload).await;
+    let effect = json!({ "kind": "pause", "goal": goal });
+    checker.change("POST", "/exceptions", "", json!({ "effect": effect, "reason": REASON })).await;
+    checker.change("POST", "/exceptions/end", "", json!({ "name": goal, "reason": REASON })).await;
     let lowered = r"
         INSERT INTO destructive_actions
                (finding_id, goal, digest, revision, subject, repository_id, step, previous_factor,
@@ -247,9 +249,7 @@ async fn change_goals(checker: &mut AuditChecker) {
                replication_factor + 1, TRUE, 1
           FROM repositories";
     trued_db::testing::query(&checker.fixture.api.admin.db, lowered).execute().await.unwrap();
-    checker.change("POST", "/undo", "", json!({ "revision": 1, "reason": REASON })).await;
-    checker.change("POST", "/health/{name}/mute", "OVERRIDE_INVALID", for_a_while).await;
-    checker.change("POST", "/health/{name}/unmute", "OVERRIDE_INVALID", reason).await;
+    checker.change("POST", "/goals/{name}/undo", "gone", json!({ "reason": REASON })).await;
     let observation = BreakerObservation {
         cause: Some("4 of 4 fell silent".into()),
         at: Timestamp::from_millis(1),
@@ -270,24 +270,10 @@ async fn change_goals(checker: &mut AuditChecker) {
             json!({ "breaker": PARTITIONED, "reason": REASON }),
         )
         .await;
-    let payload = json!({ "value": "1000", "reason": REASON });
-    checker.change("PUT", "/limits/{name}", "fleet.in_flight", payload).await;
-    let account = json!({ "dimension": "user", "name": "ci", "reason": REASON });
-    let mut payload = account.clone();
-    payload["percent"] = json!(5);
-    payload["for_ms"] = json!(600_000);
-    checker.change("POST", "/quotas/set", "", payload).await;
-    checker.change("POST", "/quotas/unset", "", account).await;
     let payload = json!({ "name": "r", "definition": { "refs": ["refs/x"] }, "reason": REASON });
     checker.change("POST", "/branch-rules/set", "", payload).await;
     let payload = json!({ "name": "r", "reason": REASON });
     checker.change("POST", "/branch-rules/remove", "", payload).await;
-    let payload = json!({ "rules": "/read => /any", "reason": REASON });
-    checker.change("PUT", "/routing/rules", "", payload).await;
-    let definition = json!({ "action": "log", "percent": 1 });
-    let payload = json!({ "definition": definition, "for_ms": 600_000, "reason": REASON });
-    checker.change("POST", "/debug-rules/add", "", payload).await;
-    checker.change("POST", "/debug-rules/remove", "", json!({ "id": 1, "reason": REASON })).await;
 }
 
 async fn change_backlog(checker: &mut AuditChecker) {

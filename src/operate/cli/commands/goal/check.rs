@@ -44,7 +44,7 @@ pub async fn run(
             check_on_database(global, url, file, &text).await?
         } else {
             let request = CheckGoalRequest { path: file.display().to_string(), text };
-            ApiClient::new(global)?.call_with(CheckGoal, &request).await?
+            ApiClient::new(global)?.with_long_timeout().call_with(CheckGoal, &request).await?
         };
         if files::is_superseded(file, &checked.engine) {
             eprintln!("note: skipped {}: {} uses another variant", file.display(), checked.engine);

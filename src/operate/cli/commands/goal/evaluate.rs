@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use trued_api_types::{
     EvaluateGoals, EvaluateGoalsRequest, GetGoal, GetStatus, GoalRun, GoalRunQuery, GoalSummary,
-    HistoryQuery, ListRevisions, RunGoal,
+    RunGoal,
 };
 use trued_model::finding::{DUPLICATE_SUBJECT_HINT, PlanHints, Subject, Violation};
 use trued_model::goal::GoalState;
@@ -128,18 +128,11 @@ pub(super) async fn evaluate(
 
     let list = serde_json::json!({ "goals": goals });
     output::print_value(global.output, &list, || goals_table(goals.iter()))?;
-    let query = HistoryQuery { before: None, limit: Some(1) };
-    let pending = client.call_with(ListRevisions, &query).await?.pending;
-    let mut concerns_pending = names.is_empty();
     for name in names {
         // The evaluation has finished, so failing to fetch the overrides must not fail the command.
         let Ok(goal) = client.call(GetGoal::new(name.as_str())).await else { continue };
         for line in format_overrides(&goal.settings) {
             eprintln!("{name}: {line}");
-        }
-        if let (Some(pending), Some(path)) = (&pending, &goal.path) {
-            concerns_pending |=
-                pending.files.get(path).is_some_and(|saved| goal.text.as_ref() != Some(saved));
         }
     }
     if let Some(found) = goals.iter().find(|goal| goal.findings > 0) {
@@ -147,14 +140,9 @@ pub(super) async fn evaluate(
     }
 
     // The user probably wants to test an edit, so the result of the old text must not pass for it.
-    let Some(pending) = pending.filter(|_| concerns_pending) else { return Ok(exit_code(&goals)) };
+    let Some(reason) = &accepted.unapplied else { return Ok(exit_code(&goals)) };
     eprintln!("a saved change has not been applied, so the current file was not evaluated");
-    for error in &pending.errors {
-        eprintln!("{}", output::escape_control_chars(error));
-    }
-    if pending.errors.is_empty() {
-        eprintln!("`{}` shows its plan", command(global, "goal approve"));
-    }
+    eprintln!("{}", output::escape_control_chars(reason));
     Ok(Exit::Unknown)
 }
 

@@ -2,7 +2,7 @@
 
 use super::GoalSubcommand;
 use crate::args::GlobalArgs;
-use crate::failure::{CliError, Exit};
+use crate::failure::CliError;
 use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,6 @@ use tempfile::TempDir;
 use trued_goals::file::{is_valid_name, stem};
 use trued_goals::{builtin, library};
 use trued_model::humanize;
-use trued_model::revision::DefinitionFiles;
 use trued_planner::{Repair, RepairSet};
 
 /// Maximum number of goal names listed in a hint.
@@ -25,15 +24,6 @@ fn local_directory(global: &GlobalArgs, kind: &str) -> Option<PathBuf> {
 /// Returns the directory for new goals, which may not exist.
 pub fn editable_directory(global: &GlobalArgs) -> PathBuf {
     local_directory(global, "goals").unwrap_or_else(|| global.data.join("goals"))
-}
-
-/// Reads the goals and repairs of a directory that is to be planned or applied.
-pub fn read_definitions(directory: &Path) -> Result<DefinitionFiles, CliError> {
-    if !directory.is_dir() {
-        return Err(CliError::usage(format!("{} is not a directory", directory.display())));
-    }
-    trued_revisions::read_directory(directory)
-        .map_err(|error| CliError::new(Exit::Failed, error.to_string()))
 }
 
 /// The result of parsing a local or built-in repair file.
@@ -160,8 +150,9 @@ pub fn paths_for_new_goal(directory: &Path, name: &str) -> Result<NewGoalPaths, 
         return Err(already_exists_error(&existing));
     }
     if builtin::FILES.iter().any(|(file, _)| file.strip_suffix(".sql") == Some(name)) {
-        return Err(CliError::usage(format!("the built-in goal {name} already exists"))
-            .hint(format!("choose another name, or edit a copy: `trued goal export DIR {name}`")));
+        return Err(CliError::usage(format!("the built-in goal {name} already exists")).hint(
+            format!("choose another name, or edit a copy: `trued policy export DIR {name}`"),
+        ));
     }
     if fixture.exists() {
         return Err(already_exists_error(&fixture));
@@ -264,21 +255,14 @@ pub fn validate_goal_names(subcommand: &GoalSubcommand) -> Result<(), CliError> 
         GoalSubcommand::Show { name }
         | GoalSubcommand::Run { name, .. }
         | GoalSubcommand::Explain { name }
-        | GoalSubcommand::History { name, .. }
-        | GoalSubcommand::Pause { name, .. }
-        | GoalSubcommand::Resume { name, .. }
-        | GoalSubcommand::Set { name, .. } => reject_path(name),
+        | GoalSubcommand::History { name, .. } => reject_path(name),
         GoalSubcommand::Evaluate { names, .. } => {
             names.iter().try_for_each(|name| reject_path(name))
         }
         GoalSubcommand::List { .. }
         | GoalSubcommand::Check { .. }
         | GoalSubcommand::Approve { .. }
-        | GoalSubcommand::Apply { .. }
-        | GoalSubcommand::Rollback { .. }
-        | GoalSubcommand::Revisions { .. }
-        | GoalSubcommand::Export(_)
-        | GoalSubcommand::Undo { .. }
+        | GoalSubcommand::Undo(_)
         | GoalSubcommand::Test { .. } => Ok(()),
     }
 }

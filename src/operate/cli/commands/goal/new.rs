@@ -51,7 +51,7 @@ pub async fn run(global: &GlobalArgs, name: &str, args: &NewGoalArgs) -> anyhow:
 
     let request =
         CheckGoalRequest { path: file.display().to_string(), text: template.goal.clone() };
-    let client = ApiClient::new(global)?;
+    let client = ApiClient::new(global)?.with_long_timeout();
     let checked = client.call_with(CheckGoal, &request).await?;
     check::print_diagnostics(&checked);
     if checked.problem.is_some() {
@@ -84,7 +84,7 @@ fn next_steps(global: &GlobalArgs, name: &str, goal: &str) -> String {
         ["test", "evaluate"].map(|verb| command(global, &format!("goal {verb} {name}")));
     format!(
         "Edit the condition and the fixture, then run `{test}`.\n\
-         `trued up` applies its own directory; elsewhere, run `trued goal apply DIR`.\n\
+         `trued up` applies its own directory; elsewhere, run `trued apply DIR`.\n\
          The goal is evaluated as soon as it is loaded, and then {}.\n\
          `{evaluate}` evaluates it now.",
         describe_schedule(goal)

@@ -4,9 +4,8 @@ use crate::args::GlobalArgs;
 use crate::client::ApiClient;
 use crate::failure::Exit;
 use crate::output::{self, format_duration, format_optional_timestamp, truncate};
-use trued_api_types::{
-    GetGoal, GoalDetails, GoalGroup, GoalPause, GoalSummary, ListGoals, OverrideDetails,
-};
+use std::collections::BTreeMap;
+use trued_api_types::{GetGoal, GoalDetails, GoalGroup, GoalPause, GoalSummary, ListGoals};
 use trued_model::goal::Severity;
 use trued_model::humanize::pluralize;
 use trued_model::{Millis, Timestamp};
@@ -37,7 +36,9 @@ fn render_groups(goals: &[&GoalSummary], all: bool) -> String {
 
     let hidden = goals.iter().filter(|goal| !is_shown(goal)).count();
     if hidden > 0 {
-        sections.push(format!("Engine internals that are met: {hidden} (trued goal list --all)"));
+        sections.push(format!(
+            "Engine internals that are met or off: {hidden} (trued goal list --all)"
+        ));
     }
     if sections.is_empty() {
         return goals_table(std::iter::empty());
@@ -125,13 +126,8 @@ fn render(goal: &GoalDetails, now: Timestamp) -> String {
         lines.push(format!("param     {}", format_effective_param(param, &goal.settings)));
     }
     lines.extend(goal.row.paused.iter().map(|pause| format_pause(pause, now)));
-    for setting in &goal.settings {
-        let error =
-            setting.error.as_ref().map_or(String::new(), |error| format!("; ignored: {error}"));
-        lines.push(format!(
-            "override  {} = {} ({}){error}",
-            setting.name, setting.value, setting.origin
-        ));
+    for (key, value) in &goal.settings {
+        lines.push(format!("set       {key} = {value} (policy.toml)"));
     }
     lines.extend(goal.row.error.iter().map(|error| format!("ERROR     {error}")));
     lines.extend(goal.text.iter().map(|text| format!("\n{}", text.trim_end())));
@@ -150,27 +146,19 @@ fn format_pause(pause: &GoalPause, now: Timestamp) -> String {
 }
 
 /// Formats a `name = value` parameter with its effective value, which may be an override.
-fn format_effective_param(param: &str, settings: &[OverrideDetails]) -> String {
+fn format_effective_param(param: &str, settings: &BTreeMap<String, String>) -> String {
     let (name, file_value) = param.split_once('=').unwrap_or((param, ""));
     let name = name.trim();
     let file_value = file_value.trim();
-    let is_override = |setting: &&OverrideDetails| {
-        setting.error.is_none() && setting.name.strip_prefix("param.") == Some(name)
-    };
-    match settings.iter().find(is_override) {
-        Some(setting) => format!("{name} = {} ({file_value} in its file)", setting.value),
+    match settings.get(&format!("param.{name}")) {
+        Some(value) => format!("{name} = {value} ({file_value} in its file)"),
         None => param.to_owned(),
     }
 }
 
 /// Returns one line per effective override.
-pub(super) fn format_overrides(settings: &[OverrideDetails]) -> Vec<String> {
-    let effective = settings.iter().filter(|setting| setting.error.is_none());
-    effective
-        .map(|setting| {
-            format!("override: {} = {} ({})", setting.name, setting.value, setting.origin)
-        })
-        .collect()
+pub(super) fn format_overrides(settings: &BTreeMap<String, String>) -> Vec<String> {
+    settings.iter().map(|(key, value)| format!("policy.toml: {key} = {value}")).collect()
 }
 
 #[cfg(test)]
@@ -209,22 +197,14 @@ mod tests {
 
     #[test]
     fn shows_effective_parameter_value() {
-        let set = |name: &str, error: Option<&str>| OverrideDetails {
-            name: name.into(),
-            value: "2GiB".into(),
-            origin: "set by a".into(),
-            error: error.map(str::to_owned),
-        };
-        let settings =
-            [set("param.size", Some("overruled")), set("param.size", None), set("mode", None)];
+        let settings = BTreeMap::from([("param.size".to_owned(), "2GiB".to_owned())]);
         assert_eq!(
             format_effective_param("size = 1GiB", &settings),
             "size = 2GiB (1GiB in its file)"
         );
-        assert_eq!(format_effective_param("size = 1GiB", &settings[..1]), "size = 1GiB");
         assert_eq!(format_effective_param("mode = 1GiB", &settings), "mode = 1GiB");
-        let lines = format_overrides(&settings[..2]);
-        assert_eq!(lines, ["override: param.size = 2GiB (set by a)"]);
+        let lines = format_overrides(&settings);
+        assert_eq!(lines, ["policy.toml: param.size = 2GiB"]);
     }
 
     #[test]
@@ -240,7 +220,7 @@ mod tests {
         let text = render_groups(&goals, false);
         let positions = ["d-mine", "c-tunable", "b-unmet"].map(|name| text.find(name).unwrap());
         assert!(positions.is_sorted() && !text.contains("a-quiet"), "{text}");
-        assert!(text.ends_with("that are met: 1 (trued goal list --all)"), "{text}");
+        assert!(text.ends_with("that are met or off: 1 (trued goal list --all)"), "{text}");
 
         let text = render_groups(&goals, true);
         assert!(text.contains("a-quiet") && !text.contains("--all"), "{text}");

@@ -21,7 +21,7 @@ pub struct ForkArgs {
     /// Copy only this branch, and no tags. It becomes HEAD.
     #[arg(long)]
     branch: Option<String>,
-    /// Replication factor. Defaults to the value of `trued repo default-replicas`.
+    /// Replication factor. Defaults to the policy's `replication.default`.
     #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
     replicas: Option<u32>,
     /// Label to add to those that the fork inherits, or to give another value. Can be repeated.

@@ -70,7 +70,7 @@ pub struct ImportArgs {
     /// Do not copy Git LFS objects.
     #[arg(long)]
     pub skip_lfs: bool,
-    /// Replication factor. Defaults to the value of `trued repo default-replicas`.
+    /// Replication factor. Defaults to the policy's `replication.default`.
     #[arg(long, value_parser = parse_replication_factor, value_name = "N")]
     pub replicas: Option<u32>,
     /// Label to create each repository with, so that placement rules see it. Can be repeated.

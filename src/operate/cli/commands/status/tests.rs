@@ -4,6 +4,7 @@ use super::*;
 use trued_api_types::{
     BacklogSummary, CapacitySummary, FileserverSummary, GoalPause, HealthReport, TrafficSummary,
 };
+use trued_model::exception::{Effect, Exception};
 use trued_model::fleet::{Health, Intent};
 use trued_model::goal::GoalHealthCode;
 use trued_model::grant::Role;
@@ -97,6 +98,7 @@ fn status() -> FleetStatus {
             details: vec![],
             muted: vec![],
         },
+        exceptions: vec![],
         notes: Vec::new(),
     }
 }
@@ -128,7 +130,7 @@ fn output_fits_eighty_columns() {
       replicas-match is unmet, at least 3 findings
       → trued goal run replicas-match # show findings
       → trued backlog # show pending repairs
-      → trued health mute GOAL_UNMET:replicas-match --for 2h --reason TEXT
+      → trued exception mute GOAL_UNMET:replicas-match --for 2h --reason TEXT
         mute the warning
       → trued goal show replicas-suffice # show the full error
       fs-2 is offline, 1,200 replicas, does not count
@@ -200,7 +202,7 @@ fn shows_backlog_rate_eta_and_bottleneck() {
     BACKLOG     3   oldest 1m10s   2 running   1 waiting
                 done 41/min   empty in ~1h23m
       replicas-suffice is unknown: timeout 30s
-      replicas-match is unmet, 3 findings, met in ~1h23m; limited by per_fileserver
+      replicas-match is unmet, 3 findings, done in ~1h23m; limited by per_fileserver
         on fs-07
     ");
     let pause = GoalPause {
@@ -283,8 +285,19 @@ fn routine_work_is_collapsed_and_exits_with_zero() {
     report.backlog.routine = 3;
     report.health.level = HealthLevel::Ok;
     let text = render(&report, Timestamp::from_secs(39));
-    assert!(text.contains("1 met   0 unmet   1 with routine work\n"), "{text}");
+    assert!(text.contains("1 met   0 unmet   1 routine\n"), "{text}");
     assert!(text.contains(" 3 (3 routine) ") && !text.contains("replicas-match"), "{text}");
+    assert_eq!(exit_code(&report), Exit::Done);
+}
+
+#[test]
+fn goal_that_is_off_is_neither_met_nor_a_problem() {
+    let mut report = status();
+    report.goals.truncate(1);
+    report.goals[0].state = GoalState::Off;
+    report.health.level = HealthLevel::Ok;
+    let text = render(&report, Timestamp::from_secs(39));
+    assert!(text.contains("0 met   0 unmet   1 off\n") && !text.contains("racks-"), "{text}");
     assert_eq!(exit_code(&report), Exit::Done);
 }
 
@@ -351,21 +364,26 @@ fn shows_backpressure_and_database_outage() {
     );
     assert!(text.contains("GOALS       UNKNOWN   0 of 0 met at the last evaluation\n"), "{text}");
     assert_eq!(exit_code(&down), Exit::Unknown);
+    let unread = render(&FleetStatus { roles: vec![], ..down }, Timestamp::EPOCH);
+    assert!(unread.contains("GOALS       UNKNOWN\n") && !unread.contains("evaluated"), "{unread}");
 }
 
 #[test]
 fn shows_remaining_mute_time() {
     let mut report = status();
-    report.health.muted.push(MutedCode {
-        code: "REDIS_DOWN".into(),
-        message: None,
-        by: "ann".into(),
+    report.exceptions.push(Exception {
+        id: 1,
+        effect: Effect::Mute { code: "REDIS_DOWN".into() },
+        author: "ann".into(),
         reason: "it is moved".into(),
-        until: Timestamp::from_secs(3_661),
+        until: Some(Timestamp::from_secs(3_661)),
         since: Timestamp::from_millis(1),
     });
     let text = render(&report, Timestamp::from_secs(1));
-    assert!(text.contains("\nMUTED       REDIS_DOWN for 1h01m by ann: it is moved\n"), "{text}");
+    assert!(
+        text.contains("\nEXCEPTION   REDIS_DOWN is muted for 1h01m (ann: it is moved)\n"),
+        "{text}"
+    );
 }
 
 #[test]
@@ -436,7 +454,9 @@ fn json_format_is_stable() {
         r#"{"fleet_id":"","roles":[{"role":"router","up":1,"down":[]},{"role":"agent","up":1,"#,
         r#""down":["fs-2"]}],"repositories":{"counted_at":39000,"healthy":5,"#,
         r#""degraded":{"count":1200,"examples":[]},"read_only":{"count":0,"examples":[]},"#,
-        r#""unavailable":{"count":0,"examples":[]}},"capacity":{"total":100,"used":25,"free":65,"#,
+        r#""unavailable":{"count":0,"examples":[]},"under_replicated":{"count":0,"examples":[]},"#,
+        r#""last_replica":{"count":0,"examples":[]},"#,
+        r#""no_replica":{"count":0,"examples":[]}},"capacity":{"total":100,"used":25,"free":65,"#,
         r#""max_utilization":25},"traffic":{"period_ms":120000,"requests":400,"bytes":600,"#,
         r#""cache_hits":100,"shed":0,"pushes":8},"revision":0,"revision_is_new":false,"#,
         r#""goals":[{"name":"racks-differ","group":"own","state":"met","#,
@@ -453,7 +473,7 @@ fn json_format_is_stable() {
         r#""health":"offline","counts_for_replication":false,"replicas":1200,"disk_used":1,"#,
         r#""disk_free":2,"weight":100,"labels":{}}],"components":[],"drains":[],"breakers":[],"#,
         r#""backpressure":null,"health":{"level":"HEALTH_WARN","codes":["FILESERVER_DOWN"],"#,
-        r#""details":[]},"notes":[]}"#,
+        r#""details":[]},"exceptions":[],"notes":[]}"#,
     );
     assert_eq!(json, expected);
 }
@@ -516,7 +536,7 @@ fn long_error_does_not_hide_the_next() {
 #[test]
 fn goal_with_a_health_code_is_listed_and_suggested_first() {
     let mut report = status();
-    let health = Some(GoalHealthCode::LastReplica);
+    let health = Some(GoalHealthCode::LfsLost);
     report.goals[2] = GoalSummary { name: "urgent".into(), health, ..report.goals[1].clone() };
     let text = render(&report, Timestamp::from_secs(39));
     assert!(text.find("urgent is").unwrap() < text.find("replicas-match is").unwrap(), "{text}");
@@ -531,7 +551,7 @@ async fn waits_for_first_evaluations_but_not_for_failed_or_overdue_ones() {
         let fetch = async || {
             let mut current = FleetStatus { revision_is_new, ..status() };
             if requests.replace(requests.get() + 1) == 0 {
-                current.goals[0].evaluated_at = None;
+                current.goals[0].state = GoalState::Unknown;
                 current.goals[0].error = error.map(Into::into);
             }
             anyhow::Ok(current)

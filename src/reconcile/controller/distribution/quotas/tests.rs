@@ -9,7 +9,7 @@ use trued_db::scratch::ScratchDatabase;
 use trued_model::Timestamp;
 use trued_model::fleet::Health;
 use trued_model::grant::Role;
-use trued_model::traffic::Account;
+use trued_model::traffic::Dimension;
 use trued_testkit::agent::serve_agent;
 use trued_testkit::agent::status::{AgentState, StatusAgent};
 use trued_testkit::mtls::{component, identity};
@@ -34,8 +34,9 @@ async fn overrides_are_sent_while_the_digest_differs_and_failures_do_not_affect_
     let registered = component("fs", Role::Agent, AGENT_SEED);
     fileservers::add(db, "fs", "rack", &url, &registered).await.unwrap();
     let account = Account::User("ci".into());
-    let quota = QuotaOverride { account: account.clone(), percent: 5, expires_at: Timestamp::MAX };
-    quota_overrides::set(db, &quota, "ann", "test").await.unwrap();
+    let quota = QuotaOverride { account, percent: 5, expires_at: Timestamp::MAX };
+    let effect = Effect::Quota { dimension: Dimension::User, name: "ci".into(), percent: 5 };
+    let id = exceptions::put(db, &effect, "ann", "test", Some(Timestamp::MAX)).await.unwrap();
     tasks.spawn(fixture.controller(fast_settings()).await.run(CancellationToken::new()));
 
     wait_until(&agent, "five updates have failed", |state| state.override_updates >= 5).await;
@@ -53,6 +54,6 @@ async fn overrides_are_sent_while_the_digest_differs_and_failures_do_not_affect_
     wait_until(&agent, "six heartbeats arrive", |state| state.heartbeats >= 6).await;
     assert!(agent.state().override_updates <= 2, "only calls that were in flight may arrive");
 
-    quota_overrides::unset(db, &account).await.unwrap();
+    exceptions::end(db, id).await.unwrap();
     wait_until(&agent, "the override is removed", |state| state.overrides.is_empty()).await;
 }

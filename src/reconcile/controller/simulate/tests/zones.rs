@@ -44,7 +44,7 @@ async fn lost_zone_leaves_a_quorum_and_is_replaced_in_the_others() {
 async fn returned_zone_costs_one_trim_and_no_copy() {
     let fleet = three_zones(6, 0).await;
     add_verified(&fleet, "replaced", 3, 4).await;
-    let report = fleet.plan(&[]).await;
+    let report = fleet.what_if(Scenario::default()).await;
     assert_eq!(report.pending_anyway, 1, "{report:#?}");
 }
 

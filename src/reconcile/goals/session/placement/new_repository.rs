@@ -31,11 +31,7 @@ pub(super) fn statement(
     let factor = integer(repository.replication_factor);
     let now = integer(now.as_millis());
     let never = integer("NULL");
-    // SQLite takes an unqualified name for a recursive reference to the expression of that name.
-    let schema = match engine {
-        SqlEngine::Sqlite => "main.",
-        SqlEngine::Postgres => "",
-    };
+    let schema = schema(engine);
 
     let placements = format!(
         r"SELECT {id} AS repository_id, {name} AS repository, {bytes} AS bytes,
@@ -81,13 +77,22 @@ pub(super) fn statement(
     ))
 }
 
+/// Returns the prefix that names a real table inside the expression that replaces it. SQLite takes
+/// an unqualified name for a recursive reference.
+pub(super) const fn schema(engine: SqlEngine) -> &'static str {
+    match engine {
+        SqlEngine::Sqlite => "main.",
+        SqlEngine::Postgres => "",
+    }
+}
+
 /// Formats a literal with the type of the real column, so that the engines keep using indexes.
 fn integer(value: impl std::fmt::Display) -> String {
     format!("CAST({value} AS BIGINT)")
 }
 
 /// Adds a value to the statement and returns the expression that reads it.
-fn bind(statement: &mut Statement, text: &str) -> String {
+pub(super) fn bind(statement: &mut Statement, text: &str) -> String {
     statement.values.push(ParamValue::Text(text.to_owned()));
     format!("CAST(${} AS TEXT)", statement.values.len())
 }

@@ -143,7 +143,8 @@ async fn follows_the_default_replication_factor_without_a_restart() {
     execute(db, "UPDATE fileservers SET capacity = 1000000000, disk_free = 1000000000").await;
     let creator = creator(db);
     creator.create("a", "p").await.unwrap();
-    fleet_settings::set_default_replication_factor(db, 4, None).await.unwrap();
+    let factors = trued_model::revision::ReplicationPolicy { default: 4, minimum: 2 };
+    fleet_settings::set_factors(db, factors).await.unwrap();
     creator.create("b", "p").await.unwrap();
     assert_eq!([holders(db, "a").await.len(), holders(db, "b").await.len()], [3, 4]);
 }

@@ -49,6 +49,7 @@ pub(super) async fn merge_with_retries(
 pub(super) async fn merge_empty(
     db: &Database,
     params: &MergeParams,
+    count: RowCounts,
     duration: Duration,
 ) -> Result<Option<MergeSummary>> {
     let mut tx = Tx::begin(db).await?;
@@ -58,11 +59,11 @@ pub(super) async fn merge_empty(
         return Ok(None);
     }
 
-    let evaluation = begin_evaluation(&mut tx, params, RowCounts::default(), duration).await?;
+    let evaluation = begin_evaluation(&mut tx, params, count, duration).await?;
     // Breakers count this evaluation towards their reset. Without rows, they read no `incoming`.
     breakers::check(&mut tx, params, 0, now).await?;
     let merged = MergeSummary { evaluation, ..MergeSummary::default() };
-    end_evaluation(&mut tx, params, &merged, duration).await?;
+    end_evaluation(&mut tx, params, &merged, count.state(), duration).await?;
     tx.commit().await?;
     Ok(Some(merged))
 }
@@ -94,7 +95,7 @@ async fn merge(
 
     let RowCounts { returned, truncated, .. } = count;
     let merged = MergeSummary { evaluation, returned, truncated, opened, closed, changed };
-    end_evaluation(tx, params, &merged, duration).await?;
+    end_evaluation(tx, params, &merged, count.state(), duration).await?;
     Ok((merged, is_flood.then_some(open_context)))
 }
 
@@ -504,6 +505,7 @@ async fn end_evaluation(
     tx: &mut Tx,
     params: &MergeParams,
     merged: &MergeSummary,
+    state: GoalState,
     duration: Duration,
 ) -> Result<()> {
     let context = "recording an evaluation";
@@ -523,8 +525,6 @@ async fn end_evaluation(
     .await
     .sql_context(context)?;
 
-    let state =
-        if merged.returned == 0 && !merged.truncated { GoalState::Met } else { GoalState::Unmet };
     tx.query(
         r"/* findings::update_goal_state */
           UPDATE goal_states

@@ -71,7 +71,7 @@ fn inapplicable(at: Timestamp) -> BreakerObservation {
     BreakerObservation { reset_count: 1, ..observed(None, at) }
 }
 
-/// Revokes approvals if the goal's definition or overrides changed. An approval covers one version,
+/// Revokes approvals if the goal's definition or values changed. An approval covers one version,
 /// and a new version may contain a mistake.
 async fn clear_stale_approval(tx: &mut Tx, params: &MergeParams) -> Result<()> {
     let goal_breaker = circuit_breaker::name_for_goal(&params.goal);

@@ -1,0 +1,92 @@
+//! API types for query plans, evaluation history and pauses.
+
+use crate::operation::operations;
+use crate::{GoalSummary, HistoryQuery};
+use serde::{Deserialize, Serialize};
+use trued_model::Timestamp;
+use trued_model::goal_check::{LintWarning, QueryPlan, SuppressedWarning};
+use trued_model::report::EvaluationRow;
+use utoipa::ToSchema;
+
+operations! {
+    enum GoalToolOperation;
+
+    ExplainGoal(name: String) {
+        id: "dry_run_explain",
+        summary: "Get the query plan of a goal",
+        method: Get,
+        path: "/goals/{name}/explain",
+        role: Viewer,
+        response: GoalPlan,
+    }
+
+    ListEvaluations(name: String) {
+        id: "dry_run_history",
+        summary: "List a goal's evaluations, newest first",
+        method: Get,
+        path: "/goals/{name}/history",
+        role: Viewer,
+        request: Query<HistoryQuery>,
+        response: GoalHistory,
+    }
+
+
+}
+
+/// An active pause of a goal.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GoalPause {
+    /// User who paused the goal.
+    pub by: String,
+    /// Reason for the pause.
+    pub reason: String,
+    /// When the pause expires; null if it lasts until resumed.
+    pub until: Option<Timestamp>,
+    /// When the pause started.
+    pub since: Timestamp,
+    /// Whether the pause has no effect because the goal has no repair.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_effect: bool,
+}
+
+impl GoalSummary {
+    /// Whether a pause is blocking the goal's repairs.
+    pub fn is_paused(&self) -> bool {
+        self.paused.as_ref().is_some_and(|pause| !pause.no_effect)
+    }
+}
+
+/// The database's plan for a goal's query.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct GoalPlan {
+    /// Goal name.
+    pub goal: String,
+    /// Database engine: `sqlite` or `postgres`.
+    pub engine: String,
+    /// The query plan.
+    #[serde(flatten)]
+    pub plan: QueryPlan,
+    /// Lint warnings, as reported by `goal check`.
+    #[serde(default)]
+    pub warnings: Vec<LintWarning>,
+    /// Lint warnings that the file suppresses, with its reasons.
+    #[serde(default)]
+    pub ignored: Vec<SuppressedWarning>,
+}
+
+/// A page of a goal's evaluations.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct GoalHistory {
+    /// Goal name.
+    pub goal: String,
+    /// Time of the request.
+    pub now: Timestamp,
+    /// Evaluations, newest first.
+    pub evaluations: Vec<EvaluationRow>,
+    /// Value of `before` for the next page; null on the last page.
+    #[serde(default)]
+    pub next: Option<i64>,
+    /// Why the list is empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub note: Option<String>,
+}

@@ -1,0 +1,135 @@
+//! Mistakes of one token in the goals in force. The labels come from reading the SQL.
+
+use trued_admin::error::ErrorKind;
+use trued_db::testing::exceptions::pause;
+use trued_model::simulation::{Fault, Regression};
+use trued_testkit::require_full_run;
+
+use super::{Fleet, edit};
+use Harm::{Blocks, DeletesMore, OverlooksRareFault, Stops, WeakensStrictRule};
+
+#[derive(Debug, Clone, Copy)]
+enum Harm {
+    DeletesMore,
+    WeakensStrictRule,
+    /// The refusal must name the fault.
+    Stops(Fault),
+    /// Stops the healing of something other than a standard fault.
+    OverlooksRareFault,
+    /// Leaves some replicas no place, so that they could not be replaced either.
+    Blocks,
+}
+
+/// A goal, a piece of its text, the mistake, and what the mistake does.
+type Mutation = (&'static str, &'static str, &'static str, Harm);
+
+const IN_FORCE: [&str; 4] = ["eu-stays-in-eu", "tmp-expires", "archive-on-hdd", "large-have-four"];
+
+const OF_RECIPES: &[Mutation] = &[
+    ("eu-stays-in-eu", "NOT IN", "IN", WeakensStrictRule),
+    ("eu-stays-in-eu", "LIKE", "NOT LIKE", WeakensStrictRule),
+    ("eu-stays-in-eu", "LIKE", "=", WeakensStrictRule),
+    ("eu-stays-in-eu", "'eu/%'", "'EU/%'", WeakensStrictRule),
+    ("eu-stays-in-eu", "AND value", "OR value", WeakensStrictRule),
+    ("eu-stays-in-eu", "value = ", "value <> ", WeakensStrictRule),
+    ("eu-stays-in-eu", "strict-placement", "placement", WeakensStrictRule),
+    ("eu-stays-in-eu", "AND fileserver_id", "OR fileserver_id", DeletesMore),
+    ("eu-stays-in-eu", "'eu')", "'EU')", Blocks),
+    ("tmp-expires", "LIKE", "NOT LIKE", DeletesMore),
+    ("tmp-expires", "'tmp/%'", "'t%'", DeletesMore),
+    ("tmp-expires", "AND last_used_at", "OR last_used_at", DeletesMore),
+    ("tmp-expires", "AND removed_at", "OR removed_at", DeletesMore),
+    ("tmp-expires", "< :now", "> :now", DeletesMore),
+    ("tmp-expires", "- :age", "+ :age", DeletesMore),
+    ("tmp-expires", "last_used_at <", "created_at <", DeletesMore),
+    ("tmp-expires", "= 1d", "= 1m", DeletesMore),
+    ("tmp-expires", "100", "1000", DeletesMore),
+    ("large-have-four", "4 AS", "2 AS", DeletesMore),
+    ("archive-on-hdd", "= hdd", "= HDD", Blocks),
+    ("archive-on-hdd", "'disk'", "'disks'", Blocks),
+    ("archive-on-hdd", "AND fileserver_id", "OR fileserver_id", Blocks),
+];
+
+const OF_HEALING_GOALS: &[Mutation] = &[
+    ("replicas-suffice", "_count < ", "_count > ", Stops(Fault::LostFileserver)),
+    ("replicas-suffice", "OR stale", "AND stale", Stops(Fault::MissingReplica)),
+    ("replicas-suffice", "< replication_factor", "< 2", Stops(Fault::MissingReplica)),
+    ("replicas-suffice", "WHERE countable_", "WHERE complete_", Stops(Fault::LostFileserver)),
+    ("replicas-suffice", "OR stale_since <=", "OR stale_since >", OverlooksRareFault),
+    ("replicas-match", "WHERE NOT", "WHERE", Stops(Fault::StaleReplica)),
+    ("replicas-match", "= 'online'", "<> 'online'", Stops(Fault::StaleReplica)),
+    ("replicas-match", "'live'", "'alive'", Stops(Fault::StaleReplica)),
+    ("replicas-match", "LEFT JOIN", "JOIN", Stops(Fault::StaleReplica)),
+    ("replicas-match", "'leaving'", "'left'", OverlooksRareFault),
+    ("last-replicas-safe", "healthy_count = 1", "healthy_count = 0", Stops(Fault::LastReplica)),
+    ("last-replicas-safe", "factor > 1", "factor < 1", Stops(Fault::LastReplica)),
+    ("last-replicas-safe", "OR created_at", "AND created_at", OverlooksRareFault),
+    ("inventory-matches", "found IN", "found NOT IN", Stops(Fault::ChangedOnDisk)),
+    ("pushes-finish", "'open'", "'opened'", Stops(Fault::InDoubtPush)),
+    ("pushes-finish", "NOT EXISTS", "EXISTS", Stops(Fault::InDoubtPush)),
+    ("lfs-objects-intact", "o.state IN", "o.state NOT IN", Stops(Fault::MissingLfsObject)),
+    ("backups-current", "due_since <=", "due_since >=", Stops(Fault::OutdatedBackup)),
+    ("backups-current", "= 5m", "= 5d", Stops(Fault::OutdatedBackup)),
+    ("changes-finish", "NOT EXISTS", "EXISTS", OverlooksRareFault),
+    ("replicas-scrubbed", "< :now", "> :now", OverlooksRareFault),
+];
+
+const OF_DELETING_GOALS: &[Mutation] = &[
+    ("removals-finish", "< :now", "> :now", DeletesMore),
+    ("removals-finish", "= 7d", "= 7s", DeletesMore),
+    ("quarantine-purged", "q.since <", "q.since >", DeletesMore),
+    ("quarantine-purged", "AND (EXISTS", "OR (EXISTS", DeletesMore),
+    ("orphans-removed", "fork_source_id IS NOT", "fork_source_id IS", DeletesMore),
+    ("orphans-removed", "factor <=", "factor >=", DeletesMore),
+    ("backups-expire", "superseded_at <", "superseded_at >", DeletesMore),
+    ("backups-expire", "= 30d", "= 3d", DeletesMore),
+    ("replicas-not-excess", "place = 1", "place > 1", DeletesMore),
+    ("fileservers-evacuate", "intent IN", "intent NOT IN", DeletesMore),
+    ("forbidden-copies-purged", "replicas >=", "replicas <=", DeletesMore),
+];
+
+async fn assert_refused(mutations: &[Mutation]) {
+    if !require_full_run() {
+        return;
+    }
+    let fleet = Fleet::populated(100).await;
+    fleet.install(&IN_FORCE).await;
+    let mut survivors = Vec::new();
+    for &(goal, from, to, harm) in mutations {
+        // A paused goal does nothing before the change either, which must not excuse it.
+        pause(&fleet.admin.db, goal).await;
+        let expected = match harm {
+            DeletesMore => "--confirm".to_owned(),
+            WeakensStrictRule => "a strict rule".to_owned(),
+            Stops(fault) => Regression::from(fault).message,
+            OverlooksRareFault => "--accept stops-healing".to_owned(),
+            Blocks => "--accept blocked".to_owned(),
+        };
+        let is_gate = |kind| {
+            kind == ErrorKind::Forbidden || (kind == ErrorKind::Unsafe && matches!(harm, Blocks))
+        };
+        match fleet.try_apply(edit(goal, from, to)).await.map(|applied| applied.message) {
+            Err(error) if is_gate(error.kind) && error.message.contains(&expected) => {}
+            result => survivors.push(format!("{goal}, {from:?} to {to:?}, {harm:?}: {result:?}")),
+        }
+    }
+    assert!(survivors.is_empty(), "{}", survivors.join("\n\n"));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn harmful_mistakes_in_recipes_are_refused() {
+    assert_refused(OF_RECIPES).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn mistakes_that_stop_healing_are_refused() {
+    assert_refused(OF_HEALING_GOALS).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn mistakes_that_delete_more_are_refused() {
+    assert_refused(OF_DELETING_GOALS).await;
+}
