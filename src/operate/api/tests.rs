@@ -440,8 +440,9 @@ async fn responses_have_exactly_the_documented_fields() {
         "counts_for_replication disk_free disk_used health intent labels name rack replicas weight"
     );
     let (_, status) = fixture.send("GET", "/api/v1/status", None).await;
-    let all = "backlog backpressure breakers capacity components drains fileservers fleet_id \
-               forecasts goals health notes repositories revision revision_is_new roles traffic";
+    let all = "backlog backpressure breakers capacity components drains exceptions fileservers \
+               fleet_id forecasts goals health notes repositories revision revision_is_new roles \
+               traffic";
     assert_eq!(keys(&status), all);
     let backlog = "held oldest_seconds ready routine running stuck total waiting";
     assert_eq!(keys(&status["backlog"]), backlog);

@@ -53,8 +53,9 @@ impl Proposal {
         self.judge_repairs();
     }
 
-    /// What an operator may not do with a long exception needs an admin when it is to last.
+    /// Limits can stop healing in effect, or speed up deletions, without any change to a goal.
     fn judge_repairs(&mut self) {
+        let shipped = healing::shipped_version(&self.proposed);
         let reasons = &mut self.review.admin_reasons;
         for limit in self.proposed.limits(&[]).all() {
             let name = limit.name;
@@ -62,8 +63,14 @@ impl Proposal {
             if self.current.widens_deletion(&name, &value) {
                 reasons.push(format!("it raises {name}, which limits deletions"));
             }
-            if self.current.hinders_healing(&Effect::Limit { name: name.clone(), value }) {
-                reasons.push(format!("it lowers {name}, which slows healing or backups"));
+            let times = |factor: i32| Effect::Limit {
+                name: name.clone(),
+                value: limit.value.saturating_mul(factor.into()).to_string(),
+            };
+            if self.current.hinders_healing(&times(1))
+                && shipped.hinders_healing(&times(healing::MAX_TUNING))
+            {
+                reasons.push(format!("it lowers {name} so far that healing or backups may stall"));
             }
         }
         for (name, old) in &self.current.repairs.by_name {

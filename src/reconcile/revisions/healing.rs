@@ -19,15 +19,20 @@ use crate::meaning::same_logic;
 /// The delays that tuning may cause, however short the shipped ones are.
 const MAX_BACKUP_DELAY: Duration = Duration::from_hours(24);
 const MAX_HEALING_DELAY: Duration = Duration::from_mins(1);
-/// The factor by which tuning may move a parameter from its shipped value.
-const MAX_TUNING: i32 = 4;
+/// The factor by which tuning may move a parameter or limit from its shipped value.
+pub(crate) const MAX_TUNING: i32 = 4;
+
+/// Returns the definitions without the operator's files.
+pub(crate) fn shipped_version(definitions: &Definitions) -> Definitions {
+    let builtin = definitions.files.builtin.clone();
+    let files = RevisionFiles { builtin, operator: DefinitionFiles::new() };
+    // The built-in files are the same for both engines.
+    Definitions::parse(0, files, SqlEngine::Sqlite)
+}
 
 /// Returns a risk for each obstacle that the change adds.
 pub(crate) fn risks(current: &Definitions, proposed: &Definitions) -> Vec<Risk> {
-    let builtin = proposed.files.builtin.clone();
-    let files = RevisionFiles { builtin, operator: DefinitionFiles::new() };
-    // The built-in files are the same for both engines.
-    let shipped = Definitions::parse(0, files, SqlEngine::Sqlite);
+    let shipped = shipped_version(proposed);
     let mut risks = Vec::new();
     for (name, original) in &shipped.goals {
         let Some(kind) = risk_of_stopping(&shipped, original) else { continue };

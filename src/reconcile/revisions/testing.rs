@@ -30,7 +30,9 @@ pub async fn install_files(db: &Database, files: RevisionFiles) -> ActiveDefinit
     let current = active.current();
     let proposed = Definitions::parse(current.revision + 1, files, sql_engine(db));
     let mut new = new_revision(db, &current, &proposed, Author { actor: "test", reason: "test" });
-    new.allowances = proposed.goals.keys().map(|goal| (goal.clone(), Some(i64::MAX))).collect();
+    for allowance in new.allowances.values_mut() {
+        *allowance = Some(i64::MAX);
+    }
 
     let stored = revisions::store(db, &new).await.expect("failed to store a revision");
     assert!(stored.is_some(), "another revision was stored concurrently");

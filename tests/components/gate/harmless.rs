@@ -20,7 +20,7 @@ const RECIPES: [&str; 8] = [
 const SETTINGS: [(&str, &str); 4] = [
     ("goals.replicas-packed.window", "01:00-05:00 Europe/Berlin"),
     ("goals.backups-current.param.delay", "12h"),
-    ("limits.re-replicate.in_flight", "1"),
+    ("limits.re-replicate.in_flight", "500"),
     ("replication.default", "4"),
 ];
 

@@ -214,6 +214,10 @@ async fn inverted_healing_goal_is_stopped_and_restoring_it_is_not() {
 #[tokio::test]
 async fn comments_need_nothing_and_keep_allowances_and_privileges() {
     let fixture = empty_fleet().await;
+    query(&fixture.api.admin.db, "UPDATE goal_states SET budget_allowance = 5")
+        .execute()
+        .await
+        .unwrap();
     let mut commented = trued_revisions::builtin_files();
     commented.retain(|path, _| path.starts_with("goals/"));
     for text in commented.values_mut() {

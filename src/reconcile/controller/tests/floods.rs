@@ -128,6 +128,12 @@ async fn health(fixture: &ControllerFixture, number: usize) -> Health {
     fileservers::all(fixture.db()).await.unwrap()[number].health
 }
 
+/// A fileserver's grace period starts only after its first response.
+async fn wait_for_heartbeats(fixture: &ControllerFixture) {
+    let unseen = "SELECT count(*) FROM fileservers WHERE seen_at IS NULL";
+    fixture.wait_until("heartbeats", async |fixture| fixture.query_i64(unseen).await == 0).await;
+}
+
 on_each_engine! {
     async fn goal_matching_everything_is_held_until_approved(scratch) {
         let mut fixture = setup(scratch, 4).await;
@@ -445,6 +451,7 @@ on_each_engine! {
         let is_tripped = async |fixture: &ControllerFixture| {
             find_breaker(fixture, "rack:rack-1").await.is_some_and(|row| row.tripped)
         };
+        wait_for_heartbeats(&fixture).await;
         fixture.kill("fs-1");
         fixture.kill("fs-6");
         fixture
@@ -502,6 +509,7 @@ on_each_engine! {
                 goal_state(fixture, "copies-count").await == Some(GoalState::Met)
             })
             .await;
+        wait_for_heartbeats(&fixture).await;
         fixture.kill("fs-2");
         fixture.wait_until("attempts", async |fixture| attempt_count(fixture).await > 0).await;
         assert_eq!(
@@ -528,6 +536,7 @@ on_each_engine! {
                 goal_state(fixture, "copies-count").await == Some(GoalState::Met)
             })
             .await;
+        wait_for_heartbeats(&fixture).await;
         fixture.kill("fs-2");
         fixture
             .wait_until("offline", async |fixture| health(fixture, 1).await == Health::Offline)
