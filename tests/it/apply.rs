@@ -6,7 +6,8 @@ use trued_testkit::up::LocalFleet;
 
 const RAISE_GOAL: &str = "-- goal: probe\n-- summary: The site has four replicas.\n\
      -- subject: repository\n-- repair: set-replication\n-- population: repositories\n--\n\
-     SELECT id AS repository_id, 4 AS desired_replicas FROM repositories \
+     SELECT id AS repository_id, 4 AS desired_replicas\n\
+     FROM repositories\n\
      WHERE name = 'site' AND replication_factor < 4 AND removed_at IS NULL;\n";
 
 const REPORT_GOAL: &str = "-- goal: probe\n-- summary: There is no site.\n\
@@ -48,6 +49,9 @@ fn wait_covers_follow_on_copies_and_ignores_other_findings() {
     assert!(blocked.contains("is blocked: replicas-suffice: paused"), "{blocked}");
     up.set_policy(&["routing.rules=# unrelated"]);
     run(&up, wait, RAISE_GOAL, 3);
+    let latest = active_revision(&up.url()).to_string();
+    let repeated = up.run(&["policy", "rollback", &latest, "--yes", "--wait", "--timeout", "2m"]);
+    assert_eq!(repeated.status.code(), Some(3), "{}", output_text(&repeated));
 
     up.run_ok(&["exception", "end", "replicas-suffice", "--reason", "calm"]);
     run(&up, wait, RAISE_GOAL, 0);

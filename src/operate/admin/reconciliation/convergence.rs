@@ -40,6 +40,7 @@ pub async fn show(
         changed.iter().any(|other| other.name == goal.name)
             || before.goals.get(&goal.name).is_some_and(|old| old.window != goal.window)
             || (lifts_rule && step_of(&applied, goal) == Some(Step::Replicate))
+            || (query.goals.as_deref() == Some("*") && is_customized(&applied, &goal.name))
             || query.goals.iter().flat_map(|names| names.split(',')).any(|name| name == goal.name)
     });
     let replaced = applied.changed_goals(&current);
@@ -107,6 +108,13 @@ pub async fn show(
         }
     }
     Ok(report)
+}
+
+/// Whether the operator has written or tuned the goal. A query selects all such goals with `*`.
+fn is_customized(definitions: &Definitions, goal: &str) -> bool {
+    let prefix = format!("goals.{goal}.");
+    !definitions.is_shipped(goal)
+        || definitions.policy.values.keys().any(|key| key.starts_with(&prefix))
 }
 
 async fn load(db: &Database, number: i64) -> Result<Definitions, AdminError> {

@@ -144,11 +144,20 @@ pub(super) async fn submit(
     output::print_value(global.output, &applied, || applied.message.clone())?;
     if args.wait && !request.dry_run {
         // A repeated command resumes its wait, even if other revisions came in between.
-        let goals = (!applied.changed).then(|| plan::goal_names(&request.source).join(","));
-        let query = ConvergenceQuery { goals: goals.filter(|names| !names.is_empty()) };
+        let goals = (!applied.changed).then(|| resumed_goals(&request.source));
+        let query = ConvergenceQuery { goals };
         wait(global, applied.revision, &query, args.timeout).await?;
     }
     Ok(Exit::Done)
+}
+
+/// Returns the value of [`ConvergenceQuery::goals`] for a change that is already in force.
+fn resumed_goals(source: &ChangeSource) -> String {
+    let names = plan::goal_names(source);
+    if names.is_empty() || matches!(source, ChangeSource::Files(_)) {
+        return "*".to_owned();
+    }
+    names.join(",")
 }
 
 fn refusal(review: &ChangeReview) -> CliError {
